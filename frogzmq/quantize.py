@@ -17,7 +17,7 @@ from torch import Tensor
 BLOCK = 256  # values per block
 LEVELS = 127  # the largest 8-bit level
 # Blocks that a CPU processes at a time. They stay in its cache during the dozen passes that encoding needs.
-CACHED_BLOCKS = 512
+CPU_BLOCKS_PER_SLICE = 512
 _MAX_LEVEL = {8: LEVELS, 4: 12}  # by bit width; the 4-bit levels are doubled, which makes them all integers
 
 
@@ -33,7 +33,7 @@ def row_bytes(bits: int) -> int:
 
 def block_slices(blocks: Tensor) -> Iterator[slice]:
     """Split blocks or encoded rows into slices of the size that is fastest to process on their device."""
-    step = CACHED_BLOCKS * (1 if blocks.is_cpu else 64)
+    step = CPU_BLOCKS_PER_SLICE * (1 if blocks.is_cpu else 64)
     return (slice(start, start + step) for start in range(0, len(blocks), step))
 
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 from support import forked
-from support.leftovers import living
-from support.netns import Lan, refusal
+from support.leftovers import running_pids
+from support.netns import Lan, netns_unavailable_reason
 
 # Prints whether the process was forked, then all attributes that must be the same either way.
 DESCRIBE = """
@@ -79,8 +79,8 @@ def test_process_attributes_match(arguments: list[str], options: dict[str, Any],
 
 @pytest.mark.netns
 def test_namespaces_match(tmp_path: Path) -> None:
-    if refusal():
-        pytest.skip(refusal())
+    if netns_unavailable_reason():
+        pytest.skip(netns_unavailable_reason())
     with Lan(1) as lan:
         assert_same_as_new_interpreter(lan.command(0, [sys.executable, "-c", DESCRIBE], tmp_path))
 
@@ -107,7 +107,7 @@ def test_signals_timeouts_and_leftovers(tmp_path: Path) -> None:
     command = [sys.executable, "-c", "import time, frogzmq; time.sleep(100)"]
     with subprocess.Popen(command, env=os.environ | {"FROGZMQ_RUNTIME_DIR": str(tmp_path)}) as process:
         try:
-            assert living([tmp_path]) == [process.pid]
+            assert running_pids([tmp_path]) == [process.pid]
             with pytest.raises(subprocess.TimeoutExpired):
                 process.wait(0.05)
         finally:

@@ -24,7 +24,7 @@ from rich.console import Console
 from rich.table import Table
 
 from frogzmq.workbench.bench.launch import RankFailed, Ranks
-from frogzmq.workbench.bench.probes import PeerView
+from frogzmq.workbench.bench.probes import PeerStatus
 from frogzmq.workbench.bench.spec import RankLayout
 
 LAYOUT = RankLayout(ranks=4, peers=2)
@@ -114,7 +114,7 @@ def train(console: Console, backend: str, epochs: int, directory: Path) -> Run:
     with status, Ranks(LAYOUT, command, on_line=on_line) as ranks:
 
         def poll_peers() -> None:
-            views: list[tuple[int, PeerView]] = ranks.peers()
+            views: list[tuple[int, PeerStatus]] = ranks.peers()
             for machine, view in views:
                 if observed is not None:
                     observed.record(machine, view.snapshot)

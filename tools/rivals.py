@@ -42,7 +42,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from frogzmq.workbench.campaign.systems import WorkloadName
 from frogzmq.workbench.faults.main import SLEEP_PER_SAMPLE_S
 from frogzmq.workbench.lab.emulator import LabError
-from frogzmq.workbench.lab.lab import DEVICE, Lab, interrupt_on_signals
+from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab, interrupt_on_signals
 from frogzmq.workbench.lab.layout import load_layout
 
 if TYPE_CHECKING:
@@ -399,7 +399,7 @@ def main() -> None:
         parser.error(f"{args.rival} is not installed. See --help for the install command.")
     timeout_s = args.patience or DEFAULT_TIMEOUT_S[args.rival]
     print(f"{args.rival} {version(args.rival)}, torch {version('torch')}, timeout {timeout_s:g} s")
-    os.environ.update(OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME=DEVICE, no_proxy="*")
+    os.environ.update(OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME=INTERFACE_NAME, no_proxy="*")
     interrupt_on_signals()
     with (
         tempfile.TemporaryDirectory(prefix="rivals-") as directory,

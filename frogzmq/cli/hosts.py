@@ -38,7 +38,7 @@ from frogzmq.wire import limits
 CONNECT_TIMEOUT_S = 25.0  # how long `join` waits for the two peers to connect after pairing
 # expired invites are kept this long, so that a late `join` gets a specific error
 INVITE_RETENTION_S = 7 * 86400.0
-MAX_PATH = 4096  # a longer TOKEN argument cannot be a file path
+MAX_PATH_CHARS = 4096  # a longer TOKEN argument cannot be a file path
 _KEY_CHARS = 40  # length of a key in Z85, ZeroMQ's text encoding for keys; in hex it is 64
 _KEY_LIKE = re.compile(r"[0-9a-fA-F]+|\S{40}")
 _DURATION = re.compile(r"\s*(\d{1,4})\s*(m|min|h|d)\s*", re.IGNORECASE)
@@ -312,7 +312,9 @@ def _read_token_argument(text: str) -> str:
     The argument is ``-`` for standard input, the path of a file that contains the token, or the token itself.
     """
     file = (
-        expand_path(text, environment()) if len(text) < MAX_PATH and keys.TOKEN_PREFIX not in text else Path()
+        expand_path(text, environment())
+        if len(text) < MAX_PATH_CHARS and keys.TOKEN_PREFIX not in text
+        else Path()
     )
     try:
         if text == "-":

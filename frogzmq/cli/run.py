@@ -106,7 +106,7 @@ def describe_stragglers(rows: Sequence[Straggler]) -> str:
 # The local rank processes: starting them, prefixing their output, and stopping them.
 
 PR_SET_PDEATHSIG = 1  # the prctl(2) option that sets the signal to receive when the parent dies
-MAX_LINE = 64 << 10  # bytes; longer output without a newline is split into several lines
+MAX_LINE_BYTES = 64 << 10  # bytes; longer output without a newline is split into several lines
 _libc = ctypes.CDLL(None)
 
 
@@ -189,7 +189,7 @@ class RankProcesses:
     def _read(self, pipe: IO[bytes], prefix: bytes, target: BinaryIO) -> None:
         fd = pipe.fileno()
         try:
-            data = os.read(fd, MAX_LINE)
+            data = os.read(fd, MAX_LINE_BYTES)
         except BlockingIOError:
             return
         text = self._partial_lines.pop(fd, b"") + data
@@ -198,7 +198,7 @@ class RankProcesses:
             pipe.close()
             text += b"\n" if text else b""
         *lines, partial_line = text.replace(b"\r\n", b"\n").replace(b"\r", b"\n").split(b"\n")
-        if len(partial_line) >= MAX_LINE:
+        if len(partial_line) >= MAX_LINE_BYTES:
             lines = [*lines, partial_line]
             partial_line = b""
         if partial_line:

@@ -20,7 +20,7 @@ from frogzmq.addresses import DEFAULT_PORT, as_endpoint, is_dialable, tcp_endpoi
 from frogzmq.client.connection import PeerSession, PendingReply, copy_error
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, GroupBroken, PeerUnreachable, from_code
 from frogzmq.wire import local
-from frogzmq.wire.limits import JOB_ADDRESSES, STORE_CALLS, clip
+from frogzmq.wire.limits import MAX_JOB_ADDRESSES, MAX_PENDING_STORE_CALLS, clip
 from frogzmq.wire.messages import StoreCall, StoreOutcome
 
 DNS_TIMEOUT_S = 8.0  # the system resolver can take half a minute if no name server responds
@@ -50,7 +50,7 @@ def resolve_rendezvous_endpoints(text: str) -> list[str]:
     host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
     ports = dict.fromkeys([int(port), DEFAULT_PORT])
     addresses = [address for address in resolve_host(host.strip("[]")) if is_dialable(address)]
-    return [tcp_endpoint(address, port) for address in addresses for port in ports][:JOB_ADDRESSES]
+    return [tcp_endpoint(address, port) for address in addresses for port in ports][:MAX_JOB_ADDRESSES]
 
 
 def resolve_host(host: str, timeout_s: float = DNS_TIMEOUT_S) -> list[str]:
@@ -187,8 +187,8 @@ class JobCalls:
         self._client.check_usable()
         all_calls = list(calls)
         outcomes = []
-        for start in range(0, len(all_calls), STORE_CALLS // 2):
-            batch = all_calls[start : start + STORE_CALLS // 2]
+        for start in range(0, len(all_calls), MAX_PENDING_STORE_CALLS // 2):
+            batch = all_calls[start : start + MAX_PENDING_STORE_CALLS // 2]
             sent = [self._send_store_call(round_id, call) for call in batch]
             try:
                 for call, (_, reply) in zip(batch, sent, strict=True):

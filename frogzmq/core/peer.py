@@ -47,7 +47,7 @@ REMOTE_MESSAGE_HANDLERS: dict[type[Control], Callable[[Group, int, Any, float, l
     messages.Manifest: Group.on_manifest,
     messages.Have: Group.on_have,
     messages.Want: Group.on_want,
-    messages.ChunksInFlight: Group.on_coming,
+    messages.ChunksInFlight: Group.on_chunks_in_flight,
     messages.RanksLate: Group.on_late,
     messages.GroupFailed: Group.on_failed,
     messages.RankGone: Group.on_rank_gone,

@@ -92,7 +92,7 @@ def recreate(path: Path, *, movable: bool) -> Path:
         return create(_temporary_default(), _TEMPORARY)
     if path == _temporary_default():
         return create(path, _TEMPORARY)
-    return create(_private_part(path) if path == outer else path, "runtime dir")
+    return create(_private_dir(path) if path == outer else path, "runtime dir")
 
 
 def is_listening(directory: Path) -> bool:
@@ -122,13 +122,13 @@ def _configured(env: Mapping[str, str], explicit: Path | None) -> tuple[Path, st
         path = expand_path(env[source], env, source).absolute()
     else:
         return _session_default(env)
-    return _private_part(path), source
+    return _private_dir(path), source
 
 
 def _session_default(env: Mapping[str, str]) -> tuple[Path, str]:
     base = env.get("XDG_RUNTIME_DIR", "")
     if os.path.isabs(base) and os.path.isdir(base) and os.access(base, os.W_OK):
-        return _private_part(Path(base) / "frogzmq"), "XDG_RUNTIME_DIR"
+        return _private_dir(Path(base) / "frogzmq"), "XDG_RUNTIME_DIR"
     return _temporary_default(), _TEMPORARY
 
 
@@ -138,7 +138,7 @@ def _temporary_default() -> Path:
 
 def _usual_defaults() -> list[Path]:
     """Where a login shell and a cron job of this user usually have their runtime directories."""
-    return [_private_part(LOGIN_RUNTIME_ROOT / str(os.getuid()) / "frogzmq"), _temporary_default()]
+    return [_private_dir(LOGIN_RUNTIME_ROOT / str(os.getuid()) / "frogzmq"), _temporary_default()]
 
 
 def _peer_without_beacon(env: Mapping[str, str]) -> Path | None:
@@ -161,7 +161,7 @@ def _outer(path: Path) -> Path:
     return path.parent if path.name == PRIVATE_SUBDIR else path
 
 
-def _private_part(path: Path) -> Path:
+def _private_dir(path: Path) -> Path:
     """Return ``path``, or its ``PRIVATE_SUBDIR`` if other users can enter ``path``.
 
     Once the subdirectory exists, it stays in use even if ``path`` is made private later.

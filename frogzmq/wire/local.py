@@ -533,7 +533,7 @@ class JobJoin(JobJson):
     last_call_s: Seconds
     """How long to wait for another participant once ``low`` have joined and more are allowed."""
     timeout_s: Seconds
-    at: Annotated[list[Endpoint], Field(max_length=limits.JOB_ADDRESSES)] = Field(default=[])
+    at: Annotated[list[Endpoint], Field(max_length=limits.MAX_JOB_ADDRESSES)] = Field(default=[])
     """Additional ``tcp://address:port`` addresses at which machines of the job may be found."""
     stays: bool = False
     """Whether to wait on standby, without a timeout, while the job is full (``high`` participants are

@@ -101,7 +101,7 @@ class StateOffer(WireModel):
     """A donor's reply to a ``StateRequest``. The donor keeps the offered chunks until its next offer."""
 
     manifests: list[StateManifest] | None  #: None if the donor does not have the requested data.
-    soon: U63  #: A step that the donor expects not to have passed when the next request arrives.
+    soon: U63  #: An upper estimate of the donor's step when the next request arrives.
 
 
 class Readiness(IntEnum):

@@ -40,7 +40,7 @@ BETA = "[red]<b>"  # a machine name that looks like Rich and HTML markup
 def block_second_all_reduce(me: LightRank) -> None:
     group = me.join(timeout_s=100)
     me.all_reduce(group, np.zeros(10, np.float32)).wait()
-    me.say("ready")
+    me.report("ready")
     if me.rank:
         me.pause()
     me.error_of(lambda: me.all_reduce(group, np.zeros(1000, np.float32)).wait())

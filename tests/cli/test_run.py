@@ -15,7 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 from support.fleet import ROOT, Fleet
-from support.leftovers import living, wait_gone
+from support.leftovers import running_pids, wait_until_exited
 from support.torchrun import free_port
 
 from frogzmq.cli.run import Launcher
@@ -91,7 +91,7 @@ class TwoMachines:
 
     def wait_for_cleanup(self, seconds: float = 30) -> None:
         """Wait until only the peers are running and they have dropped the job's state."""
-        wait_gone(self.runtime_dirs, seconds, but=self.peer_pids)
+        wait_until_exited(self.runtime_dirs, seconds, ignore=self.peer_pids)
         for peer in self.fleet.peers:
             peer.wait_for(
                 lambda snapshot: (
@@ -111,7 +111,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TwoMachines]:
         fleet.start(name="b", config=f'encryption = "off"\npeers = ["tcp://127.0.0.1:{port}"]')
         cluster = TwoMachines(directory, fleet)
         yield cluster
-        for pid in set(living(cluster.runtime_dirs)) - set(cluster.peer_pids):
+        for pid in set(running_pids(cluster.runtime_dirs)) - set(cluster.peer_pids):
             os.kill(pid, signal.SIGKILL)
 
 

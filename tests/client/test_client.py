@@ -97,11 +97,11 @@ def test_large_contribution_reports_progress_while_it_is_copied(runtime_dir: Pat
     groups = join_all(runtime_dir, 1)
     op, _ = post_all_reduce(groups[0], 5_000_000, 1.0)
     op.wait(20)
-    post = peer.said(w.Post)[0]
+    post = peer.received(w.Post)[0]
     assert (post.nbytes, post.ready) == (20_000_000, COPY_STEP_BYTES)
     steps = [*range(2 * COPY_STEP_BYTES, 20_000_000, COPY_STEP_BYTES), 20_000_000]
-    assert [m.ready for m in peer.said(w.Ready)] == steps
-    assert peer.said(w.Consumed) == [w.Consumed(1, 1)]
+    assert [m.ready for m in peer.received(w.Ready)] == steps
+    assert peer.received(w.Consumed) == [w.Consumed(1, 1)]
     close_all(groups)
 
 
@@ -122,12 +122,12 @@ def test_ops_beyond_the_window_queue_and_complete(runtime_dir: Path, peer: FakeP
     deadline = time.monotonic() + 10
     while len(peer.held) < OPS_IN_FLIGHT and time.monotonic() < deadline:
         time.sleep(0.01)
-    assert len(peer.said(w.Post)) == OPS_IN_FLIGHT
+    assert len(peer.received(w.Post)) == OPS_IN_FLIGHT
     peer.release()
     for i, (op, out) in enumerate(ops):
         op.wait(20)
         assert out[0] == i
-    assert [m.seq for m in peer.said(w.Post)] == list(range(1, 3 * OPS_IN_FLIGHT + 1))
+    assert [m.seq for m in peer.received(w.Post)] == list(range(1, 3 * OPS_IN_FLIGHT + 1))
     close_all(groups)
 
 
@@ -150,7 +150,7 @@ def test_fence_waits_for_earlier_ops(runtime_dir: Path, peer: FakePeer) -> None:
     first, _ = post_all_reduce(groups[0], 10, 1.0)
     barrier = groups[0].post(Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,)), fence=True)
     time.sleep(0.3)
-    assert [m.seq for m in peer.said(w.Post)] == [1]
+    assert [m.seq for m in peer.received(w.Post)] == [1]
     assert not barrier.is_done()
     peer.release()
     barrier.wait(20)
@@ -227,7 +227,7 @@ def test_op_timeout_names_the_missing_rank_and_breaks_the_group(runtime_dir: Pat
         op.wait()
     with pytest.raises(DeadlineExceeded):
         post_all_reduce(groups[0], 10, 1.0)
-    leave = peer.said(w.Leave)[0]
+    leave = peer.received(w.Leave)[0]
     assert not leave.clean
     assert "DeadlineExceeded" in leave.reason
     close_all(groups)
@@ -303,7 +303,7 @@ def test_full_arena_fails_the_op_and_reports_the_reason_to_the_peer(runtime_dir:
         with pytest.raises(StoreFull, match="the arena is full"):
             op.wait(20)
         close_all(groups)
-        assert "StoreFull" in peer.said(w.Leave)[0].reason
+        assert "StoreFull" in peer.received(w.Leave)[0].reason
 
 
 def test_queued_ops_complete_if_the_arena_fits_only_one_at_a_time(runtime_dir: Path) -> None:
@@ -352,8 +352,8 @@ def test_close_stops_all_threads_and_disconnects_cleanly(runtime_dir: Path, peer
     groups[0].client.close()
     assert not [t for t in threading.enumerate() if t.name.startswith("frogzmq")]
     time.sleep(0.1)
-    assert peer.said(w.Leave)[0].clean
-    assert peer.said(w.LocalBye)[0].clean
+    assert peer.received(w.Leave)[0].clean
+    assert peer.received(w.LocalBye)[0].clean
 
 
 def test_client_raises_in_a_forked_child_and_still_works_in_the_parent(
@@ -416,7 +416,7 @@ def test_uncaught_exception_is_reported_before_exit_handlers_run(runtime_dir: Pa
     _, stderr = process.communicate(timeout=20)
     assert process.returncode == 1
     assert "bad batch" in stderr
-    assert [(m.clean, m.reason) for m in peer.said(w.LocalBye)] == [(False, "ValueError: bad batch")]
+    assert [(m.clean, m.reason) for m in peer.received(w.LocalBye)] == [(False, "ValueError: bad batch")]
 
 
 def test_keyboard_interrupt_is_reported_to_the_peer(runtime_dir: Path, peer: FakePeer) -> None:
@@ -425,14 +425,14 @@ def test_keyboard_interrupt_is_reported_to_the_peer(runtime_dir: Path, peer: Fak
     process.send_signal(signal.SIGINT)
     process.communicate(timeout=20)
     assert process.returncode != 0
-    assert [(m.clean, m.reason) for m in peer.said(w.LocalBye)] == [(False, "interrupted")]
+    assert [(m.clean, m.reason) for m in peer.received(w.LocalBye)] == [(False, "interrupted")]
 
 
 def test_normal_exit_without_close_is_reported_as_clean(runtime_dir: Path, peer: FakePeer) -> None:
     process = start_script(runtime_dir, "pass")
     process.communicate(timeout=20)
     assert process.returncode == 0
-    assert [(m.clean, m.reason) for m in peer.said(w.LocalBye)] == [(True, "exited")]
+    assert [(m.clean, m.reason) for m in peer.received(w.LocalBye)] == [(True, "exited")]
 
 
 def test_rank_exits_when_its_launcher_is_killed(runtime_dir: Path, peer: FakePeer) -> None:
@@ -468,8 +468,8 @@ time.sleep(60)
     while Path(f"/proc/{pid}/exe").exists() and time.monotonic() < deadline:
         time.sleep(0.05)
     process.stdout.close()
-    assert [m.clean for m in peer.said(w.LocalBye)] == [False]
-    assert "launcher" in peer.said(w.LocalBye)[0].reason
+    assert [m.clean for m in peer.received(w.LocalBye)] == [False]
+    assert "launcher" in peer.received(w.LocalBye)[0].reason
 
 
 def test_peer_startup_error_includes_the_peer_output(

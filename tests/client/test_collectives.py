@@ -104,10 +104,10 @@ def test_input_uses_the_arena_if_it_does_not_fit_in_a_datagram_with_its_descript
         for size in (10_000, 30_000):
             group.post(LARGE_DESCRIPTOR, np.zeros(size, np.uint8), [])
         deadline = time.monotonic() + 10
-        while len(peer.said(w.Post)) < 2 and time.monotonic() < deadline:
+        while len(peer.received(w.Post)) < 2 and time.monotonic() < deadline:
             group.pump()  # The second operation has to wait for its lease.
             time.sleep(0.01)
-        small, large = peer.said(w.Post)
+        small, large = peer.received(w.Post)
         assert (small.flags, small.nbytes) == (w.INLINE, 10_000)
         assert (large.flags, large.nbytes) == (0, 30_000)
         client.close()

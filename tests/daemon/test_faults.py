@@ -145,7 +145,7 @@ def test_client_whose_request_triggers_a_bug_is_disconnected_with_the_reason(fle
     a.send(ranks.encode_explain(1, 1))
     assert a.expect(ranks.Failed).code == "InternalError"
     assert a.expect(ranks.Error).code == "InternalError"
-    assert a.ends()
+    assert a.read_until_closed()
     assert peer.peek()["counters"]["internal_errors"] >= 1
     check_all_reduce(bystanders, 1)
     post(b, 1, 4)
@@ -168,7 +168,9 @@ def test_peer_out_of_file_descriptors_refuses_new_clients_and_keeps_running(flee
     accepted: list[Local] = []
     while True:
         local = Local(peer.socket_path, hello=False)
-        local.say(ranks.LocalHello(protocol=PROTOCOL, pid=os.getpid(), version="t", torch="", python=""))
+        local.send_json(
+            ranks.LocalHello(protocol=PROTOCOL, pid=os.getpid(), version="t", torch="", python="")
+        )
         answer = local.receive()
         if not isinstance(answer, ranks.LocalWelcome):
             break
@@ -178,7 +180,7 @@ def test_peer_out_of_file_descriptors_refuses_new_clients_and_keeps_running(flee
     assert answer.code == "PeerUnreachable"
     assert "200 open files" in answer.text
     assert "ulimit -n" in answer.text
-    assert local.ends()
+    assert local.read_until_closed()
     local.close()
     check_all_reduce(both, 2)
     before = accepted[0].peek()["process"]

@@ -13,7 +13,7 @@ from support.pool import Pool
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from frogzmq.quantize import BLOCK, CACHED_BLOCKS, LEVELS, decode, decode_into, encode
+from frogzmq.quantize import BLOCK, CPU_BLOCKS_PER_SLICE, LEVELS, decode, decode_into, encode
 
 SIZES = (3 * BLOCK + 7, 11)
 LARGE = 100.0
@@ -160,7 +160,7 @@ def test_quantization_error_is_at_most_half_a_level_and_is_left_as_the_residual(
 
 
 def test_4_bit_encoding_picks_the_nearest_level_and_halves_the_size():
-    values = torch.randn(CACHED_BLOCKS + 3, BLOCK, generator=torch.Generator().manual_seed(1))
+    values = torch.randn(CPU_BLOCKS_PER_SLICE + 3, BLOCK, generator=torch.Generator().manual_seed(1))
     values[1] = 0
     residual = values.clone()
     decoded = torch.empty_like(values)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from support.fleet import Fleet, PeerProcess
 from support.forked import COLD
-from support.leftovers import is_idle, nothing_left, wait_gone
+from support.leftovers import assert_nothing_left_behind, is_idle, wait_until_exited
 from support.light import LightJob
 from support.ranks import machine_dirs
 
@@ -67,9 +67,9 @@ def machines() -> Iterator[Callable[[int], list[Path]]]:
 
     yield make
     try:
-        wait_gone(created, 5.0)
+        wait_until_exited(created, 5.0)
         for directory in created:
-            nothing_left(directory)
+            assert_nothing_left_behind(directory)
     finally:
         for directory in created:
             shutil.rmtree(directory, ignore_errors=True)

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.fleet import PeerProcess
-from support.leftovers import living, wait_gone
+from support.leftovers import running_pids, wait_until_exited
 from support.light import ROOT, LightJob, LightRank, repeated
 
 from frogzmq.client import Client
@@ -32,7 +32,7 @@ def wait_for_last_rank(me: LightRank, scenario: str) -> tuple[str, str, float]:
     group = me.join()
     me.all_reduce(group, np.ones(10, np.float32)).wait()
     if me.rank == me.size - 1:
-        me.say("ready")
+        me.report("ready")
         if scenario == "exit handler":
             atexit.register(group.close)
         elif scenario == "interrupt":
@@ -40,12 +40,12 @@ def wait_for_last_rank(me: LightRank, scenario: str) -> tuple[str, str, float]:
         elif scenario == "in the op":
             data = np.ones(10, np.float32)
             me.all_reduce(group, data).wait()
-            me.say("waiting")
+            me.report("waiting")
             me.all_reduce(group, data).wait()
         raise ValueError("label 7 of batch 5 is out of range")
     if scenario == "in the op":
         me.all_reduce(group, np.ones(10, np.float32)).wait()
-        me.say("waiting")
+        me.report("waiting")
         me.pause()
         me.all_reduce(group, np.ones(10, np.float32)).wait()  # The last rank already contributed to this one.
     return me.error_of(lambda: me.all_reduce(group, np.ones(10, np.float32)).wait())
@@ -93,9 +93,9 @@ def test_an_interrupt_reaches_remote_ranks(
 
 def forms_a_group(me: LightRank) -> tuple[str, str, float]:
     if me.rank == 1:
-        me.say("late")
+        me.report("late")
         me.pause()
-    me.say("joining")
+    me.report("joining")
     return me.error_of(me.join)
 
 
@@ -173,7 +173,7 @@ def test_ranks_exit_with_their_launcher_and_the_next_launch_works(
     launcher.kill()
     launcher.wait()
     deadline = time.monotonic() + LIMIT_S
-    while set(ranks) & set(living([runtime_dir])):
+    while set(ranks) & set(running_pids([runtime_dir])):
         assert time.monotonic() < deadline, (out / "log").read_text()
         time.sleep(0.02)
     # Each rank either notices the launcher's death itself or fails because the other rank exited.
@@ -181,7 +181,7 @@ def test_ranks_exit_with_their_launcher_and_the_next_launch_works(
     time.sleep([0.0, 0.9, 1.0, 1.1, 1.2][run % 5])  # Race with the idle shutdown of the first job's peer.
     launcher, out = launch(tmp_path, runtime_dir, 25)
     assert launcher.wait(30) == 0, (out / "log").read_text()
-    wait_gone([runtime_dir], 5.0)
+    wait_until_exited([runtime_dir], 5.0)
 
 
 def test_client_that_reaches_an_exiting_peer_gets_a_new_peer(machines: Machines) -> None:
@@ -232,8 +232,8 @@ def test_rank_interrupted_while_starting_its_peer_leaves_no_process(
         assert rank.stdout is not None
         assert rank.stdout.readline() == b"started\n"
         deadline = time.monotonic() + 10
-        while not set(living([runtime_dir])) - {rank.pid}:
+        while not set(running_pids([runtime_dir])) - {rank.pid}:
             assert time.monotonic() < deadline
             time.sleep(0.005)
         rank.send_signal(signal.SIGINT)
-        wait_gone([runtime_dir], 5.0)
+        wait_until_exited([runtime_dir], 5.0)

@@ -23,7 +23,7 @@ def many_ops(me: LightRank, count: int, nbytes: int, base: int) -> int:
         me.all_reduce(group, data).wait()
         expected = me.size * (base + i) + sum(range(me.size))
         assert (data == expected).all(), (i, data[0], expected)
-        me.say(f"op {i}.")
+        me.report(f"op {i}.")
     group.close()
     return count
 
@@ -104,7 +104,7 @@ def small_ops(me: LightRank, warmup_ops: int, measured_ops: int) -> None:
         for _ in range(count):
             me.all_reduce(group, data).wait()
             data[:] = 1
-        me.say("done")
+        me.report("done")
         me.pause()
     group.close()
 
@@ -130,7 +130,7 @@ def post_and_exit(me: LightRank) -> None:
     group = me.join()
     ops = [me.all_reduce(group, np.ones(400_000, np.float32)) for _ in range(4)]
     ops[0].wait()
-    me.say("posted")
+    me.report("posted")
     me.pause()
 
 

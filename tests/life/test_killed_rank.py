@@ -22,7 +22,7 @@ def between_ops(me: LightRank) -> tuple[str, str, float]:
         data = np.full(1000, me.rank + i, np.float32)
         me.all_reduce(group, data).wait()
         assert (data == sum(range(me.size)) + me.size * i).all()
-    me.say("idle")
+    me.report("idle")
     me.pause()
 
     def next_op() -> None:
@@ -44,18 +44,18 @@ def during_an_op(me: LightRank, nbytes: int) -> tuple[str, str, float]:
         def send_and_stop_after_post(datagram: bytes) -> None:
             send(datagram)
             if datagram[0] == 4:  # POST
-                me.say("posted")
+                me.report("posted")
                 me.pause()
 
         me.client.connection.send = send_and_stop_after_post
     else:
-        me.say("posted")
+        me.report("posted")
     return me.error_of(lambda: me.all_reduce(group, data).wait())
 
 
 def while_running(me: LightRank, nbytes: int) -> tuple[str, str, float]:
     group = me.join()
-    me.say("running")
+    me.report("running")
 
     def reduce_forever() -> None:
         for i in range(1_000_000):
@@ -70,14 +70,14 @@ def before_first_use(me: LightRank) -> tuple[str, str, float]:
     group = me.join()
     me.barrier(group)
     subgroup = me.join("second")
-    me.say("idle")
+    me.report("idle")
     me.pause()
     return me.error_of(lambda: me.all_reduce(subgroup, np.ones(10, np.float32)).wait())
 
 
 def while_a_group_forms(me: LightRank) -> tuple[str, str, float]:
     me.barrier(me.join())
-    me.say("idle")
+    me.report("idle")
     if me.rank == 1:
         me.pause()
     return me.error_of(lambda: me.join("second"))

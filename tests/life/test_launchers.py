@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from support.leftovers import wait_gone
+from support.leftovers import wait_until_exited
 from support.light import repeated
 from support.torchrun import Torchrun, free_port
 
@@ -64,8 +64,8 @@ def test_interrupted_in_the_middle_of_an_op(tmp_path: Path, machines: Machines, 
         time.sleep(0.05 * (run % 10))
         job.signal(signal.SIGINT, [0])
         # The launcher's own exit is up to torch.
-        wait_gone([runtime_dirs[0]], INTERRUPT_EXIT_S, but=[job.launchers[0].pid])
-        wait_gone([runtime_dirs[1]], 10.0, but=[job.launchers[1].pid])
+        wait_until_exited([runtime_dirs[0]], INTERRUPT_EXIT_S, ignore=[job.launchers[0].pid])
+        wait_until_exited([runtime_dirs[1]], 10.0, ignore=[job.launchers[1].pid])
         assert all(job.exit_codes(30)), job.text()
         assert "interrupted" in job.text(1)
         assert "rank 0" in job.text(1) or "rank 1" in job.text(1)
@@ -78,7 +78,7 @@ def test_interrupted_during_init_process_group(tmp_path: Path, machines: Machine
         job.wait("started")
         time.sleep(1.0)  # rank 0 is in init_process_group
         job.signal(signal.SIGINT, [0])
-        wait_gone(runtime_dirs, INTERRUPT_EXIT_S)
+        wait_until_exited(runtime_dirs, INTERRUPT_EXIT_S)
 
 
 @repeated(20, 0)
@@ -87,6 +87,6 @@ def test_interrupted_while_idle(tmp_path: Path, machines: Machines, nproc: int, 
     with Torchrun(tmp_path, runtime_dirs, nproc, free_port(), "idle", 21) as job:
         job.wait("idle")
         job.signal(signal.SIGINT, [0])
-        wait_gone([runtime_dirs[0]], INTERRUPT_EXIT_S)
+        wait_until_exited([runtime_dirs[0]], INTERRUPT_EXIT_S)
         job.signal(signal.SIGINT, [1])
-        wait_gone([runtime_dirs[1]], INTERRUPT_EXIT_S)
+        wait_until_exited([runtime_dirs[1]], INTERRUPT_EXIT_S)

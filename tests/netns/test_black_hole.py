@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from support.fabrics import Result, ZmqFabric
 from support.fleet import Fleet, PeerProcess
-from support.machines import check_sum, start_peers
+from support.machines import check_all_reduce, start_peers
 from support.nets import Net, nets_unavailable_reason
 
 from frogzmq.errors import PeerUnreachable
@@ -74,7 +74,7 @@ def test_mtu_black_hole_is_diagnosed_and_tcp_mss_fixes_it(net: Net, tmp_path: Pa
         for peer in peers:
             peer.stop()
         config = "tcp_mss = 1180"
-        check_sum(start_peers(fleet, net, {"a": config, "b": config}), 250_000)
+        check_all_reduce(start_peers(fleet, net, {"a": config, "b": config}), 250_000)
 
 
 def test_idle_connections_dropped_by_a_router_are_reopened(net: Net, tmp_path: Path) -> None:

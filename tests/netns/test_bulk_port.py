@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from support.commands import frogzmq
 from support.fleet import Fleet, PeerProcess
-from support.machines import check_sum, start_peers
+from support.machines import check_all_reduce, start_peers
 from support.nets import Net, lan_of_three
 
 pytestmark = pytest.mark.netns
@@ -78,10 +78,10 @@ def plaintext_targets(peer: PeerProcess) -> set[str]:
 def all_reduce_until(peers: list[PeerProcess], condition: Callable[[], bool]) -> None:
     """Repeat exact all-reduces until ``condition()``. The first may finish before the bulk port connects."""
     deadline = time.monotonic() + 75
-    check_sum(peers, 3_000_000)
+    check_all_reduce(peers, 3_000_000)
     while not condition():
         assert time.monotonic() < deadline, [fallback_reasons(peer) for peer in peers]
-        check_sum(peers, 3_000_000)
+        check_all_reduce(peers, 3_000_000)
 
 
 def test_tensors_are_sent_in_plaintext_only_if_both_machines_opt_in(net: Net, tmp_path: Path) -> None:
@@ -145,6 +145,6 @@ def test_message_with_too_many_frames_counts_as_one_invalid_message(net: Net, tm
         deadline = time.monotonic() + 60
         while not a.peek()["fabric"]["bulk"]["garbage"]:
             assert time.monotonic() < deadline
-            check_sum([a, b], 300_000)
+            check_all_reduce([a, b], 300_000)
         assert a.peek()["fabric"]["bulk"]["garbage"] == 1
         assert fallback_reasons(b)["a"] == "", "the invalid message must not close the other connections"

@@ -19,7 +19,7 @@ from support.fleet import Fleet, PeerProcess
 from support.machines import (
     SHORT_FAILURE_TIMEOUT,
     SHORT_REACH_TIMEOUT,
-    check_sum,
+    check_all_reduce,
     join_errors,
     route_types,
     start_peers,
@@ -50,7 +50,7 @@ def test_one_open_direction_suffices_and_the_error_names_both_if_none_is_open(
     net.block_inbound("b")
     with Fleet(tmp_path) as fleet:
         peers = start_peers(fleet, net, {"a": "", "b": ""})
-        snapshots = check_sum(peers, 2_000_000)
+        snapshots = check_all_reduce(peers, 2_000_000)
         assert (route_types(snapshots[0]), route_types(snapshots[1])) == ({"b": "called"}, {"a": "direct"})
     net.block_inbound("a")
     (tmp_path / "again").mkdir()
@@ -72,7 +72,7 @@ def test_one_forwarded_port_suffices_to_reach_a_virtual_machine(net: Net, tmp_pa
     net.block_inbound("other")  # Otherwise, the virtual machine's outbound connection would be enough.
     with Fleet(tmp_path) as fleet:
         peers = start_peers(fleet, net, {"other": "", "wsl": 'advertise = ["192.168.1.3:7000"]'})
-        snapshots = check_sum(peers, 2_000_000)
+        snapshots = check_all_reduce(peers, 2_000_000)
         assert (route_types(snapshots[0]), route_types(snapshots[1])) == (
             {"wsl": "direct"},
             {"other": "called"},
@@ -95,7 +95,7 @@ def test_containers_with_the_same_address_on_two_hosts_connect(net: Net, tmp_pat
     with Fleet(tmp_path) as fleet:
         config = [f'advertise = ["10.2.0.{number + 1}"]' for number in range(2)]
         peers = start_peers(fleet, net, {"box0": config[0], "box1": config[1]})
-        snapshots = check_sum(peers, 1_000_000)
+        snapshots = check_all_reduce(peers, 1_000_000)
         assert (route_types(snapshots[0]), route_types(snapshots[1])) == (
             {"box1": "direct"},
             {"box0": "direct"},
@@ -104,7 +104,7 @@ def test_containers_with_the_same_address_on_two_hosts_connect(net: Net, tmp_pat
     # Without `advertise`, box1 announces its private address, which is also box0's own address.
     with Fleet(tmp_path / "again") as fleet:
         peers = start_peers(fleet, net, {"box0": config[0], "box1": ""})
-        snapshots = check_sum(peers, 1000)
+        snapshots = check_all_reduce(peers, 1000)
         assert (route_types(snapshots[0]), route_types(snapshots[1])) == (
             {"box1": "called"},
             {"box0": "direct"},
@@ -127,7 +127,7 @@ def test_cloud_vm_is_reachable_only_if_it_advertises_its_public_address(net: Net
     (tmp_path / "again").mkdir()
     with Fleet(tmp_path / "again") as fleet:
         peers = start_peers(fleet, net, {"home": "", "vm": 'bind = "0.0.0.0"\nadvertise = ["198.51.100.9"]'})
-        snapshots = check_sum(peers, 1_000_000)
+        snapshots = check_all_reduce(peers, 1_000_000)
         assert (route_types(snapshots[0]), route_types(snapshots[1])) == (
             {"vm": "direct"},
             {"home": "called"},
@@ -144,10 +144,10 @@ def test_ipv4_only_and_ipv6_only_machines_need_a_dual_stack_relay(net: Net, tmp_
         for text in join_errors([ipv4, ipv6]):
             assert "only IPv4" in text
             assert "only IPv6" in text
-        assert route_types(check_sum([ipv4, dual], 1000)[0])["dual"] == "direct"
-        assert route_types(check_sum([ipv6, dual], 1000)[0])["dual"] == "direct"
+        assert route_types(check_all_reduce([ipv4, dual], 1000)[0])["dual"] == "direct"
+        assert route_types(check_all_reduce([ipv6, dual], 1000)[0])["dual"] == "direct"
         # The dual-stack machine is now known to both, and acts as their relay.
-        assert "relayed" in route_types(check_sum([ipv4, ipv6], 1000)[0]).values()
+        assert "relayed" in route_types(check_all_reduce([ipv4, ipv6], 1000)[0]).values()
 
 
 def create_two_homes(net: Net) -> None:
@@ -177,7 +177,7 @@ def test_two_machines_behind_nat_need_a_relay(net: Net, tmp_path: Path) -> None:
     with Fleet(tmp_path / "again") as fleet:
         peers = start_peers(fleet, net, {"home0": "", "home1": "", "public": ""})
         pair_with_public_machine(net, peers)
-        snapshots = check_sum(peers[:2], 1_000_000)
+        snapshots = check_all_reduce(peers[:2], 1_000_000)
         assert (route_types(snapshots[0])["home1"], route_types(snapshots[1])["home0"]) == (
             "relayed",
             "relayed",
@@ -195,7 +195,7 @@ def test_suspended_peer_learns_that_it_was_declared_failed_and_reconnects(
     with Fleet(tmp_path) as fleet:
         peers = start_peers(fleet, net, {"home0": "", "home1": "", "public": ""}, SHORT_FAILURE_TIMEOUT)
         pair_with_public_machine(net, peers)
-        assert "relayed" in route_types(check_sum(peers, 100_000)[0]).values()
+        assert "relayed" in route_types(check_all_reduce(peers, 100_000)[0]).values()
         fabric = ZmqFabric([0, 1, 2], Mode.AUTO, Order.MACHINE, peers)
         barrier = Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))
         assert not any(fabric.run([(barrier, b"")] * 3))
@@ -208,7 +208,7 @@ def test_suspended_peer_learns_that_it_was_declared_failed_and_reconnects(
         deadline = time.monotonic() + 60
         while True:  # Each peer may need a moment to detect that a link has failed.
             try:
-                check_sum(peers, 100_000)
+                check_all_reduce(peers, 100_000)
                 break
             except AssertionError:
                 assert time.monotonic() < deadline, fleet.logs()

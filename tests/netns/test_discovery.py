@@ -91,7 +91,7 @@ def test_known_host_is_dialed_at_the_addresses_from_a_launcher(net: Net, tmp_pat
         time.sleep(1.5)  # The peer polls its known hosts once per second.
         assert [row["state"] for row in a.peek()["peers"]] == ["down"]
         with a.local() as launcher:
-            launcher.say(join)
+            launcher.send_json(join)
             assert wait_up(a, 30) == "tcp://10.5.9.2:29650"
 
 

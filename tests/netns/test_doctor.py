@@ -12,7 +12,7 @@ import pytest
 from support.commands import frogzmq
 from support.fabrics import ZmqFabric
 from support.fleet import Fleet
-from support.machines import check_sum, start_peers
+from support.machines import check_all_reduce, start_peers
 from support.nets import Net, nets_unavailable_reason
 
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
@@ -48,7 +48,7 @@ def test_doctor_reports_routes_clock_skew_and_an_mtu_black_hole(net: Net, tmp_pa
         short_timeout = "\nfrom frogzmq.daemon.bandwidth import path_check\npath_check.CHECK_TIMEOUT_S = 3.0"
         a = start_peers(fleet, net, {"a": ""}, short_timeout)[0]
         b = start_peers(fleet, net, {"b": ""}, skewed_clock)[0]
-        check_sum([a, b], 100_000)
+        check_all_reduce([a, b], 100_000)
         a.wait_for(lambda snapshot: snapshot["peers"][0]["skew_s"] is not None)
         output = frogzmq(a.runtime_dir, "doctor", "b")
         assert "its clock is 26h 00m behind" in output

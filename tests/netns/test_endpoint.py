@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from support.launchers import Machine, until
-from support.leftovers import wait_gone
-from support.netns import Lan, _ip, refusal
+from support.leftovers import wait_until_exited
+from support.netns import Lan, _ip, netns_unavailable_reason
 
 pytestmark = [pytest.mark.netns, pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -27,8 +27,8 @@ RANK = "import os; print('rank', os.environ['RANK'], 'of', os.environ['WORLD_SIZ
 @pytest.fixture
 def lan() -> Iterator[Lan]:
     """Two machines. The first has two addresses, and host names for one of them."""
-    if refusal():
-        pytest.skip(refusal())
+    if netns_unavailable_reason():
+        pytest.skip(netns_unavailable_reason())
     with Lan(2) as lan:
         _ip("-n", lan.name(0), "address", "add", f"{SECOND_ADDRESS}/24", "dev", "eth0")
         lan.names[lan.address(0)] = "spare-box.tail1234.example.net spare-box"
@@ -67,8 +67,8 @@ def time_job_start(lan: Lan, directory: Path, endpoint: str) -> float:
         until("both ranks", 60, lambda: all("of 2" in machine.text for machine in machines), machines)
         elapsed_s = time.monotonic() - start_time
         for machine in machines:
-            assert machine.launchers[0].wait(60) == 0, machine.story
-        wait_gone([machine.runtime for machine in machines], 20)
+            assert machine.launchers[0].wait(60) == 0, machine.diagnostics
+        wait_until_exited([machine.runtime for machine in machines], 20)
         return elapsed_s
     finally:
         for machine in machines:

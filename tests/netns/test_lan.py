@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 from support.fabrics import ZmqFabric
 from support.fleet import ROOT, Fleet
-from support.netns import Lan, refusal
+from support.netns import Lan, netns_unavailable_reason
 from support.reference import reference
 
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
@@ -43,8 +43,8 @@ dist.destroy_process_group()
 
 @pytest.fixture(autouse=True)
 def _skip_if_unavailable() -> None:
-    if refusal():
-        pytest.skip(refusal())
+    if netns_unavailable_reason():
+        pytest.skip(netns_unavailable_reason())
 
 
 @pytest.fixture

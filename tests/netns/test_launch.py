@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from support.launchers import Machine, until
-from support.leftovers import wait_gone
+from support.leftovers import wait_until_exited
 from support.netns import Lan
 
 pytestmark = [pytest.mark.netns, pytest.mark.torch, pytest.mark.soak, pytest.mark.timeout(400)]
@@ -80,14 +80,14 @@ def test_same_command_on_three_machines_trains_without_a_tcp_store(
     )
     machines[2].run(*arguments)
     until("training", 200, lambda: len(list(tmp_path.glob("running.*"))) == 3, machines)
-    assert [machine.strangers() for machine in machines] == [[], [], []]
+    assert [machine.other_listeners() for machine in machines] == [[], [], []]
     (tmp_path / "go").touch()
     for machine in machines:
-        assert machine.launchers[0].wait(120) == 0, machine.story
+        assert machine.launchers[0].wait(120) == 0, machine.diagnostics
         for rank, name in enumerate(["alpha", "beta", "gamma"]):
             assert f"rank {rank} on {name}: done" in machine.text
         assert f"[{machine.number}] passed with 3 ranks" in machine.text
-    wait_gone([machine.runtime for machine in machines], 20)
+    wait_until_exited([machine.runtime for machine in machines], 20)
 
 
 ELASTIC = """
@@ -176,7 +176,7 @@ def test_failed_machine_rejoins_a_torchrun_job(elastic: ElasticJob, tmp_path: Pa
     elastic.start(0)
     elastic.start(1)
     elastic.wait_for_step(2, 150)
-    assert [machine.strangers() for machine in elastic.machines] == [[], []]
+    assert [machine.other_listeners() for machine in elastic.machines] == [[], []]
     peer_pid = (elastic.machines[0].runtime / "peer.lock").read_text()
     elastic.machines[1].cut_power()
     elastic.start(1)
@@ -184,7 +184,7 @@ def test_failed_machine_rejoins_a_torchrun_job(elastic: ElasticJob, tmp_path: Pa
     assert (elastic.machines[0].runtime / "peer.lock").read_text() == peer_pid
     (tmp_path / "stop").touch()
     for machine in elastic.machines:
-        assert machine.launchers[-1].wait(120) == 0, machine.story
+        assert machine.launchers[-1].wait(120) == 0, machine.diagnostics
 
 
 @pytest.mark.usefixtures("exhaustive")

@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 from support.accounts import Account, account, eventually
-from support.netns import CLONE_NEWNET, Lan, refusal
+from support.netns import CLONE_NEWNET, Lan, netns_unavailable_reason
 
 from frogzmq.cli.query import PeerQuery
 
@@ -65,8 +65,8 @@ class PairedMachine:
 
 @pytest.fixture
 def machines() -> Iterator[list[PairedMachine]]:
-    if refusal():
-        pytest.skip(refusal())
+    if netns_unavailable_reason():
+        pytest.skip(netns_unavailable_reason())
     with Lan(4) as lan, ExitStack() as stack:
         machines = [PairedMachine(stack.enter_context(account()), lan, number) for number in range(4)]
         for machine in machines[1:]:

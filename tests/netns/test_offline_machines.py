@@ -56,17 +56,17 @@ class MostlyOfflineCluster:
         unplugged = ", ".join(address(number) for number in self.silent)
         net.nft("there", f"add rule inet hole in iifname w1b ip daddr {{ {unplugged} }} drop")
 
-        self.runtime_dirs = [fleet.folder / f"known{number}" for number in range(count)]
-        for directory in [*self.runtime_dirs, fleet.folder / "here"]:
+        self.runtime_dirs = [fleet.directory / f"known{number}" for number in range(count)]
+        for directory in [*self.runtime_dirs, fleet.directory / "here"]:
             directory.mkdir(mode=0o700)
-        own_key = frogzmq(fleet.folder / "here", "keygen").strip()
+        own_key = frogzmq(fleet.directory / "here", "keygen").strip()
         keys = []
         for directory in self.runtime_dirs:
             keys.append(frogzmq(directory, "keygen").strip())
             frogzmq(directory, "allow", own_key, "--name", "here")
         for peer in [self.start(number) for number in (0, 1, *self.silent)]:
             deadline = time.monotonic() + 100
-            while not peer.answers():
+            while not peer.accepts_connections():
                 assert time.monotonic() < deadline, peer.text()
                 time.sleep(0.1)
         peer_list = ", ".join(f'"tcp://{address(number)}:{PORT}/{key}"' for number, key in enumerate(keys))
@@ -74,7 +74,7 @@ class MostlyOfflineCluster:
             before=net.setns_code("here"),
             name="here",
             config=f"peers = [{peer_list}]",
-            runtime_dir=fleet.folder / "here",
+            runtime_dir=fleet.directory / "here",
         )
 
     def start(self, number: int) -> PeerProcess:

@@ -60,7 +60,9 @@ def test_membership_changes_restart_no_process(
     until("beta rejoins", 60, lambda: "members 3" in beta.text.partition("with a new one")[2], machines)
     alpha.cut_power()
     (tmp_path / "train.py.hurry").touch()
-    assert [machine.launchers[0].wait(120) for machine in (beta, gamma)] == [0, 0], beta.story + gamma.story
+    assert [machine.launchers[0].wait(120) for machine in (beta, gamma)] == [0, 0], (
+        beta.diagnostics + gamma.diagnostics
+    )
     assert [machine.text.count("started\n") for machine in machines] == [1, 1, 1]
     (first,), (second,) = (re.findall(r"parameters \S+", machine.text) for machine in (beta, gamma))
     assert first == second

@@ -14,7 +14,7 @@ import pytest
 import zmq
 from support.commands import frogzmq
 from support.fleet import ROOT, Fleet
-from support.machines import SHORT_REACH_TIMEOUT, check_sum, join_errors, route_types, start_peers
+from support.machines import SHORT_REACH_TIMEOUT, check_all_reduce, join_errors, route_types, start_peers
 from support.nets import Net, lan_of_three
 
 from frogzmq.keys.keys import read_token
@@ -37,7 +37,7 @@ def test_wrong_key_is_reported_on_both_sides_and_does_not_affect_other_peers(
         texts: list[str] = []
         thread = threading.Thread(target=lambda: texts.extend(join_errors([a, b], identities=identities)))
         thread.start()
-        assert route_types(check_sum([a, c], 100_000)[0])["c"]
+        assert route_types(check_all_reduce([a, c], 100_000)[0])["c"]
         thread.join(40)
         assert len(texts) == 2
         for text in texts:
@@ -108,7 +108,7 @@ def test_random_bytes_pickles_and_used_tokens_from_unknown_peers_reach_no_handle
         a, b = start_peers(fleet, net, {"a": "", "b": ""})
         token = frogzmq(a.runtime_dir, "invite").strip()
         frogzmq(b.runtime_dir, "join", token, on=partial(net.command, "b"))
-        check_sum([a, b], 300_000)
+        check_all_reduce([a, b], 300_000)
         before = a.peek()
         marker = tmp_path / "proof"
         arguments = [sys.executable, "-c", ATTACK, "10.4.0.1", token, str(marker)]
@@ -116,7 +116,7 @@ def test_random_bytes_pickles_and_used_tokens_from_unknown_peers_reach_no_handle
             net.command("c", arguments), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT
         )
         while attack.poll() is None:
-            check_sum([a, b], 300_000)
+            check_all_reduce([a, b], 300_000)
         assert attack.communicate()[0].strip() == "[]", "an unknown peer received a reply"
         after = a.peek()
         assert not marker.exists()

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.reference import level
+from support.reference import reduce_in_order
 from support.samples import cell_id, cells, sample
 
 from frogzmq.errors import WireError
@@ -38,7 +38,9 @@ def test_reduction_matches_reference(case, numel):
     for num_inputs in range(2, count + 1):
         out = np.full(numel * dtype.itemsize, 0xA5, np.uint8)
         reduce_into(out, inputs[:num_inputs], dtype, op, divide_by)
-        assert out.tobytes() == level(inputs[:num_inputs], dtype, op, divide_by).tobytes(), num_inputs
+        assert out.tobytes() == reduce_in_order(inputs[:num_inputs], dtype, op, divide_by).tobytes(), (
+            num_inputs
+        )
 
 
 @settings(max_examples=200)
@@ -48,7 +50,7 @@ def test_result_is_independent_of_aliasing_and_alignment(data):
     count = data.draw(st.integers(2, 5))
     numel = data.draw(st.integers(1, 300))
     inputs = [sample(dtype, numel, data.draw(st.integers(0, 1 << 30))) for _ in range(count)]
-    expected = level(inputs, dtype, op, count if op == ReduceOp.AVG else 0)
+    expected = reduce_in_order(inputs, dtype, op, count if op == ReduceOp.AVG else 0)
     copies = [misaligned(x, data.draw(st.integers(0, 17))) for x in inputs]
     out_index = data.draw(st.integers(0, count))
     out = (
@@ -67,7 +69,7 @@ def test_result_is_independent_of_aliasing_and_alignment(data):
 def test_output_may_alias_any_input_across_blocks(name, out_index):
     dtype = dtype_of(name)
     inputs = [sample(dtype, MULTI_BLOCK_NUMEL, seed) for seed in range(4)]
-    expected = level(inputs, dtype, ReduceOp.SUM)
+    expected = reduce_in_order(inputs, dtype, ReduceOp.SUM)
     reduce_into(inputs[out_index], inputs, dtype, ReduceOp.SUM)
     assert np.array_equal(inputs[out_index], expected)
 
@@ -149,7 +151,7 @@ def test_average_matches_true_division_including_subnormals(name, divisor):
     for num_inputs in (1, 2):
         out = np.empty_like(inputs[0])
         reduce_into(out, inputs[:num_inputs], dtype, ReduceOp.AVG, divisor)
-        assert out.tobytes() == level(inputs[:num_inputs], dtype, ReduceOp.AVG, divisor).tobytes()
+        assert out.tobytes() == reduce_in_order(inputs[:num_inputs], dtype, ReduceOp.AVG, divisor).tobytes()
 
 
 @pytest.mark.parametrize("name", [dtype.name for dtype in DTYPES.values() if dtype.kind == "int"])

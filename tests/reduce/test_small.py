@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
-from support.reference import level
+from support.reference import reduce_in_order
 from support.samples import cell_id, cells, sample
 
 from frogzmq.reduce.kernels import small_kernel
@@ -27,7 +27,7 @@ def test_reduction_matches_reference(case):
         for numel in (1, 2, 7, 1000):
             inputs = [sample(dtype, numel, seed) for seed in range(count)]
             before = [x.tobytes() for x in inputs]
-            assert kernel(inputs) == level(inputs, dtype, op, divide_by).tobytes(), (count, numel)
+            assert kernel(inputs) == reduce_in_order(inputs, dtype, op, divide_by).tobytes(), (count, numel)
             assert [x.tobytes() for x in inputs] == before, "an input was modified"
 
 

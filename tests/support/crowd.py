@@ -24,60 +24,67 @@ from frogzmq.workbench.simulator.network import LinkModel, SimNetwork
 from frogzmq.workbench.simulator.world import World
 
 TIMEOUT_S = 20.0
-LARGE = INLINE_BYTES * 2
+LARGE_BYTES = INLINE_BYTES * 2
 
 
 @dataclass
-class Seat:
+class SimRank:
     """The state of one rank in one group."""
 
     peer: SimPeer
     join: JoinGroup
-    asked: bool = False
+    join_requested: bool = False
     joined: bool = False
     left: bool = False
     errors: list[effects.Fail] = field(default_factory=list)
     seq: int = 0
     inputs: dict[int, bytes] = field(default_factory=dict)
     results: dict[int, bytes | None] = field(default_factory=dict)
-    starts: int = 0
+    peer_instance: int = 0
     """The instance of its machine's peer that the rank joined, as a count of that peer's starts."""
 
     @property
-    def here(self) -> bool:
+    def is_active(self) -> bool:
         """Whether the rank has asked to join, has not left, and its peer is still running."""
-        return self.asked and not self.left and self.peer.alive and self.peer.starts == self.starts
+        return (
+            self.join_requested
+            and not self.left
+            and self.peer.alive
+            and self.peer.starts == self.peer_instance
+        )
 
     @property
-    def runs(self) -> bool:
+    def can_call(self) -> bool:
         """Whether the rank may call operations."""
-        return self.here and self.joined and not self.errors
+        return self.is_active and self.joined and not self.errors
 
 
-class CrowdPeer(SimPeer):
+class RecordingPeer(SimPeer):
     """A simulated peer that records the messages it sends, so that a test can replay them."""
 
     cluster: Any
 
     def post(self, endpoint: str, message: Message, *, reply_link: str = "") -> None:
-        cluster: Crowd = self.cluster
-        cluster.said.append(lambda: super(CrowdPeer, self).post(endpoint, message, reply_link=reply_link))
+        cluster: MultiGroupCluster = self.cluster
+        cluster.replays.append(
+            lambda: super(RecordingPeer, self).post(endpoint, message, reply_link=reply_link)
+        )
         super().post(endpoint, message, reply_link=reply_link)
 
 
-class CrowdMessages(SimMessages):
+class MultiGroupMessages(SimMessages):
     """Point-to-point messages between ranks, for any number of groups."""
 
     def __init__(self, crowd: Any) -> None:
         super().__init__(crowd)
-        self.crowd: Crowd = crowd
+        self.multi_group_cluster: MultiGroupCluster = crowd
         self.counts: dict[tuple[object, ...], int] = {}
 
     def _next(self, *counter: object) -> int:
         self.counts[counter] = self.counts.get(counter, 0) + 1
         return self.counts[counter]
 
-    def send(self, sim_rank: Seat, dst: int, size: int, withhold: bool) -> None:
+    def send(self, sim_rank: SimRank, dst: int, size: int, withhold: bool) -> None:
         gid = GroupId(bytes.fromhex(sim_rank.join.gid))
         key = events.MessageKey(
             gid, sim_rank.join.rank, dst, self._next("sent", gid, sim_rank.join.rank, dst)
@@ -86,7 +93,7 @@ class CrowdMessages(SimMessages):
             sim_rank.peer.driver.messages.put(key, bytes(size))
         sim_rank.peer.event(events.MessagePosted(key, 0, "uint8", size, not withhold))
 
-    def receive(self, sim_rank: Seat, src: int, size: int) -> None:
+    def receive(self, sim_rank: SimRank, src: int, size: int) -> None:
         gid = GroupId(bytes.fromhex(sim_rank.join.gid))
         rank = sim_rank.join.rank
         n = self._next("received", gid, rank)
@@ -94,8 +101,11 @@ class CrowdMessages(SimMessages):
 
     def supply_data(self, key: events.MessageKey) -> None:
         """Supply the payload of a message that was only announced. Payloads are all zeros here."""
-        for sim_rank in self.crowd.seats.values():
-            if sim_rank.runs and (GroupId(bytes.fromhex(sim_rank.join.gid)), sim_rank.join.rank) == key[:2]:
+        for sim_rank in self.multi_group_cluster.ranks.values():
+            if (
+                sim_rank.can_call
+                and (GroupId(bytes.fromhex(sim_rank.join.gid)), sim_rank.join.rank) == key[:2]
+            ):
                 messages = (
                     sim_rank.peer.core.groups[key.gid].messages
                     if key.gid in sim_rank.peer.core.groups
@@ -120,30 +130,30 @@ class CrowdMessages(SimMessages):
             peer.schedule(1e-5, lambda: peer.event(events.MessageCopied(gid, rank, effect.receive_number)))
 
 
-class Crowd:
+class MultiGroupCluster:
     """Implements the cluster interface that ``SimPeer`` needs, for any number of groups."""
 
     def __init__(self, names: str, seed: str) -> None:
         self.world = World(seed)
         self.network = SimNetwork(self.world, LinkModel(delay_s=0.002, jitter_s=0.001))
         self.checks = True
-        self.messages = CrowdMessages(self)
-        self.seats: dict[tuple[GroupId, int, str], Seat] = {}
-        self.said: list[Callable[[], None]] = []
+        self.messages = MultiGroupMessages(self)
+        self.ranks: dict[tuple[GroupId, int, str], SimRank] = {}
+        self.replays: list[Callable[[], None]] = []
         """One callback per message sent between machines. Calling it sends that message again."""
         self.on_process_message: Callable[[SimPeer, effects.SendToProcess], None] = lambda peer, effect: None
         self.peers: dict[str, SimPeer] = {}
         self._num_groups = 0
         for name in names:
             peer = PeerId(blake3(name.encode()).hexdigest()[:16])
-            self.peers[name] = CrowdPeer(self, name, peer, CoreSettings())  # type: ignore[arg-type]
+            self.peers[name] = RecordingPeer(self, name, peer, CoreSettings())  # type: ignore[arg-type]
 
     def peer_at(self, endpoint: str) -> SimPeer | None:
         """Return the peer that listens on ``endpoint``."""
         return self.peers.get(endpoint.removeprefix("tcp://").partition(":")[0])
 
     # ---------------------------------------------------------------------- ranks
-    def party(self, machines: str, options: GroupOptions | None = None) -> list[Seat]:
+    def new_group(self, machines: str, options: GroupOptions | None = None) -> list[SimRank]:
         """Create the ranks of a new group, one per machine name in the string, without joining yet.
 
         A test can alter each rank's ``join`` request before calling ``request_join``.
@@ -163,27 +173,29 @@ class Crowd:
                 options=options or GroupOptions(),
                 members=members,
             )
-            sim_ranks.append(Seat(self.peers[name], join))
-            self.seats[gid, rank, name] = sim_ranks[-1]
+            sim_ranks.append(SimRank(self.peers[name], join))
+            self.ranks[gid, rank, name] = sim_ranks[-1]
         return sim_ranks
 
     def member(self, rank: int, name: str) -> Member:
         """Return the member table entry for ``rank`` on machine ``name``."""
         return Member(rank=rank, pid=1000 + rank, host=name, who=self.peers[name].me)
 
-    def enter(self, sim_rank: Seat) -> None:
+    def request_join(self, sim_rank: SimRank) -> None:
         """Send the rank's join request to its peer."""
-        sim_rank.asked = True
-        sim_rank.starts = sim_rank.peer.starts
-        sim_rank.peer.event(events.RankJoined(ConnId(len(self.seats)), sim_rank.join))
+        sim_rank.join_requested = True
+        sim_rank.peer_instance = sim_rank.peer.starts
+        sim_rank.peer.event(events.RankJoined(ConnId(len(self.ranks)), sim_rank.join))
 
-    def leave(self, sim_rank: Seat, *, clean: bool) -> None:
+    def leave(self, sim_rank: SimRank, *, clean: bool) -> None:
         """Make the rank leave. Its peer notices the exit even if the rank never asked to join."""
         sim_rank.left = True
         gid = GroupId(bytes.fromhex(sim_rank.join.gid))
-        sim_rank.peer.event(events.RankLeft(gid, sim_rank.join.rank, clean and sim_rank.asked, "it ended"))
+        sim_rank.peer.event(
+            events.RankLeft(gid, sim_rank.join.rank, clean and sim_rank.join_requested, "it ended")
+        )
 
-    def call(self, sim_rank: Seat, descriptor: Descriptor, data: bytes) -> int:
+    def call(self, sim_rank: SimRank, descriptor: Descriptor, data: bytes) -> int:
         """Call the rank's next operation and return its sequence number."""
         sim_rank.seq += 1
         gid = GroupId(bytes.fromhex(sim_rank.join.gid))
@@ -201,14 +213,16 @@ class Crowd:
         peer.event(events.RankPosted(gid, rank, seq, descriptor, size))
         return seq
 
-    def run(self, sim_ranks: Sequence[Seat], done: Callable[[Seat], bool], limit_s: float = 60.0) -> None:
+    def run(
+        self, sim_ranks: Sequence[SimRank], done: Callable[[SimRank], bool], limit_s: float = 60.0
+    ) -> None:
         """Advance the simulation until ``done`` is true for all of the given ranks."""
         self.world.run(lambda: all(done(sim_rank) for sim_rank in sim_ranks), limit_s)
 
     # ------------------------------------------------------- callbacks from peers
     def on_result(self, peer: SimPeer, gid: GroupId, rank: int, seq: int, data: bytes | None) -> None:
         """Record a rank's result. A result too large to be delivered inline is consumed shortly after."""
-        sim_rank = self.seats[gid, rank, peer.name]
+        sim_rank = self.ranks[gid, rank, peer.name]
         assert seq not in sim_rank.results, "a rank must get only one result per operation"
         sim_rank.results[seq] = data
         if data is not None and len(data) > INLINE_BYTES:
@@ -218,7 +232,7 @@ class Crowd:
         self, peer: SimPeer, effect: effects.NotifyJoined | effects.Fail | effects.SendNotice
     ) -> None:
         """Record that a rank's group has formed or failed. Progress notices are ignored."""
-        sim_rank = self.seats.get((effect.gid, effect.rank, peer.name))
+        sim_rank = self.ranks.get((effect.gid, effect.rank, peer.name))
         assert sim_rank is not None, f"{effect} is addressed to an unknown rank"
         if isinstance(effect, effects.NotifyJoined):
             assert not sim_rank.errors, "a group must not form after it has failed"

@@ -96,7 +96,7 @@ class FakePeer:
         self.selector.close()
         (self.directory / "peer.sock").unlink(missing_ok=True)
 
-    def said(self, kind: type) -> list:
+    def received(self, kind: type) -> list:
         """Return the received messages of one type, waiting up to five seconds for the first."""
         deadline = time.monotonic() + 5
         while time.monotonic() < deadline and not any(type(m) is kind for m in self.log):

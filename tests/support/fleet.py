@@ -46,7 +46,7 @@ class PeerProcess:
         """The peer's process id."""
         return self.process.pid
 
-    def answers(self) -> bool:
+    def accepts_connections(self) -> bool:
         """Return whether the local socket accepts connections."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
             try:
@@ -58,7 +58,7 @@ class PeerProcess:
     def wait_ready(self) -> PeerProcess:
         """Wait until the local socket accepts connections. Fails with the peer's log on exit or timeout."""
         deadline = time.monotonic() + START_S
-        while not self.answers():
+        while not self.accepts_connections():
             assert self.process.poll() is None, (
                 f"the peer exited with status {self.process.returncode}\n{self.text()}"
             )
@@ -121,7 +121,7 @@ class Fleet:
     """
 
     def __init__(self, directory: Path) -> None:
-        self.folder = directory
+        self.directory = directory
         self.peers: list[PeerProcess] = []
 
     def start(
@@ -147,13 +147,13 @@ class Fleet:
             has_injected_bugs: Whether the peer is expected to log internal errors.
         """
         number = len(self.peers)
-        directory = runtime_dir or self.folder / f"m{number}"
+        directory = runtime_dir or self.directory / f"m{number}"
         directory.mkdir(mode=0o700, exist_ok=True)
-        settings = self.folder / f"m{number}.toml"
+        settings = self.directory / f"m{number}.toml"
         # Paired peers announce themselves by multicast, which must not reach the test machine's real network.
         no_discovery = "" if "setns" in before or "discover" in config else "discover = false\n"
         settings.write_text(f'name = "{name or f"machine{number}"}"\n{no_discovery}{config}\n')
-        log = self.folder / f"m{number}.log"
+        log = self.directory / f"m{number}.log"
         code = f"{before}\nimport sys\nfrom frogzmq.daemon.main import main\nsys.exit(main())"
         entry_point = ["-m", "frogzmq.daemon"] if before == "pass" else ["-c", code]
         command = [sys.executable, "-P", *entry_point, "--config", os.fspath(settings)]
@@ -165,7 +165,7 @@ class Fleet:
                 stdout=out,
                 stderr=subprocess.STDOUT,
                 env=_environment(directory) | cold | dict(env or {}),
-                cwd=self.folder,
+                cwd=self.directory,
             )
         peer = PeerProcess(process, directory, log, has_injected_bugs)
         self.peers.append(peer)

@@ -12,7 +12,7 @@ from frogzmq.wire.messages import StoreCall, StoreOp, StoreOutcome
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 
 
-class Gathered:
+class JobCluster:
     """``count`` machines named ``A``, ``B``, ...
 
     Each pair ``(source, target)`` in ``seeds`` puts the address of ``target`` in the settings of ``source``.
@@ -24,14 +24,14 @@ class Gathered:
         self.peers = self.cluster.peers
         self._seeds = list(seeds)
         # The messages that each process has received, by machine name and connection.
-        self.told: dict[tuple[str, int], list[JobJson]] = {}
+        self.messages: dict[tuple[str, int], list[JobJson]] = {}
         self.cluster.on_process_message = self._record_message
         self._req = 0
         for source, target in seeds:
             self.introduce(source, target)
 
     def _record_message(self, peer: SimPeer, effect: SendToProcess) -> None:
-        self.told.setdefault((peer.name, effect.conn), []).append(effect.message)
+        self.messages.setdefault((peer.name, effect.conn), []).append(effect.message)
 
     def introduce(self, source: str, target: str) -> None:
         """Make ``source`` connect to the configured address of ``target``."""
@@ -71,22 +71,22 @@ class Gathered:
             JobRequestReceived(ConnId(conn), 100 + conn, JobClose(job="job", reason="done"))
         )
 
-    def over(self, name: str, conn: int = 1) -> JobCloseNotice | None:
+    def close_notice(self, name: str, conn: int = 1) -> JobCloseNotice | None:
         """Return the notice that a process received when its job was closed, if any."""
-        return next((m for m in self.told.get((name, conn), []) if isinstance(m, JobCloseNotice)), None)
+        return next((m for m in self.messages.get((name, conn), []) if isinstance(m, JobCloseNotice)), None)
 
     def restart(self, name: str) -> None:
         """Restart a killed machine with its original settings."""
         self.peers[name].start()
-        for key in [key for key in self.told if key[0] == name]:
-            del self.told[key]
+        for key in [key for key in self.messages if key[0] == name]:
+            del self.messages[key]
         for other in self.peers.values():
             other.try_connect(self.peers[name].endpoint)
         for source, target in self._seeds:
             if source == name:
                 self.introduce(source, target)
 
-    def cut(self, one: str, other: str) -> None:
+    def partition(self, one: str, other: str) -> None:
         """Partition two machines from each other until the network is healed."""
         self.cluster.network.partition(one, other)
         a = self.peers[one]
@@ -96,10 +96,10 @@ class Gathered:
 
     def formed(self, name: str, conn: int = 1) -> JobFormed | None:
         """Return the latest round that a process was notified of."""
-        rounds = [m for m in self.told.get((name, conn), []) if isinstance(m, JobFormed)]
+        rounds = [m for m in self.messages.get((name, conn), []) if isinstance(m, JobFormed)]
         return rounds[-1] if rounds else None
 
-    def together(self, names: str) -> bool:
+    def in_one_round(self, names: str) -> bool:
         """Return whether the first processes of exactly these machines form one round."""
         rounds = [self.formed(name) for name in names]
         first = rounds[0]
@@ -107,7 +107,7 @@ class Gathered:
             return False
         return all(r is not None and r.round == first.round and r.seats == first.seats for r in rounds)
 
-    def ask(self, name: str, op: StoreOp, key: str, *, conn: int = 1, **fields: object) -> int:
+    def store_request(self, name: str, op: StoreOp, key: str, *, conn: int = 1, **fields: object) -> int:
         """Send a request to the store of the process's round, and return the request's number."""
         formed = self.formed(name, conn)
         assert formed is not None
@@ -120,7 +120,9 @@ class Gathered:
     def outcome(self, name: str, req: int, conn: int = 1) -> StoreOutcome | None:
         """Return the reply to a store request, if any. Asserts that there is at most one."""
         found = [
-            m.outcome for m in self.told.get((name, conn), []) if isinstance(m, StoreReply) and m.req == req
+            m.outcome
+            for m in self.messages.get((name, conn), [])
+            if isinstance(m, StoreReply) and m.req == req
         ]
         assert len(found) < 2
         return found[0] if found else None

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from importlib.metadata import entry_points
 from pathlib import Path
 
-from support.leftovers import living
+from support.leftovers import running_pids
 from support.netns import Lan
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -72,12 +72,12 @@ class Machine:
         return (self.directory / f"out{self.number}").read_text()
 
     @property
-    def story(self) -> str:
+    def diagnostics(self) -> str:
         """The launchers' output and the peer's log, for assertion messages."""
         log = self.runtime / "peer.log"
         return f"--- {self.name}\n{self.text}\n{log.read_text() if log.exists() else 'no peer'}"
 
-    def strangers(self) -> list[str]:
+    def other_listeners(self) -> list[str]:
         """Return this machine's listening TCP sockets that do not belong to its peer."""
         command = self.lan.command(self.number, ["ss", "-Hltnp"])
         rows = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True).stdout
@@ -88,7 +88,7 @@ class Machine:
 
     def cut_power(self) -> None:
         """Kill all processes of this machine at once."""
-        for pid in living([self.runtime]):
+        for pid in running_pids([self.runtime]):
             try:
                 os.kill(pid, signal.SIGKILL)
             except ProcessLookupError:
@@ -112,7 +112,7 @@ def until(description: str, seconds: float, condition: object, machines: Sequenc
     while not condition():  # type: ignore[operator]
         waited = time.monotonic() - start
         assert waited < seconds, f"{description}: timed out after {seconds} s\n" + "\n".join(
-            m.story for m in machines
+            m.diagnostics for m in machines
         )
         time.sleep(0.05)
     return time.monotonic() - start

@@ -13,7 +13,7 @@ PERSISTENT = {"start.lock", "peer.lock", "peer.log", "events.jsonl", "events.1.j
 """Files in a runtime directory that are meant to remain after its peer exits."""
 
 
-def living(runtime_dirs: Iterable[Path]) -> list[int]:
+def running_pids(runtime_dirs: Iterable[Path]) -> list[int]:
     """Return the pids of the ranks, launchers and ephemeral peers that use one of the runtime directories."""
     env_entries = [f"FROGZMQ_RUNTIME_DIR={runtime_dir}".encode() for runtime_dir in runtime_dirs]
     pids = []
@@ -39,13 +39,13 @@ def command_line(pid: int) -> str:
     return f"{pid}: {text[:200]}"
 
 
-def wait_gone(runtime_dirs: Iterable[Path], seconds: float, *, but: Iterable[int] = ()) -> float:
+def wait_until_exited(runtime_dirs: Iterable[Path], seconds: float, *, ignore: Iterable[int] = ()) -> float:
     """Wait until all processes that use the runtime directories have exited, and return the time it took."""
     runtime_dirs = list(runtime_dirs)
-    ignored = set(but)
+    ignored = set(ignore)
     started_at = time.monotonic()
     while True:
-        remaining = [pid for pid in living(runtime_dirs) if pid not in ignored]
+        remaining = [pid for pid in running_pids(runtime_dirs) if pid not in ignored]
         waited = time.monotonic() - started_at
         if not remaining:
             return waited
@@ -61,7 +61,7 @@ def shared_memory(runtime_dir: Path) -> Path:
     return Path("/dev/shm") / f"frogzmq-{os.getuid()}-{name}"
 
 
-def nothing_left(runtime_dir: Path) -> None:
+def assert_nothing_left_behind(runtime_dir: Path) -> None:
     """Assert that a peer that has exited left no files behind and logged no internal error."""
     log = runtime_dir / "peer.log"
     text = log.read_text(errors="replace") if log.exists() else ""

@@ -79,7 +79,7 @@ class LightRank:
         """Block until all ranks of the group have reached the barrier."""
         group.post(BARRIER, fence=True).wait()
 
-    def say(self, text: str) -> None:
+    def report(self, text: str) -> None:
         """Send a line to the test, which can wait for it with ``expect``."""
         print(text, flush=True)
 
@@ -252,7 +252,7 @@ class LightThread(_RankOutput, LightRank):
         """The error that ended the thread."""
         return repr(self._error)
 
-    def say(self, text: str) -> None:
+    def report(self, text: str) -> None:
         """Send a line to the test, which can wait for it with ``expect``."""
         self.lines.put(text)
 

@@ -27,14 +27,14 @@ class Local:
         self._assembler = local.Assembler(local.FROM_PEER)
         self.seen: list[local.Datagram] = []
         if hello:
-            self.say(
+            self.send_json(
                 local.LocalHello(
                     protocol=PROTOCOL, pid=os.getpid(), version="test", torch=torch, python="3.11"
                 )
             )
             self.welcome = self.expect(local.LocalWelcome)
 
-    def say(self, message: Any) -> None:
+    def send_json(self, message: Any) -> None:
         """Send a JSON message."""
         for datagram in local.encode_json(message):
             self.sock.send(datagram)
@@ -65,7 +65,7 @@ class Local:
                 return message
             self.seen.append(message)
 
-    def ends(self) -> bool:
+    def read_until_closed(self) -> bool:
         """Read until the peer closes the connection, then return True."""
         while True:
             message = self.receive()
@@ -75,7 +75,7 @@ class Local:
 
     def peek(self) -> dict[str, Any]:
         """Return the peer's status snapshot."""
-        self.say(local.Peek())
+        self.send_json(local.Peek())
         snapshot: dict[str, Any] = self.expect(local.PeekReply).snapshot
         return snapshot
 
@@ -86,7 +86,7 @@ class Local:
         members = [
             Member(rank=i, pid=pid or os.getpid(), host=w.name, who=w) for i, w in enumerate(identities)
         ]
-        self.say(
+        self.send_json(
             local.LocalJoin(
                 handle=handle,
                 gid=gid,

@@ -38,7 +38,7 @@ def start_peers(fleet: Fleet, net: Net, machines: dict[str, str], before: str = 
     return [peer.wait_ready() for peer in peers]
 
 
-def check_sum(peers: list[PeerProcess], count: int) -> list[dict[str, Any]]:
+def check_all_reduce(peers: list[PeerProcess], count: int) -> list[dict[str, Any]]:
     """Form a group of all peers and check that an all-reduce of ``count`` floats is exact.
 
     Returns each peer's snapshot, taken while the group still exists.

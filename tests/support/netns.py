@@ -24,7 +24,7 @@ def _ip(*arguments: str) -> None:
 
 
 @functools.cache
-def refusal() -> str:
+def netns_unavailable_reason() -> str:
     """Return why network namespaces cannot be created here, or an empty string if they can."""
     if os.geteuid() != 0:
         return "network namespaces need root"

@@ -15,14 +15,14 @@ from collections.abc import Iterator, Sequence
 from types import TracebackType
 
 import pytest
-from support.netns import CLONE_NEWNET, _ip, refusal
+from support.netns import CLONE_NEWNET, _ip, netns_unavailable_reason
 
 
 @functools.cache
 def nets_unavailable_reason() -> str:
     """Return why a ``Net`` cannot be created here, or an empty string if it can."""
-    if refusal():
-        return refusal()
+    if netns_unavailable_reason():
+        return netns_unavailable_reason()
     if shutil.which("nft") is None:
         return "nft is not installed (on Debian and Ubuntu: apt install nftables)"
     with Net() as net:

@@ -47,9 +47,9 @@ def reference(
     divide_by = len(raw) if op == ReduceOp.AVG else 0
     machines = sorted((sorted(ranks) for ranks in hosts), key=lambda ranks: ranks[0])
     if order == Order.RANK or len(machines) == 1:
-        return level([raw[rank] for rank in range(len(raw))], dtype, op, divide_by).tobytes()
-    parts = [level([raw[rank] for rank in ranks], dtype, op) for ranks in machines]
-    return level(parts, dtype, op, divide_by).tobytes()
+        return reduce_in_order([raw[rank] for rank in range(len(raw))], dtype, op, divide_by).tobytes()
+    parts = [reduce_in_order([raw[rank] for rank in ranks], dtype, op) for ranks in machines]
+    return reduce_in_order(parts, dtype, op, divide_by).tobytes()
 
 
 def all_to_all_outputs(descriptor: Descriptor, raw: Sequence[np.ndarray]) -> list[bytes]:
@@ -95,7 +95,9 @@ def results(
     return [full_result[start:stop] for start, stop in pairwise(ends)]
 
 
-def level(inputs: Sequence[np.ndarray], dtype: DType, op: ReduceOp, divide_by: int = 0) -> np.ndarray:
+def reduce_in_order(
+    inputs: Sequence[np.ndarray], dtype: DType, op: ReduceOp, divide_by: int = 0
+) -> np.ndarray:
     """Reduce uint8 arrays from left to right and round once. A single input is returned unchanged."""
     if len(inputs) == 1 and not divide_by:
         return inputs[0].copy()

@@ -12,7 +12,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from support.leftovers import living
+from support.leftovers import running_pids
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -123,7 +123,7 @@ class Torchrun:
 
     def ranks(self) -> list[int]:
         """Return the PIDs of the ranks that are still running."""
-        return [pid for pid in living(self.machines) if _environment(pid).get("RANK") is not None]
+        return [pid for pid in running_pids(self.machines) if _environment(pid).get("RANK") is not None]
 
     def text(self, node: int | None = None) -> str:
         """Return the output of the launcher and ranks on one machine, or on all machines."""

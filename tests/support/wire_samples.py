@@ -16,7 +16,7 @@ VECTORS = Path(__file__).resolve().parents[1] / "wire" / "vectors"
 
 GID = "00112233445566778899aabbccddeeff"
 DIGEST = "0123456789abcdef" * 4
-WHO = messages.Identity(
+IDENTITY = messages.Identity(
     peer="0123456789abcdef",
     instance="i-1",
     name="node-a",
@@ -58,15 +58,17 @@ PARTICIPANT = messages.Participant(
     waited_s=1.5,
     text="",
 )
-HEARTBEAT = messages.Heartbeat(id=WHO.peer, pid=4711, setup="digits", step=3, lineage=GID, held=[(64, 96)])
+HEARTBEAT = messages.Heartbeat(
+    id=IDENTITY.peer, pid=4711, setup="digits", step=3, lineage=GID, held=[(64, 96)]
+)
 CALL = messages.StoreCall(
     op=messages.StoreOp.COMPARE_SET, key="lock", value=PAYLOAD, expected=b"\xff", amount=-1, wait_s=300.0
 )
 OUTCOME = messages.StoreOutcome(value=PAYLOAD, number=3, keys=["lock"])
 
 CONTROLS: tuple[messages.Message, ...] = (
-    messages.Hello(who=WHO),
-    messages.Welcome(who=WHO),
+    messages.Hello(who=IDENTITY),
+    messages.Welcome(who=IDENTITY),
     messages.Refuse(code="DuplicateIdentity", text="two peers are called node-a"),
     messages.Ping(nonce=5, sent=12.25),
     messages.Pong(nonce=5, sent=12.25),
@@ -79,7 +81,7 @@ CONTROLS: tuple[messages.Message, ...] = (
     messages.Want(gid=GID, seq=7, items=[(0, 1, 2), (1, 0, 9)], arrived=True),
     messages.ChunksInFlight(gid=GID, seq=7),
     messages.RanksLate(gid=GID, seq=7, ranks=[1, 3]),
-    messages.Have(peer=WHO.peer, gid=GID, seq=7, parts=[0, 1], results=True),
+    messages.Have(peer=IDENTITY.peer, gid=GID, seq=7, parts=[0, 1], results=True),
     messages.OpDone(gid=GID, upto=8),
     messages.Credit(cost=64),
     messages.BandwidthReport(gid=GID, rate=2e7),
@@ -91,11 +93,13 @@ CONTROLS: tuple[messages.Message, ...] = (
     messages.MessageAck(gid=GID, src=1, dst=3, known=8, numbers=[6, 7], answers=9),
     messages.MessageAckRequest(gid=GID, src=1, dst=3, upto=9, numbers=[6, 7]),
     messages.MessageLost(gid=GID, src=1, dst=3, n=7, text="rank 1 left before it gave the bytes"),
-    messages.TokenJoin(who=WHO),
-    messages.TokenJoined(who=WHO),
+    messages.TokenJoin(who=IDENTITY),
+    messages.TokenJoined(who=IDENTITY),
     messages.HostRecords(
         rows=[
-            messages.HostRecord(key=WHO.key, name="node-b", name_version=2, endpoints=["tcp://10.0.0.2:7000"])
+            messages.HostRecord(
+                key=IDENTITY.key, name="node-b", name_version=2, endpoints=["tcp://10.0.0.2:7000"]
+            )
         ]
     ),
     messages.Filler(nonce=5, total=7, back=False, filler="frogfro"),
@@ -104,19 +108,19 @@ CONTROLS: tuple[messages.Message, ...] = (
         gid=GID, seq=7, op=DIGEST, given=[(1, DIGEST)], held="", result=DIGEST, odd=[(3, DIGEST)]
     ),
     messages.JobRecordMessage(
-        job="digits", who=WHO, version=9, lifetime_s=42.5, parties=[PARTICIPANT], denies=["ab" * 8]
+        job="digits", who=IDENTITY, version=9, lifetime_s=42.5, parties=[PARTICIPANT], denies=["ab" * 8]
     ),
     messages.ReportRequest(after=1.5),
     messages.ReportReply(after=1.5, news=b"packed"),
-    messages.TeamHeartbeat(job="team digits", instance=WHO.instance, beat=HEARTBEAT),
-    messages.RoundPropose(job="digits", round=GID, peers=[WHO.peer], seats=[(0, 5, 2)]),
+    messages.TeamHeartbeat(job="team digits", instance=IDENTITY.instance, beat=HEARTBEAT),
+    messages.RoundPropose(job="digits", round=GID, peers=[IDENTITY.peer], seats=[(0, 5, 2)]),
     messages.RoundVote(job="digits", round=GID, yes=False, text="node-b does not reach node-c yet"),
     messages.RoundDecide(job="digits", round=GID, go=True),
     messages.RemoteStoreRequest(round=GID, n=8, once=3, upto=2, call=CALL),
     messages.RemoteStoreReply(round=GID, n=8, outcome=OUTCOME),
 )
 OTHER_PEER = "fedcba9876543210"
-MEMBER_ROW = (OTHER_PEER, 111_411_200_000_000_000, 1, WHO.peer, "no answer")
+MEMBER_ROW = (OTHER_PEER, 111_411_200_000_000_000, 1, IDENTITY.peer, "no answer")
 DIGESTS = [1 << 50, 1 << 49, 0]
 BUCKETS = [(1 << 52) + bucket for bucket in range(limits.SYNC_BUCKETS)]
 COORDINATES = (0.0125, -0.003, 0.0001, 0.25)
@@ -127,13 +131,13 @@ CONTROLS += (
     messages.Alive(nonce=5, digests=DIGESTS, spot=COORDINATES, others=[], rows=[]),
     messages.ProbeFor(nonce=6, target=OTHER_PEER),
     messages.ProbedFor(nonce=6, target=OTHER_PEER, alive=True),
-    messages.News(rows=[MEMBER_ROW, (WHO.peer, 111_411_200_000_000_001, 3, WHO.peer, "stopped")]),
+    messages.News(rows=[MEMBER_ROW, (IDENTITY.peer, 111_411_200_000_000_001, 3, IDENTITY.peer, "stopped")]),
     messages.Digests(digests=DIGESTS),
     messages.Compare(table=messages.TableId.JOBS, buckets=BUCKETS, start=3),
     messages.Compared(table=messages.TableId.JOBS, buckets=BUCKETS, start=3, stop=64),
     messages.Share(living=2, doubt=1, rows=[MEMBER_ROW]),
     messages.AskCards(peers=[OTHER_PEER]),
-    messages.Card(incarnation=111_411_200_000_000_000, who=WHO),
+    messages.Card(incarnation=111_411_200_000_000_000, who=IDENTITY),
     messages.CloseLink(agreed=True),
 )
 LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
@@ -146,7 +150,7 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
         size=2,
         timeout_s=1800.0,
         options=messages.GroupOptions(),
-        members=[messages.Member(rank=1, pid=4711, host="node-a", who=WHO)],
+        members=[messages.Member(rank=1, pid=4711, host="node-a", who=IDENTITY)],
         handle=9,
     ),
     local.Lease(1, 1 << 20),
@@ -162,7 +166,7 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
     local.ConsumedWithDigest(9, 7, bytes(range(32))),
     local.IntranodeDone(9, 7),
     local.LocalWelcome(
-        protocol=PROTOCOL, who=WHO, pid=42, arena=["/dev/shm/frogzmq/arena.0"], ephemeral=True
+        protocol=PROTOCOL, who=IDENTITY, pid=42, arena=["/dev/shm/frogzmq/arena.0"], ephemeral=True
     ),
     local.LocalJoined(handle=9),
     local.LeaseReply(1, 0, 1 << 21, 1 << 20),
@@ -201,14 +205,16 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
     local.RoundAnswer(req=5, waiting=1),
     local.ProgressReport(steps=7, steps_per_s=2.0, elapsed_s=3.0, left_s=0.0, waiting_share=0.25),
     local.SendHeartbeat(beat=HEARTBEAT),
-    local.HeartbeatReceived(who=WHO, beat=HEARTBEAT),
+    local.HeartbeatReceived(who=IDENTITY, beat=HEARTBEAT),
     local.JobClose(job="digits", reason="done"),
     local.StoreRequest(req=2, round=GID, call=CALL),
     local.JobFormed(
         round=GID,
         here=0,
         seats=[
-            local.RoundParticipant(peer=WHO.peer, name="node-a", address=WHO.endpoints[0], slots=2, pid=4711)
+            local.RoundParticipant(
+                peer=IDENTITY.peer, name="node-a", address=IDENTITY.endpoints[0], slots=2, pid=4711
+            )
         ],
     ),
     local.JobNote(text="1 of 2 here: node-a"),

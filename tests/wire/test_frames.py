@@ -8,7 +8,7 @@ import tracemalloc
 import pytest
 from hypothesis import given, settings
 from support import wire_strategies as ws
-from support.wire_samples import CHUNK, CONTROLS, DIGEST, GID, PAYLOAD, WHO
+from support.wire_samples import CHUNK, CONTROLS, DIGEST, GID, IDENTITY, PAYLOAD
 
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.wire import frames, limits, messages
@@ -121,7 +121,7 @@ def longest_message(cls: type[messages.Control]) -> messages.Control:
     name = "\0" * limits.NAME_CHARS
     number = -1.2345678901234567e-300
     endpoints = ["\0" * limits.ENDPOINT_CHARS] * limits.ENDPOINTS
-    identity = dict(WHO, endpoints=endpoints, pub_endpoints=endpoints, local_endpoint=endpoints[0])
+    identity = dict(IDENTITY, endpoints=endpoints, pub_endpoints=endpoints, local_endpoint=endpoints[0])
     identity |= dict.fromkeys(("instance", "name", "key", "netns", "python", "version"), name)
     identity |= dict.fromkeys(("uplink", "downlink"), 1.2345678901234567e-300)
     u63 = (1 << 63) - 1
@@ -151,7 +151,7 @@ def longest_message(cls: type[messages.Control]) -> messages.Control:
         "clean": False,
         "members": DIGEST,
         "root": DIGEST,
-        "peer": WHO.peer,
+        "peer": IDENTITY.peer,
         "ranks": [rank] * limits.GROUP_RANKS,
         "parts": [rank] * limits.GROUP_RANKS,
         "observed": [(rank, number)] * limits.GROUP_RANKS,
@@ -209,19 +209,19 @@ def longest_membership_fields(cls: type[messages.Control]) -> dict[str, object]:
     u63 = (1 << 63) - 1
     u32 = (1 << 32) - 1
     tiny = 1.2345678901234567e-300
-    row = (WHO.peer, u63, 3, WHO.peer, "x" * limits.MEMBER_REASON_CHARS)
+    row = (IDENTITY.peer, u63, 3, IDENTITY.peer, "x" * limits.MEMBER_REASON_CHARS)
     piggybacked = cls in (messages.Probe, messages.Alive)
     return {
         "digests": [u63] * len(messages.TableId),
         "spot": (tiny, tiny, tiny, tiny),
-        "others": [(WHO.peer, tiny, (tiny, tiny, tiny, tiny))] * 4,
+        "others": [(IDENTITY.peer, tiny, (tiny, tiny, tiny, tiny))] * 4,
         "rows": [row] * (limits.PIGGYBACKED_UPDATES if piggybacked else limits.MEMBER_ROWS),
         "table": messages.TableId.JOBS,
         "buckets": [u63] * limits.SYNC_BUCKETS,
         "start": limits.SYNC_BUCKETS,
         "stop": limits.SYNC_BUCKETS,
-        "peers": [WHO.peer] * limits.REQUESTED_IDENTITIES,
-        "target": WHO.peer,
+        "peers": [IDENTITY.peer] * limits.REQUESTED_IDENTITIES,
+        "target": IDENTITY.peer,
         "incarnation": u63,
         "alive": False,
         "living": u32,
@@ -270,12 +270,12 @@ def longest_job_fields(cls: type[messages.Control], text: str, identity: object)
     )
     common: dict[str, object] = {"job": job, "round": GID, "call": call, "outcome": outcome, "n": u63}
     common |= {"who": identity, "once": u63, "version": u63, "yes": False, "go": False}
-    common |= {"parties": [participant] * limits.PARTICIPANTS, "peers": [WHO.peer] * limits.ROUND_PEERS}
+    common |= {"parties": [participant] * limits.PARTICIPANTS, "peers": [IDENTITY.peer] * limits.ROUND_PEERS}
     common |= {"seats": [(limits.ROUND_PEERS, u32, limits.GROUP_RANKS)] * limits.GROUP_RANKS}
-    common |= {"lifetime_s": 299.99999999999994, "denies": [WHO.peer] * limits.JOB_DENIALS}
+    common |= {"lifetime_s": 299.99999999999994, "denies": [IDENTITY.peer] * limits.JOB_DENIALS}
     name = common["instance"] = "\0" * limits.NAME_CHARS
     common["beat"] = messages.Heartbeat(
-        id=WHO.peer,
+        id=IDENTITY.peer,
         pid=u32,
         setup=name,
         serial=u63,
@@ -291,8 +291,8 @@ def longest_job_fields(cls: type[messages.Control], text: str, identity: object)
         speed=seconds,
         uplink=seconds,
         fetch=GID,
-        donors=[WHO.peer] * limits.TEAM_DONORS,
-        lost=[(WHO.peer, u63)] * limits.TEAM_LOSSES,
+        donors=[IDENTITY.peer] * limits.TEAM_DONORS,
+        lost=[(IDENTITY.peer, u63)] * limits.TEAM_LOSSES,
         dropped=u63,
         text=name,
     )

@@ -64,7 +64,7 @@ MAX_DEFERRED_CLOSES = 8
 
 A batch is closed when more than this many operations are open, or during the next repair pass.
 """
-RECENT_OPS = 8
+MAX_RECENT_OPS = 8
 """The number of closed operations for which `peek` shows the arrival order of the contributions."""
 
 RESULT_PART = -1
@@ -146,7 +146,7 @@ class Group(GroupState):
         self.left_at = 0.0
         """The time at which the last local rank left, if other machines still needed the group's data."""
         self.ops_done = 0
-        self.recent: deque[tuple[int, Op]] = deque(maxlen=RECENT_OPS)
+        self.recent: deque[tuple[int, Op]] = deque(maxlen=MAX_RECENT_OPS)
         self.completed_out_of_order: set[int] = set()
         """Operations above `watermark` that are already complete."""
         self.sent_watermarks = [
@@ -674,7 +674,7 @@ class Group(GroupState):
         if op is not None:
             op.late_remote_ranks[host] = [rank for rank in message.ranks if rank in self.hosts[host].ranks]
 
-    def on_coming(self, host: int, message: ChunksInFlight, now: float, out: list[Effect]) -> None:
+    def on_chunks_in_flight(self, host: int, message: ChunksInFlight, now: float, out: list[Effect]) -> None:
         """Handle a reply that the requested chunks are in flight, and keep waiting for that machine.
 
         The request is repeated soon, because the sender may find that its chunks are not arriving. Other

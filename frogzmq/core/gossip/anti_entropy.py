@@ -34,7 +34,7 @@ ANNOUNCE_DELAY_S = 0.2  # changes within this time are announced together
 # backoff while the same two digests keep differing
 RETRY_MIN_S = 2.0
 RETRY_MAX_S = 60.0
-MAX_ATTEMPTS = 256  # pairs of peer and table whose last comparison is remembered
+MAX_TRACKED_COMPARISONS = 256  # pairs of peer and table whose last comparison is remembered
 
 RowT = TypeVar("RowT")
 
@@ -166,7 +166,7 @@ class AntiEntropy:
                 return
             backoff_s = min(2 * last.backoff_s, RETRY_MAX_S)
         self._attempts[peer, table] = _Attempt(digests, backoff_s, now + backoff_s)
-        if len(self._attempts) > MAX_ATTEMPTS:
+        if len(self._attempts) > MAX_TRACKED_COMPARISONS:
             del self._attempts[next(iter(self._attempts))]
         self.compare(peer, table, now)
 

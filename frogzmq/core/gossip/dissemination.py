@@ -38,7 +38,9 @@ RETRANSMIT_FACTOR = 4.0  # the number of sends per update is this factor * log10
 PIGGYBACK_COUNT = 6  # updates piggybacked on a probe or an ack
 PUSH_BATCH_SIZE = 128  # updates in one ``News`` message
 CONFIRMATIONS = 3  # independent confirmations that minimize the suspicion timeout (Lifeguard's K)
-IDENTITY_TRIES = 12  # a member whose identity is still unknown after this many requests is declared dead
+MAX_IDENTITY_REQUESTS = (
+    12  # a member whose identity is still unknown after this many requests is declared dead
+)
 MAX_INCARNATION = (1 << 63) - 1
 _UNSAFE_CHARS = re.compile(r"[^ !#-\[\]-~]")
 
@@ -374,7 +376,7 @@ class Dissemination:
         members = self.members
         batches = dict[PeerId, list[PeerId]]()
         for peer, (source, tries) in list(self.unidentified.items()):
-            if tries >= IDENTITY_TRIES:
+            if tries >= MAX_IDENTITY_REQUESTS:
                 incarnation = members.records[peer].incarnation
                 self.apply((peer, incarnation, DEAD, self.me, "no member knows its identity"), self.me, now)
             elif len(batches.setdefault(source, [])) < REQUESTED_IDENTITIES:

@@ -307,8 +307,11 @@ class RoundStore:
             text = f"Machine index {call.amount} is out of range: the round has {len(self.peers)} machines."
             self._reply_to_process(conn, req, StoreOutcome(code="ConfigError", text=text), out)
             return
-        if num_pending > limits.STORE_CALLS:
-            text = f"This process already has {limits.STORE_CALLS} pending store calls, which is the limit."
+        if num_pending > limits.MAX_PENDING_STORE_CALLS:
+            text = (
+                f"This process already has {limits.MAX_PENDING_STORE_CALLS} "
+                f"pending store calls, which is the limit."
+            )
             self._reply_to_process(conn, req, StoreOutcome(code="StoreFull", text=text), out)
         elif owner in self.unreachable:
             self._reply_to_process(

@@ -40,7 +40,7 @@ class LocalParticipant:
     # (highest number of waiting participants so far, status text at the time)
     peak_status: tuple[int, str] = (0, "")
 
-    def same_size(self, other: Participant) -> bool:
+    def requests_same_job_size(self, other: Participant) -> bool:
         """Return whether ``other`` requests the same minimum and maximum number of participants."""
         return (self.join.low, self.join.high) == (other.low, other.high)
 
@@ -118,7 +118,7 @@ def waiting_status_text(
         other_sizes = [
             _format_size(participant.low, participant.high)
             for participant in waiting
-            if not local.same_size(participant)
+            if not local.requests_same_job_size(participant)
         ]
         if other_sizes:
             details.append(

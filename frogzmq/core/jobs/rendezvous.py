@@ -488,7 +488,11 @@ class Jobs:
             for machine, participant in participants
             if participant.state == ParticipantState.WAITING
         ]
-        compatible = [item for item in waiting if local_participant.same_size(item[1]) and not item[1].closed]
+        compatible = [
+            item
+            for item in waiting
+            if local_participant.requests_same_job_size(item[1]) and not item[1].closed
+        ]
         return drop_rank_conflicts(
             [item for item in compatible if item[0] == self.id or self.peers.is_up(item[0])]
         )

@@ -85,7 +85,7 @@ class GroupMessages:
         if isinstance(control, MessageOffer):
             self.receiver.on_offer(peer, control, now, out)
         elif isinstance(control, MessageAckRequest):
-            self.receiver.on_ask(peer, control, out)
+            self.receiver.on_ack_request(peer, control, out)
         elif isinstance(control, MessageLost):
             message = self.receiver.message(
                 events.MessageKey(self.group.gid, control.src, control.dst, control.n)
@@ -94,7 +94,7 @@ class GroupMessages:
                 self._mark_lost(message, control.text, out)
         elif control.dst in members and members[control.dst].who.peer == peer:
             if isinstance(control, MessageAck):
-                self.sender.on_seen(control, now, out)
+                self.sender.on_ack(control, now, out)
             elif control.src in self.queues:
                 self.sender.on_want(control, now, out)
 

@@ -135,7 +135,7 @@ class MessageSender(MessagePairs):
             message.offered = True
             self._offer(message, out)
         if pair.deadline == float("inf"):
-            self._schedule_ask(pair, now)
+            self._schedule_ack_request(pair, now)
 
     def on_progress(self, message: RankMessage, out: list[Effect]) -> None:
         """Send what can be sent after the local rank has written more of a message."""
@@ -237,7 +237,7 @@ class MessageSender(MessagePairs):
             self._retransmit(message, index, want.arrived, now, out)
         self._hash_ready_chunks(message, out)
 
-    def on_seen(self, ack: MessageAck, now: float, out: list[Effect]) -> None:
+    def on_ack(self, ack: MessageAck, now: float, out: list[Effect]) -> None:
         """Handle an acknowledgment: free the finished messages and retransmit those that were lost."""
         pair = self.pairs.get((ack.src, ack.dst))
         if pair is None:
@@ -257,7 +257,9 @@ class MessageSender(MessagePairs):
             if message.eager_cost:
                 self._retransmit(message, 0, False, now, out)
         if pair.messages:
-            self._schedule_ask(pair, now, MAX_BACKOFF_FACTOR if pair.known_through == pair.last_sent else 1)
+            self._schedule_ack_request(
+                pair, now, MAX_BACKOFF_FACTOR if pair.known_through == pair.last_sent else 1
+            )
         else:
             pair.deadline = float("inf")
 
@@ -306,7 +308,7 @@ class MessageSender(MessagePairs):
             pair.deadline = float("inf")
         self.deadline = float("inf")
 
-    def _schedule_ask(self, pair: RankPair, now: float, delay_factor: int = 1) -> None:
+    def _schedule_ack_request(self, pair: RankPair, now: float, delay_factor: int = 1) -> None:
         """Schedule a pair's next `MessageAckRequest` for `delay_factor * repair_after_s` from now."""
         pair.retry_delay_s = delay_factor * self.group.settings.repair_after_s
         pair.deadline = now + pair.retry_delay_s
@@ -570,7 +572,7 @@ class MessageReceiver(MessagePairs):
         pair.unacked_bytes = 0
         pair.deadline = float("inf")
 
-    def on_ask(self, peer: PeerId, ask: MessageAckRequest, out: list[Effect]) -> None:
+    def on_ack_request(self, peer: PeerId, ask: MessageAckRequest, out: list[Effect]) -> None:
         """Reply to the sender's `MessageAckRequest`, repeating the acknowledgments that the sender missed."""
         if self._is_valid_pair(peer, ask.src, ask.dst):
             pair = self.pair(ask.src, ask.dst)

@@ -30,7 +30,7 @@ class FillerStream:
 
     total_bytes: int
     received_bytes: int = 0
-    first_piece_bytes: int = 0  # size of the first message, which arrives before the clock starts
+    first_message_bytes: int = 0  # size of the first message, which arrives before the clock starts
     started_at: float = 0.0
     seconds: float = 0.0  # from the first message to the last
 
@@ -38,7 +38,7 @@ class FillerStream:
         """Record a message with ``size`` bytes of filler. Return whether the stream is complete."""
         now = time.monotonic()
         if not self.received_bytes:
-            self.first_piece_bytes = size
+            self.first_message_bytes = size
             self.started_at = now
         self.received_bytes += size
         self.seconds = now - self.started_at
@@ -46,7 +46,7 @@ class FillerStream:
 
     def report(self) -> dict[str, Any]:
         """Return the bytes received and the rate, which is None unless more than one message has arrived."""
-        rate = (self.received_bytes - self.first_piece_bytes) / self.seconds if self.seconds > 0 else None
+        rate = (self.received_bytes - self.first_message_bytes) / self.seconds if self.seconds > 0 else None
         return {"bytes": self.received_bytes, "bytes_per_s": rate}
 
 

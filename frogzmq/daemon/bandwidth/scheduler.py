@@ -114,7 +114,7 @@ FrameBuilder: TypeAlias = Callable[[], tuple[bytes, Any]]
 _tags = cycle(range(FIRST_TAG, 1 << 15))
 
 
-class ChunkConnection:
+class Lane:
     """One lane to a peer, with estimates of its backlog and throughput.
 
     ``route`` is the routing id that precedes each message if the socket is a ROUTER. ``tag`` is a unique
@@ -177,7 +177,7 @@ class ChunkConnection:
         )
 
 
-def choose_lane(lanes: Sequence[ChunkConnection], size: int, queued: int) -> ChunkConnection | None:
+def choose_lane(lanes: Sequence[Lane], size: int, queued: int) -> Lane | None:
     """Choose the lane for a chunk of ``size`` bytes, or return None if the chunk should wait.
 
     The first choice is the lane that would deliver the chunk soonest. If that lane is full, another one is
@@ -193,7 +193,7 @@ def choose_lane(lanes: Sequence[ChunkConnection], size: int, queued: int) -> Chu
     return min(others, key=lambda lane: lane.completion_time_s(size), default=None)
 
 
-class ChunkConnections:
+class LaneSet:
     """The lanes to one peer, and the queue of chunks that have not been assigned to a lane yet.
 
     Lanes on the same path differ in speed. One may have just lost a packet, and the congestion control of
@@ -207,7 +207,7 @@ class ChunkConnections:
 
     def __init__(self, host: str) -> None:
         self.host = host
-        self.lanes: list[ChunkConnection] = []
+        self.lanes: list[Lane] = []
         self.queued_bytes = 0  # total size of the queued chunks
         # flow-control cost of dropped chunks that has not been reported to the core yet
         self.dropped_cost = 0
@@ -387,7 +387,7 @@ class SendScheduler:
         self.stats = stats
         self.mark_dirty = mark_dirty
         self.pacer = Pacer()
-        self._backlogged: set[ChunkConnections] = set()
+        self._backlogged: set[LaneSet] = set()
         # Operations are numbered in the order of their first chunk, so that older ones are sent first.
         self._op_priorities: dict[OpKey, int] = {}
         self._dropped = False  # whether a full lane dropped a chunk since the last ``drop_chunks``
@@ -403,7 +403,7 @@ class SendScheduler:
 
     def put(
         self,
-        peer: ChunkConnections,
+        peer: LaneSet,
         op: OpKey,
         head: bytes,
         payload: Any,
@@ -461,7 +461,7 @@ class SendScheduler:
         else:
             self.deadline = now + POLL_INTERVAL_S if self._backlogged else math.inf
 
-    def _is_idle(self, peer: ChunkConnections, now: float) -> bool:
+    def _is_idle(self, peer: LaneSet, now: float) -> bool:
         peer.refresh(self.uplink.fd_by_tag, now)
         return not any(lane.unsent_bytes or lane.in_flight_bytes for lane in peer.lanes)
 
@@ -504,7 +504,7 @@ class SendScheduler:
             peer.drop(priorities)
         return True
 
-    def _send_next(self, peer: ChunkConnections, now: float) -> int:
+    def _send_next(self, peer: LaneSet, now: float) -> int:
         try:
             return peer.send_next(now, self.mark_dirty)
         except zmq.Again:

@@ -228,4 +228,4 @@ class AddressWatcher:
     def _route(self, endpoint: str) -> Route:
         """Return the kernel's route to ``endpoint``. For a host name, the link's resolved address is used."""
         link = self.transport.links.get(endpoint)
-        return self._routes.lookup(host_of(address_of(endpoint)) if link is None else link.bulk.host)
+        return self._routes.lookup(host_of(address_of(endpoint)) if link is None else link.lane_set.host)

@@ -19,7 +19,7 @@ import zmq
 
 from frogzmq.core.connections.contact import host_of
 from frogzmq.core.events import AUTH_FAILED
-from frogzmq.daemon.bandwidth.scheduler import ChunkConnection, ChunkConnections
+from frogzmq.daemon.bandwidth.scheduler import Lane, LaneSet
 from frogzmq.daemon.transport.connect import connect_error, failure_text, start_connect
 from frogzmq.daemon.transport.sockets import (
     CONTROL_HWM,
@@ -126,15 +126,15 @@ class Link:
         self.address = address or endpoint  # the resolved address that ZeroMQ connects to
         self.encrypted = bool(key)
         self.host = host_of(self.address)
-        self.bulk = ChunkConnections(self.host)
+        self.lane_set = LaneSet(self.host)
         self.up: bool | None = None  # None until the first connection attempt has finished
         # Whether the last attempt established a TCP connection, even if the handshake then failed.
         self.reached = False
         self.peer = self.instance = ""  # the remote peer's id and instance id, once it has answered
         self.on_drop: SocketCallback = lambda sock: None  # called for each socket before it is closed
         # Called with each lane's socket once the link is bidirectional, so that the caller starts reading it.
-        self.on_shared: SocketCallback = lambda sock: None
-        self.shared = self._has_extra_lanes = False
+        self.watch_lane: SocketCallback = lambda sock: None
+        self.bidirectional = self._has_extra_lanes = False
         self.reason = ""  # why the link is down
         self.messages_out = self.bytes_out = 0
         self._context = context
@@ -179,11 +179,11 @@ class Link:
             if code != zmq.EVENT_DISCONNECTED:
                 self.reached = code != zmq.EVENT_CONNECT_RETRIED
             if code == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-                self._drop_bulk()
+                self._drop_lanes()
                 self.up = True
                 self.reason = ""
                 if self._wants_lanes:
-                    self.open_bulk()
+                    self.open_lanes()
                 changes.append((True, ""))
             elif code in _FAILURE_REASONS:
                 reason = (
@@ -195,47 +195,47 @@ class Link:
                     reason = f"{AUTH_FAILED}: {INVITE_EXPIRED}; create a new one with `frogzmq invite`"
                 reason_changed = code != zmq.EVENT_DISCONNECTED and reason != self.reason
                 if self.up is not False or reason_changed:
-                    self._drop_bulk()
+                    self._drop_lanes()
                     self.up = False
                     self.reason = reason
                     changes.append((False, reason))
         return changes
 
-    def open_bulk(self) -> None:
+    def open_lanes(self) -> None:
         """Open any missing lanes, now if the link is up and again after every reconnect."""
         self._wants_lanes = True
-        for number in range(len(self.bulk.lanes), self._num_lanes if self.up else 0):
+        for number in range(len(self.lane_set.lanes), self._num_lanes if self.up else 0):
             try:
                 sock = self._new_dealer(f"b{number}", CHUNKS_HWM)
             except zmq.ZMQError:  # Too many open sockets. Use fewer lanes, or only the control connection.
                 return
-            lane = ChunkConnection(sock)
+            lane = Lane(sock)
             # The keepalive time is used as a label, not as a timeout. The uplink meter reads it back from the
             # kernel to find this lane's file descriptor, which ZeroMQ does not expose (``meter.FIRST_TAG``).
             sock.setsockopt(zmq.TCP_KEEPALIVE, 1)  # Without this, libzmq does not set the idle time.
             sock.setsockopt(zmq.TCP_KEEPALIVE_IDLE, lane.tag)
             sock.connect(self.address)
-            self.bulk.lanes.append(lane)
-            if self.shared:
-                self.on_shared(sock)
+            self.lane_set.lanes.append(lane)
+            if self.bidirectional:
+                self.watch_lane(sock)
 
     def add_lanes(self) -> None:
         """Spread chunks over more lanes. On a high-latency path, a lane recovers slowly from packet loss."""
         if not self._has_extra_lanes:
             self._has_extra_lanes = True
             self._num_lanes *= LOSSY_PATH_LANE_FACTOR
-            if self.bulk.lanes:
-                self.open_bulk()
+            if self.lane_set.lanes:
+                self.open_lanes()
 
-    def share(self) -> None:
+    def make_bidirectional(self) -> None:
         """Start receiving on all current and future lanes.
 
         This is needed if the remote peer cannot dial this one, and so sends its chunks over this link too.
         """
-        if not self.shared:
-            self.shared = True
-            for lane in self.bulk.lanes:
-                self.on_shared(lane.socket)
+        if not self.bidirectional:
+            self.bidirectional = True
+            for lane in self.lane_set.lanes:
+                self.watch_lane(lane.socket)
 
     def subscribe(self, endpoint: str) -> ZmqSocket | None:
         """Subscribe to the remote peer's PUB socket at ``endpoint``, which broadcasts the chunks that it has.
@@ -261,9 +261,9 @@ class Link:
         Raises ``zmq.Again`` if the send queue is full.
         """
         sock = self.control
-        if bulk and self.bulk.lanes:
-            self._lane_index = (self._lane_index + 1) % len(self.bulk.lanes)
-            sock = self.bulk.lanes[self._lane_index].socket
+        if bulk and self.lane_set.lanes:
+            self._lane_index = (self._lane_index + 1) % len(self.lane_set.lanes)
+            sock = self.lane_set.lanes[self._lane_index].socket
         before_send(sock)
         send_first_frame(sock, head, zmq.NOBLOCK if payload is None else NOBLOCK_MORE)
         if payload is not None:
@@ -274,14 +274,14 @@ class Link:
             self.on_drop(sock)
             sock.close(0)
 
-    def _drop_bulk(self) -> None:
+    def _drop_lanes(self) -> None:
         # Queued chunks may reference arena memory that will be reused, so they are dropped with the sockets.
-        for lane in self.bulk.lanes:
+        for lane in self.lane_set.lanes:
             self._drop(lane.socket)
-        self.bulk.clear()
+        self.lane_set.clear()
 
     def close(self) -> None:
-        self._drop_bulk()
+        self._drop_lanes()
         self._drop(self._sub)
         self.control.disable_monitor()
         self._drop(self.monitor)
@@ -306,7 +306,7 @@ class ReturnLink:
     up: bool = True
     messages_out: int = 0
     bytes_out: int = 0
-    bulk: ChunkConnections = field(default_factory=lambda: ChunkConnections(""))
+    lane_set: LaneSet = field(default_factory=lambda: LaneSet(""))
     """The peer's lanes on which at least one message has been received."""
     _lane_index: int = 0
 
@@ -316,19 +316,19 @@ class ReturnLink:
         If that connection is one of this link's lanes, it is labeled with the lane's *tag*, a unique number.
         ``UplinkMeter`` uses the tag to find the connection's TCP statistics.
         """
-        lane = next((candidate for candidate in self.bulk.lanes if candidate.route == route), None)
+        lane = next((candidate for candidate in self.lane_set.lanes if candidate.route == route), None)
         if lane is not None and lane.rate:
             return  # A lane has a rate only if the meter has found it, so this one is already tagged.
         name, _, kind = route.rpartition(b".")
         if kind[:1] != b"b" or name != self.route.rpartition(b".")[0]:
             return
         if lane is None:
-            lane = ChunkConnection(self.router, route)
-            self.bulk.lanes.append(lane)
+            lane = Lane(self.router, route)
+            self.lane_set.lanes.append(lane)
         with suppress(OSError, zmq.ZMQError), borrow_socket(int(frame.get(zmq.SRCFD))) as sock:
             # The keepalive time is used as a label, not as a timeout (see ``meter.FIRST_TAG``).
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, lane.tag)
-            self.bulk.host = normalize_address(sock.getpeername()[0])
+            self.lane_set.host = normalize_address(sock.getpeername()[0])
 
     def send(
         self, before_send: SocketCallback, head: bytes, payload: Any = None, *, bulk: bool = False
@@ -356,5 +356,5 @@ class ReturnLink:
             send_first_frame(self.router, self.route, NOBLOCK_MORE)
 
     def close(self) -> None:
-        self.bulk.clear()
-        self.bulk.host = ""
+        self.lane_set.clear()
+        self.lane_set.host = ""

@@ -180,7 +180,7 @@ def _address(frame: bytes) -> str:
 
 
 _CHUNK = codec.CHUNK_HEAD[3:]
-_PIECE = bytes((codec.RELAY_KIND,))
+_RELAY_MESSAGE = bytes((codec.RELAY_KIND,))
 _ANNOUNCEMENTS = (bytes((codec.ANNOUNCE_KIND,)), bytes((codec.ANNOUNCE_ENCRYPTED_KIND,)))
 ChunkCallback: TypeAlias = Callable[[PeerId, ChunkHeader, memoryview], None]
 
@@ -194,7 +194,7 @@ class InboundFrames:
         self.sink: Callable[[Event], None] = lambda event: None  # receives events for the core
         self.on_chunk: ChunkCallback = lambda peer, header, payload: None  # the digest is not verified yet
         self.on_mismatch: Callable[[str, int], None] = lambda source, version: None
-        self.on_piece: Callable[[str, bytes, bytes], None] = lambda peer, head, payload: None
+        self.on_relay_message: Callable[[str, bytes, bytes], None] = lambda peer, head, payload: None
         aes_port.deliver = self._deliver
 
     def _deliver(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
@@ -210,13 +210,13 @@ class InboundFrames:
             self._handle_chunk(peer, frames)
             return True
         is_announcement = kind in _ANNOUNCEMENTS and len(frames) == 1 and self._aes_port.port
-        if not is_announcement and not (kind == _PIECE and len(frames) == 2):
+        if not is_announcement and not (kind == _RELAY_MESSAGE and len(frames) == 2):
             return False
         try:
             if is_announcement:
                 self._aes_port.on_announcement(peer, frames[0].bytes)
             else:
-                self.on_piece(peer, frames[0].bytes, frames[1].bytes)
+                self.on_relay_message(peer, frames[0].bytes, frames[1].bytes)
         except (VersionMismatch, WireError) as error:
             self.rejected(peer, error)
         return True

@@ -45,7 +45,7 @@ from frogzmq.wire.frames import RelayAction, RelayHeader, decode_relay_header, e
 
 log = logging.getLogger("frogzmq.relay")
 
-MAX_STREAMS = 1024
+MAX_CONNECTIONS = 1024
 HEARTBEAT_INTERVAL_S = 2.0
 MAX_MISSED_HEARTBEATS = 10
 
@@ -55,7 +55,7 @@ class RelayTransport(Protocol):
 
     attached: dict[str, Any]  # peer id -> the link that is in use for that peer
 
-    def send_piece(self, peer: str, head: bytes, payload: Any) -> bool:
+    def send_relay_message(self, peer: str, head: bytes, payload: Any) -> bool:
         """Send a relay message in order. Return False if there is no link to ``peer``, or it is full."""
 
     def local_port(self) -> tuple[str, int]:
@@ -101,10 +101,10 @@ class Relay:
         self._forwards = forwards
         self.deadline = math.inf  # when the event loop next calls ``run`` (see ``loop.PeriodicTask``)
         self._socket_counter = count(1)  # numbers the Unix socket files
-        self._stream_counter = count(secrets.randbits(62))
+        self._connection_counter = count(secrets.randbits(62))
         """Numbers the connections. The random start avoids collisions with those from before a restart."""
         self._listeners: dict[str, tuple[socket.socket, Path]] = {}
-        self._streams: dict[tuple[str, str, int, bool], RelayedConnection] = {}
+        self._connections: dict[tuple[str, str, int, bool], RelayedConnection] = {}
         self.forwarded_bytes = 0  # bytes forwarded for other peers
         # Reports that a link carries relayed traffic. Called with the id of the peer at its other end.
         self.on_use: Callable[[str], None] = lambda peer: None
@@ -143,45 +143,46 @@ class Relay:
                 self.close(endpoint)
             return False
         relay, _, peer = address_of(endpoint).removeprefix(RELAY_SCHEME).partition("/")
-        self._start_stream(
-            RelayedConnection(sock, relay, peer, next(self._stream_counter), outbound=True), RelayAction.OPEN
+        self._start_connection(
+            RelayedConnection(sock, relay, peer, next(self._connection_counter), outbound=True),
+            RelayAction.OPEN,
         )
         return True
 
-    def _start_stream(self, conn: RelayedConnection, action: RelayAction | None = None) -> None:
+    def _start_connection(self, conn: RelayedConnection, action: RelayAction | None = None) -> None:
         conn.sock.setblocking(False)
-        self._streams[conn.key] = conn
+        self._connections[conn.key] = conn
         self.deadline = min(self.deadline, time.monotonic() + HEARTBEAT_INTERVAL_S)
         self._update_watch(conn)
-        if action is not None and not self._send_piece(conn, action):
-            self._close_stream(conn)
+        if action is not None and not self._send_message(conn, action):
+            self._close_connection(conn)
 
-    def _send_piece(self, conn: RelayedConnection, action: RelayAction, data: bytes = b"") -> bool:
+    def _send_message(self, conn: RelayedConnection, action: RelayAction, data: bytes = b"") -> bool:
         """Send a relay message that also acknowledges the delivered bytes. Return False if it was dropped."""
         conn.reported_bytes = conn.delivered_bytes
         header = RelayHeader(
             0, action, conn.outbound, conn.peer, conn.number, conn.sent_bytes, conn.delivered_bytes
         )
-        return self._transport.send_piece(conn.relay, encode_relay_header(header), data)
+        return self._transport.send_relay_message(conn.relay, encode_relay_header(header), data)
 
-    def _close_stream(self, conn: RelayedConnection, *, notify: bool = False) -> None:
-        if self._streams.pop(conn.key, None) is not None:
+    def _close_connection(self, conn: RelayedConnection, *, notify: bool = False) -> None:
+        if self._connections.pop(conn.key, None) is not None:
             if notify:
-                self._send_piece(conn, RelayAction.CLOSE)
+                self._send_message(conn, RelayAction.CLOSE)
             self._sockets.watch_fd(conn.sock.fileno(), None)
             conn.sock.close()
 
     def run(self, now: float) -> None:
         """Send heartbeats, and close the connections that are silent or have lost their relay."""
-        for conn in list(self._streams.values()):
+        for conn in list(self._connections.values()):
             conn.missed_heartbeats += 1
             if conn.missed_heartbeats > MAX_MISSED_HEARTBEATS or conn.relay not in self._transport.attached:
-                self._close_stream(conn, notify=True)
+                self._close_connection(conn, notify=True)
             elif not conn.remote_closed:
-                self._send_piece(conn, RelayAction.DATA)
+                self._send_message(conn, RelayAction.DATA)
                 # The local socket is not watched while the window is full, so check here whether it closed.
                 self._pump(conn)
-        self.deadline = now + HEARTBEAT_INTERVAL_S if self._streams else math.inf
+        self.deadline = now + HEARTBEAT_INTERVAL_S if self._connections else math.inf
 
     # --------------------------------------------------------------- the local end
     def _pump(self, conn: RelayedConnection) -> bool:
@@ -189,7 +190,7 @@ class Relay:
 
         Always returns False ("no need to call again"), because epoll reports any remaining data.
         """
-        if conn.key not in self._streams:
+        if conn.key not in self._connections:
             return False
         try:
             self._write(conn)
@@ -198,7 +199,7 @@ class Relay:
                 still_open = bool(conn.recv_buffer)
             elif window_left > 0:
                 data = conn.sock.recv(min(window_left, limits.RELAY_PAYLOAD_BYTES))
-                still_open = bool(data) and self._send_piece(conn, RelayAction.DATA, data)
+                still_open = bool(data) and self._send_message(conn, RelayAction.DATA, data)
                 conn.sent_bytes += len(data)
             else:
                 still_open = bool(conn.sock.recv(1, socket.MSG_PEEK))
@@ -209,7 +210,7 @@ class Relay:
         if still_open:
             self._update_watch(conn)
         else:
-            self._close_stream(conn, notify=not conn.remote_closed)
+            self._close_connection(conn, notify=not conn.remote_closed)
         return False
 
     def _update_watch(self, conn: RelayedConnection) -> None:
@@ -232,17 +233,17 @@ class Relay:
             conn.delivered_bytes - conn.reported_bytes >= limits.RELAY_WINDOW_BYTES // 4
             and not conn.remote_closed
         ):
-            self._send_piece(conn, RelayAction.DATA)
+            self._send_message(conn, RelayAction.DATA)
 
     # ------------------------------------------------------------------ the network
-    def on_piece(self, sender: str, head: bytes, payload: bytes) -> None:
+    def on_relay_message(self, sender: str, head: bytes, payload: bytes) -> None:
         """Forward or consume a relay message from ``sender``. Raises ``WireError`` if it is malformed."""
         header = decode_relay_header(head, len(payload))
         self.on_use(sender)
         if not header.forwarded:
             self._forward(sender, header, payload)
             return
-        conn = self._streams.get((sender, header.peer, header.stream, not header.from_opener))
+        conn = self._connections.get((sender, header.peer, header.stream, not header.from_opener))
         if conn is not None:
             self._receive(conn, header, payload)
         elif header.action == RelayAction.OPEN and header.from_opener:
@@ -260,13 +261,13 @@ class Relay:
                 offset=0,
                 acked=0,
             )
-            self._transport.send_piece(sender, encode_relay_header(reply), b"")
+            self._transport.send_relay_message(sender, encode_relay_header(reply), b"")
 
     def _forward(self, sender: str, header: RelayHeader, payload: bytes) -> None:
         link = self._transport.attached.get(header.peer)
         can_forward = self._forwards and link is not None and route_type_of(link.endpoint) != "relayed"
         head = encode_relay_header(header._replace(forwarded=1, peer=sender))
-        if can_forward and self._transport.send_piece(header.peer, head, payload):
+        if can_forward and self._transport.send_relay_message(header.peer, head, payload):
             self.forwarded_bytes += len(payload)
             self.on_use(header.peer)
         else:
@@ -275,14 +276,14 @@ class Relay:
     def _accept_remote(self, relay: str, header: RelayHeader) -> None:
         """Handle an ``OPEN`` by connecting to this peer's own listener, which checks the client's key."""
         try:
-            if len(self._streams) >= MAX_STREAMS:
+            if len(self._connections) >= MAX_CONNECTIONS:
                 raise OSError("too many relayed connections")
             sock = socket.create_connection(self._transport.local_port(), 1.0)  # local, so it does not block
         except OSError as error:
             log.warning("Rejected a relayed connection from %s: %s", header.peer, error)
             self._refuse(relay, header)
         else:
-            self._start_stream(RelayedConnection(sock, relay, header.peer, header.stream, outbound=False))
+            self._start_connection(RelayedConnection(sock, relay, header.peer, header.stream, outbound=False))
 
     def _receive(self, conn: RelayedConnection, header: RelayHeader, payload: bytes) -> None:
         conn.missed_heartbeats = 0
@@ -290,7 +291,7 @@ class Relay:
             conn.remote_closed = True
         elif header.offset != conn.received_bytes or len(conn.recv_buffer) > limits.RELAY_WINDOW_BYTES:
             # Data was lost or the window was exceeded. libzmq will reconnect.
-            self._close_stream(conn, notify=True)
+            self._close_connection(conn, notify=True)
             return
         conn.acked_bytes = min(max(conn.acked_bytes, header.acked), conn.sent_bytes)
         conn.received_bytes += len(payload)
@@ -298,15 +299,15 @@ class Relay:
         self._pump(conn)
 
     def on_peer_down(self, relay: PeerId) -> None:
-        for conn in [conn for conn in self._streams.values() if conn.relay == relay]:
-            self._close_stream(conn)
+        for conn in [conn for conn in self._connections.values() if conn.relay == relay]:
+            self._close_connection(conn)
 
     def inbound_peers(self) -> set[PeerId]:
         """Return the peers that have an inbound relayed connection to this one."""
-        return {PeerId(conn.peer) for conn in self._streams.values() if not conn.outbound}
+        return {PeerId(conn.peer) for conn in self._connections.values() if not conn.outbound}
 
     def stop(self) -> None:
         for endpoint in list(self._listeners):
             self.close(endpoint)
-        for conn in list(self._streams.values()):
-            self._close_stream(conn)
+        for conn in list(self._connections.values()):
+            self._close_connection(conn)

@@ -92,7 +92,7 @@ class Transport:
         self.aes_sender = AesSender(sockets, settings)
         self.scheduler = SendScheduler(stats, sockets.mark_dirty)
         self.relay = Relay(self, sockets, directory, forwards=settings.relay)
-        self.frames.on_piece = self.relay.on_piece
+        self.frames.on_relay_message = self.relay.on_relay_message
         self._probe = ConnectProbe(sockets)
         self._resolver = Resolver(workers, lambda address: address in self.own_endpoints)
 
@@ -148,7 +148,7 @@ class Transport:
         self.links[endpoint] = link
         self.allow_list.allow(key)
         link.on_drop = self.sockets.unwatch
-        link.on_shared = lambda sock: self._watch_socket(link, sock)
+        link.watch_lane = lambda sock: self._watch_socket(link, sock)
         self._watch_socket(link, link.control)
         self.sockets.watch(link.monitor, lambda: self._drain_monitor(link))
 
@@ -198,7 +198,7 @@ class Transport:
         if isinstance(link, ReturnLink):
             return
         if bulk:
-            link.open_bulk()
+            link.open_lanes()
         if pub_endpoint:
             try:
                 sub = link.subscribe(pub_endpoint)
@@ -245,7 +245,7 @@ class Transport:
             self.frames.sink(LinkReceived(link.endpoint, message))
         elif message is not None and link.peer:
             if isinstance(message, Hello):
-                link.share()
+                link.make_bidirectional()
             route = LINK_ROUTE_PREFIX + link.endpoint.encode()
             self.frames.sink(Received(PeerId(link.peer), link.instance, route, message))
 
@@ -286,7 +286,7 @@ class Transport:
         With ``defer_read``, the socket is not checked for incoming messages until the event loop is idle.
         The option is ignored if the remote peer sends its regular traffic on this link too.
         """
-        deferred = defer_read and isinstance(link, Link) and not link.shared
+        deferred = defer_read and isinstance(link, Link) and not link.bidirectional
         try:
             link.send(
                 self.sockets.mark_dirty_deferred if deferred else self.sockets.mark_dirty,
@@ -377,7 +377,7 @@ class Transport:
             return self._send(link, head, payload)
         now = time.monotonic()
         # ``header[:2]`` is (group id, operation number).
-        if self.scheduler.put(link.bulk, header[:2], head, payload, now, cost_of(header), build_frames):
+        if self.scheduler.put(link.lane_set, header[:2], head, payload, now, cost_of(header), build_frames):
             link.messages_out += 1
             link.bytes_out += len(head) + len(payload)
             return True
@@ -390,13 +390,15 @@ class Transport:
     def pop_dropped_costs(self) -> list[tuple[str, int]]:
         """Return (peer, flow-control cost of its dropped chunks) pairs, and reset the costs."""
         costs = [
-            (peer, link.bulk.dropped_cost) for peer, link in self.attached.items() if link.bulk.dropped_cost
+            (peer, link.lane_set.dropped_cost)
+            for peer, link in self.attached.items()
+            if link.lane_set.dropped_cost
         ]
         for peer, _ in costs:
-            self.attached[peer].bulk.dropped_cost = 0
+            self.attached[peer].lane_set.dropped_cost = 0
         return costs
 
-    def send_piece(self, peer: str, head: bytes, payload: Any) -> bool:
+    def send_relay_message(self, peer: str, head: bytes, payload: Any) -> bool:
         """Send a relay message (see ``relay``). Return False if it was dropped.
 
         Relay messages use the control connection, so they stay in order.
@@ -416,7 +418,7 @@ class Transport:
         """Return the remote IP address of ``link``, or "" if it is unknown or the link is relayed."""
         if isinstance(link, Link):
             return link.host if link.address.startswith("tcp://") else ""
-        host = link.bulk.host
+        host = link.lane_set.host
         return "" if tcp_endpoint(host, self.listener.port) in self.own_endpoints else host
 
     def local_port(self) -> tuple[str, int]:
@@ -523,7 +525,7 @@ class PeerNetwork:
 
     def _is_slow_link(self, peer: PeerId) -> bool:
         link = self.transport.attached.get(peer)
-        host = link.bulk.host if link is not None else ""
+        host = link.lane_set.host if link is not None else ""
         rate = self.core.me.uplink or self.core.measured_uplink
         return is_slow_link(rate, self.uplink.rtt_s.get(host, 0.0), lossy=bool(self.uplink.lossy_hosts))
 
@@ -575,7 +577,7 @@ class PeerNetwork:
         }
         self._reported_acked_bytes |= progressed
         for peer, link in transport.attached.items():
-            host = link.bulk.host
+            host = link.lane_set.host
             if host in progressed:  # Several machines behind one NAT may share this address.
                 saturated = uplink.queue_delay_s.get(host, 0.0) >= SATURATED_DELAY_S
                 rate_bps = uplink.acked_bytes[host] * 8 / (now - previous_sample_at) if saturated else 0.0
@@ -593,7 +595,7 @@ class PeerNetwork:
         previous, self._reported_sent_bytes = self._reported_sent_bytes, {}
         for peer, link in self.transport.attached.items():
             # excludes chunks that are still queued
-            sent = link.bytes_out - link.bulk.saved_bytes - link.bulk.queued_bytes
+            sent = link.bytes_out - link.lane_set.saved_bytes - link.lane_set.queued_bytes
             previous_link, reported = previous.get(peer, (link, 0))
             reported = reported if previous_link is link else 0
             if sent > reported:

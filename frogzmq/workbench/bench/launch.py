@@ -39,7 +39,7 @@ from frogzmq.workbench.bench.measure import (
     select,
     summarize,
 )
-from frogzmq.workbench.bench.probes import PeerView, children_of, query_peer
+from frogzmq.workbench.bench.probes import PeerStatus, children_of, query_peer
 from frogzmq.workbench.bench.spec import DDP, RESULT_PREFIX, RankLayout, Spec, labels_of, tensor_bytes
 
 _GRACE_S = 3.0
@@ -152,7 +152,7 @@ class Ranks:
             if self._on_line is not None:
                 self._on_line(rank, line.rstrip("\n"))
 
-    def peers(self) -> list[tuple[int, PeerView]]:
+    def peers(self) -> list[tuple[int, PeerStatus]]:
         """Return the machine index and the status of each peer that currently responds."""
         statuses = [(host, query_peer(path)) for host, path in enumerate(self.runtime_dirs)]
         found = [(host, status) for host, status in statuses if status is not None]

@@ -122,7 +122,7 @@ SOCKET_NAME = "peer.sock"
 
 
 @dataclass(frozen=True)
-class PeerView:
+class PeerStatus:
     """A peer's identity and its status at one point in time."""
 
     pid: int
@@ -133,7 +133,7 @@ class PeerView:
     """The peer's status report, as sent in reply to a ``Peek`` request."""
 
 
-def query_peer(runtime_dir: Path, *, stop: bool = False, timeout_s: float = 2.0) -> PeerView | None:
+def query_peer(runtime_dir: Path, *, stop: bool = False, timeout_s: float = 2.0) -> PeerStatus | None:
     """Return the status of the peer that serves ``runtime_dir``, or None if it does not respond in time.
 
     If ``stop`` is true, ask the peer to stop instead and return None.
@@ -158,7 +158,7 @@ def query_peer(runtime_dir: Path, *, stop: bool = False, timeout_s: float = 2.0)
             return None
 
 
-def _read_snapshot(connection: socket.socket, deadline: float) -> PeerView | None:
+def _read_snapshot(connection: socket.socket, deadline: float) -> PeerStatus | None:
     assembler = local.Assembler(local.FROM_PEER)
     welcome: local.LocalWelcome | None = None
     while time.monotonic() < deadline:
@@ -169,13 +169,13 @@ def _read_snapshot(connection: socket.socket, deadline: float) -> PeerView | Non
         if isinstance(message, local.LocalWelcome):
             welcome = message
         elif isinstance(message, local.PeekReply) and welcome is not None:
-            return PeerView(welcome.pid, welcome.who.name, tuple(welcome.arena), dict(message.snapshot))
+            return PeerStatus(welcome.pid, welcome.who.name, tuple(welcome.arena), dict(message.snapshot))
         elif isinstance(message, local.Error):
             return None
     return None
 
 
-def bytes_sent(peer_status: PeerView) -> int:
+def bytes_sent(peer_status: PeerStatus) -> int:
     """Return the total bytes that the peer has sent to other machines, according to its link counters."""
     # The "fabric" section of the status report describes the peer's connections to other machines.
     fabric = peer_status.snapshot.get("fabric")

@@ -29,7 +29,7 @@ from frogzmq.workbench.lab.layout import MTU, Congestion, Layout
 STATE_DIR = Path("/run/frogzmq-lab")
 COMMAND_TIMEOUT_S = 20.0
 TERMINATE_GRACE_S = 3.0
-DEVICE = "frog0"
+INTERFACE_NAME = "frog0"
 """Each machine's device on the primary network. The emulator names those of further networks "frog1", ..."""
 NETNS_ETC_DIR = Path("/etc/netns")
 """Holds one directory per namespace, whose files ``ip netns exec`` mounts over those in /etc."""

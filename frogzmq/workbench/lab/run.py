@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from frogzmq.config import environment
-from frogzmq.workbench.lab.lab import DEVICE, Lab
+from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab
 
 MASTER_PORT = 29500
 TERMINATE_GRACE_S = 5.0
@@ -92,8 +92,8 @@ def common_environment(lab: Lab) -> dict[str, str]:
         "MASTER_ADDR": lab.address(0, lab.layout.master),
         "MASTER_PORT": str(MASTER_PORT),
         "OMP_NUM_THREADS": "1",
-        "GLOO_SOCKET_IFNAME": DEVICE,
-        "TP_SOCKET_IFNAME": DEVICE,
+        "GLOO_SOCKET_IFNAME": INTERFACE_NAME,
+        "TP_SOCKET_IFNAME": INTERFACE_NAME,
         "PYTHONUNBUFFERED": "1",
     }
 

@@ -21,8 +21,8 @@ from frogzmq.daemon.bandwidth.scheduler import (
     LANE_BACKLOG_BYTES,
     MIN_DISPATCH_INTERVAL_S,
     POLL_INTERVAL_S,
-    ChunkConnection,
-    ChunkConnections,
+    Lane,
+    LaneSet,
     SendScheduler,
     choose_lane,
 )
@@ -34,8 +34,8 @@ CHUNKS = 100
 SO_MAX_PACING_RATE = 47
 
 
-def lane(unsent_bytes: int, rate: float) -> ChunkConnection:
-    connection = ChunkConnection(cast(Any, FakeSocket()))
+def lane(unsent_bytes: int, rate: float) -> Lane:
+    connection = Lane(cast(Any, FakeSocket()))
     connection.unsent_bytes = unsent_bytes
     connection.rate = rate
     return connection
@@ -56,7 +56,7 @@ lanes = st.lists(st.builds(lane, st.integers(0, 10 << 20), st.floats(1e3, 1e9)),
 
 @given(lanes, st.integers(1, 1 << 20), st.integers(0, 32 << 20))
 def test_chunk_takes_the_fastest_lane_or_one_that_does_not_delay_completion(
-    lanes: list[ChunkConnection], size: int, others: int
+    lanes: list[Lane], size: int, others: int
 ) -> None:
     queued = size + others
     chosen = choose_lane(lanes, size, queued)
@@ -82,7 +82,7 @@ def test_slow_lane_is_unused_while_another_would_deliver_sooner() -> None:
 
 
 def test_chunks_of_earlier_ops_are_sent_first() -> None:
-    lanes = ChunkConnections("there")
+    lanes = LaneSet("there")
     one = lane(0, math.inf)
     lanes.lanes.append(one)
     for seq in (3, 1, 2, 1):
@@ -104,8 +104,8 @@ class DisconnectedSocket(FakeSocket):
 
 
 def test_chunk_moves_to_another_lane_if_its_lane_has_disconnected() -> None:
-    lanes = ChunkConnections("there")
-    gone = ChunkConnection(cast(Any, DisconnectedSocket()), b"route")
+    lanes = LaneSet("there")
+    gone = Lane(cast(Any, DisconnectedSocket()), b"route")
     other = lane(0, 1e3)
     gone.rate = 1e9
     lanes.lanes += [gone, other]
@@ -118,20 +118,20 @@ def test_chunk_moves_to_another_lane_if_its_lane_has_disconnected() -> None:
     assert lanes.lanes == [other]
 
 
-def make_scheduler(rate: float, *hosts: str) -> tuple[SendScheduler, list[ChunkConnections]]:
+def make_scheduler(rate: float, *hosts: str) -> tuple[SendScheduler, list[LaneSet]]:
     """Return a scheduler paced at ``rate`` bytes per second, and one single-lane link per host."""
     scheduler = SendScheduler(Counters(), lambda socket: None)
     links = []
     scheduler.pacer.rate = rate
     for host in hosts:
-        lanes = ChunkConnections(host)
+        lanes = LaneSet(host)
         lanes.lanes.append(lane(0, 1e9))
         scheduler.uplink.fd_by_tag[lanes.lanes[0].tag] = 0
         links.append(lanes)
     return scheduler, links
 
 
-def sent(lanes: ChunkConnections) -> int:
+def sent(lanes: LaneSet) -> int:
     return sum(len(part) for part in cast(FakeSocket, lanes.lanes[0].socket).parts)
 
 
@@ -308,14 +308,14 @@ def test_slow_tcp_connection_gets_few_chunks() -> None:
     """The kernel's statistics are matched to each lane by the tag that was set on its ZeroMQ socket."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     try:
-        lanes = ChunkConnections("127.0.0.2")
+        lanes = LaneSet("127.0.0.2")
         receivers = []
         for _ in range(2):
             receiver = context.socket(zmq.PULL)
             sender = context.socket(zmq.PUSH)
             # The destination differs from the source address, so it counts as another machine.
             port = receiver.bind_to_random_port("tcp://127.0.0.2")
-            lanes.lanes.append(ChunkConnection(sender))
+            lanes.lanes.append(Lane(sender))
             sender.setsockopt(zmq.TCP_KEEPALIVE, 1)
             sender.setsockopt(zmq.TCP_KEEPALIVE_IDLE, lanes.lanes[-1].tag)
             sender.connect(f"tcp://127.0.0.2:{port}")

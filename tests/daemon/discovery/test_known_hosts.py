@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from support.commands import frogzmq
 from support.fleet import Fleet, PeerProcess
-from support.machines import check_sum
+from support.machines import check_all_reduce
 
 
 def linked_to(name: str) -> Any:
@@ -70,20 +70,20 @@ def test_known_host_is_reconnected_after_a_restart(fleet: Fleet) -> None:
 
 def test_peers_in_the_configuration_behave_like_known_hosts(fleet: Fleet) -> None:
     one = fleet.start(name="alpha")
-    keys = [frogzmq(directory, "keygen").strip() for directory in (one.runtime_dir, fleet.folder)]
+    keys = [frogzmq(directory, "keygen").strip() for directory in (one.runtime_dir, fleet.directory)]
     frogzmq(one.runtime_dir, "allow", keys[1])
     config = f'peers = ["tcp://{address(one)}/{keys[0]}"]'
-    two = fleet.start(name="beta", config=config, runtime_dir=fleet.folder)
+    two = fleet.start(name="beta", config=config, runtime_dir=fleet.directory)
     two.wait_for(linked_to("alpha"))
-    assert "Denied alpha" in frogzmq(fleet.folder, "deny", "alpha")
+    assert "Denied alpha" in frogzmq(fleet.directory, "deny", "alpha")
     two.wait_for(lambda status: not status["peers"])
-    frogzmq(fleet.folder, "allow", "alpha")
+    frogzmq(fleet.directory, "allow", "alpha")
     two.wait_for(linked_to("alpha"), 60)
 
 
 def test_unpaired_machines_with_the_same_name_get_unique_names_that_deny_accepts(fleet: Fleet) -> None:
     peers = [fleet.start(name="ubuntu"), fleet.start(name="ubuntu")]
-    snapshots = check_sum(peers, 10)
+    snapshots = check_all_reduce(peers, 10)
     names = [f"ubuntu-{snapshot['me']['peer'][:4]}" for snapshot in snapshots]
     assert [host["name"] for host in snapshots[0]["groups"][0]["hosts"]] == names
     peers[0].wait_for(lambda status: [status["me"]["name"], status["peers"][0]["name"]] == names)
@@ -97,16 +97,16 @@ def test_unpaired_machines_with_the_same_name_get_unique_names_that_deny_accepts
 def test_alternative_spellings_of_an_address_connect(fleet: Fleet, name: str) -> None:
     one = fleet.start(name="alpha")
     port = one.peek()["fabric"]["port"]
-    keys = [frogzmq(directory, "keygen").strip() for directory in (one.runtime_dir, fleet.folder)]
+    keys = [frogzmq(directory, "keygen").strip() for directory in (one.runtime_dir, fleet.directory)]
     frogzmq(one.runtime_dir, "allow", keys[1])
-    frogzmq(fleet.folder, "allow", keys[0], f"{name}:{port}", "no-such-name.invalid:1")
-    two = fleet.start(name="beta", runtime_dir=fleet.folder)
+    frogzmq(fleet.directory, "allow", keys[0], f"{name}:{port}", "no-such-name.invalid:1")
+    two = fleet.start(name="beta", runtime_dir=fleet.directory)
     two.wait_for(linked_to("alpha"))
 
 
 def test_unresolvable_host_name_is_reported(fleet: Fleet) -> None:
-    frogzmq(fleet.folder, "allow", "ab" * 32, "no-such-name.invalid:1")
-    peer = fleet.start(runtime_dir=fleet.folder)
+    frogzmq(fleet.directory, "allow", "ab" * 32, "no-such-name.invalid:1")
+    peer = fleet.start(runtime_dir=fleet.directory)
     peer.wait_for(
         lambda status: "cannot resolve host name 'no-such-name.invalid'" in str(status["peers"]), 30
     )

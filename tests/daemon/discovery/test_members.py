@@ -20,7 +20,7 @@ def start_cluster(fleet: Fleet, count: int, timeout_s: float) -> tuple[list[Peer
     peers = [first, *(fleet.start(config=seed, ready=False) for _ in range(count - 1))]
     for peer in peers:
         deadline = time.monotonic() + timeout_s
-        while not peer.answers():
+        while not peer.accepts_connections():
             assert time.monotonic() < deadline, peer.text()
             time.sleep(0.05)
     for peer in peers:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from support.fleet import Fleet
-from support.leftovers import living, nothing_left, wait_gone
+from support.leftovers import assert_nothing_left_behind, running_pids, wait_until_exited
 from support.ranks import machine_dirs
 
 from frogzmq.client import Client
@@ -24,8 +24,8 @@ def runtime_dir() -> Iterator[Path]:
     """A runtime directory. After the test, its peers must exit and leave nothing behind."""
     (path,) = machine_dirs(1)
     yield path
-    wait_gone([path], 20.0, but=[os.getpid()])
-    nothing_left(path)
+    wait_until_exited([path], 20.0, ignore=[os.getpid()])
+    assert_nothing_left_behind(path)
 
 
 def test_client_that_connects_during_idle_exit_gets_a_peer_that_keeps_running(runtime_dir: Path) -> None:
@@ -47,7 +47,7 @@ def test_client_that_connects_during_idle_exit_gets_a_peer_that_keeps_running(ru
         while time.monotonic() < deadline:
             assert client.peek()["me"]["instance"] == client.welcome.who.instance
             time.sleep(0.1)
-        assert len(living([runtime_dir])) == 1
+        assert len(running_pids([runtime_dir])) == 1
     finally:
         client.close()
 
@@ -58,12 +58,12 @@ def test_stopping_peer_completes_no_handshake(fleet: Fleet) -> None:
     stopper = peer.local()
     late_rank = peer.local(hello=False)
     os.kill(peer.pid, signal.SIGSTOP)
-    stopper.say(local_wire.Stop())
-    late_rank.say(
+    stopper.send_json(local_wire.Stop())
+    late_rank.send_json(
         local_wire.LocalHello(protocol=PROTOCOL, pid=os.getpid(), version="test", torch="2.13", python="3.11")
     )
     os.kill(peer.pid, signal.SIGCONT)
-    assert late_rank.ends()
+    assert late_rank.read_until_closed()
     assert peer.wait() == 0
 
 

@@ -34,6 +34,6 @@ def test_round_query_counts_waiting_launchers(fleet: Fleet) -> None:
     with closing(Client(peer.runtime_dir)) as launcher, closing(Client(peer.runtime_dir)) as rank:
         round_id = launcher.jobs.join(join).round
         assert rank.queries.round(round_id).waiting == 0
-        peer.local().say(join)
+        peer.local().send_json(join)
         assert eventually(lambda: rank.queries.round(round_id).waiting, "a launcher is waiting") == 1
         assert rank.queries.round("00" * 16).waiting == 0

@@ -106,7 +106,7 @@ def test_newer_of_two_running_peers_with_the_same_key_exits(fleet: Fleet) -> Non
     seeds = f'peers = ["{a.peek()["me"]["local_endpoint"]}"]'
     b = fleet.start(name="b", config=seeds)
     wait_until_connected(a, b, 15)
-    copy = fleet.folder / "copy"
+    copy = fleet.directory / "copy"
     copy.mkdir(mode=0o700)
     shutil.copytree(b.runtime_dir / "keys", copy / "keys")
     second = fleet.start(name="b2", config=seeds, runtime_dir=copy, ready=False)  # it may exit immediately
@@ -119,7 +119,7 @@ def test_duplicate_key_is_detected_when_a_job_connects_the_peers(fleet: Fleet) -
     a = fleet.start(name="a")
     b = fleet.start(name="b")
     run_job(a, b)
-    copy = fleet.folder / "copy"
+    copy = fleet.directory / "copy"
     copy.mkdir(mode=0o700)
     shutil.copytree(b.runtime_dir / "keys", copy / "keys")
     second = fleet.start(name="b2", runtime_dir=copy)

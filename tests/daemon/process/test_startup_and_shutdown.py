@@ -39,8 +39,8 @@ def test_sigint_stops_the_peer(fleet: Fleet) -> None:
 def test_stop_request_stops_the_peer(fleet: Fleet) -> None:
     peer = fleet.start()
     with peer.local() as local:
-        local.say(local_wire.Stop())
-        assert local.ends()
+        local.send_json(local_wire.Stop())
+        assert local.read_until_closed()
     assert peer.wait() == 0
 
 
@@ -82,7 +82,7 @@ def test_second_peer_in_a_directory_exits_and_names_the_first(fleet: Fleet) -> N
     assert second.wait(30.0) == 1
     assert str(first.pid) in second.text()
     assert "FROGZMQ_RUNTIME_DIR" in second.text()
-    assert first.answers(), "the first peer must be unaffected"
+    assert first.accepts_connections(), "the first peer must be unaffected"
 
 
 def test_new_peer_starts_after_the_previous_one_was_killed(fleet: Fleet) -> None:
@@ -129,7 +129,7 @@ def test_ephemeral_peer_exits_after_its_last_rank(fleet: Fleet) -> None:
     first.close()
     time.sleep(1.5)
     assert peer.process.poll() is None, "one rank is still connected"
-    second.say(local_wire.LocalBye(clean=True, reason="done"))
+    second.send_json(local_wire.LocalBye(clean=True, reason="done"))
     second.close()
     assert peer.wait(5.0) == 0
     assert "all ranks have disconnected" in peer.text()

@@ -29,7 +29,7 @@ def test_bye_is_delivered_even_if_the_rank_has_unread_messages(fleet: Fleet) -> 
     other.expect(ranks.LocalJoined)
     # Both ranks have now been sent LocalJoined. Closing with it unread makes the kernel report a reset.
     other.peek()
-    local.say(ranks.LocalBye(clean=False, reason="ValueError: boom"))
+    local.send_json(ranks.LocalBye(clean=False, reason="ValueError: boom"))
     local.close()
     other.post(1, SUM, bytes(16))
     assert "ValueError: boom" in other.expect(ranks.Failed).text

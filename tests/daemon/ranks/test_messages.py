@@ -95,13 +95,13 @@ def test_killed_rank_fails_the_messages_of_all_other_ranks(job: LightJob, peers:
     def rank(me: LightRank) -> Any:
         group = me.join(timeout_s=60)
         if me.rank == 1:
-            me.say("joined")
+            me.report("joined")
             me.pause()
             return None
         receives = [group.messages.receive(1, 5, "uint8", [np.zeros(100_000, np.uint8)])]
         receives.append(group.messages.receive(ANY_RANK, 6, "uint8", [np.zeros(4, np.uint8)]))
         sent = group.messages.send(1, 7, "uint8", np.zeros(300 << 20, np.uint8))  # exceeds the eager limit
-        me.say("waiting")
+        me.report("waiting")
         errors = [me.error_of(message.wait) for message in (*receives, sent)]
         return [*errors, me.error_of(lambda: group.messages.send(0, 0, "uint8", np.zeros(4, np.uint8)))]
 
@@ -119,7 +119,7 @@ def test_killed_peer_fails_the_messages_of_its_ranks(job: LightJob, fleet: Fleet
     def rank(me: LightRank) -> Any:
         group = me.join(timeout_s=60)
         message = group.messages.receive(1 - me.rank, 5, "uint8", [np.zeros(4, np.uint8)])
-        me.say("waiting")
+        me.report("waiting")
         return me.error_of(message.wait)
 
     extra = fleet.start()
@@ -143,7 +143,7 @@ def test_delivery_to_a_rank_that_does_not_read_is_bounded(job: LightJob, peers: 
             sent = [
                 group.messages.send(1, 0, "uint8", np.full(30_000, n % 251, np.uint8)) for n in range(count)
             ]
-            me.say("sent")
+            me.report("sent")
             for message in sent:
                 message.wait()
         else:

@@ -136,7 +136,7 @@ def test_killed_rank_is_detected_even_if_its_child_holds_the_socket_open(fleet: 
 
 def test_reason_in_bye_is_forwarded_to_the_other_ranks(fleet: Fleet) -> None:
     a, b = form_group(fleet.start())
-    b.say(ranks.LocalBye(clean=False, reason="ValueError: bad batch"))
+    b.send_json(ranks.LocalBye(clean=False, reason="ValueError: bad batch"))
     assert "ValueError: bad batch" in a.expect(ranks.Failed).text
 
 
@@ -158,16 +158,16 @@ def test_malformed_datagram_is_rejected_counted_and_closes_only_its_connection(f
         with peer.local() as local:
             local.send(datagram)
             assert local.expect(ranks.Error).code == "WireError", name
-            assert local.ends(), name
+            assert local.read_until_closed(), name
         assert bystander.peek()["counters"]["rejected_frames"] == count, name
 
 
 def test_client_that_skips_the_handshake_is_disconnected(fleet: Fleet) -> None:
     peer = fleet.start()
     with peer.local(hello=False) as local:
-        local.say(ranks.Peek())
+        local.send_json(ranks.Peek())
         assert "before the handshake" in local.expect(ranks.Error).text
-        assert local.ends()
+        assert local.read_until_closed()
 
 
 def test_protocol_mismatch_reports_both_versions(fleet: Fleet) -> None:
@@ -176,7 +176,7 @@ def test_protocol_mismatch_reports_both_versions(fleet: Fleet) -> None:
         hello = ranks.LocalHello.model_construct(
             protocol=PROTOCOL + 1, pid=1, version="9", torch="2", python="3"
         )
-        local.say(hello)
+        local.send_json(hello)
         error = local.expect(ranks.Error)
         assert error.code == "VersionMismatch"
         assert f"this side speaks {PROTOCOL + 1}," in error.text
@@ -294,7 +294,7 @@ def test_new_client_is_not_confused_with_a_process_that_exits_at_the_same_time(f
             finally:
                 os.kill(peer.pid, signal.SIGCONT)
         for client in clients:
-            client.say(hello)
+            client.send_json(hello)
             client.expect(ranks.LocalWelcome)
             assert client.peek()["me"]["name"]
 

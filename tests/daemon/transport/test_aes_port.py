@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import zmq
-from support.wire_samples import CHUNK, PAYLOAD, WHO
+from support.wire_samples import CHUNK, IDENTITY, PAYLOAD
 from zmq.auth.thread import ThreadAuthenticator
 
 from frogzmq.core.settings import CoreSettings
@@ -241,7 +241,7 @@ def context() -> Iterator[zmq.Context]:
     context = zmq.Context()
     authenticator = ThreadAuthenticator(context)
     authenticator.start()
-    authenticator.configure_plain(passwords={WHO.peer: "-"})
+    authenticator.configure_plain(passwords={IDENTITY.peer: "-"})
     yield context
     authenticator.stop()
     context.destroy(linger=0)
@@ -262,7 +262,7 @@ def linked_sender(
     port = listener(context)
     number = port.bind_to_random_port("tcp://127.0.0.1")
     sender.lanes.add_link(
-        "link", "tcp://127.0.0.1:1", WHO.model_copy(update={"bulk_port": number, **identity_fields})
+        "link", "tcp://127.0.0.1:1", IDENTITY.model_copy(update={"bulk_port": number, **identity_fields})
     )
     return sender, port
 
@@ -278,7 +278,7 @@ def test_port_is_not_used_before_it_connects_or_after_it_disconnects(
         reserved.bind(("127.0.0.1", 0))
         number = reserved.getsockname()[1]
         sender.lanes.add_link(
-            "link", "tcp://127.0.0.1:1", WHO.model_copy(update={"bulk_port": number, modes: True})
+            "link", "tcp://127.0.0.1:1", IDENTITY.model_copy(update={"bulk_port": number, modes: True})
         )
         assert not sender.send(0), "nothing is listening on the port yet"
     port.bind(f"tcp://127.0.0.1:{number}")
@@ -293,7 +293,7 @@ def test_port_is_not_used_before_it_connects_or_after_it_disconnects(
         assert len(payload) == len(PAYLOAD) + 16
         assert decrypt_chunk(payload, announcement.key, expected) == PAYLOAD
     sender.lanes.add_link(
-        "link", "tcp://127.0.0.1:1", WHO.model_copy(update={"bulk_port": number, modes: True})
+        "link", "tcp://127.0.0.1:1", IDENTITY.model_copy(update={"bulk_port": number, modes: True})
     )  # A repeated handshake changes nothing.
     assert sender.lanes.link_status("link") == {
         "at": f"tcp://127.0.0.1:{number}",
@@ -305,7 +305,7 @@ def test_port_is_not_used_before_it_connects_or_after_it_disconnects(
     sender.poll_until(lambda: bool(sender.lost))
     for _ in range(BASE_ALLOWED_RETRANSMITS + 2):  # Retransmitting lost chunks is not a second failure.
         assert not sender.send(1)
-    assert sender.lost == [WHO.peer]
+    assert sender.lost == [IDENTITY.peer]
     assert "connection to its AES port was lost" in sender.lanes.link_status("link")["why"]
     assert not sender.drains
 
@@ -333,7 +333,7 @@ def test_retransmits_avoid_the_port_and_too_many_disable_it(context: zmq.Context
     for index in range(BASE_ALLOWED_RETRANSMITS + 1):
         assert not sender.lost
         assert not sender.send(index)
-    assert sender.lost == [WHO.peer]
+    assert sender.lost == [IDENTITY.peer]
     assert not sender.send(99)
     port.close(0)
 
@@ -411,7 +411,7 @@ def test_fallback_reason_if_the_port_cannot_be_used(
     context: zmq.Context, address: str, port: int, reason: str
 ) -> None:
     sender = Sender(context, "sealed")
-    sender.lanes.add_link("link", address, WHO.model_copy(update={"bulk_port": port}))
+    sender.lanes.add_link("link", address, IDENTITY.model_copy(update={"bulk_port": port}))
     assert not sender.send(1)
     assert reason in sender.lanes.link_status("link")["why"]
     assert sender.lanes.link_status("link")["at"] == ""

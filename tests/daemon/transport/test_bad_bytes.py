@@ -135,7 +135,7 @@ class GarbageSender:
         with suppress(OSError), self.peer.local(hello=self._random.random() < 0.5) as local:
             local.sock.settimeout(5)
             local.send(data)
-            local.ends()
+            local.read_until_closed()
 
     def _zmq(self, context: zmq.Context, noise: bytes) -> None:
         for route in (b"00000000000000aa:1-x:c", b"", noise[:200].replace(b"\0", b"x") or b"x"):

@@ -29,25 +29,25 @@ def wait_up(link: Link) -> None:
         link.monitor.poll(100)
 
 
-@pytest.mark.parametrize("first", ["open_bulk", "share"])
+@pytest.mark.parametrize("first", ["open_lanes", "share"])
 def test_shared_link_receives_on_every_lane(router: tuple[ZmqContext, ZmqSocket], first: str) -> None:
     """This holds whether the lanes are opened before or after the link is shared, and after a reconnect."""
     context, listener = router
     port = listener.bind_to_random_port("tcp://127.0.0.1")
     link = Link(context, Credentials("a", "1", b"", b""), f"tcp://127.0.0.1:{port}", "", LANES)
     watched: list[ZmqSocket] = []
-    link.on_shared = watched.append
+    link.watch_lane = watched.append
     link.on_drop = lambda lane: watched.remove(lane) if lane in watched else None
     wait_up(link)
-    if first == "open_bulk":
-        link.open_bulk()
+    if first == "open_lanes":
+        link.open_lanes()
         assert not watched, "a send-only lane must not be watched"
-        link.share()
+        link.make_bidirectional()
     else:
-        link.share()
-        link.open_bulk()
-    link.share()
-    assert watched == [lane.socket for lane in link.bulk.lanes]
+        link.make_bidirectional()
+        link.open_lanes()
+    link.make_bidirectional()
+    assert watched == [lane.socket for lane in link.lane_set.lanes]
     assert len(watched) == LANES
 
     listener.close(0)
@@ -59,7 +59,7 @@ def test_shared_link_receives_on_every_lane(router: tuple[ZmqContext, ZmqSocket]
     new_listener = context.socket(zmq.ROUTER)
     new_listener.bind(f"tcp://127.0.0.1:{port}")
     wait_up(link)
-    assert watched == [lane.socket for lane in link.bulk.lanes]
+    assert watched == [lane.socket for lane in link.lane_set.lanes]
     assert len(watched) == LANES
     link.close()
     new_listener.close(0)

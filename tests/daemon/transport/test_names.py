@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from support.encrypted import Node, connect_nodes, free_port, poll_until
-from support.wire_samples import GID, WHO
+from support.wire_samples import GID, IDENTITY
 
 from frogzmq.core.events import LinkDown, LinkUp
 from frogzmq.daemon.discovery import join as joining
@@ -157,7 +157,7 @@ def test_name_is_resolved_again_after_its_address_changes(resolver: FakeResolver
 @pytest.mark.parametrize("by_name", [True, False])
 def test_announcements_arrive_over_ipv6(resolver: FakeResolver, tmp_path: Path, by_name: bool) -> None:
     resolver[NAME] = ["::1"]
-    have = Have(peer=WHO.peer, gid=GID, seq=1, parts=[0])
+    have = Have(peer=IDENTITY.peer, gid=GID, seq=1, parts=[0])
     with closing(Node(tmp_path / "one")) as one, closing(Node(tmp_path / "two", "::1")) as two:
         if by_name:
             connect_nodes(
@@ -186,12 +186,12 @@ def test_invite_token_may_name_a_host_with_several_addresses(
         two.transport.allow_list.open_invite_keys = frozenset({token.key_pair().public})
         two.transport.listener.on_join = lambda key, who: TokenJoined(who=two.who)
         found = []
-        joiner = threading.Thread(target=lambda: found.append(joining.join(token, WHO)), daemon=True)
+        joiner = threading.Thread(target=lambda: found.append(joining.join(token, IDENTITY)), daemon=True)
         joiner.start()
         poll_until(lambda: found, two)
         assert found == [two.who]
     with pytest.raises(PeerUnreachable) as caught:
-        joining._join(token, endpoints, WHO, 2.0)
+        joining._join(token, endpoints, IDENTITY, 2.0)
     text = str(caught.value)
     assert "tcp://gone.example" in text
     assert "cannot resolve host name 'gone.example'" in text

@@ -40,7 +40,7 @@ class Machine:
         self.directory = directory
         self.relay = Relay(self, self, directory, forwards=True)
 
-    def send_piece(self, peer: str, head: bytes, payload: Any) -> bool:
+    def send_relay_message(self, peer: str, head: bytes, payload: Any) -> bool:
         if peer not in self.attached:
             return False
         self.net.send_message(self.name, peer, head, bytes(payload))
@@ -118,7 +118,7 @@ class Network:
             time.sleep(0.0002 * idle)  # The kernel delivers with a short delay.
             self.in_flight = deque(piece for piece in self.in_flight if piece[1] in self.suspended)
             for sender, receiver, head, payload in waiting:
-                self.machines[receiver].relay.on_piece(sender, head, payload)
+                self.machines[receiver].relay.on_relay_message(sender, head, payload)
             for name, machine in self.machines.items():
                 if name not in self.suspended and machine.poll():
                     idle = 0
@@ -133,7 +133,7 @@ class Network:
 
     def streams(self) -> tuple[set[int], set[int]]:
         """Return the connections that A and B each consider open."""
-        one, two = ({s.number for s in self.machines[name].relay._streams.values()} for name in (A, B))
+        one, two = ({s.number for s in self.machines[name].relay._connections.values()} for name in (A, B))
         return one, two
 
 

@@ -57,20 +57,22 @@ def test_lane_is_registered_by_its_first_message_and_again_after_a_reconnect(con
     control = connect_lane(context, port, b"c")
     lanes = {name: connect_lane(context, port, name) for name in (b"b0", b"b1")}
     register_lanes(link, 3)
-    assert {lane.route for lane in link.bulk.lanes} == {REMOTE_ROUTE + b".b0", REMOTE_ROUTE + b".b1"}
-    assert socket_tags() == {lane.tag for lane in link.bulk.lanes}
-    assert link.bulk.host == "127.0.0.1"
+    assert {lane.route for lane in link.lane_set.lanes} == {REMOTE_ROUTE + b".b0", REMOTE_ROUTE + b".b1"}
+    assert socket_tags() == {lane.tag for lane in link.lane_set.lanes}
+    assert link.lane_set.host == "127.0.0.1"
 
     lanes[b"b0"].close(0)
     lanes[b"b0"] = connect_lane(context, port, b"b0")
     register_lanes(link, 1)
-    assert socket_tags() == {lane.tag for lane in link.bulk.lanes}, "the new connection must inherit the tag"
+    assert socket_tags() == {lane.tag for lane in link.lane_set.lanes}, (
+        "the new connection must inherit the tag"
+    )
 
     for number in range(8):
-        link.bulk.put(number, b"head %d" % number, b"payload")
-    link.bulk.refresh({}, time.monotonic())
-    while link.bulk.has_backlog:
-        assert link.bulk.send_next(time.monotonic())
+        link.lane_set.put(number, b"head %d" % number, b"payload")
+    link.lane_set.refresh({}, time.monotonic())
+    while link.lane_set.has_backlog:
+        assert link.lane_set.send_next(time.monotonic())
     received = []
     while len(received) < 8:
         for lane in lanes.values():
@@ -97,7 +99,7 @@ def test_inbound_peer_is_not_matched_to_another_address(tmp_path: Path) -> None:
                 1,
                 encrypted=True,
             )
-            link.bulk.host = host
+            link.lane_set.host = host
             transport.attached[peer] = link
         assert transport.peers_at(frozenset({"10.0.0.2"})) == ["near", "new", "relayed"]
         transport.attached.clear()

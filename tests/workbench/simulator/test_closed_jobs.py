@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.gathering import Gathered
+from support.gathering import JobCluster
 
 from frogzmq.core.jobs.rendezvous import CLOSE_TIMEOUT_S
 from frogzmq.wire.local import JobFailed, JobFormed
@@ -11,12 +11,12 @@ from frogzmq.wire.local import JobFailed, JobFormed
 CHAIN = [("A", "B"), ("B", "C"), ("C", "D")]
 
 
-def running_job(count: int, low: int, high: int) -> Gathered:
+def running_job(count: int, low: int, high: int) -> JobCluster:
     """Return a job that is running on ``count`` machines."""
-    jobs = Gathered(count, CHAIN[: count - 1])
+    jobs = JobCluster(count, CHAIN[: count - 1])
     for name in "ABCD"[:count]:
         jobs.join(name, low=low, high=high)
-    jobs.world.run(lambda: jobs.together("ABCD"[:count]), limit_s=15)
+    jobs.world.run(lambda: jobs.in_one_round("ABCD"[:count]), limit_s=15)
     return jobs
 
 
@@ -24,35 +24,35 @@ def test_running_participants_are_notified_immediately_when_the_job_is_closed() 
     jobs = running_job(3, 3, 3)
     jobs.close("B")
     jobs.world.advance(0.5)
-    assert jobs.over("B") is None  # B closed the job itself, so it needs no notice.
+    assert jobs.close_notice("B") is None  # B closed the job itself, so it needs no notice.
     for name in "AC":
-        notice = jobs.over(name)
+        notice = jobs.close_notice(name)
         assert notice is not None
         assert not notice.spare
 
 
 def test_waiting_participants_are_notified_immediately_when_the_job_is_closed() -> None:
-    jobs = Gathered(4, CHAIN)
+    jobs = JobCluster(4, CHAIN)
     for name in "ABC":
         jobs.join(name, low=4, high=4)
     jobs.world.advance(6)
     jobs.close("C")
     jobs.leave("C")
     jobs.world.advance(0.5)
-    assert jobs.over("A")
-    assert jobs.over("B")
+    assert jobs.close_notice("A")
+    assert jobs.close_notice("B")
 
 
 def test_participant_that_timed_out_can_close_the_job_for_the_others() -> None:
     """torchrun does this: after a rendezvous timeout, it shuts the rendezvous down."""
-    jobs = Gathered(3, CHAIN[:2])
+    jobs = JobCluster(3, CHAIN[:2])
     jobs.join("A", low=3, high=3, timeout_s=5.0)
     jobs.join("B", low=3, high=3)
     jobs.world.advance(6)
-    assert isinstance(jobs.told["A", 1][-1], JobFailed)
+    assert isinstance(jobs.messages["A", 1][-1], JobFailed)
     jobs.close("A")
     jobs.world.advance(0.5)
-    assert jobs.over("B")
+    assert jobs.close_notice("B")
 
 
 def test_participant_that_restarts_while_the_job_is_closing_is_notified() -> None:
@@ -62,9 +62,9 @@ def test_participant_that_restarts_while_the_job_is_closing_is_notified() -> Non
     jobs.leave("B")
     jobs.join("B", low=1, high=2)  # The close has not reached B yet.
     jobs.world.advance(0.5)
-    assert jobs.over("B")
+    assert jobs.close_notice("B")
     jobs.world.advance(10)
-    assert len([m for m in jobs.told["B", 1] if isinstance(m, JobFormed)]) == 1, (
+    assert len([m for m in jobs.messages["B", 1] if isinstance(m, JobFormed)]) == 1, (
         "B must not start a new round of a closed job"
     )
 
@@ -76,9 +76,9 @@ def test_late_participant_is_rejected_while_processes_of_the_closed_job_remain()
     jobs.world.advance(1)
     jobs.join("A", 2, low=2, high=3)
     jobs.world.advance(CLOSE_TIMEOUT_S / 2)
-    assert jobs.over("A", 2) is None
+    assert jobs.close_notice("A", 2) is None
     jobs.world.advance(CLOSE_TIMEOUT_S)
-    notice = jobs.over("A", 2)
+    notice = jobs.close_notice("A", 2)
     assert notice is not None
     assert "was closed, but process 101 on" in notice.text
 
@@ -105,11 +105,11 @@ def test_spare_participant_of_a_full_job_waits_without_a_timeout(closed: bool) -
     jobs = running_job(2, 1, 2)
     jobs.join("A", 2, low=1, high=2, timeout_s=20.0, stays=True)
     jobs.world.advance(300)
-    assert not any(isinstance(m, JobFailed) for m in jobs.told["A", 2])
+    assert not any(isinstance(m, JobFailed) for m in jobs.messages["A", 2])
     if closed:
         jobs.close("B")
         jobs.world.advance(0.5)
-        notice = jobs.over("A", 2)
+        notice = jobs.close_notice("A", 2)
         assert notice is not None
         assert notice.spare
         return
@@ -129,13 +129,13 @@ def test_timeout_of_a_spare_participant_resumes_when_a_slot_is_free() -> None:
     jobs.world.advance(60)
     jobs.leave("B")  # A continues alone and never checks for waiting participants.
     jobs.world.advance(15)
-    assert not any(isinstance(m, JobFailed) for m in jobs.told["A", 2])
+    assert not any(isinstance(m, JobFailed) for m in jobs.messages["A", 2])
     jobs.world.advance(20)
-    assert any(isinstance(m, JobFailed) for m in jobs.told["A", 2])
+    assert any(isinstance(m, JobFailed) for m in jobs.messages["A", 2])
 
 
 def test_participant_that_joined_while_the_previous_job_closed_is_a_spare_of_the_new_job() -> None:
-    jobs = Gathered(3, [("A", "B"), ("A", "C")])
+    jobs = JobCluster(3, [("A", "B"), ("A", "C")])
     jobs.join("A", low=1, high=1)
     jobs.world.advance(5)
     jobs.close("A")
@@ -144,11 +144,11 @@ def test_participant_that_joined_while_the_previous_job_closed_is_a_spare_of_the
         jobs.join(name, low=1, high=1, stays=True)
         jobs.world.advance(0.5)
     jobs.leave("A")
-    jobs.world.run(lambda: jobs.together("B"), limit_s=15)
+    jobs.world.run(lambda: jobs.in_one_round("B"), limit_s=15)
     jobs.world.advance(60)
     jobs.close("B")
     jobs.world.advance(0.5)
-    notice = jobs.over("C")
+    notice = jobs.close_notice("C")
     assert notice is not None
     assert notice.spare
 
@@ -163,5 +163,5 @@ def test_job_that_fails_soon_after_a_restart_is_closed_for_all_participants() ->
     jobs.close("A", 2)
     jobs.leave("A", 2)
     jobs.world.advance(0.5)
-    assert jobs.over("B", 2)
-    assert jobs.over("C", 2)
+    assert jobs.close_notice("B", 2)
+    assert jobs.close_notice("C", 2)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
-from support.crowd import LARGE, Crowd, Seat
+from support.crowd import LARGE_BYTES, MultiGroupCluster, SimRank
 
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.wire.messages import GroupOptions
@@ -18,7 +18,7 @@ MACHINES = "ABC"
 KINDS = (OpKind.ALL_REDUCE, OpKind.BROADCAST, OpKind.ALL_GATHER, OpKind.BARRIER, OpKind.REDUCE, OpKind.GATHER)
 placements = st.text(MACHINES, min_size=1, max_size=5)
 indices = st.integers(0, 1 << 16)
-counts = st.sampled_from([0, 1, 3, LARGE // 4])
+counts = st.sampled_from([0, 1, 3, LARGE_BYTES // 4])
 modes = st.sampled_from([Mode.AUTO, Mode.FAITHFUL, Mode.SHARD])
 
 
@@ -37,9 +37,9 @@ class Machines(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.cluster = Crowd(MACHINES, "1")
-        self.faulty: list[list[Seat]] = []
-        self.healthy: list[list[Seat]] = []
+        self.cluster = MultiGroupCluster(MACHINES, "1")
+        self.faulty: list[list[SimRank]] = []
+        self.healthy: list[list[SimRank]] = []
         """Groups that behave correctly. A group is removed if it is affected by a crash or a partition."""
 
     # ---------------------------------------------------------------- healthy groups
@@ -51,16 +51,16 @@ class Machines(RuleBasedStateMachine):
             and not partitioned
             and all(self.cluster.peers[name].alive for name in placement)
         ):
-            self.healthy.append(self.cluster.party(placement, GroupOptions(mode=mode)))
+            self.healthy.append(self.cluster.new_group(placement, GroupOptions(mode=mode)))
             for process in self.healthy[-1]:
-                self.cluster.enter(process)
+                self.cluster.request_join(process)
 
     @precondition(lambda self: self.healthy)
     @rule(index=indices, large=st.booleans())
     def all_reduce_in_healthy_group(self, index: int, large: bool) -> None:
         processes = self.healthy[index % len(self.healthy)]
         if all(process.joined for process in processes):
-            count = LARGE // 4 if large else 2
+            count = LARGE_BYTES // 4 if large else 2
             for process in processes:
                 data = (process.join.rank + 1).to_bytes(4, "little") * count
                 self.cluster.call(process, make_descriptor(OpKind.ALL_REDUCE, count), data)
@@ -70,12 +70,12 @@ class Machines(RuleBasedStateMachine):
     def create_faulty_group(self, placement: str, data: st.DataObject) -> None:
         if len(self.faulty) >= 6 or not all(self.cluster.peers[name].alive for name in placement):
             return
-        processes = self.cluster.party(placement)
+        processes = self.cluster.new_group(placement)
         for process in processes:
             self._alter_join(process, data)
         self.faulty.append(processes)
 
-    def _alter_join(self, process: Seat, data: st.DataObject) -> None:
+    def _alter_join(self, process: SimRank, data: st.DataObject) -> None:
         """Randomly alter a rank's join request so that it may disagree with the rest of its group."""
         join = process.join
         members = list(process.join.members)
@@ -100,14 +100,18 @@ class Machines(RuleBasedStateMachine):
             members.reverse()
         process.join = join.model_copy(update={"members": members, "size": len(members)})
 
-    def _not_yet_joined(self) -> list[Seat]:
+    def _not_yet_joined(self) -> list[SimRank]:
         processes = [process for group in self.faulty for process in group]
         return [
-            process for process in processes if not process.asked and not process.left and process.peer.alive
+            process
+            for process in processes
+            if not process.join_requested and not process.left and process.peer.alive
         ]
 
-    def _running(self) -> list[Seat]:
-        return [process for group in self.faulty for process in group if process.runs and process.seq < 20]
+    def _running(self) -> list[SimRank]:
+        return [
+            process for group in self.faulty for process in group if process.can_call and process.seq < 20
+        ]
 
     @precondition(_not_yet_joined)
     @rule(index=indices, count=st.integers(1, 5))
@@ -115,13 +119,13 @@ class Machines(RuleBasedStateMachine):
         for _ in range(count):
             pending = self._not_yet_joined()
             if pending:
-                self.cluster.enter(pending[index % len(pending)])
+                self.cluster.request_join(pending[index % len(pending)])
 
     @precondition(lambda self: self.faulty)
     @rule(index=indices, clean=st.booleans())
     def leave(self, index: int, clean: bool) -> None:
         processes = [
-            process for group in self.faulty for process in group if process.here
+            process for group in self.faulty for process in group if process.is_active
         ] or self._not_yet_joined()
         if processes:
             self.cluster.leave(processes[index % len(processes)], clean=clean)
@@ -147,11 +151,11 @@ class Machines(RuleBasedStateMachine):
         for caller in (
             [one for one in processes if one.join.gid == process.join.gid] if whole_group else [process]
         ):
-            if caller.runs:
+            if caller.can_call:
                 self.cluster.call(caller, make_descriptor(kind, count, root), bytes(4 * count))
 
     @precondition(_running)
-    @rule(index=indices, offset=indices, size=st.sampled_from([0, 5, LARGE]), withhold=st.booleans())
+    @rule(index=indices, offset=indices, size=st.sampled_from([0, 5, LARGE_BYTES]), withhold=st.booleans())
     def send(self, index: int, offset: int, size: int, withhold: bool) -> None:
         processes = self._running()
         process = processes[index % len(processes)]
@@ -160,7 +164,7 @@ class Machines(RuleBasedStateMachine):
             self.cluster.messages.send(process, dst, size, withhold)
 
     @precondition(_running)
-    @rule(index=indices, offset=indices, size=st.sampled_from([0, 5, LARGE]))
+    @rule(index=indices, offset=indices, size=st.sampled_from([0, 5, LARGE_BYTES]))
     def receive(self, index: int, offset: int, size: int) -> None:
         processes = self._running()
         process = processes[index % len(processes)]
@@ -169,13 +173,13 @@ class Machines(RuleBasedStateMachine):
 
     # ---------------------------------------------------- machine and network faults
     def _has_sent_messages(self) -> bool:
-        return bool(self.cluster.said)
+        return bool(self.cluster.replays)
 
     @precondition(_has_sent_messages)
     @rule(index=indices)
     def replay_message(self, index: int) -> None:
         """Resend any earlier control message, regardless of its age."""
-        self.cluster.said[index % len(self.cluster.said)]()
+        self.cluster.replays[index % len(self.cluster.replays)]()
 
     def _exempt_groups_on(self, name: str) -> None:
         self.healthy = [
@@ -227,9 +231,11 @@ class Machines(RuleBasedStateMachine):
             for process in group:
                 assert all(data == total * (len(data or b"") // 4) for data in process.results.values())
         faulty = [process for group in self.faulty for process in group]
-        self.cluster.run(faulty, lambda process: not process.here or process.joined or bool(process.errors))
-        for process in self.cluster.seats.values():
-            if process.here:
+        self.cluster.run(
+            faulty, lambda process: not process.is_active or process.joined or bool(process.errors)
+        )
+        for process in self.cluster.ranks.values():
+            if process.is_active:
                 self.cluster.leave(process, clean=False)
         alive = [peer for peer in self.cluster.peers.values() if peer.alive]
         self.cluster.world.run(lambda: not any(peer.core.groups for peer in alive), 400)
@@ -243,12 +249,12 @@ test_faulty_groups_do_not_affect_healthy_groups = Machines.TestCase
 
 
 # ------------------------------------------------------------------------ error messages
-def shrink_world_size(process: Seat, size: int) -> None:
+def shrink_world_size(process: SimRank, size: int) -> None:
     """Simulate a rank that was started with a smaller WORLD_SIZE."""
     process.join = process.join.model_copy(update={"size": size, "members": process.join.members[:size]})
 
 
-def first_errors(processes: list[Seat]) -> list[str]:
+def first_errors(processes: list[SimRank]) -> list[str]:
     return [
         f"{process.errors[0].code}: {process.errors[0].text}" if process.errors else ""
         for process in processes
@@ -257,16 +263,16 @@ def first_errors(processes: list[Seat]) -> list[str]:
 
 @pytest.mark.parametrize("first", [0, 1, 3])
 def test_world_size_mismatch_reports_the_rank_and_both_sizes_to_all_ranks(first: int) -> None:
-    cluster = Crowd("A", "1")
-    healthy = cluster.party("AA")
-    processes = cluster.party("AAAA")
+    cluster = MultiGroupCluster("A", "1")
+    healthy = cluster.new_group("AA")
+    processes = cluster.new_group("AAAA")
     shrink_world_size(processes[1], 2)
     for process in [
         processes[first],
         *(process for process in processes if process is not processes[first]),
         *healthy,
     ]:
-        cluster.enter(process)
+        cluster.request_join(process)
     for text in first_errors(processes):
         assert text.startswith("Mismatch: ")
         assert "2 for rank 1 (process 1001 on A)" in text
@@ -281,11 +287,11 @@ def test_world_size_mismatch_reports_the_rank_and_both_sizes_to_all_ranks(first:
 
 @pytest.mark.parametrize("placement", ["AB", "BA", "ABA", "ABC"])
 def test_world_size_mismatch_between_machines_is_reported_on_all_of_them(placement: str) -> None:
-    cluster = Crowd("ABC", "1")
-    processes = cluster.party(placement + placement[0])
+    cluster = MultiGroupCluster("ABC", "1")
+    processes = cluster.new_group(placement + placement[0])
     shrink_world_size(processes[1], 2)
     for process in processes:
-        cluster.enter(process)
+        cluster.request_join(process)
     cluster.run(processes, lambda process: bool(process.errors), 5)
     for text in first_errors(processes):
         assert "2 for rank 1 (process 1001 on" in text
@@ -294,12 +300,12 @@ def test_world_size_mismatch_between_machines_is_reported_on_all_of_them(placeme
 
 @pytest.mark.parametrize("placement", ["AA", "AB"])
 def test_option_mismatch_reports_each_value_with_its_rank(placement: str) -> None:
-    cluster = Crowd("AB", "1")
-    processes = cluster.party(placement)
+    cluster = MultiGroupCluster("AB", "1")
+    processes = cluster.new_group(placement)
     options = GroupOptions(mode=Mode.SHARD)
     processes[1].join = processes[1].join.model_copy(update={"options": options})
     for process in processes:
-        cluster.enter(process)
+        cluster.request_join(process)
     cluster.run(processes, lambda process: bool(process.errors), 5)
     for text in first_errors(processes):
         assert "mode = 'auto' for rank 0 (process 1000 on A)" in text
@@ -308,12 +314,12 @@ def test_option_mismatch_reports_each_value_with_its_rank(placement: str) -> Non
 
 
 def test_rank_that_joins_a_failed_group_gets_the_reason_immediately() -> None:
-    cluster = Crowd("A", "1")
-    processes = cluster.party("AAA")
-    cluster.enter(processes[0])
+    cluster = MultiGroupCluster("A", "1")
+    processes = cluster.new_group("AAA")
+    cluster.request_join(processes[0])
     cluster.leave(processes[1], clean=False)
     cluster.leave(processes[0], clean=True)
-    cluster.enter(processes[2])
+    cluster.request_join(processes[2])
     group_name = processes[2].join.name
     expected = f"RankLost: Group {group_name!r} did not form because rank 1 (process 1001 on A) left"
     assert expected in first_errors(processes)[2]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from support.gathering import Gathered
+from support.gathering import JobCluster
 
 from frogzmq.core.events import PeerDown
 from frogzmq.core.jobs.kv_store import owner_of
@@ -17,11 +17,11 @@ CHAIN = [("A", "B"), ("B", "C"), ("C", "D"), ("D", "E")]
 
 
 def test_round_forms_if_each_machine_knows_only_one_other() -> None:
-    jobs = Gathered(5, CHAIN)
+    jobs = JobCluster(5, CHAIN)
     for name in "EACBD":
         jobs.join(name, low=5, high=5)
         jobs.world.advance(0.7)
-    jobs.world.run(lambda: jobs.together("ABCDE"), limit_s=15)
+    jobs.world.run(lambda: jobs.in_one_round("ABCDE"), limit_s=15)
     formed = jobs.formed("C")
     assert formed is not None
     assert [participant.name for participant in formed.seats] == list("ABCDE")
@@ -29,92 +29,92 @@ def test_round_forms_if_each_machine_knows_only_one_other() -> None:
 
 
 def test_machine_outside_the_job_forwards_its_records() -> None:
-    jobs = Gathered(3, [("A", "B"), ("C", "B")])
+    jobs = JobCluster(3, [("A", "B"), ("C", "B")])
     jobs.join("A", low=2, high=2)
     jobs.join("C", low=2, high=2)
-    jobs.world.run(lambda: jobs.together("AC"), limit_s=10)
+    jobs.world.run(lambda: jobs.in_one_round("AC"), limit_s=10)
 
 
 def test_round_lists_the_new_address_of_a_machine_that_moved() -> None:
-    jobs = Gathered(2, CHAIN[:1])
+    jobs = JobCluster(2, CHAIN[:1])
     jobs.world.advance(1)
     moved = jobs.peers["A"]
     identity = moved.me.model_copy(update={"endpoints": ["tcp://A:2"]})
     moved.run_action(lambda: moved.driver.execute(moved.core.update_identity(identity, jobs.world.now)))
     for name in "AB":
         jobs.join(name, low=2, high=2)
-    jobs.world.run(lambda: jobs.together("AB"), limit_s=15)
+    jobs.world.run(lambda: jobs.in_one_round("AB"), limit_s=15)
     formed = jobs.formed("B")
     assert formed is not None
     assert formed.seats[0].address == "tcp://A:2"
 
 
 def test_waiting_participant_is_notified_of_missing_and_mismatched_participants() -> None:
-    jobs = Gathered(3, CHAIN[:2])
+    jobs = JobCluster(3, CHAIN[:2])
     jobs.join("A", low=3, high=3)
     jobs.join("B", low=2, high=2)
     jobs.world.advance(8)
-    notes = [m.text for m in jobs.told["A", 1] if isinstance(m, JobNote)]
+    notes = [m.text for m in jobs.messages["A", 1] if isinstance(m, JobNote)]
     assert "1 of 3 participants: A." in notes[-1]
     assert "B was started with a job size of 2, but this machine with 3" in notes[-1]
 
 
 def test_second_process_to_claim_a_rank_is_rejected_and_both_are_named() -> None:
-    jobs = Gathered(2, CHAIN[:1])
+    jobs = JobCluster(2, CHAIN[:1])
     for name, conn, rank in (("A", 1, 0), ("A", 2, 1), ("B", 1, 0), ("B", 2, 1)):
         jobs.join(name, conn, low=4, high=4, place=rank)
     jobs.world.advance(5)
     failed = {
-        key: m.text for key, messages in jobs.told.items() for m in messages if isinstance(m, JobFailed)
+        key: m.text for key, messages in jobs.messages.items() for m in messages if isinstance(m, JobFailed)
     }
     assert len(failed) == 2
     assert len({name for name, _ in failed}) == 1
     for (name, conn), text in failed.items():
         assert f"process {100 + conn} on {'B' if name == 'A' else 'A'}" in text
         assert f"process {100 + conn} on {name} also requested it" in text
-    other = next(key for key in jobs.told if key not in failed)
-    notes = [m.text for m in jobs.told[other] if isinstance(m, JobNote)]
+    other = next(key for key in jobs.messages if key not in failed)
+    notes = [m.text for m in jobs.messages[other] if isinstance(m, JobNote)]
     assert "Missing ranks or node ranks: 2, 3" in notes[-1]
 
 
 @pytest.mark.parametrize("order", ["AB", "BA"])
 def test_duplicate_ranks_do_not_start_a_round_with_too_few_processes(order: str) -> None:
-    jobs = Gathered(2, CHAIN[:1])
+    jobs = JobCluster(2, CHAIN[:1])
     for name in order:
         jobs.world.advance(1)
         for rank in (0, 1):
             jobs.join(name, rank + 1, low=4, high=4, place=rank)
     jobs.world.advance(5)
-    message_types = [type(message) for messages in jobs.told.values() for message in messages]
+    message_types = [type(message) for messages in jobs.messages.values() for message in messages]
     assert JobFormed not in message_types
     assert message_types.count(JobFailed) == 2
 
 
 def test_new_rounds_form_after_a_machine_fails_and_after_it_returns() -> None:
-    jobs = Gathered(3, CHAIN[:2])
+    jobs = JobCluster(3, CHAIN[:2])
     for name in "ABC":
         jobs.join(name, low=2, high=3)
-    jobs.world.run(lambda: jobs.together("ABC"), limit_s=10)
+    jobs.world.run(lambda: jobs.in_one_round("ABC"), limit_s=10)
     jobs.peers["B"].kill()
-    jobs.world.run(lambda: any(isinstance(m, ParticipantGone) for m in jobs.told["A", 1]), limit_s=5)
+    jobs.world.run(lambda: any(isinstance(m, ParticipantGone) for m in jobs.messages["A", 1]), limit_s=5)
     for name in "AC":  # torchrun leaves and rejoins when its workers fail.
         jobs.leave(name)
         jobs.join(name, low=2, high=3)
-    jobs.world.run(lambda: jobs.together("AC"), limit_s=5)
+    jobs.world.run(lambda: jobs.in_one_round("AC"), limit_s=5)
     jobs.restart("B")
     jobs.join("B", low=2, high=3)
     jobs.world.advance(6)
-    assert not jobs.together("ABC")  # A joining machine does not interrupt a running round.
+    assert not jobs.in_one_round("ABC")  # A joining machine does not interrupt a running round.
     for name in "AC":
         jobs.leave(name)
         jobs.join(name, low=2, high=3)
-    jobs.world.run(lambda: jobs.together("ABC"), limit_s=10)
+    jobs.world.run(lambda: jobs.in_one_round("ABC"), limit_s=10)
 
 
 @pytest.mark.parametrize("seed", range(12))
 def test_survivors_agree_on_their_rounds_after_a_failure_during_rendezvous(seed: int) -> None:
     rng = random.Random(seed)
-    jobs = Gathered(5, CHAIN, str(seed))
+    jobs = JobCluster(5, CHAIN, str(seed))
     for name in rng.sample("ABCDE", 5):
         jobs.join(name, low=3, high=5)
         jobs.world.advance(rng.uniform(0, 0.5))
@@ -135,7 +135,7 @@ def test_survivors_agree_on_their_rounds_after_a_failure_during_rendezvous(seed:
         ]
 
 
-def rejoin_if_needed(jobs: Gathered, name: str) -> None:
+def rejoin_if_needed(jobs: JobCluster, name: str) -> None:
     """Rejoin, as torchrun does, if a participant has left the round or another one is waiting to join."""
     core = jobs.peers[name].core.jobs
     participant = core.participants.get(ConnId(1))
@@ -154,7 +154,7 @@ class FaultInjector:
         self.rng = random.Random(seed)
         self.alive = set("ABCDE")
         self.partitions = list[tuple[str, str]]()
-        self.jobs = Gathered(5, CHAIN, f"storm {seed}")
+        self.jobs = JobCluster(5, CHAIN, f"storm {seed}")
         for name in "ABCDE":
             self.jobs.join(name, low=2, high=5)
 
@@ -170,7 +170,7 @@ class FaultInjector:
         elif action == 2:
             one, other = self.rng.sample("ABCDE", 2)
             self.partitions.append((one, other))
-            self.jobs.cut(one, other)
+            self.jobs.partition(one, other)
         elif action == 3 and self.partitions:
             self.jobs.cluster.network.heal(*self.partitions.pop())
         elif name in self.alive:
@@ -185,7 +185,7 @@ class FaultInjector:
     def check(self) -> None:
         """Assert that all participants of a round received the same participant list."""
         rounds: dict[str, object] = {}
-        formed = (m for messages in self.jobs.told.values() for m in messages if isinstance(m, JobFormed))
+        formed = (m for messages in self.jobs.messages.values() for m in messages if isinstance(m, JobFormed))
         for message in formed:
             assert rounds.setdefault(message.round, message.seats) == message.seats
 
@@ -201,7 +201,7 @@ def test_all_machines_converge_to_one_round_after_random_faults(seed: int) -> No
     injector.recover()
     for _ in range(10):
         jobs.world.advance(10)
-        if jobs.together("ABCDE"):
+        if jobs.in_one_round("ABCDE"):
             return
         for name in "ABCDE":
             rejoin_if_needed(jobs, name)
@@ -209,7 +209,7 @@ def test_all_machines_converge_to_one_round_after_random_faults(seed: int) -> No
 
 
 def test_participant_lost_while_the_round_forms_is_reported_as_gone() -> None:
-    jobs = Gathered(3, CHAIN[:2])
+    jobs = JobCluster(3, CHAIN[:2])
     for name in "ABC":
         jobs.join(name, low=3, high=3)
     member = max(jobs.peers.values(), key=lambda peer: peer.id)  # The lowest id is the coordinator.
@@ -221,7 +221,7 @@ def test_participant_lost_while_the_round_forms_is_reported_as_gone() -> None:
     jobs.world.run(lambda: bool(member.core.jobs.promises), limit_s=10)
     member.core.jobs.peer_down(PeerDown(lost.id, "silent"), jobs.world.now, [])
     jobs.world.run(lambda: jobs.formed(member.name) is not None, limit_s=10)
-    messages = jobs.told[member.name, 1]
+    messages = jobs.messages[member.name, 1]
     formed = jobs.formed(member.name)
     assert formed is not None
     assert [participant.name for participant in formed.seats] == ["A", "B", "C"]
@@ -229,11 +229,11 @@ def test_participant_lost_while_the_round_forms_is_reported_as_gone() -> None:
     assert formed.seats[notice.seat].name == lost.name
     assert not notice.clean
     (key,) = keys_owned_by(jobs, member.name, lost.name, 1)
-    req = jobs.ask(member.name, StoreOp.GET, key)
+    req = jobs.store_request(member.name, StoreOp.GET, key)
     assert jobs.outcome(member.name, req).code == "PeerUnreachable"  # type: ignore[union-attr]
 
 
-def keys_owned_by(jobs: Gathered, requester: str, owner: str, count: int) -> list[str]:
+def keys_owned_by(jobs: JobCluster, requester: str, owner: str, count: int) -> list[str]:
     """Return ``count`` keys that ``owner`` stores in the requester's round."""
     formed = jobs.formed(requester)
     assert formed is not None
@@ -243,63 +243,63 @@ def keys_owned_by(jobs: Gathered, requester: str, owner: str, count: int) -> lis
 
 
 def test_store_update_is_applied_exactly_once_despite_disconnects() -> None:
-    jobs = Gathered(2, CHAIN[:1])
+    jobs = JobCluster(2, CHAIN[:1])
     for name in "AB":
         jobs.join(name, low=2, high=2)
-    jobs.world.run(lambda: jobs.together("AB"), limit_s=10)
+    jobs.world.run(lambda: jobs.in_one_round("AB"), limit_s=10)
     (key,) = keys_owned_by(jobs, "A", "B", 1)
     rng = random.Random(3)
     requests = []
     for _ in range(40):
-        requests.append(jobs.ask("A", StoreOp.ADD, key, amount=1))
+        requests.append(jobs.store_request("A", StoreOp.ADD, key, amount=1))
         jobs.world.advance(rng.uniform(0, 0.003))
         if rng.random() < 0.4:
-            jobs.cut("A", "B")
+            jobs.partition("A", "B")
             jobs.world.advance(rng.uniform(0, 0.6))
             jobs.cluster.network.heal("A", "B")
     jobs.world.run(lambda: all(jobs.outcome("A", req) for req in requests), limit_s=30)
     numbers = sorted(jobs.outcome("A", req).number for req in requests)  # type: ignore[union-attr]
     assert numbers == list(range(1, 41))
     store = next(iter(jobs.peers["B"].core.jobs.rounds.values())).store
-    jobs.ask("A", StoreOp.ADD, key, amount=1)
+    jobs.store_request("A", StoreOp.ADD, key, amount=1)
     jobs.world.advance(1)
     assert all(len(requester.cached_replies) <= 1 for requester in store._requesters.values())
 
 
 def test_keys_on_a_failed_machine_return_errors_and_other_keys_remain_available() -> None:
-    jobs = Gathered(3, CHAIN[:2])
+    jobs = JobCluster(3, CHAIN[:2])
     for name in "ABC":
         jobs.join(name, low=3, high=3)
-    jobs.world.run(lambda: jobs.together("ABC"), limit_s=10)
+    jobs.world.run(lambda: jobs.in_one_round("ABC"), limit_s=10)
     key_on_b = keys_owned_by(jobs, "A", "B", 1)[0]
     key_on_c = keys_owned_by(jobs, "A", "C", 1)[0]
     jobs.world.advance(0.1)
     for key in (key_on_b, key_on_c):
-        jobs.ask("A", StoreOp.SET, key, value=b"x")
-    blocked = jobs.ask("A", StoreOp.GET, keys_owned_by(jobs, "A", "B", 2)[1])
+        jobs.store_request("A", StoreOp.SET, key, value=b"x")
+    blocked = jobs.store_request("A", StoreOp.GET, keys_owned_by(jobs, "A", "B", 2)[1])
     jobs.world.advance(1)
     jobs.peers["B"].kill()
-    lost = jobs.ask("A", StoreOp.ADD, key_on_b, amount=1)
+    lost = jobs.store_request("A", StoreOp.ADD, key_on_b, amount=1)
     jobs.world.advance(5)
-    for req in (blocked, lost, jobs.ask("A", StoreOp.GET, key_on_b)):
+    for req in (blocked, lost, jobs.store_request("A", StoreOp.GET, key_on_b)):
         outcome = jobs.outcome("A", req)
         assert outcome is not None
         assert outcome.code == "PeerUnreachable"
         assert "machine B" in outcome.text
     jobs.restart("B")  # B no longer knows the round, and reports that.
     jobs.world.advance(5)
-    after_restart = jobs.ask("A", StoreOp.GET, key_on_b)
-    alive = jobs.ask("A", StoreOp.GET, key_on_c)
+    after_restart = jobs.store_request("A", StoreOp.GET, key_on_b)
+    alive = jobs.store_request("A", StoreOp.GET, key_on_c)
     jobs.world.advance(1)
     assert jobs.outcome("A", after_restart).code == "PeerUnreachable"  # type: ignore[union-attr]
     assert jobs.outcome("A", alive).value == b"x"  # type: ignore[union-attr]
 
 
 def test_round_ends_and_timers_stop_once_all_participants_have_left() -> None:
-    jobs = Gathered(3, CHAIN[:2])
+    jobs = JobCluster(3, CHAIN[:2])
     for name in "ABC":
         jobs.join(name, low=3, high=3)
-    jobs.world.run(lambda: jobs.together("ABC"), limit_s=10)
+    jobs.world.run(lambda: jobs.in_one_round("ABC"), limit_s=10)
     jobs.leave("A", clean=True)
     jobs.world.advance(30)
     assert jobs.peers["A"].core.busy  # The other participants may still need its keys.
@@ -313,37 +313,37 @@ def test_round_ends_and_timers_stop_once_all_participants_have_left() -> None:
 
 @pytest.mark.parametrize("victim", "ABCDE")
 def test_failure_of_a_machine_outside_the_job_does_not_affect_it(victim: str) -> None:
-    jobs = Gathered(5, [(name, "A") for name in "BCDE"])  # The other machines know only A's address.
+    jobs = JobCluster(5, [(name, "A") for name in "BCDE"])  # The other machines know only A's address.
     for name in "ABCDE":
         jobs.join(name, low=5, high=5)
-    jobs.world.run(lambda: jobs.together("ABCDE"), limit_s=10)
+    jobs.world.run(lambda: jobs.in_one_round("ABCDE"), limit_s=10)
     for name in "ABCDE":
         jobs.leave(name, clean=True)
     others = [name for name in "ABCDE" if name != victim]
     for name in others[:3]:
         jobs.join(name, low=3, high=3)
-    jobs.world.run(lambda: jobs.together("".join(others[:3])), limit_s=10)
-    requests = [jobs.ask(others[0], StoreOp.ADD, f"k{number}", amount=1) for number in range(20)]
+    jobs.world.run(lambda: jobs.in_one_round("".join(others[:3])), limit_s=10)
+    requests = [jobs.store_request(others[0], StoreOp.ADD, f"k{number}", amount=1) for number in range(20)]
     jobs.peers[victim].kill()
-    requests += [jobs.ask(others[0], StoreOp.ADD, f"k{number}", amount=1) for number in range(20)]
+    requests += [jobs.store_request(others[0], StoreOp.ADD, f"k{number}", amount=1) for number in range(20)]
     jobs.world.advance(10)
     assert [jobs.outcome(others[0], req).number for req in requests] == [1] * 20 + [2] * 20  # type: ignore[union-attr]
-    assert all(m.clean for name in others for m in jobs.told[name, 1] if isinstance(m, ParticipantGone))
+    assert all(m.clean for name in others for m in jobs.messages[name, 1] if isinstance(m, ParticipantGone))
     for name in others[:3]:
         jobs.leave(name, clean=True)
     for name in others:
         jobs.join(name, low=4, high=4)
-    jobs.world.run(lambda: jobs.together("".join(others)), limit_s=10)
+    jobs.world.run(lambda: jobs.in_one_round("".join(others)), limit_s=10)
 
 
 def test_last_participant_to_time_out_still_counts_those_that_timed_out_earlier() -> None:
     """The others left just before, but the error must blame the participant that never arrived."""
-    jobs = Gathered(3, [("B", "A"), ("C", "A")])
+    jobs = JobCluster(3, [("B", "A"), ("C", "A")])
     for number, name in enumerate("ABC"):
         jobs.join(name, low=4, high=4, place=number, timeout_s=10.0 + number)
     jobs.world.advance(20.0)
     for name in "ABC":
-        failed = jobs.told[name, 1][-1]
+        failed = jobs.messages[name, 1][-1]
         assert isinstance(failed, JobFailed)
         assert "3 of 4 participants" in failed.text
         assert "Missing ranks or node ranks: 3" in failed.text

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from frogzmq.errors import ConfigError
-from frogzmq.workbench.lab.lab import DEVICE, Lab
+from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab
 from frogzmq.workbench.lab.run import common_environment, terminate_processes
 
 
@@ -54,10 +54,10 @@ def launch(
         "ob1",
         "--mca",
         "btl_tcp_if_include",
-        DEVICE,  # The name of each machine's network interface.
+        INTERFACE_NAME,  # The name of each machine's network interface.
         "--prtemca",
         "prte_if_include",
-        DEVICE,
+        INTERFACE_NAME,
         "--prtemca",
         "plm_ssh_agent",
         f"{sys.executable} -P -m frogzmq.workbench.bench.lab.mpi",

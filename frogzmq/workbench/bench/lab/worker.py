@@ -32,7 +32,7 @@ from frogzmq.workbench.bench.lab.main import (
 from frogzmq.workbench.lab.emulator import Emulator
 
 TIMEOUT = timedelta(seconds=600)
-SMALL_BYTES = 64 << 10
+MAX_SMALL_OP_BYTES = 64 << 10
 """Operations up to this size are timed together instead of individually."""
 SETTLE_S = 4.0
 """How long to wait before measuring, because newly started peers are still opening their connections."""
@@ -99,7 +99,7 @@ class LabBenchRank:
             )
         dist.barrier()
         sent = [(b - a) / (ops + 1) for a, b in zip(sent_before, self.bytes_sent(), strict=True)]
-        durations = [total_s / ops] if nbytes <= SMALL_BYTES else durations[1:]
+        durations = [total_s / ops] if nbytes <= MAX_SMALL_OP_BYTES else durations[1:]
         slowest = torch.tensor(durations, dtype=torch.float64)
         dist.all_reduce(slowest, dist.ReduceOp.MAX)
         return slowest.tolist(), sent
