@@ -68,7 +68,8 @@ def create_group(options: Any, pg_options: object, backend_name: str = NAME) -> 
             )
 
         world = dist.group.WORLD
-        # With enable_reconfigure (torch 2.14), there is no rendezvous until `reconfigure` is called.
+        # With enable_reconfigure (torch 2.14), there is no rendezvous until `reconfigure` is called. Until
+        # then, the group has a placeholder ID and no members.
         if getattr(options, "enable_reconfigure", False):
             formed = FormedGroup("0" * 32, [])
             handle = unformed_group(shared.client, request(formed))
@@ -94,8 +95,8 @@ def create_group(options: Any, pg_options: object, backend_name: str = NAME) -> 
             on_world_failed(summarize_error(error))
         raise
     handle.timeout_s = timeout_s
-    # torch is not initialized yet only if this is the default group. If that group was created with a
-    # `FrogStore`, releasing the group also closes the store's client.
+    # If torch is not initialized yet, this is the default group. Releasing the default group must also close
+    # the client of its `FrogStore`, if it was created with one.
     on_release = (lambda: None) if dist.is_initialized() else on_world_destroyed
     membership = GroupParticipant(request(formed), shared, _acquire, on_release)
     return FrogProcessGroup(handle, options.store, options.group_id or name, membership)
@@ -115,7 +116,7 @@ def canonical_group_name(name: str) -> str:
 
 
 class PeerLiveness(Liveness):
-    """Liveness information from the local peer about the ranks that a new group is waiting for.
+    """Asks the local peer whether the ranks that a new group is waiting for can still arrive.
 
     ``ranks`` holds the global rank of each member of the new group. A process that has left the default group
     or its job can never join the new group.
@@ -170,7 +171,8 @@ class PeerLiveness(Liveness):
 def _prefer_master_route(identity: Identity) -> Identity:
     """Reorder the endpoints so that the address that routes to ``MASTER_ADDR`` comes first.
 
-    Other machines are most likely to reach this machine at that address.
+    Other machines are most likely to reach this machine at that address. ``pub_endpoints``, the addresses of
+    the peer's publish socket, is a parallel list and is reordered to match.
     """
     master = environment().get("MASTER_ADDR", "")
     if not master or len(identity.endpoints) < 2:
@@ -191,7 +193,7 @@ def _prefer_master_route(identity: Identity) -> Identity:
 
 
 def _reject_mixed_backends() -> None:
-    """Reject a backend string such as ``cpu:frogzmq,cuda:nccl``; torch would silently drop the other one."""
+    """Reject a backend string such as ``cpu:frogzmq,cuda:nccl``, for which torch would silently drop NCCL."""
     config = caller_local("_new_process_group_helper", "backend_config")
     devices = getattr(config, "device_backend_map", {})
     if any(backend not in backend_names for backend in devices.values()):

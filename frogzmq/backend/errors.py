@@ -1,7 +1,7 @@
 """The exceptions that torch's callers see, and the decorators that wrap every call from torch.
 
-The "torch errors" defined here derive from ``DistBackendError``. The lower layers do not import torch and
-raise the plain errors of ``frogzmq.errors``, which are converted at this boundary.
+The "torch errors" defined here derive from ``DistBackendError``. The lower layers do not import torch, so
+they raise the "plain errors" of ``frogzmq.errors``, which are converted at this boundary.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from frogzmq.errors import FrogError as PlainError
 class FrogError(errors.FrogError, DistBackendError):
     """Base class of all errors that frogzmq raises through torch's API.
 
-    A class in this module that shares its name with one in ``frogzmq.errors`` also derives from it, so
-    callers can catch either.
+    Most classes in this module derive from the class of the same name in ``frogzmq.errors``, so callers can
+    catch either class.
     """
 
 
@@ -44,6 +44,7 @@ class WireError(FrogError, errors.WireError): ...
 
 class VersionMismatch(WireError, errors.VersionMismatch):
     def __init__(self, text: str) -> None:
+        # Skip the plain error's constructor, which builds the message from version numbers.
         Exception.__init__(self, text)
 
 
@@ -126,7 +127,7 @@ def _make_frame_skipper() -> Callable[[CodeType], object]:
         )
         mark = eval_frame.set_code_exec_strategy
         return lambda code: mark(code, skip_recursively)
-    # A later torch may move this private API. Scripts that do not compile must keep working.
+    # A later torch may move this private API. Scripts that do not use `torch.compile` must keep working.
     except AttributeError:
         return lambda code: None
 
@@ -140,10 +141,10 @@ def untraced(entry: T) -> T:
 
     For a class, this covers everything defined by the class and by its frogzmq base classes.
 
-    This sets Dynamo's markers directly, because ``torch.compiler.disable`` imports Dynamo, which takes 2 s,
-    and most scripts never compile. The function attribute applies when Dynamo encounters the call while
-    tracing. The marker on the code object applies when the call comes from untraced code or from C++, such as
-    DDP's reducer.
+    ``torch.compiler.disable`` would import Dynamo, which takes 2 s, even though most scripts never compile.
+    This function therefore sets Dynamo's two markers directly. An attribute on the function applies when
+    Dynamo encounters the call while tracing. A marker on the code object applies when the call comes from
+    untraced code or from C++, such as DDP's reducer.
     """
     for function in _functions(entry):
         function._torchdynamo_disable = True  # type: ignore[attr-defined]
@@ -185,6 +186,7 @@ def collective(name: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
                 else:
                     work = function(*args, **kwargs)
             except (BadTensor, UnsupportedType, UnsupportedError) as error:
+                # Text that starts with a reduce op, "(SUM): ...", becomes "all_reduce(SUM): ...".
                 text = str(error)
                 raise type(error)(name + (text if text.startswith("(") else f": {text}")) from None
             except PlainError as error:
@@ -246,13 +248,16 @@ def in_nested_backward() -> bool:
 
 
 def _is_synchronous(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
-    """Return whether the caller waits for the op right away. This is never so in a coalescing block."""
+    """Return whether the caller waits for the op right away.
+
+    ``args[0]`` is the process group. Its ``_batch`` is set inside a coalescing block, where no call waits.
+    """
     is_sync = any(getattr(value, "asyncOp", True) is False for value in (*args, *kwargs.values()))
     return is_sync and getattr(args[0], "_batch", None) is None
 
 
 def _input_tensors(args: Iterable[Any]) -> list[torch.Tensor]:
-    """Return the input tensors: those of the last argument that has any, since torch passes inputs last."""
+    """Return the tensors in the last argument that contains any. torch passes inputs after outputs."""
     inputs: list[torch.Tensor] = []
     for value in args:
         inputs = _flatten_tensors(value) or inputs

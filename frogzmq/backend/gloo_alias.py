@@ -5,7 +5,7 @@ installed, every "gloo" group created in this process is a frogzmq group. All ra
 same choice, because a rank on real Gloo and a rank on frogzmq never find each other and time out.
 
 torch 2.13 creates Gloo groups by calling the class ``ProcessGroupGloo``, whereas 2.14 looks up a creator
-function by name. Each of the two is replaced if it exists.
+function by name. The alias replaces the class and, if torch has one, the creator function.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def install_alias() -> None:
     backend_names.add(GLOO)
     _originals["class"] = c10d.__dict__.get("ProcessGroupGloo")
     _originals["available"] = c10d.__dict__.get("_GLOO_AVAILABLE")
-    # torch 2.14 registers Gloo's creator lazily. Force that now, so that it exists on all ranks alike.
+    # torch 2.14 registers Gloo's creator lazily. Force that now, so that every rank has one to replace.
     getattr(dist.Backend, "_ensure_backend_registered", lambda name: None)(GLOO)
     plugins = dist.Backend._plugins
     _originals["plugin"] = plugins.get("GLOO")
@@ -100,7 +100,7 @@ class _GlooAlias(metaclass=_GlooAliasMeta):
 
 
 def _group_name_of(store: Store) -> str:
-    """Extract the group's name from the store's prefix, in which torch puts it after the device."""
+    """Extract the group's name from the store's prefix. torch puts the name last, after the device."""
     prefix = getattr(store, "prefix", "")
     if callable(prefix):
         prefix = prefix()

@@ -3,8 +3,9 @@
 Each call is validated, posted as an operation, and answered with a ``Work``. Invalid arguments raise an error
 before anything is sent, so the other ranks keep waiting for this rank's next call.
 
-The collectives have the semantics that torch documents for its functions, which pass tensor lists as
-``[[t_0, .., t_n-1]]``. torch uses several names for some methods; see ``METHOD_ALIASES``.
+The collectives behave as documented for the ``torch.distributed`` functions. Those functions wrap a list of
+tensors in another list, so it arrives here as ``[[t_0, .., t_n-1]]``. torch uses several names for some
+methods; see ``METHOD_ALIASES``.
 """
 
 from __future__ import annotations
@@ -129,8 +130,8 @@ _EMPTY = np.empty(0, np.uint8)
 _CPU = torch.device("cpu")
 _MAX_CACHED_DESCRIPTORS = 4096
 
-# User tags range from 0 to MAX_TAG. `_all_to_all_uneven` and `monitored_barrier` use higher tags: their base
-# plus the number of the call, masked with TAG_COUNTER_MASK.
+# The `tag` of a user's `send` or `recv` ranges from 0 to MAX_TAG. `_all_to_all_uneven` and
+# `monitored_barrier` send their own messages with higher tags: base + (call number & TAG_COUNTER_MASK).
 MAX_TAG = (1 << 31) - 1
 ALL_TO_ALL_TAG_BASE = 1 << 31
 BARRIER_TAG_BASE = (1 << 31) + (1 << 30)
@@ -204,13 +205,14 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         root = self._root_of(opts)
         descriptor = self._describe(OpKind.BROADCAST, ReduceOp.NONE, tensor, root)
         is_root = root == self._group.rank
+        # The root only sends, so it gets no output buffers. The other ranks only receive, into `tensor`.
         src, buffers = (read_bytes(tensor), ((), None)) if is_root else (None, None)
         return self._post(descriptor, src, [tensor], opts, timeout, buffers)
 
     # ------------------------------------------------------------------------- gathering
     @collective("all_gather")
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None, timeout: Timeout = None) -> FrogWork:
-        """All-gather into a tensor list. Input sizes may differ by rank; the outputs must reflect them."""
+        """All-gather into a tensor list. If input sizes differ by rank, output i has rank i's size."""
         tensor = _single_tensor(inputs)
         outs = _tensor_list(outputs, "output")
         counts = [out.numel() for out in outs]
@@ -271,7 +273,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         if not inputs:
             raise BadTensor("requires non-empty tensor list")
         for tensor in inputs:
-            dtype_name(tensor)
+            dtype_name(tensor)  # Raises if the tensor is not supported.
         src = np.concatenate([read_bytes(tensor) for tensor in inputs])
         descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (len(src),))
         return self._post(descriptor, src, list(outputs), opts, None, output_buffers(rows))
@@ -326,12 +328,12 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
                 f"{_format_shapes([own_input])} and the input dtypes are "
                 f"{sorted({str(t.dtype) for t in ins})}. They must match the output."
             )
-        checked = self._describe(OpKind.REDUCE_SCATTER, _reduce_of(opts), output)
-        # Always pass splits, even equal ones. The tensors of a list are reduced one by one, which affects the
-        # floating-point result with order `gloo`.
+        output_descriptor = self._describe(OpKind.REDUCE_SCATTER, _reduce_of(opts), output)
+        # Pass the splits even if they are equal, so that each tensor of the list is reduced separately. With
+        # the reduction order `gloo`, this affects the floating-point result.
         counts = [tensor.numel() for tensor in ins]
-        descriptor = _flattened(checked, sum(counts), tuple(counts))
-        if checked.reduce == ReduceOp.PREMUL_SUM:
+        descriptor = _flattened(output_descriptor, sum(counts), tuple(counts))
+        if output_descriptor.reduce == ReduceOp.PREMUL_SUM:
             ins = [premultiplied(tensor, opts) for tensor in ins]
         return self._post(descriptor, concat_bytes(ins, output), [output], opts, timeout)
 
@@ -410,6 +412,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
 
         It cannot be planned as one collective, because each rank knows only the sizes that it sends and
         receives. A rank gets an error if a block does not have the size that it expects.
+
+        ``ins`` and ``outs`` hold one block per rank. ``outputs`` are the tensors that the ``Work`` returns.
         """
         rank = self._group.rank
         size = self._group.size
@@ -527,7 +531,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
 
     @collective("recv_anysource")
     def recv_anysource(self, tensors: Any, tag: int = 0) -> FrogWork:
-        self._check_message(0, tag, "source")
+        self._check_message(0, tag, "source")  # Rank 0 is always valid, so this checks only the tag.
         return self._receive(tensors, ANY_RANK, tag)
 
     def _receive(self, tensors: Any, src: int, tag: int) -> FrogWork:
@@ -609,7 +613,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         timeout: Timeout = None,
         buffers: OutputBuffers | None = None,
     ) -> FrogWork:
-        """Post an op and return its ``Work``. The result goes to ``buffers``, by default to ``outputs``."""
+        """Post an op and return its ``Work``. The result goes to ``buffers``, or to ``outputs`` if None."""
         sinks, finish = output_buffers(outputs) if buffers is None else buffers
         timeout_s = _timeout_of(opts, timeout)
         waits = _is_synchronous(opts)
@@ -618,9 +622,10 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         return self._track_work(FrogWork(op, outputs, _OP_NAMES[descriptor.kind], descriptor.root))
 
     def _track_work(self, work: W) -> W:
-        """Add the work to the open coalescing block, and register it with torch if requested.
+        """Add the work to the open coalescing block, if there is one.
 
-        Functional collectives use the registration to look up a work by its output tensors.
+        Under ``allow_inflight_collective_as_graph_input_ctx``, the work is also registered with torch, so
+        that functional collectives can look it up by its output tensors.
         """
         if _allow_inflight_collective_as_graph_input():
             for tensor in work.outputs:
@@ -707,7 +712,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     def _get_backend_name(self) -> str:
         """Return the backend name for torch's Python code, which only compares it with "gloo".
 
-        For any other name, callers such as FSDP assume a GPU, so this reports "gloo" if there is none.
+        Callers such as FSDP take any other name to mean that there is a GPU. A machine without a GPU
+        therefore reports "gloo".
         """
         return self.requested_backend if torch.cuda.is_available() else "gloo"
 
@@ -819,7 +825,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         with as_torch_errors():
             parsed = parse_handles(handles)
             self._group = self.membership.switch_group(self._group, uuid, parsed, timeout_s)
-        # A joining member's counters start at zero, so all must.
+        # The counters determine message tags, so they must be equal on all members. A new member's are zero.
         self._all_to_all_calls = self._monitored_barrier_calls = 0
         self._batch = None
         update_rank_maps(self, old_members, parsed)
@@ -834,8 +840,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         reported to the other ranks.
 
         Raises:
-            Mismatch: If this rank only contributed to an operation, without waiting for a result, and the
-                other ranks called a different operation.
+            Mismatch: If the other ranks called a different operation than this rank, and this rank has not
+                noticed because it only sent an input and did not wait for a result.
         """
         error = sys.exc_info()[1]
         reason = "destroyed" if error is None else f"destroyed after {summarize_error(error)}"
@@ -843,7 +849,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         self._leave_and_release(lambda: self._group.close(reason))
 
     def abort(self) -> None:
-        """Leave the group immediately, failing other ranks' in-flight ops. ``reconfigure`` may follow."""
+        """Leave the group immediately. Other ranks' in-flight ops fail. ``reconfigure`` may follow."""
         self._leave_and_release(lambda: self._group.leave(False, "aborted"))
 
     def _leave_and_release(self, leave: Callable[[], None]) -> None:
@@ -920,11 +926,11 @@ def _flattened(descriptor: Descriptor, count: int, splits: tuple[int, ...] = ())
 def _reduce_of(opts: Any) -> ReduceOp:
     if opts is None:
         return ReduceOp.SUM
-    chosen = getattr(opts, "reduceOp", opts)
-    number = int(getattr(chosen, "op", chosen))
+    torch_op = getattr(opts, "reduceOp", opts)
+    number = int(getattr(torch_op, "op", torch_op))
     reduce = _REDUCE_OPS.get(number)
     if reduce is None:
-        name = getattr(getattr(chosen, "op", chosen), "name", str(chosen))
+        name = getattr(getattr(torch_op, "op", torch_op), "name", str(torch_op))
         raise UnsupportedError(
             f"The reduce op {name} is not supported. The known ops are {', '.join(ReduceOp.__members__)}."
         )
@@ -937,10 +943,10 @@ def _is_synchronous(opts: Any) -> bool:
 
 def _timeout_of(opts: Any, timeout: Timeout) -> float | None:
     """Return the call's timeout in seconds, or None to use the group's. torch encodes "unset" as -1 ms."""
-    chosen = timeout if timeout is not None else getattr(opts, "timeout", None)
-    if chosen is None:
+    duration = timeout if timeout is not None else getattr(opts, "timeout", None)
+    if duration is None:
         return None
-    seconds = to_seconds(chosen)
+    seconds = to_seconds(duration)
     return seconds if seconds > 0 else None
 
 
@@ -963,7 +969,7 @@ def all_reduce_sparse(
     coalesced = tensor.detach().coalesce()
     indices = coalesced.indices().cpu().t().contiguous()
     values = coalesced.values().cpu().contiguous()
-    dtype_name(values)
+    dtype_name(values)  # Raises if the dtype is not supported.
     counts = _gather_row_counts(group, tensor, len(values), timeout_s)
     works: list[FrogWork] = []
 

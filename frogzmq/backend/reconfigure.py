@@ -1,9 +1,11 @@
 """Implements torch's ``reconfigure``, which changes the members of a process group in place.
 
-A reconfigure handle carries everything that ranks would otherwise exchange through a store, and the ID of the
-new group is derived from the uuid and the handles. No store is needed, which matters because the store may
-have been lost with a failed member. Each process leaves its current group and joins the new one, and the
-peers form that group as they do any other.
+Each process calls ``get_reconfigure_handle()``, and the user passes all handles and a fresh integer ``uuid``
+to ``reconfigure()`` on every member. A handle carries everything that ranks would otherwise exchange through
+a store, and the ID of the new group is derived from the uuid and the handles.
+
+No store is needed, which matters because the store may have been lost with a failed member. Each process
+leaves its current group and joins the new one, and the peers form that group as they do any other.
 """
 
 from __future__ import annotations
@@ -132,8 +134,9 @@ class GroupParticipant:
         _leave(old, f"left to reconfigure (uuid {uuid})", timeout_s)
         request = self.request.model_copy(
             update={
-                # The ID includes the tokens because other jobs may use the same uuid. They are sorted so that
-                # members that disagree about the order still find each other and get an error.
+                # The group ID includes the tokens because other jobs may use the same uuid. The tokens are
+                # sorted, so members that pass the handles in different orders still compute the same ID and
+                # get an error about the order.
                 "gid": _group_id(uuid, sorted(handle.token for handle in handles)),
                 "rank": rank,
                 "size": len(handles),
@@ -153,6 +156,7 @@ class GroupParticipant:
         for rank, handle in enumerate(handles):
             if handle.token != self._token:
                 continue
+            # `instance` changes whenever the peer restarts.
             if handle.member.who.instance != client.welcome.who.instance:
                 raise ConfigError(
                     "reconfigure: The peer on this machine has restarted since this process created its "
@@ -166,10 +170,10 @@ class GroupParticipant:
         )
 
     def subgroup(self, ranks: Sequence[int]) -> tuple[str, list[Member]]:
-        """Return the ID and the members of the next subgroup that consists of ``ranks``.
+        """Return the ID and the members of a new subgroup of ``ranks``. Each call returns a different ID.
 
-        Both are derived locally, because the members of a reconfigured default group may share neither a
-        store nor the value of torch's group counter.
+        Both are derived without communication. After the default group is reconfigured, its members may have
+        no store in common, and torch's group counter may differ between them.
         """
         self._subgroup_counts[tuple(ranks)] += 1
         gid = _group_id(self.request.gid, list(ranks), self._subgroup_counts[tuple(ranks)])
@@ -263,8 +267,8 @@ def update_rank_maps(
     torch uses these maps for ``get_rank(group)`` and for every ``src`` and ``dst`` argument. A group member
     that is not in the default group is assigned an unused global rank at or above the world size.
     """
-    tables = dist.distributed_c10d._world.pg_group_ranks
-    if group not in tables:
+    rank_maps = dist.distributed_c10d._world.pg_group_ranks
+    if group not in rank_maps:
         return
     size = dist.get_world_size()
     own_rank = dist.get_rank()
@@ -278,18 +282,19 @@ def update_rank_maps(
         }
         # A group that was never formed has no previous members.
         new_rank_of = new_rank_of or {handle.world_rank: rank for rank, handle in enumerate(handles)}
-        for other_group, table in tables.items():
-            tables[other_group] = {
-                new_rank_of[old] if old in new_rank_of else next(unused_ranks): r for old, r in table.items()
+        for other_group, rank_map in rank_maps.items():
+            rank_maps[other_group] = {
+                new_rank_of[old] if old in new_rank_of else next(unused_ranks): r
+                for old, r in rank_map.items()
             }
-        tables[group] = {rank: rank for rank in range(size)}
+        rank_maps[group] = {rank: rank for rank in range(size)}
         return
-    table = tables[group] = {}
+    rank_map = rank_maps[group] = {}
     for rank, handle in enumerate(handles):
         is_available = (
-            handle.world_rank < size and handle.world_rank != own_rank and handle.world_rank not in table
+            handle.world_rank < size and handle.world_rank != own_rank and handle.world_rank not in rank_map
         )
-        table[
+        rank_map[
             own_rank if rank == group.rank() else handle.world_rank if is_available else next(unused_ranks)
         ] = rank
 

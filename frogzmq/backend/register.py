@@ -37,7 +37,7 @@ def register() -> None:
 def _patch_barrier_and_timeout() -> None:
     """Wrap torch's ``monitored_barrier`` and ``_set_pg_timeout`` so that they work with frogzmq groups.
 
-    torch 2.13 checks the backend's name or class, and rejects or ignores everything except Gloo and NCCL.
+    In torch 2.13, these functions reject or ignore every backend except Gloo and NCCL.
     torch 2.14 and later delegate to the group. The wrappers delegate only to frogzmq groups and call the
     original function for all others.
     """
@@ -134,7 +134,8 @@ def _create(options: Any, pg_options: object) -> ProcessGroup:
     from frogzmq.backend.create import create_group
 
     # Probe for a GPU only now, because a process that forks after the probe cannot use CUDA in the child.
-    # Without this correction, ShardedTensor and others would place tensors on a GPU that does not exist.
+    # If there is no GPU, remove "cuda" from the registered devices. ShardedTensor and others would otherwise
+    # place tensors on a GPU that does not exist.
     if not torch.cuda.is_available():
         torch.distributed.Backend.backend_capability[NAME] = ["cpu"]
     return create_group(options, pg_options)

@@ -30,7 +30,8 @@ _CARRIER_DTYPES: dict[torch.dtype, torch.dtype] = {
 }
 """Maps each opaque dtype to the integer dtype of the same size that carries its bits.
 
-torch can store the opaque dtypes but cannot copy all of them between different strides.
+An *opaque* dtype, such as ``bits8`` or ``uint4``, is one that torch can store but not compute with. For some
+of them, torch cannot even copy between tensors with different strides.
 """
 
 
@@ -44,7 +45,7 @@ class Gpu:
     """
 
     def empty_pinned(self, like: Tensor) -> Tensor:
-        """Allocate a contiguous tensor with the shape and dtype of ``like`` from torch's pinned cache."""
+        """Allocate a contiguous tensor with the shape and dtype of ``like`` in pinned host memory."""
         return torch.empty(like.shape, dtype=like.dtype, pin_memory=True)
 
     def record_event(self, device: torch.device) -> Any:
@@ -67,8 +68,8 @@ def copy_to_host(tensor: Tensor, gpu: Gpu = GPU) -> Tensor:
 
     The copy runs on the caller's current stream, so it follows the kernels that compute the tensor.
     """
-    # Resolve the conj and neg bits on the GPU. Otherwise `copy_` would conjugate on the host without waiting
-    # for the transfer.
+    # Apply any lazy conjugation or negation on the GPU. Otherwise `copy_` would conjugate on the host without
+    # waiting for the transfer.
     tensor = tensor.detach().resolve_conj().resolve_neg()
     staged = gpu.empty_pinned(tensor)
     staged.copy_(tensor, non_blocking=True)
@@ -138,7 +139,7 @@ class _TensorMemory:
 
     def __init__(self, tensor: Tensor, size: int) -> None:
         self.tensor = tensor
-        data = tensor.data_ptr(), False
+        data = tensor.data_ptr(), False  # (address, read-only)
         self.__array_interface__ = {"shape": (size,), "typestr": "|u1", "data": data, "version": 3}
 
 
@@ -173,9 +174,10 @@ def may_overlap(output: Tensor, start: int, end: int) -> bool:
 def read_unaliased(tensor: Tensor, outputs: Sequence[Tensor], safe_address: int = 0) -> Bytes:
     """Like ``read_bytes``, but copy the tensor if one of ``outputs`` may overlap it.
 
-    The start of a result can be written before the end of the input has been read. No copy is needed if the
-    tensor starts at ``safe_address``, because the op writes the tensor's own bytes there. 0 means that there
-    is no such address.
+    The copy is needed because an op may start writing its result before it has read all of its input.
+
+    ``safe_address`` is the address in the output to which the op writes this rank's input unchanged, as an
+    all-gather does, or 0 if there is none. A tensor that already starts at that address needs no copy.
     """
     data = read_bytes(tensor)
     start = tensor.data_ptr()
@@ -188,7 +190,7 @@ def concat_bytes(tensors: Sequence[Tensor], output: Tensor) -> Bytes:
     """Return the concatenated bytes of ``tensors``.
 
     The result is a view if the tensors are adjacent in memory, as the results of ``chunk`` and ``split`` are,
-    and do not overlap ``output``. Otherwise several tensors are copied into a new array.
+    and do not overlap ``output``. Otherwise they are copied into a new array, unless there is only one.
     """
     start = tensors[0].data_ptr()  # Use the first tensor, because an empty last tensor would have address 0.
     if _are_adjacent(tensors) and not may_overlap(

@@ -50,7 +50,7 @@ from frogzmq.errors import FrogError as PlainError
 
 IDLE_TIMEOUT_S = 30.0  # A thread that completes futures exits after it has been idle this long.
 MAX_THREADS = 32
-"""Each callback that blocks on a collective needs its own thread. Needing many indicates a design error."""
+"""The maximum number of threads that complete futures. Each callback that blocks on a collective uses one."""
 
 
 @untraced
@@ -71,9 +71,9 @@ class ErrorTensor(torch.Tensor):
     ) -> Any:
         """Raise the error, or defer it if DDP is reading a bucket during a backward pass.
 
-        In that case the pass finishes with zeros and the autograd engine raises the error afterwards. An
-        error raised directly would be lost if the engine finishes the pass on a GPU thread, and DDP would
-        consider the pass still running.
+        If the error is deferred, DDP reads zeros, and the autograd engine raises the error at the end of the
+        backward pass. An error raised directly would be lost if the engine finishes the pass on a GPU thread,
+        and DDP would consider the pass still running.
         """
         error = next(leaf.error for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, cls))
         substitute = _BUCKET_READ_SUBSTITUTES.get(func)
@@ -126,7 +126,7 @@ class FrogFuture(torch.futures.Future[Any]):
             self.set_result(ErrorTensor.of(error))
 
     def then(self, callback: Callable[[torch.futures.Future[Any]], Any]) -> FrogFuture:
-        """Chain a callback. As in torch, its errors become ``RuntimeError``; frogzmq errors are kept."""
+        """Chain a callback. frogzmq errors keep their type. Others become ``RuntimeError``, as in torch."""
         child = FrogFuture(devices=self._devices)
 
         def run() -> Any:
@@ -172,8 +172,9 @@ def wait_before_ddp(work: Work) -> bool:
 def _is_reducer(caller: FrameType | None) -> bool:
     """Return whether the call comes directly from the backward pass, with no Python frame in between.
 
-    Communication hooks are excluded because they may not want to wait. Nested backward passes are excluded
-    because DDP does not wait at their end. ``caller`` is None on a GPU's autograd thread.
+    The result is False for a communication hook, which may not want to wait for the op. It is also False in a
+    nested backward pass, because DDP does not wait at the end of one. ``caller`` is None on a GPU's autograd
+    thread.
     """
     return caller is None or (caller.f_code is _engine_run_backward.__code__ and not in_nested_backward())
 
@@ -191,7 +192,7 @@ class GroupWork(Work):
     _future: FrogFuture | None = None
 
     def is_over(self) -> bool:
-        """Return whether the work is known to be complete. Unlike ``is_completed``, this does not poll."""
+        """Return whether the work is known to be complete. Unlike ``is_completed``, this does no I/O."""
         raise NotImplementedError
 
     def synchronize(self) -> None:
@@ -271,10 +272,12 @@ class FrogWork(GroupWork):
         by_ddp = wait_before_ddp(self)
         if self._future is None:
             future = self._future = FrogFuture(self.outputs)
-            # Only C++ holds DDP's future, so no callback can block and it can be completed inline.
+            # DDP's future is held only by C++, so it has no callbacks that could block. It can therefore be
+            # completed directly, without the thread pool.
             if by_ddp and not isinstance(self._op, MessageHandle):
-                # With `static_graph`, the first iteration's buckets are reduced after the backward pass has
-                # ended, and DDP waits for them immediately.
+                # Normally DDP calls this from an autograd node and waits at the end of the backward pass. The
+                # exception is the first iteration with `static_graph`: DDP then reduces its buckets after the
+                # pass has ended, and waits for them immediately.
                 waits_later = torch._C._current_autograd_node() is not None
                 self._op.add_done_callback(lambda _: future.complete_with(self._finish), waited=waits_later)
             else:
@@ -294,7 +297,7 @@ class FrogWork(GroupWork):
 
 
 class CompositeWork(GroupWork):
-    """A ``Work`` that completes when all of ``works`` have. Its error is that of the first failed one.
+    """A ``Work`` that completes when all of ``works`` have. It raises the first failed work's error.
 
     ``finish`` runs once, the first time that the caller waits for the result or requests it.
     """
@@ -361,7 +364,7 @@ class CompositeWork(GroupWork):
 class FutureCompleter:
     """A thread pool that completes futures.
 
-    It starts a thread whenever all existing ones are busy, up to ``MAX_THREADS``. Threads exit when they are
+    It starts a thread whenever all of its threads are busy, up to ``MAX_THREADS``. Threads exit when they are
     idle or the pool is stopped. A None in the job queue asks one thread to exit.
     """
 

@@ -40,14 +40,14 @@ DEFAULT_TIMEOUT = timedelta(minutes=30)
 LAST_CALL_S = 3.0  # How long to wait for another process once the minimum size is reached.
 # Delay before the first warning about waiting for the master. Later ones are less frequent.
 FIRST_WARNING_S = 5.0
-# Upper bound on the timeout of one connection attempt to the master. Early attempts use shorter timeouts,
-# which grow for the sake of congested links.
+# Upper bound on the timeout of one connection attempt to the master. The timeout starts short and grows, so
+# that a connection over a congested link eventually has enough time.
 MAX_CONNECT_TIMEOUT_S = 5.0
 # How long to retry if the master's host name does not resolve. DNS can fail briefly.
 DNS_RETRY_TIMEOUT_S = 10.0
 
 _clients: dict[tuple[int, str], Client] = {}
-"""The client behind the default group's store. The key is (PID, job name or the launcher's round ID)."""
+"""The client that the default group's store uses. The key is (PID, job name or the launcher's round ID)."""
 _departures: dict[tuple[int, str], dict[int, str]] = {}
 """The ranks that have left the job since it started, each with the reason. Keyed like ``_clients``."""
 _launcher_store_uses: dict[tuple[int, str], int] = {}
@@ -85,6 +85,7 @@ def _join_job(url: str, timeout: timedelta) -> tuple[Store, int, int]:
     client.jobs.on_note = lambda text: logger.warning("%s", text)
     departures: dict[int, str] = {}
     client.jobs.on_participant_left = lambda departure: departures.update({departure.seat: departure.text})
+    # Join as one rank (`slots`) and request a specific rank (`place`), or any rank if that is -1.
     request = JobJoin(
         job=job,
         slots=1,
@@ -101,6 +102,7 @@ def _join_job(url: str, timeout: timedelta) -> tuple[Store, int, int]:
         raise
     _clients[key] = client
     _departures[key] = departures
+    # `formed.seats` lists the round's participants, and `formed.here` is this process's index among them.
     return FrogStore.from_round(client, formed, timeout), formed.here, len(formed.seats)
 
 
@@ -154,7 +156,7 @@ waiting = num_nodes_waiting  # An alias that is part of the released API.
 
 
 def departed_job_ranks() -> dict[int, str]:
-    """Return the ranks that have left the job behind this process's default group, each with the reason."""
+    """Return the ranks that have left the job of this process's default group, each with the reason."""
     jobs = [
         departures for key, departures in _departures.items() if key in _clients and key[0] == os.getpid()
     ]
@@ -162,7 +164,10 @@ def departed_job_ranks() -> dict[int, str]:
 
 
 def on_world_failed(reason: str) -> None:
-    """Clean up after a failed ``init_process_group``, so that a retry uses the same store prefix."""
+    """Leave the job after a failed ``init_process_group``.
+
+    The attempt is not counted as a use of the launcher's store, so that a retry uses the same key prefix.
+    """
     for key in [key for key in _clients if key[0] == os.getpid()]:
         _clients.pop(key).close(False, reason)
         _departures.pop(key, None)
@@ -196,6 +201,7 @@ def _parse_size(url: str, query: dict[str, str]) -> tuple[int, int]:
 
 
 def _parse_last_call(url: str, text: str | None, timeout_s: float) -> float:
+    """Parse ``last_call``: the seconds to wait for another process once the minimum size is reached."""
     if text is None:
         return min(LAST_CALL_S, timeout_s / 2)
     try:
@@ -226,9 +232,9 @@ def open_store(
 ) -> Store:
     """Open the ``TCPStore`` at a master address, in place of torch's code for ``env://`` and ``tcp://``.
 
-    torch's version blocks in C++ until the master listens, and on the master until all ranks have connected.
-    That can take minutes, prints nothing and ignores Ctrl-C. This version logs what it is waiting for.
-    Missing ranks are reported later, while the group forms.
+    In torch's version, the other ranks block in C++ until the master listens, and the master blocks until all
+    ranks have connected. That can take minutes, prints nothing and ignores Ctrl-C. This version logs what it
+    is waiting for. Missing ranks are reported later, while the group forms.
     """
     if not 0 <= port < 1 << 16:
         raise ValueError(

@@ -1,8 +1,9 @@
 """Rendezvous for a new process group, through the store that torch passes to the backend.
 
-A store can outlive the processes that use it, for example if it is a file or belongs to a launcher. A claim
-on a rank is therefore valid for only one *generation* of the group. A generation ends exactly once, with a
-compare-and-set that only the first writer wins. Generation g uses these keys:
+Each process *claims* its rank by writing a record to the store. A store can outlive the processes that use
+it, for example if it is a file or belongs to a launcher. A claim is therefore valid for only one
+*generation*, which is one attempt to form the group. A generation ends exactly once, with a compare-and-set
+that only the first writer wins. Generation g uses these keys:
 
 * ``g/R``: the claim on rank R. It is written once, by the first process that claims the rank.
 * ``g/here``: the number of claims. The process that completes the count writes ``g/all``, a random session
@@ -12,27 +13,31 @@ compare-and-set that only the first writer wins. Generation g uses these keys:
 * ``g/end``: the outcome, written once. The last process to vote writes that the group has *formed*. A process
   that leaves, or finds that another has died, writes that it has *not* formed. The remaining processes then
   continue with generation g + 1.
+* ``g/heard``: the number of processes that have read the generation's error.
 
 Two groups never mix, regardless of stale keys and slow processes, for these reasons:
 
 * A formed group consists of all processes that hold a rank in its generation, and each of them voted after
-  the last one arrived. They were therefore all alive at the same time, and no process that died earlier is a
-  member. All of them read the same member list, because claims never change.
+  the last claim was written. They were therefore all alive at the same time, and no process that died earlier
+  is a member. All of them read the same member list, because claims never change.
 * A process writes the outcome before it leaves. If the group had already formed, the process is a member and
   continues. Otherwise no other process considers it a member.
 * If a member dies after voting, its peer detects the failure, because the peer already knows that the process
-  is joining. The peers also decide the outcome if the store has disappeared by then, because a process that
-  left has notified its peer.
+  is joining. If the store disappears after the vote, the peers decide whether the group has formed. They can
+  do so because a process that gives up also notifies its peer.
 * Claims include the world size. If ranks were started with different sizes, all of them get an error that
   names both sizes.
 * No process uses the keys of an earlier group. That generation has ended, or ends as soon as a process finds
   a rank held by a dead process. Session names are random, so peers cannot confuse two groups.
 
-A process on the same kernel is checked for liveness directly (``ThisProcess``). For processes elsewhere, a
-waiting rank writes a heartbeat to ``g/R/beat`` every second, and the peers know which ranks have left the
-default group (``Liveness``). A failure ends the generation. Processes that were already running when it
-happened get an error that names the failed process. A process that died before they started is stale state
-from an earlier launch and may have been replaced, so its failure ends the generation without an error.
+Waiting ranks check that the other claimants are alive. A process *on the same kernel*, meaning the same
+operating system boot and PID namespace, is looked up in ``/proc`` (``ThisProcess``). For all other processes
+there are two sources: each waiting rank writes a heartbeat to ``g/R/beat`` every second, and the peers know
+which ranks have left the default group (``Liveness``).
+
+A dead claimant ends the generation. If it died while the waiting processes were running, they get an error
+that names it. If it died before they started, its claim is left over from an earlier launch and a new process
+may take its rank, so the generation ends without an error.
 
 All waits poll the store, because torch's blocking waits cannot be interrupted and log every timeout.
 """
@@ -69,8 +74,8 @@ MAX_POLL_INTERVAL_S = 0.2
 HEARTBEAT_INTERVAL_S = 1.0
 # A process on another kernel counts as dead after this long without a heartbeat, like a silent machine.
 HEARTBEAT_TIMEOUT_S = 15.0
-# After a failure, rank 0 (which usually hosts the store) lingers this long so that the other ranks can read
-# the error. The longer time applies to a mismatch, because some ranks may not have arrived yet.
+# After a failure, rank 0 (which usually hosts the store) waits up to this long so that the other ranks can
+# read the error. The longer time applies to a `Mismatch`, because some ranks may not have arrived yet.
 ERROR_LINGER_S = 1.0
 MISMATCH_LINGER_S = 4.0
 # How long a second claimant of a rank waits for a heartbeat from a first claimant on another kernel.
@@ -78,7 +83,8 @@ CLAIM_TIMEOUT_S = 4.0
 # The delay before the first warning about missing ranks, and the longest interval between later warnings.
 FIRST_WARNING_S = 5.0
 MAX_WARNING_INTERVAL_S = 30.0
-# When a waiting rank first checks whether the missing ranks are waiting elsewhere, and how often after that.
+# When a waiting rank first checks whether the missing ranks are waiting in another group or under an old
+# protocol version, and how often it checks after that.
 FIRST_CHECK_S = 2.0
 CHECK_INTERVAL_S = 5.0
 # Limits the store reads of all ranks together, so large groups check less often.
@@ -163,7 +169,7 @@ def rendezvous_group(
         offers.append((formed, offer(formed)))
         return offers[-1][1]
 
-    # Choose a store prefix that is equal on all members, even if torch's name for the group is not. With
+    # Choose a store prefix that is equal on all members, even if torch's name for the group differs. With
     # ``use_local_synchronization``, torch derives the name from the members and from the number of groups
     # that the process has created, which can differ between ranks. Such groups are identified only by their
     # members and their order: the second group with the same members on one rank is the second on all ranks.
@@ -210,18 +216,22 @@ class RankRendezvous:
         self._generation_number = 0
         self._claimed = self._voted = self._checked_previous = False
         self._dead_claimants = 0  # How many of the ended generation's claimants are known to be dead.
-        self._saw_open = False  # This rank saw the generation open, so its outcome applies to this rank.
+        # Whether this rank polled the generation before it ended. If so, its error applies to this rank.
+        self._saw_open = False
         self._claims: dict[int, StoreRecord] = {}  # The claims read so far in this generation, by rank.
         # Ranks that were seen unclaimed in this generation. A later claim on one of them cannot be stale.
         self._seen_unclaimed: set[int] = set()
         self._heartbeats: dict[tuple[int, int], tuple[str, float, bool]] = {}
         """Maps (generation, rank) to (last heartbeat, when it was first read, whether it ever changed)."""
-        self._ever_seen: set[int] = set()  # Ranks seen in any generation. They may be about to join this one.
+        self._ever_seen: set[int] = set()  # Ranks seen in any generation. They may yet join the current one.
         self._timed_out: dict[int, StoreRecord] = {}
-        """The outcome written by each rank that timed out. Such a rank may retry while its process lives."""
+        """By rank: the outcome that it wrote on timing out. The rank may retry until its process exits."""
 
     def run(self, timeout_s: float) -> None:
-        """Block until a group forms with this rank. It is the last group passed to ``on_all_present``."""
+        """Block until a group forms with this rank.
+
+        ``on_all_present`` may be called once per generation. Its last call describes the group that formed.
+        """
         global _last_rendezvous_at
         now = self._process.clock()
         self._timeout_s = timeout_s
@@ -300,7 +310,7 @@ class RankRendezvous:
         """
         own_claim = self._record | {
             "token": self._process.token,
-            "life": self._process.process_info(),
+            "life": self._process.process_info(),  # Lets other ranks check whether this process is alive.
             "size": self._size,
         }
         holder = self._store.set_if_absent(self._key(self._rank), own_claim)
@@ -393,7 +403,16 @@ class RankRendezvous:
 
     # ---------------------------------------------------------------------- the generation's outcome
     def _end_generation(self, outcome: StoreRecord) -> StoreRecord:
-        """End the generation with ``outcome`` unless it has already ended. Return the outcome that won."""
+        """End the generation with ``outcome`` unless it has already ended. Return the outcome that won.
+
+        An outcome can have these keys:
+
+        * ``formed``: True if the group has formed.
+        * ``text``: why the group has not formed. ``code``, if present, names the error class to raise.
+        * ``dead``: the rank whose claimant has died.
+        * ``quit``: the rank that timed out. ``life`` is its ``process_info``.
+        * ``by``, ``kernel`` and ``at``: the writer's token, its kernel, and the time in seconds since boot.
+        """
         proposed = {
             "kernel": self._process.kernel,
             "at": self._process.uptime(),
@@ -420,7 +439,7 @@ class RankRendezvous:
         return False
 
     def _is_recent(self, event: Mapping[str, Any]) -> bool:
-        """Return whether an event happened on this kernel since this process's start or last rendezvous."""
+        """Return whether an event happened on this kernel after this process's start and last rendezvous."""
         return (
             bool(event["kernel"])
             and event["kernel"] == self._process.kernel
@@ -520,6 +539,8 @@ class RankRendezvous:
         """End the generation because the claimant of ``rank`` is dead, with an error if it died recently."""
         process_info = dict(record["life"])
         if self._process.is_alive(process_info) is None:
+            # The claimant is on another kernel. It died recently if this rank saw its heartbeat change
+            # (index 2), or saw the rank before it was claimed.
             is_recent = self._heartbeats[self._generation_number, rank][2] or rank in self._seen_unclaimed
         else:
             process_info["at"] = max(process_info["at"], float(self._store.get(self._key(rank, "beat")) or 0))
@@ -532,7 +553,7 @@ class RankRendezvous:
         self._ever_seen.discard(rank)
 
     def _check_previous_generation(self) -> None:
-        """Check the previous generation, which a late process has missed.
+        """Check the outcome of the previous generation, which this process may have arrived too late for.
 
         Raises that generation's error if it is recent. If it formed a group in which another live process
         still holds this rank, raises ``DuplicateIdentity``.
@@ -631,11 +652,15 @@ class ThisProcess:
         self.start_ticks = _start_ticks(self.pid)
 
     def process_info(self) -> dict[str, Any]:
-        """Return the record with which others check this process. ``at`` is its creation time since boot."""
+        """Return the record that other processes pass to ``is_alive`` to check on this one.
+
+        ``started`` is the start time of the process, in ticks since boot. ``at`` is the time at which the
+        record was created, in seconds since boot.
+        """
         return {"pid": self.pid, "started": self.start_ticks, "kernel": self.kernel, "at": self.uptime()}
 
     def is_alive(self, process_info: Mapping[str, Any]) -> bool | None:
-        """Return whether the process is alive, or None if it runs on another kernel or is hidden."""
+        """Return whether the process is alive, or None if it is on another kernel or hidden in ``/proc``."""
         if not self.kernel or process_info.get("kernel") != self.kernel:
             return None
         started = _start_ticks(int(process_info["pid"]))
@@ -670,10 +695,14 @@ def _kernel_id() -> str:
 
 
 def _start_ticks(pid: int) -> int:
-    """Return a process's start time in ticks since boot, 0 if it does not exist, or -1 if it is hidden."""
+    """Return a process's start time in ticks since boot.
+
+    Returns 0 if the process has exited, and -1 if it exists but ``/proc`` does not show it.
+    """
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             fields = file.read().rpartition(b")")[2].split()  # The process name may contain any character.
+        # Field 0 is the state, where Z and X mean that the process has exited. Field 19 is the start time.
         return 0 if fields[0] in (b"Z", b"X") else int(fields[19])
     except FileNotFoundError:
         pass
@@ -746,7 +775,10 @@ def _as_dict(value: object) -> dict[str, Any]:
 
 
 class LegacyProtocolCheck:
-    """Detects ranks that run protocol version 1, which uses different keys, so both sides get an error."""
+    """Detects ranks that run protocol version 1, and gives both sides a ``VersionMismatch``.
+
+    Version 1 uses different store keys, so without this check both sides would wait until they time out.
+    """
 
     def __init__(self, store: Store, name: str, ranks: Sequence[int], rank: int, record: StoreRecord) -> None:
         self._store = JsonStore(PrefixStore(f"of {_members_key(ranks)}", store) if ranks else store)
@@ -790,10 +822,11 @@ def _reset_pending_groups() -> None:
 
 
 class DeadlockCheck:
-    """Detects ranks that create groups in different orders, and tells both which groups they requested.
+    """Detects two ranks that wait for each other because they create groups in different orders.
 
     A rank that has waited a while publishes the ranks that it is waiting for, and reads what those ranks are
-    waiting for. The check does not touch the store if the group forms promptly.
+    waiting for. In a deadlock, both ranks get an error that names both groups. The check does not touch the
+    store if the group forms promptly.
 
     ``ranks`` holds the members' global ranks and is empty for the default group. ``token`` identifies this
     process.
@@ -817,11 +850,11 @@ class DeadlockCheck:
             _pending_groups += 1
         return self
 
-    def __exit__(self, kind: object, *_: object) -> None:
+    def __exit__(self, exc_type: object, *_: object) -> None:
         global _pending_groups
         with _lock:
             _pending_groups -= 1
-        if self._beat and kind is None:
+        if self._beat and exc_type is None:
             self._write([])
 
     def run(self, missing: Iterable[int]) -> None:

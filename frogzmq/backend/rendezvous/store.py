@@ -36,7 +36,10 @@ _live_stores: list[FrogStore] = []
 
 
 class FrogStore(Store):
-    """The store of the round ``round_id``, accessed through ``client``. ``machines`` is the machine count."""
+    """The store of the round ``round_id``, accessed through ``client``.
+
+    ``machines`` is the number of machines in the round.
+    """
 
     def __init__(
         self, client: Client, round_id: str, machines: int, timeout: timedelta = timedelta(seconds=300)
@@ -87,6 +90,7 @@ class FrogStore(Store):
         self._run([self._build_call(StoreOp.SET, key, value=_encoded(value)) for key, value in pairs])
 
     def num_keys(self) -> int:
+        # For COUNT and KEYS, `amount` is the index of the machine to query.
         calls = [self._build_call(StoreOp.COUNT, "", amount=machine) for machine in range(self.machines)]
         return sum(outcome.number for outcome in self._run(calls))
 
@@ -106,7 +110,7 @@ class FrogStore(Store):
     def queue_pop(self, key: str, block: bool = True) -> bytes:
         while True:
             outcome = self._run_one(StoreOp.POP, key)
-            if outcome.number:
+            if outcome.number:  # 1 if an item was popped, 0 if the queue was empty.
                 return outcome.value
             if not block:
                 raise QueueEmptyError(f"The queue {key!r} is empty.")

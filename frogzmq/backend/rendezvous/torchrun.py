@@ -12,11 +12,12 @@ or times out closes the job for all current participants. A launcher that is sto
 job's name becomes free once all participants have exited, as it does in torch when the store has shut down. A
 launcher that arrives when the job is full waits indefinitely for a free slot.
 
-There are two differences from torch. Launchers send no heartbeats, because the peers detect failures, and the
-last call restarts whenever another machine arrives.
+There are two differences from torch. Launchers send no heartbeats, because the peers detect failures. Also,
+``last_call_timeout`` starts again whenever another machine arrives.
 
-Workers that use a ``Team`` manage their own membership. In that case a new launcher starts alone, and no
-workers are restarted for it. A launcher that exits neither waits for the others nor closes the job.
+Workers that use a ``Team`` manage their own membership. A launcher that arrives while the team is running
+starts its workers in a round of its own, and the other launchers do not restart theirs. A team's launcher
+exits without waiting for the others and without closing the job.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ def job_of(run_id: str) -> str:
 class LauncherStore(FrogStore):
     """A store that lets a team's launcher skip torchrun's exit barrier.
 
-    The launchers that this one started with may have exited long ago.
+    The barrier waits for all launchers of the round, but a team is elastic, so some may have exited long ago.
     """
 
     def add(self, key: str, amount: int) -> int:
@@ -111,6 +112,8 @@ class FrogRendezvous(RendezvousHandler):
         if self._closed:
             raise RendezvousClosedError(f"Job {self._job!r} was closed by this launcher.")
         client = self._ensure_connected()
+        # `place=-1` accepts any node rank, `at` lists extra addresses to contact, and `stays` waits without a
+        # timeout if the job is full.
         request = JobJoin(
             job=self._job,
             slots=1,
@@ -133,10 +136,12 @@ class FrogRendezvous(RendezvousHandler):
             closure = client.jobs.closed_jobs.get(self._job)
             if closure is None:
                 raise RendezvousError(str(error)) from None
-            # With a graceful exit, torch treats a launcher that was only on standby as having succeeded.
+            # `spare` means that the launcher was still waiting for a free slot when the job was closed. torch
+            # treats a graceful exit as success.
             error_class = RendezvousGracefulExitError if closure.spare else RendezvousClosedError
             raise error_class(closure.text) from None
         store = LauncherStore.from_round(client, formed, timedelta(seconds=self._join_timeout_s))
+        # `formed.seats` lists the launchers in node rank order, and `formed.here` is this one's node rank.
         master_host = host_of(formed.seats[0].address)
         # No server listens at this address. It is for scripts that read MASTER_ADDR or open their own store.
         master = RendezvousStoreInfo.build(formed.here, PrefixStore("launcher", store), master_host)
@@ -185,8 +190,8 @@ class FrogRendezvous(RendezvousHandler):
         try:
             return self._client.jobs.num_waiting() if self._client is not None else 0
         except errors.FrogError as error:
-            # Warn only once, because torchrun polls many times per second. The workers will fail by
-            # themselves, so there is no need to raise.
+            # Warn only once, because torchrun polls many times per second. There is no need to raise,
+            # because the workers use the same peer and will report the failure.
             if not self._warned_unresponsive:
                 logger.warning("Cannot query the local peer for waiting launchers: %s", error)
             self._warned_unresponsive = True

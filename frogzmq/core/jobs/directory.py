@@ -1,15 +1,20 @@
 """The replicated table of job records, which lists each machine's processes in each job.
 
-There is one record per job and machine, and only that machine (the *owner*) writes it. The design is that of
-link-state records in IS-IS and OSPF:
+There is one record per job and machine, and only that machine (the *owner*) writes it. In the code, a ``row``
+is a record in its wire form (``JobRecordMessage``). ``row.who`` is the owner, ``row.parties`` lists its
+processes (the *participants*), and ``row.denies`` lists the machines that it has blocked with
+``frogzmq deny``. ``who.instance`` is an ID that changes whenever the owner's peer restarts.
+
+The design follows the link-state records of the routing protocols IS-IS and OSPF:
 
 * **Versions** come from one counter per machine, so they keep growing when a record expires. The counter
   starts from the time at which the peer started.
-* **The owner refutes stale records.** It may receive a record of its own that anti-entropy would not replace:
-  one from before a restart or a clock change, or one that it has already dropped. It then raises its counter
-  above that version and publishes its current state.
+* **The owner refutes stale records.** Other peers may still hold a record from before the owner's restart or
+  a clock change, or a record that the owner has already dropped. Anti-entropy alone would not replace such a
+  record. When the owner receives one, it raises its counter above that version and publishes its current
+  state.
 * **The remaining lifetime is sent with the record** and decreases at every hop, so forwarding a record never
-  extends it. The owner refreshes its records while they are in use, so they do not expire.
+  extends it. The owner refreshes a record while it lists any process, so that it does not expire.
 * **A record is removed when the failure detector declares its owner dead**, and is rejected until the owner
   is alive again.
 """
@@ -29,11 +34,11 @@ from frogzmq.wire import limits
 from frogzmq.wire.messages import Identity, JobRecordMessage, Participant, ParticipantState, TableId
 
 ACTIVE_LIFETIME_S = float(limits.JOB_LIFETIME_S)
-FINISHED_LIFETIME_S = 60.0  # long enough to replace every copy of the job's earlier records
+FINISHED_LIFETIME_S = 60.0  # long enough for a finished job's last record to replace all older copies
 REFRESHES_PER_LIFETIME = 3  # how many times per lifetime the owner republishes a record that is in use
 HOP_COST_S = 1.0  # subtracted from the lifetime at each hop, as an upper estimate of the transit time
 EXPIRY_INTERVAL_S = 1.0  # records that expire within this time are removed together
-VERSIONS_PER_MS = 1000  # far more than a peer can publish, so a restarted peer begins above its old versions
+VERSIONS_PER_MS = 1000  # exceeds any real publishing rate, so a restarted peer begins above its old versions
 MAX_VERSION = (1 << 63) - 1
 ACTIVE_STATES = (ParticipantState.WAITING, ParticipantState.RUNNING, ParticipantState.MEMBER)
 
@@ -83,8 +88,9 @@ class MergeResult(Enum):
 class JobDirectory(ReplicatedTable[JobRecordMessage]):
     """This peer's replica of the job table.
 
-    ``is_awaited(job, peer)`` returns whether a local round still has a participant on that machine. Such a
-    record is kept even if it has expired or its owner is declared dead.
+    ``is_awaited(job, peer)`` returns whether a rendezvous round that is running here still has a participant
+    on the machine ``peer``. If so, that machine's record is kept even if it has expired or the machine is
+    declared dead.
     """
 
     TABLE = TableId.JOBS
@@ -137,7 +143,7 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
         ]
 
     def excluded(self, job: str) -> dict[PeerId, Identity]:
-        """Map each machine that is excluded from a job to the machine that has denied it.
+        """Map each machine that is excluded from a job to the machine that has denied (blocked) it.
 
         A denial applies while the machine that issued it is in the job. If two machines deny each other, the
         other machines side with the lower peer id, so that they all reach the same decision.
@@ -151,7 +157,7 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
         return excluded
 
     def age_s(self, job: str, peer: PeerId, now: float) -> float:
-        """Return the time since a record was received, which is the age of its waiting times."""
+        """Return the seconds since a record was received. Add this to ``waited_s`` for the current wait."""
         return now - self.records[job, peer].received_at
 
     # ------------------------------------------------------------------------ writing
@@ -208,7 +214,7 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
         self.records[key] = self._by_job.setdefault(row.job, {})[row.who.peer] = record
         self.digest.toggle(record.bucket, record.record_hash)
         self.deadline = min(self.deadline, record.due_at)
-        # A refresh with unchanged content is not announced, because probes spread it soon enough.
+        # A refresh with unchanged content triggers no gossip. The periodic SWIM probes spread it soon enough.
         if old is None or _content(old.row) != _content(row):
             self._anti_entropy.changed(now)
 
@@ -256,7 +262,8 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
     def _priority(self, row: JobRecordMessage, expires_at: float) -> tuple[int, float]:
         """Return the eviction sort key of a record. The lowest key is evicted first.
 
-        Finished records come first, oldest first. Records of jobs that this machine is in come last.
+        The key is (class, expiry time). Records of finished jobs (class 0) are evicted first, in order of
+        expiry, followed by those of other machines' active jobs (1) and of this machine's jobs (2).
         """
         local_record = self.records.get((row.job, self.me.peer))
         if row.who.peer == self.me.peer and is_active(row):
@@ -275,7 +282,7 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
             record.link_lost |= owner == peer
 
     def link_up(self, who: Identity) -> None:
-        """Use a machine's records again, except for those from before a restart, which it will refute."""
+        """Use a machine's records again. Records from before a restart stay unused until replaced."""
         for (_, owner), record in self.records.items():
             if owner == who.peer:
                 record.link_lost = record.row.who.instance != who.instance
@@ -292,7 +299,8 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
             if now >= record.refresh_at:
                 refresh.append(key[0])
             elif now >= record.expires_at and self._is_awaited(*key):
-                # This process was suspended. Keeping the record makes its owner confirm or refute it.
+                # A running round still needs the record, so this peer has missed its refreshes, as happens
+                # when it is suspended. Keep replicating the record, so that its owner confirms or refutes it.
                 record.expires_at = now + FINISHED_LIFETIME_S
             elif now >= record.expires_at:
                 self._remove(key)

@@ -35,7 +35,7 @@ class HeartbeatRelay:
     Args:
         directory: The table of job records.
         peers: The table of connected machines.
-        participants: A live view of this machine's participants.
+        participants: This machine's processes in all jobs. The caller keeps this mapping up to date.
         measured_identity: Returns this machine's identity, including its measured uplink bandwidth.
     """
 
@@ -84,7 +84,11 @@ class HeartbeatRelay:
     def on_remote_heartbeat(
         self, peer: PeerId, message: TeamHeartbeat, now: float, out: list[Effect]
     ) -> None:
-        """Deliver a heartbeat from another machine, unless it is stale or either machine is excluded."""
+        """Deliver a heartbeat from another machine to the team's local members.
+
+        The heartbeat is dropped if the sending peer has since restarted (its ``instance`` differs) or
+        disconnected, or if either machine is excluded from the job by ``frogzmq deny``.
+        """
         machine = self._peers.identity_of(peer)
         if machine is None or machine.instance != message.instance or not self._peers.is_up(peer):
             return
@@ -171,6 +175,7 @@ class HeartbeatRelay:
         out.extend(SendToProcess(participant.conn, heartbeat) for participant in local_members)
 
     def snapshot(self, now: float) -> list[dict[str, object]]:
+        """Return one status row per team member. ``heard_s_ago`` is the age of its latest heartbeat."""
         fields = {"pid", "phase", "step", "share", "speed", "text"}
         return [
             {"job": job, "machine": heartbeat.who.name, "heard_s_ago": now - received_at}

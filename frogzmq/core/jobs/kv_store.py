@@ -1,13 +1,16 @@
 """The key-value store of a rendezvous round, sharded over the round's machines.
 
-Each key has one owner, chosen by rendezvous hashing (Thaler and Ravishankar, 1998). The membership never
-changes, and the round's id serves as the fencing epoch. The owner holds the only copy and executes operations
-one at a time, so the store is linearizable. If the owner has failed, or has restarted and lost its keys, the
-caller gets an error that names the owner, never a wrong answer. Leases or a quorum would add a round trip to
-every call, and would still fail with two machines.
+Each key has one owner, chosen by highest-random-weight hashing (Thaler and Ravishankar, 1998). A round's
+machines never change, and every request carries the round's id, so it cannot affect another round's store.
+The owner holds the only copy of the key and executes operations one at a time, so the store is linearizable.
+If the owner has failed, or has restarted and lost its keys, the caller gets an error that names the owner,
+never a wrong answer. Replication with leases or a quorum would add a round trip to every call, and a job with
+two machines would still not survive a failure.
 
 Requests are retransmitted until they are answered. Writes have their own sequence numbers, which the owner
-uses to detect duplicates. It caches the reply to a write until the requester acks it.
+uses to detect duplicates. The owner caches the reply to a write until the requester acks that reply. In a
+``RemoteStoreRequest``, ``n`` is the request number, ``once`` is the write's sequence number (0 for a read),
+and ``upto`` acks the replies to all writes below that number.
 
 The semantics are those of torch's ``TCPStore``. Numbers are stored as decimal strings, and ``ADD`` treats a
 missing key as 0. ``COMPARE_SET`` sets a missing key only if the expected value is empty, and otherwise
@@ -94,7 +97,11 @@ class OwnedKeys:
         }
 
     def execute(self, call: StoreCall, requester: Requester, now: float) -> Outcomes:
-        """Execute an operation. Return its outcome, unless it blocks, and those of the reads it unblocks."""
+        """Execute an operation and return the outcomes that are ready to be sent.
+
+        The operation's own outcome comes first, followed by the outcomes of any reads that it unblocks. If
+        the operation itself blocks, the list is empty.
+        """
         if call.op not in BLOCKING_OPS:
             outcomes = [(requester, self._handlers[call.op](call))]
             if call.key in self._blocked_reads:
@@ -242,7 +249,7 @@ class _PendingRequest:
     """A request to another machine that has not been answered yet."""
 
     conn: ConnId
-    req: int
+    req: int  # the local process's number for the call, which the reply echoes
     owner: PeerId
     request: RemoteStoreRequest
     deadline: float
@@ -299,6 +306,7 @@ class RoundStore:
     def request(self, conn: ConnId, req: int, call: StoreCall, now: float, out: list[Effect]) -> None:
         """Handle a call from a local process, either here or by forwarding it to the key's owner."""
         num_pending = self._num_pending_calls[conn] = self._num_pending_calls.get(conn, 0) + 1
+        # COUNT and KEYS query a whole machine instead of one key. `amount` holds that machine's index.
         if call.op not in (StoreOp.COUNT, StoreOp.KEYS):
             owner = owner_of(call.key, self.peers)
         elif 0 <= call.amount < len(self.peers):
@@ -402,7 +410,7 @@ class RoundStore:
         elif request.once in state.cached_replies:
             out.append(Send(peer, state.cached_replies[request.once]))
         elif request.once >= state.acked_below and len(state.cached_replies) < limits.STORE_KEYS:
-            # A peer with more cached replies than the limit is not acking them, so its writes are ignored.
+            # The limit bounds the cache if a requester stops acking replies. Its further writes are ignored.
             outcomes = self.owned.execute(request.call, requester, now)
             state.cached_replies[request.once] = RemoteStoreReply(
                 round=self.round, n=request.n, outcome=outcomes[0][1]

@@ -19,7 +19,9 @@ from frogzmq.wire.messages import Identity, JobRecordMessage, Participant, Parti
 class LocalParticipant:
     """A local process in a job: a launcher for all of its ranks, or a single rank without a launcher.
 
-    ``join.place`` is the requested node rank (the rank, if there is no launcher), or -1 for any.
+    ``join`` is the process's request. ``join.place`` is the requested node rank (the rank, if there is no
+    launcher), or -1 for any. ``join.low`` and ``join.high`` are the minimum and maximum number of
+    participants.
     """
 
     conn: ConnId
@@ -27,13 +29,13 @@ class LocalParticipant:
     id: int
     join: JobJoin
     joined_at: float
-    next_note_at: float
+    next_note_at: float  # when to send the waiting process its next status message
     state: ParticipantState = ParticipantState.WAITING
     promised_round: str = ""  # the proposed round that this machine has voted for, or empty
     round: str = ""  # the round that the process is in, or empty
     closed: bool = False  # the job was closed, so this process starts no further round
-    # If the process joined a job that was already closed, it ignores closures until this time, because they
-    # concern the previous run. Otherwise 0.
+    # Nonzero only if the job was already closed when the process joined. Until this time, the process ignores
+    # requests to close the job, because they refer to the previous run under the same job name.
     ignore_close_until: float = 0.0
     on_standby: bool = False  # the job is full, and this process waits for a free slot without a timeout
     deadline: float = math.inf  # when waiting for a round times out
@@ -45,9 +47,9 @@ class LocalParticipant:
         return (self.join.low, self.join.high) == (other.low, other.high)
 
     def conflicting_process(self, me: PeerId, participants: list[tuple[Identity, Participant]]) -> str:
-        """Describe another process that claims the same node rank and wins it, or return "" if there is none.
+        """Describe the process that has a prior claim to this one's node rank, or return "" if none has.
 
-        The claimant with the lowest ``(peer id, participant id)`` wins.
+        If several processes request the same node rank, the lowest ``(peer id, participant id)`` gets it.
         """
         for machine, participant in participants:
             if (
@@ -149,7 +151,10 @@ def waiting_status_text(
 def _describe_other_machines(
     rows: Mapping[PeerId, JobRecordMessage], peers: PeerTable, neighbors: Sequence[PeerId]
 ) -> list[str]:
-    """List the machines that already run the job or, if none do, the neighbors that have not started it."""
+    """List the machines that already run the job.
+
+    If there are none, list the connected machines (``neighbors``) that have not started the job.
+    """
     states = {peer: {participant.state for participant in row.parties} for peer, row in rows.items()}
     running = [
         rows[peer].who.name
@@ -167,7 +172,10 @@ def _describe_other_machines(
 
 
 def _describe_disconnected(peers: PeerTable, mentioned: Container[PeerId]) -> list[str]:
-    """Report the known machines that cannot be reached, or explain how to pair one if none is known."""
+    """Report the paired machines that cannot be reached, except for those in ``mentioned``.
+
+    If no machine is paired, explain how to pair one.
+    """
     if not peers.reachable() and not any(contact.is_configured for contact in peers.contacts.values()):
         denied = " except denied ones (see `frogzmq peers`)" if peers.denied else ""
         return [

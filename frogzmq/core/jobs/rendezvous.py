@@ -1,17 +1,23 @@
 """The rendezvous protocol, by which the machines of a job agree on a round's participants and their order.
 
-The protocol is two-phase commit. The coordinator is the waiting machine with the lowest id, as far as that
-machine knows. It proposes a round, and every machine in the proposal must vote yes and is then bound until it
-receives the decision. The vote is unanimous, so no quorum is needed, and a job with two machines works like
-one with fifty. If the coordinator fails, the round ends whatever the decision was, because the coordinator is
-itself a participant. Two machines that propose at the same time reject each other's proposals and retry after
-a random delay.
+A *participant* is a launcher that represents its ranks, or a single rank without a launcher.
+
+The protocol is two-phase commit. A waiting machine acts as the coordinator if it knows of no waiting machine
+with a lower id. It proposes a round, and every machine in the proposal must vote yes. A yes vote is a
+*promise* that binds the machine until it receives the decision. The vote must be unanimous, so no quorum is
+needed, and a job with two machines works like one with fifty. If the coordinator fails, its decision no
+longer matters, because the round cannot run without it. Two machines that propose at the same time reject
+each other's proposals and retry after a random delay.
 
 A round lasts until all of its processes have left. Until then, its machines keep serving their keys of the
 round's store.
 
 A participant's *node rank* is its position in the round. On the wire it is called ``place`` or ``seat``, and
 ``RoundPropose.seats`` lists ``(index into peers, participant id, number of ranks)`` for each node rank.
+
+Other wire names: ``low`` and ``high`` are a job's minimum and maximum number of participants, ``slots`` is a
+participant's number of ranks, and ``RoundDecide.go`` is True for commit and False for abort. A ``row`` is a
+job record (see ``directory``), with its machine in ``who`` and that machine's participants in ``parties``.
 """
 
 from __future__ import annotations
@@ -52,10 +58,11 @@ RETRANSMIT_INTERVAL_S = 1.0  # for proposals and votes
 VOTE_TIMEOUT_S = 8.0  # how long the coordinator waits for all votes
 RETRY_DELAY_RANGE_S = (0.1, 0.6)  # bounds of the random delay before proposing again after an aborted round
 CLOSE_TIMEOUT_S = 5.0  # how long a process that joins a closed job waits for the job's old processes to exit
-# A waiting process periodically receives a note that says which machines are missing.
+# A waiting process periodically receives a status message (`JobNote`) that says which machines are missing.
 FIRST_NOTE_DELAY_S = 2.0
 NOTE_INTERVAL_S = 5.0
-# a changed record is pushed to this many random neighbors, and gossip carries it to the rest
+# A changed job record is pushed to the job's machines and to this many random connected peers. Gossip carries
+# it to the remaining peers.
 PUSH_FANOUT = 32
 FULL_WARNING_INTERVAL_S = 600.0  # a job table that stays full is reported again after this time
 
@@ -132,8 +139,10 @@ class Round:
 
 
 def drop_rank_conflicts(waiting: Candidates) -> Candidates:
-    """Drop the processes that lose their node rank to another one
-    (``LocalParticipant.conflicting_process``)."""
+    """Keep only one process for each requested node rank.
+
+    The same process wins as in ``LocalParticipant.conflicting_process``.
+    """
     ordered = sorted(waiting, key=lambda item: (item[0], item[1].id), reverse=True)
     winners = {participant.place: participant for _, participant in ordered}
     return [
@@ -146,21 +155,21 @@ def drop_rank_conflicts(waiting: Candidates) -> Candidates:
 def assign_node_ranks(waiting: Candidates, names: dict[PeerId, str]) -> Candidates:
     """Order the participants by node rank.
 
-    Requested node ranks are honored. The rest are assigned by machine name, so the order is the same after a
-    restart.
+    A participant that requested a node rank gets it. The others are ordered by machine name, so that the
+    order is the same after a restart.
     """
-    free = [item for item in waiting if item[1].place < 0]
-    free.sort(key=lambda item: (names[item[0]], item[0], item[1].id))
-    fixed = {
+    unassigned = [item for item in waiting if item[1].place < 0]
+    unassigned.sort(key=lambda item: (names[item[0]], item[0], item[1].id))
+    requested = {
         participant.place: (peer, participant) for peer, participant in waiting if participant.place >= 0
     }
     order = []
     for node_rank in range(len(waiting)):
-        if node_rank in fixed:
-            order.append(fixed.pop(node_rank))
-        elif free:
-            order.append(free.pop(0))
-    return order + [fixed[node_rank] for node_rank in sorted(fixed)]
+        if node_rank in requested:
+            order.append(requested.pop(node_rank))
+        elif unassigned:
+            order.append(unassigned.pop(0))
+    return order + [requested[node_rank] for node_rank in sorted(requested)]
 
 
 class Jobs:
@@ -199,8 +208,9 @@ class Jobs:
         self.deadline = math.inf
         self._rng = rng
         self._last_change: dict[str, tuple[frozenset[tuple[PeerId, int]], float]] = {}
-        """By job: (the participants that are waiting or running, when that set last changed). Running ones
-        are included because a process that leaves a round may rejoin."""
+        """By job: (the participants that are waiting or running, when that set last changed). The wait for
+        late arrivals (``last_call_s``) starts at that time. Running participants are included because a
+        process that leaves a round may rejoin."""
         # by job: the earliest time to propose after an aborted round
         self._next_proposal_at: dict[str, float] = {}
         self._recheck_at: dict[str, float] = {}  # by job
@@ -350,7 +360,8 @@ class Jobs:
         job = close.job
         participant = self.participants.get(event.conn)
         placeholders = list[Participant]()
-        # If the caller has already left the job, publish a placeholder for it, because others may still wait.
+        # Other machines learn that a job is closed from a participant's `closed` flag. If the caller has
+        # already left the job, publish a placeholder participant that carries the flag.
         if participant is None or participant.join.job != job:
             self._last_participant_id += 1
             fields = {
@@ -388,7 +399,10 @@ class Jobs:
         return [participant for participant in self.participants.values() if participant.join.job == job]
 
     def _publish(self, job: str, now: float, out: list[Effect], *extra: Participant) -> None:
-        """Publish this machine's record of a job to the neighbors. ``extra`` appears in this version only."""
+        """Publish this machine's record of a job to the connected peers.
+
+        The ``extra`` participants are listed in this version of the record, but not in later ones.
+        """
         participants = [
             *(participant.to_record(now) for participant in self._local_participants(job)),
             *self.departed.get(job, ()),
@@ -411,7 +425,8 @@ class Jobs:
         if outcome != MergeResult.STORED:
             return
         self._connect_to_owner(row, now, out)
-        # Only a new closure counts. One that was already in the first record seen concerns earlier processes.
+        # Close the job here only if a participant's `closed` flag has just been set. A flag that is already
+        # set in the first record from a machine refers to a previous run of the job.
         if (
             previous_row is not None
             and closed_participant_ids(row) - closed_participant_ids(previous_row)
@@ -435,7 +450,11 @@ class Jobs:
         )
 
     def _connect_to_owner(self, row: JobRecordMessage, now: float, out: list[Effect]) -> None:
-        """Authorize and connect to a record's machine if it is waiting for, or a member of, a local job."""
+        """Authorize and connect to the machine that owns ``row``, if a local process is in the same job.
+
+        That machine must have a waiting participant or a team member, and neither machine may have denied
+        the other.
+        """
         denied = row.who.peer in self.peers.denied or self.id in row.denies
         if row.who.peer == self.id or denied or not self._local_participants(row.job):
             return
@@ -520,7 +539,11 @@ class Jobs:
         closed_by: ConnId | None = None,
         *extra: Participant,
     ) -> None:
-        """Close a job for its local participants and publish that. All but ``closed_by`` are notified."""
+        """Mark a job's local participants as closed, and publish the updated record.
+
+        Every participant except ``closed_by`` is notified. The notice's ``spare`` field says whether the
+        participant was on standby, that is, waiting for a free slot in a full job.
+        """
         for participant in [
             participant
             for participant in self._unclosed_participants(job)
@@ -538,7 +561,7 @@ class Jobs:
         self._publish(job, now, out, *extra)
 
     def _reject_late_joiners(self, job: str, now: float, out: list[Effect]) -> None:
-        """Reject the processes that joined a closed job if its old processes do not exit in time."""
+        """Reject processes that joined a closed job, if the previous run's processes do not exit in time."""
         late_joiners = [
             participant
             for participant in self._unclosed_participants(job)
@@ -586,7 +609,8 @@ class Jobs:
     # ------------------------------------------------- two-phase commit: the coordinator
     def _maybe_propose(self, job: str, now: float, out: list[Effect]) -> None:
         """Propose a round if enough participants are waiting and this machine is the coordinator."""
-        if self.id not in self.directory.excluded(job):  # otherwise the denial is the problem to report
+        # An excluded machine skips this check, so that it reports its exclusion instead of a rank conflict.
+        if self.id not in self.directory.excluded(job):
             self._reject_rank_conflicts(job, now, out)
         self._reject_late_joiners(job, now, out)
         local_waiting = [
@@ -600,7 +624,8 @@ class Jobs:
             return
         if any(participant.promised_round for participant in local_waiting):
             return
-        # start alone, because the workers join the running team
+        # If the job's team is already running, this launcher gets a round of its own. Its workers then join
+        # the team by themselves.
         if self.teams.is_running(local_waiting[0].join.team):
             self._propose(job, [(self.id, local_waiting[0].to_record(now))], now, out)
             return
@@ -622,6 +647,7 @@ class Jobs:
         if now < propose_at:
             self._recheck_at[job] = propose_at
             return
+        # If more participants are waiting than fit, prefer those that have waited longest.
         ages = {peer: self.directory.age_s(job, peer, now) for peer, _ in waiting}
         waiting.sort(key=lambda item: (-item[1].waited_s - ages[item[0]], item[0], item[1].id))
         names = {machine.peer: machine.name for machine, _ in participants}
@@ -765,7 +791,7 @@ class Jobs:
                 participant.state = ParticipantState.RUNNING
                 participant.round = message.round
                 participant.promised_round = ""
-                # a round starts only after everyone has left the previous one
+                # The previous run's processes have all left, so a later request to close refers to this run.
                 participant.ignore_close_until = 0.0
                 round_.conns[node_rank] = participant.conn
                 formed = local.JobFormed(round=message.round, here=node_rank, seats=promise.participants)
@@ -812,7 +838,7 @@ class Jobs:
         self._maybe_propose_all(now, out)
 
     def member_departed(self, peer: PeerId, now: float, out: list[Effect]) -> None:
-        """The failure detector has declared a machine dead, or the machine has left or restarted."""
+        """Handle a machine that has left the cluster, has restarted, or was declared dead by SWIM."""
         self.directory.remove_if_dead(peer)
         self._maybe_propose_all(now, out)
 
@@ -903,21 +929,21 @@ class Jobs:
             for _, other in self.directory.participants(participant.join.job)
         )
         if now >= participant.ignore_close_until and not old_run_active:
-            # from now on, a closure concerns this process's own run of the job
+            # The previous run is over, so any later request to close the job refers to this process's run.
             participant.ignore_close_until = 0.0
-        full = self._is_on_standby(participant)
-        if full:
+        on_standby = self._is_on_standby(participant)
+        if on_standby:
             participant.deadline = math.inf
         elif participant.on_standby:  # a slot has become free, so the timeout starts now
             participant.deadline = now + participant.join.timeout_s
-        participant.on_standby = full
+        participant.on_standby = on_standby
         timed_out = now >= participant.deadline
         text = waiting_status_text(participant, self.directory, self.peers, timed_out=timed_out)
         if timed_out:
             text = f"The job did not start within {participant.join.timeout_s:g} s. {text}"
             out.append(SendToProcess(participant.conn, local.JobFailed(code="DeadlineExceeded", text=text)))
             self._depart(participant.conn, False, "it timed out waiting for the job to start", now, out)
-        # the team was discovered after this process began to wait
+        # The job's team turned out to be running while this launcher waited, so propose a round for it alone.
         elif self.teams.is_running(participant.join.team):
             participant.next_note_at = now + FIRST_NOTE_DELAY_S
             self._recheck_at[participant.join.job] = now
@@ -954,7 +980,7 @@ class Jobs:
         ]
 
     def snapshot(self, now: float) -> list[dict[str, object]]:
-        """Return one status row per job record in this peer's table."""
+        """Return one status row per job record. ``heard_s_ago`` is the time since the record arrived."""
         return [
             {
                 "job": job,
