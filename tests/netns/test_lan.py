@@ -197,7 +197,10 @@ def connect(kind, port, curve):
         socket.identity = b"00000000000000aa:1-x:c"
     socket.connect(f"tcp://{address}:{port}")
     if kind != zmq.SUB:
-        socket.send(frames.encode(Hello(who=identity)))
+        try:
+            socket.send(frames.encode(Hello(who=identity)), zmq.NOBLOCK)
+        except zmq.Again:  # The handshake was already rejected, so a blocking send would never return.
+            pass
     return socket
 wrong_key = zmq.curve_keypair()[0]
 sockets = {
