@@ -17,7 +17,7 @@ from frogzmq.commands import EXIT_CHECK_FAILED, new_app, show_version
 from frogzmq.config import as_range, locate_runtime_dir, unknown_variables
 from frogzmq.errors import ConfigError
 
-app = new_app("A torch.distributed backend over a ZeroMQ gossip fabric.")
+app = new_app("A fault-tolerant torch.distributed backend for heterogeneous machines and slow links.")
 # options after the first argument are passed on, not parsed
 PASS_THROUGH_ARGS = {"allow_interspersed_args": False}
 DELEGATED_COMMAND = {
