@@ -1,4 +1,4 @@
-"""Shared behavior of all CLI commands: untruncated help, one-line errors, and tables that fit the output.
+"""Shared behavior of all CLI commands: untruncated help, one-line errors, and console output.
 
 The exit code is 0 on success, 1 if a check found a difference or a problem, 2 if the command failed (one line
 on stderr gives the reason), and 130 after Ctrl-C.
@@ -15,7 +15,7 @@ from typer.core import TyperGroup
 
 import frogzmq
 from frogzmq.errors import FrogError
-from frogzmq.files import report_full_disk
+from frogzmq.files import translate_disk_full_errors
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -32,7 +32,7 @@ class Commands(TyperGroup):
 
     def invoke(self, ctx: Any) -> Any:
         try:
-            with report_full_disk(Path()):
+            with translate_disk_full_errors(Path()):
                 return super().invoke(ctx)
         except FrogError as error:
             print(f"frogzmq: {error}", file=sys.stderr)

@@ -336,7 +336,7 @@ def describe_os_error(error: OSError, path: Path) -> str:
 
 
 @contextmanager
-def report_full_disk(path: Path) -> Iterator[None]:
+def translate_disk_full_errors(path: Path) -> Iterator[None]:
     """Convert a disk-full error into ``StoreFull``. ``path`` is reported if the error has no file name."""
     try:
         yield

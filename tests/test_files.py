@@ -90,9 +90,13 @@ def test_failed_atomic_write_keeps_the_old_file(tmp_path: Path, monkeypatch: pyt
 
 def test_full_disk_errors_name_the_path(tmp_path: Path) -> None:
     raises_store_full = pytest.raises(StoreFull, match=r"^Cannot write to /dev/full: No space")
-    with raises_store_full, files.report_full_disk(Path("/dev/full")), open("/dev/full", "w") as file:
+    with (
+        raises_store_full,
+        files.translate_disk_full_errors(Path("/dev/full")),
+        open("/dev/full", "w") as file,
+    ):
         file.write("x")
-    with pytest.raises(FileNotFoundError), files.report_full_disk(tmp_path):
+    with pytest.raises(FileNotFoundError), files.translate_disk_full_errors(tmp_path):
         (tmp_path / "none").read_bytes()
     disk = files.disk_of(tmp_path / ("not" * 100) / "yet")
     assert disk.mount.is_mount()

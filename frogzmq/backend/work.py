@@ -11,8 +11,8 @@ expects a tensor.
 
 A failed future is therefore completed with an ``ErrorTensor``. In Python, ``wait`` and ``value`` raise the
 error instead of returning that tensor. The reducer has to read the tensor to extract the gradients, which
-calls back into Python. That callback makes the autograd engine raise the error once the reducer has finished.
-The outcome is the same whether the operation fails before the end of the pass or during the final wait.
+invokes ``__torch_dispatch__``. That method makes the autograd engine raise the error after the reducer is
+done. The outcome is the same whether the operation fails before the end of the pass or during the final wait.
 """
 
 from __future__ import annotations
@@ -72,8 +72,8 @@ class ErrorTensor(torch.Tensor):
         """Raise the error, or defer it if DDP is reading a bucket during a backward pass.
 
         If the error is deferred, DDP reads zeros, and the autograd engine raises the error at the end of the
-        backward pass. An error raised directly would be lost if the engine finishes the pass on a GPU thread,
-        and DDP would consider the pass still running.
+        backward pass. Raising directly would leave DDP believing that the pass is still running. The error
+        would also be lost if the engine finishes the pass on a GPU thread.
         """
         error = next(leaf.error for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, cls))
         substitute = _BUCKET_READ_SUBSTITUTES.get(func)
@@ -157,7 +157,7 @@ def count_step(group: GroupHandle) -> None:
         progress.record_step(group.client, group.job)
 
 
-def wait_before_ddp(work: Work) -> bool:
+def queue_wait_if_called_by_ddp(work: Work) -> bool:
     """If DDP's reducer is calling ``get_future``, queue a wait for ``work`` at the end of the backward pass.
 
     This wait runs just before the reducer's own wait in C++, which ignores Ctrl-C and does not appear in
@@ -174,13 +174,14 @@ def _is_reducer(caller: FrameType | None) -> bool:
 
     The result is False for a communication hook, which may not want to wait for the op. It is also False in a
     nested backward pass, because DDP does not wait at the end of one. ``caller`` is None on a GPU's autograd
-    thread.
+    thread, where only the reducer can be calling.
     """
     return caller is None or (caller.f_code is _engine_run_backward.__code__ and not in_nested_backward())
 
 
 def _wait_ignoring_errors(work: Work) -> None:
-    with suppress(PlainError):  # The future also carries the error.
+    # PlainError is the torch-independent base of all frogzmq errors. The future also carries the error.
+    with suppress(PlainError):
         work.wait()
 
 
@@ -269,7 +270,7 @@ class FrogWork(GroupWork):
         return None if error is None else to_torch_error(error)
 
     def get_future(self) -> FrogFuture:
-        by_ddp = wait_before_ddp(self)
+        by_ddp = queue_wait_if_called_by_ddp(self)
         if self._future is None:
             future = self._future = FrogFuture(self.outputs)
             # DDP's future is held only by C++, so it has no callbacks that could block. It can therefore be
@@ -345,7 +346,7 @@ class CompositeWork(GroupWork):
             future = self._future = FrogFuture(self.outputs)
             futures = [work.get_future() for work in self._works]
             torch.futures.collect_all(futures).add_done_callback(lambda _: future.complete_with(self._finish))
-        wait_before_ddp(self)
+        queue_wait_if_called_by_ddp(self)
         return self._future
 
     def _finish(self) -> list[torch.Tensor]:

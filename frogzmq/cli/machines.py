@@ -1,7 +1,7 @@
 """Resolves the machine names that commands accept, from the known-hosts file and the running peer.
 
-A *snapshot* here is the local peer's status as JSON values (``PeerQuery.snapshot``). It lists the machines
-that the peer has a link to in ``peers``, and all machines that it tracks by gossip in ``swarm``.
+A *snapshot* here is the local peer's status as JSON values (``PeerQuery.snapshot``). Its ``peers`` key
+lists the connected machines, and its ``swarm`` key lists all machines that the peer knows through gossip.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class NamedMachine:
 
     peer: PeerId
     name: str
-    key: str = ""  # empty if only the running peer knows the machine, and it has not authenticated
+    key: str = ""  # empty if the machine is not in the known-hosts file and has not authenticated
     host: KnownHost | None = None  # its entry in the known-hosts file
     status: Mapping[str, Any] = field(default_factory=dict)  # its row in the snapshot, if it has one
     other_names: list[str] = field(default_factory=list)
@@ -46,11 +46,12 @@ class NamedMachine:
 
     @property
     def forgotten(self) -> bool:
+        """Whether the machine was removed with ``frogzmq forget`` and is not connected."""
         return self.host is not None and self.host.forgotten and not self.connected
 
 
 def read_machines(directory: Path) -> tuple[list[NamedMachine], str]:
-    """Return the machines known to the peer of ``directory``, and the error from querying that peer.
+    """Return the machines known to the peer in this runtime directory, and any error from querying it.
 
     The error is empty on success. If the query fails, the machines come from the known-hosts file only.
     """

@@ -113,7 +113,7 @@ class LiveSnapshot:
 
     def pause(self, seconds: float) -> None:
         """Sleep, then refresh ``state`` if it is stale. Raises if the peer has exited."""
-        if self._peer.pause(seconds) or self._is_stale():
+        if self._peer.wait_for_exit(seconds) or self._is_stale():
             self.state = self._peer.snapshot()
 
     def _is_stale(self) -> bool:

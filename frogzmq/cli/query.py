@@ -51,7 +51,7 @@ class PeerQuery(ControlConnection):
             self._request(local.PathCheckRequest(peer=PeerId(peer), size=size), local.PathCheckReply).report
         )
 
-    def pause(self, seconds: float) -> bool:
+    def wait_for_exit(self, seconds: float) -> bool:
         """Sleep for ``seconds`` and return False, or return True as soon as the peer has exited.
 
         After True, the next query raises an error with the reason for the exit.

@@ -42,7 +42,7 @@ import frogzmq
 from frogzmq import forks
 from frogzmq.config import environment, load_config, locate_runtime_dir, state_dir
 from frogzmq.errors import PeerUnreachable, StoreFull, from_code
-from frogzmq.files import disk_of, expand_path, lock, report_full_disk
+from frogzmq.files import disk_of, expand_path, lock, translate_disk_full_errors
 from frogzmq.runtime import last_failure, process, upgrade
 from frogzmq.runtime.control import ControlConnection
 from frogzmq.runtime.directories import LOG_NAME, SOCKET_NAME
@@ -73,7 +73,7 @@ def connect(
     """
     if persistent:
         replace_outdated(directory, env)
-    with report_full_disk(directory):
+    with translate_disk_full_errors(directory):
         sock = _try_connect(directory / SOCKET_NAME)
         if sock is not None:
             return sock
@@ -88,7 +88,7 @@ def replace_outdated(directory: Path, env: Mapping[str, str] | None = None) -> N
         VersionMismatch: The peer uses a different protocol version and cannot be replaced.
     """
     env = environment(env)
-    with report_full_disk(directory), _start_lock(directory), ExitStack() as stack:
+    with translate_disk_full_errors(directory), _start_lock(directory), ExitStack() as stack:
         try:
             peer = stack.enter_context(ControlConnection(directory, env))
             outdated = upgrade.should_replace(peer, env)
@@ -106,7 +106,11 @@ def replace_outdated(directory: Path, env: Mapping[str, str] | None = None) -> N
 def restart(directory: Path, env: Mapping[str, str] | None = None) -> int:
     """Restart the peer as a persistent peer of this release, even if it is busy. Return the new pid."""
     env = environment(env)
-    with ControlConnection(directory, env) as peer, report_full_disk(directory), _start_lock(directory):
+    with (
+        ControlConnection(directory, env) as peer,
+        translate_disk_full_errors(directory),
+        _start_lock(directory),
+    ):
         _replace(peer, env, persistent=True, force=True)
     with ControlConnection(locate_runtime_dir(env, directory)[0], env) as peer:
         return peer.welcome.pid

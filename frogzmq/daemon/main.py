@@ -59,16 +59,16 @@ def main(argv: Sequence[str] | None = None) -> int:
 def run(config_path: Path | None = None, *, ephemeral: bool = False, directory: Path | None = None) -> int:
     """Run a peer in this process's main thread until it stops, and return the exit status."""
     directory = runtime_dir(explicit=directory)
-    with _recording_failure(directory), files.report_full_disk(directory):
+    with _recording_failure(directory), files.translate_disk_full_errors(directory):
         config = load_config(config_path)
         _prepare_process(config)
     if not ephemeral:
         _stop_outdated_peer(directory)
     claim = PeerClaim(directory, environment())
     try:
-        with files.report_full_disk(directory):
+        with files.translate_disk_full_errors(directory):
             claim.acquire(HANDOVER_TIMEOUT_S if ephemeral else CLAIM_TIMEOUT_S)
-        with _recording_failure(directory), files.report_full_disk(directory):
+        with _recording_failure(directory), files.translate_disk_full_errors(directory):
             failed = _serve(config, claim, ephemeral)
         if not failed:
             last_failure.clear(claim.state_dir)

@@ -4,12 +4,12 @@ The runtime directory holds the peer's regular socket. Its default path depends 
 ``TMPDIR``, so a process with another environment asks the beacon where the peer is.
 
 An abstract socket has no file. It cannot be deleted, it does not depend on environment variables, and the
-kernel releases its name when the process ends. The name is derived from the peer's identity (see
-``directories``), so binding it also keeps a second peer with that identity from starting in another
-directory.
+kernel releases its name when the process ends. The name is derived from the peer's *identity*, a
+string that says where its key is stored (see ``directories``), so binding it also keeps a
+second peer with that identity from starting in another directory.
 
-Abstract sockets have no permissions either, so both ends check the other's user id. A name that another user
-has bound is ignored.
+Any user can bind or connect to an abstract socket, so both ends check the other's user id. A name that
+another user has bound is ignored.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Reads facts about a running peer process from ``/proc``, which works with every release of frogzmq."""
+"""Reads facts about a running peer process from ``/proc``.
+
+This needs no cooperation from the peer, so it works regardless of the release that the peer runs.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,8 @@ def environment_of(pid: int) -> dict[str, str]:
 
 
 def interpreter_of(pid: int) -> Path:
-    """The Python executable as it was called, which identifies the virtual environment."""
+    """The interpreter's path from ``argv[0]``, with symlinks unresolved. It identifies the virtual
+    environment."""
     return Path(_read(pid, "cmdline").partition("\0")[0])
 
 
@@ -65,6 +69,7 @@ def systemd_unit_of(pid: int) -> SystemdUnit | None:
 
     A peer that a cron job or an SSH session started is also in a service's cgroup, that of cron or sshd. It
     is not that service's main process, so the service is not returned: restarting it would be wrong.
+    frogzmq's own user unit is always returned.
     """
     is_main = environment_of(pid).get("SYSTEMD_EXEC_PID") == str(pid)
     for line in _read(pid, "cgroup").splitlines():

@@ -134,7 +134,8 @@ class EventLogged(Published):
     TOPIC = "event"
     peer: str  #: ID of the peer that wrote the entry.
     machine: str  #: Display name of its machine.
-    kind: str  #: `began`, `ended`, `joined`, `left`, `lost`, `failed`, `slow` or `line` (a link changed).
+    kind: str
+    """`began`, `ended`, `joined`, `left`, `lost`, `failed`, `warning`, `slow` or `line` (a link changed)."""
     text: str  #: Human-readable description of the event.
 
 

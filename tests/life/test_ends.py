@@ -1,4 +1,4 @@
-"""A rank exits on an error, an interrupt or its launcher's death. The others learn why, and nothing leaks."""
+"""A rank exits on an error, an interrupt or a killed launcher. The others learn why, and nothing leaks."""
 
 from __future__ import annotations
 
@@ -176,7 +176,7 @@ def test_ranks_exit_with_their_launcher_and_the_next_launch_works(
     while set(ranks) & set(running_pids([runtime_dir])):
         assert time.monotonic() < deadline, (out / "log").read_text()
         time.sleep(0.02)
-    # Each rank either notices the launcher's death itself or fails because the other rank exited.
+    # Each rank either notices that the launcher was killed or fails because the other rank exited.
     assert f"The launcher (process {launcher.pid}) has died" in (out / "log").read_text()
     time.sleep([0.0, 0.9, 1.0, 1.1, 1.2][run % 5])  # Race with the idle shutdown of the first job's peer.
     launcher, out = launch(tmp_path, runtime_dir, 25)

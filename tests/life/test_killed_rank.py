@@ -38,7 +38,7 @@ def during_an_op(me: LightRank, nbytes: int) -> tuple[str, str, float]:
     me.barrier(group)
     data = np.ones(nbytes // 4, np.float32)
     if me.rank == 1:
-        # Stop after the first 4 MiB are handed over, so that the others reduce only part of the tensor.
+        # Stop after the first 4 MiB are submitted, so that the others reduce only part of the tensor.
         send = me.client.connection.send
 
         def send_and_stop_after_post(datagram: bytes) -> None:

@@ -2,8 +2,10 @@
 
 Each process *claims* its rank by writing a record to the store. A store can outlive the processes that use
 it, for example if it is a file or belongs to a launcher. A claim is therefore valid for only one
-*generation*, which is one attempt to form the group. A generation ends exactly once, with a compare-and-set
-that only the first writer wins. Generation g uses these keys:
+*generation*, which is one attempt to form the group. A generation ends exactly once: its outcome is written
+with a compare-and-set, so only the first write takes effect. The ``generation`` counter tells an arriving
+process where to start. In this module, a process's *peer* is the daemon on its machine. Generation g uses
+these keys:
 
 * ``g/R``: the claim on rank R. It is written once, by the first process that claims the rank.
 * ``g/here``: the number of claims. The process that completes the count writes ``g/all``, a random session
@@ -15,18 +17,18 @@ that only the first writer wins. Generation g uses these keys:
   continue with generation g + 1.
 * ``g/heard``: the number of processes that have read the generation's error.
 
-Two groups never mix, regardless of stale keys and slow processes, for these reasons:
+All processes agree on whether a group formed and on its members, despite stale keys and slow processes:
 
 * A formed group consists of all processes that hold a rank in its generation, and each of them voted after
   the last claim was written. They were therefore all alive at the same time, and no process that died earlier
   is a member. All of them read the same member list, because claims never change.
-* A process writes the outcome before it leaves. If the group had already formed, the process is a member and
-  continues. Otherwise no other process considers it a member.
+* A process writes the outcome before it leaves. If the group had already formed, the process is a member,
+  and it continues unless it was interrupted. If the group had not formed, no process considers it a member.
 * If a member dies after voting, its peer detects the failure, because the peer already knows that the process
-  is joining. If the store disappears after the vote, the peers decide whether the group has formed. They can
-  do so because a process that gives up also notifies its peer.
-* Claims include the world size. If ranks were started with different sizes, all of them get an error that
-  names both sizes.
+  is joining. If the store disappears after the vote, the peers decide whether the group has formed. A process
+  that gives up notifies its peer, which then fails the group on all machines.
+* Claims include the world size. If ranks were started with different sizes, all of them get a ``Mismatch``,
+  which names both sizes if they are known.
 * No process uses the keys of an earlier group. That generation has ended, or ends as soon as a process finds
   a rank held by a dead process. Session names are random, so peers cannot confuse two groups.
 
@@ -78,7 +80,8 @@ HEARTBEAT_TIMEOUT_S = 15.0
 # read the error. The longer time applies to a `Mismatch`, because some ranks may not have arrived yet.
 ERROR_LINGER_S = 1.0
 MISMATCH_LINGER_S = 4.0
-# How long a second claimant of a rank waits for a heartbeat from a first claimant on another kernel.
+# How long a second claimant of a rank waits for a heartbeat from a first claimant on another kernel. If none
+# arrives, the first claim is treated as stale without waiting for HEARTBEAT_TIMEOUT_S.
 CLAIM_TIMEOUT_S = 4.0
 # The delay before the first warning about missing ranks, and the longest interval between later warnings.
 FIRST_WARNING_S = 5.0
@@ -105,7 +108,7 @@ class Liveness:
     """The local peer's knowledge of other processes. This base class reports nothing."""
 
     def departed_ranks(self) -> Mapping[int, str]:
-        """Return the members that have left the default group or its job, as {group rank: reason}."""
+        """Return the members that have left the default group or the whole job, as {group rank: reason}."""
         return {}
 
     def is_in_any_group(self, pid: int) -> bool:
@@ -183,7 +186,8 @@ def rendezvous_group(
     return offers[-1]
 
 
-# When this process last finished a rendezvous, in seconds since boot. Earlier failures are stale.
+# When this process last finished a rendezvous, in seconds since boot. Errors that were written to the store
+# before this time belong to an earlier attempt, and are ignored.
 _last_rendezvous_at = 0.0
 
 
@@ -215,11 +219,12 @@ class RankRendezvous:
         self._stale_before = max(process.started_at, _last_rendezvous_at)
         self._generation_number = 0
         self._claimed = self._voted = self._checked_previous = False
-        self._dead_claimants = 0  # How many of the ended generation's claimants are known to be dead.
+        self._dead_claimants = 0  # 1 if the last generation ended because a claimant died, else 0.
         # Whether this rank polled the generation before it ended. If so, its error applies to this rank.
         self._saw_open = False
         self._claims: dict[int, StoreRecord] = {}  # The claims read so far in this generation, by rank.
-        # Ranks that were seen unclaimed in this generation. A later claim on one of them cannot be stale.
+        # Ranks that were seen unclaimed in this generation. A claim that appears on one of them is new, so it
+        # cannot be left over from an earlier launch.
         self._seen_unclaimed: set[int] = set()
         self._heartbeats: dict[tuple[int, int], tuple[str, float, bool]] = {}
         """Maps (generation, rank) to (last heartbeat, when it was first read, whether it ever changed)."""
@@ -237,7 +242,7 @@ class RankRendezvous:
         self._timeout_s = timeout_s
         self._deadline = now + timeout_s
         self._next_heartbeat_at = self._next_liveness_check_at = now + HEARTBEAT_INTERVAL_S / 4
-        self._next_check_at = now + FIRST_CHECK_S
+        self._next_missing_rank_check_at = now + FIRST_CHECK_S
         self._next_warning_at = now + FIRST_WARNING_S
         self._warning_interval_s = FIRST_WARNING_S
         self._generation_number = self._store.add("generation", 0)
@@ -439,7 +444,10 @@ class RankRendezvous:
         return False
 
     def _is_recent(self, event: Mapping[str, Any]) -> bool:
-        """Return whether an event happened on this kernel after this process's start and last rendezvous."""
+        """Return whether an event is from this kernel and is recent enough to concern this process.
+
+        It must be later than both the start of this process and the end of its last rendezvous.
+        """
         return (
             bool(event["kernel"])
             and event["kernel"] == self._process.kernel
@@ -454,6 +462,7 @@ class RankRendezvous:
         if isinstance(error, errors.FrogError):
             outcome: StoreRecord = {"code": type(error).__name__, "text": str(error)}
             if isinstance(error, errors.DeadlineExceeded):  # A rank that timed out may retry.
+                # "quit" is the rank that timed out, and "life" identifies its process.
                 outcome |= {"quit": self._rank, "life": self._process.process_info()}
         else:
             text = (
@@ -479,8 +488,8 @@ class RankRendezvous:
         departed = {
             rank: text for rank, text in self._liveness.departed_ranks().items() if rank != self._rank
         }
-        if departed or self._process.clock() >= self._next_check_at:
-            self._next_check_at = self._process.clock() + CHECK_INTERVAL_S
+        if departed or self._process.clock() >= self._next_missing_rank_check_at:
+            self._next_missing_rank_check_at = self._process.clock() + CHECK_INTERVAL_S
             for check in self._checks:  # Run these first, because they may explain why a rank left.
                 check.run(self._missing())
         for rank, text in departed.items():
@@ -540,7 +549,7 @@ class RankRendezvous:
         process_info = dict(record["life"])
         if self._process.is_alive(process_info) is None:
             # The claimant is on another kernel. It died recently if this rank saw its heartbeat change
-            # (index 2), or saw the rank before it was claimed.
+            # (index 2), or if its rank was still unclaimed earlier in this wait.
             is_recent = self._heartbeats[self._generation_number, rank][2] or rank in self._seen_unclaimed
         else:
             process_info["at"] = max(process_info["at"], float(self._store.get(self._key(rank, "beat")) or 0))
@@ -593,7 +602,7 @@ class RankRendezvous:
 
 
 class JsonStore:
-    """Stores JSON values in any torch ``Store``. No method blocks until another rank has arrived."""
+    """Stores JSON values in any torch ``Store``. No method waits for another rank."""
 
     def __init__(self, store: Store) -> None:
         self._store: Any = store  # torch's stubs lack some methods.
@@ -784,6 +793,7 @@ class LegacyProtocolCheck:
         self._store = JsonStore(PrefixStore(f"of {_members_key(ranks)}", store) if ranks else store)
         self._name = name
         self._rank = rank
+        # Report at least version 2, so that a version 1 rank always rejects this record.
         self._own_record = dict(record, software=dict(record["software"], protocol=max(2, messages.PROTOCOL)))
         self._published = False
 
@@ -871,7 +881,8 @@ class DeadlockCheck:
             # check, or if that rank has already detected the deadlock.
             still_waiting = self._last_beats.get(rank, wait_record["beat"]) != wait_record["beat"]
             self._last_beats[rank] = wait_record["beat"]
-            # Multiple threads may create groups in any order.
+            # Threads may create groups in any order, so it is a deadlock only if each process waits for one
+            # group.
             single_threaded = _pending_groups == 1 and wait_record["open"] == 1
             if (still_waiting and single_threaded) or wait_record["against"] == [
                 self._token,
@@ -909,6 +920,7 @@ class DeadlockCheck:
             "token": self._token,
             "against": against,
         }
+        # Each rank has one such key, which describes the group that it is waiting for.
         self._store.set(f"frogzmq asks/{self._global_rank}", record)
 
     def _read(self, ranks: Iterable[int]) -> list[tuple[int, StoreRecord]]:

@@ -109,7 +109,7 @@ def _poll_cluster(directory: Path, name: str) -> Iterator[set[LogEntry]]:
                 if selected is None or source == selected.peer
             }
             feed.read(POLL_INTERVAL_S)
-            if peer.pause(0):
+            if peer.wait_for_exit(0):
                 peer.snapshot()  # the peer has exited, so this raises an error with the reason
 
 

@@ -21,7 +21,7 @@ HELP = """\
 Keys
   arrows, PgUp, PgDn, Home, End   Scroll
   s     Sort the machines by the next column
-  j     Show only the next job; after the last one, show all jobs
+  j     Cycle through the jobs one at a time, then show all jobs
   m     Select the next machine: its links, GPUs, events and operations
   d     Show details of the local peer: addresses, cluster, memory, counters
   Esc   Return to the overview of all jobs and machines
@@ -71,7 +71,8 @@ class PeekApp(App[FrogError]):
         yield Footer()
 
     def on_mount(self) -> None:
-        self.set_interval(0.2, self._feed.read)  # often, because a report is timestamped when it is read
+        # Poll often. Reports are timestamped when they are read, so a delay would distort their ages.
+        self.set_interval(0.2, self._feed.read)
         self.set_interval(self._interval_s, self._show)
         self._show()
 
@@ -82,7 +83,8 @@ class PeekApp(App[FrogError]):
             self.exit(error)
 
     def _content(self) -> RenderableType:
-        if self._page == "details" or self._peer.pause(0):  # if the peer has exited, the query raises
+        # If the peer has exited, `snapshot()` raises the error that ends the application.
+        if self._page == "details" or self._peer.wait_for_exit(0):
             return render(self._peer.snapshot())
         if self._page == "help":
             return Text(HELP)

@@ -92,13 +92,13 @@ class MemberTable(ReplicatedTable[MemberUpdate]):
     def start(self, now: float) -> None:
         """Start probing dead members periodically."""
         self.idle = False
-        wait = self.runtime.rng.random() * self.runtime.timing.min_reconnect_interval_s
+        wait = self.runtime.rng.random() * self.runtime.timing.member_reconnect_interval_s
         self.runtime.call_at(now + wait, self._on_reconnect_timer)
 
     def _on_reconnect_timer(self, _: None, now: float) -> None:
         """Probe a dead member, with a probability that decreases with the size of the cluster.
 
-        The whole cluster then sends about one such probe per ``reconnect_interval_s``.
+        The whole cluster then sends about one such probe per ``cluster_reconnect_interval_s``.
         """
         timing = self.runtime.timing
         rng = self.runtime.rng
@@ -107,10 +107,13 @@ class MemberTable(ReplicatedTable[MemberUpdate]):
             self.idle = True
             return
         self.runtime.call_at(
-            now + timing.min_reconnect_interval_s * rng.uniform(0.8, 1.2), self._on_reconnect_timer
+            now + timing.member_reconnect_interval_s * rng.uniform(0.8, 1.2), self._on_reconnect_timer
         )
         members.forget(timing, now)
-        if rng.random() * members.live_count * timing.reconnect_interval_s < timing.min_reconnect_interval_s:
+        if (
+            rng.random() * members.live_count * timing.cluster_reconnect_interval_s
+            < timing.member_reconnect_interval_s
+        ):
             dead = [p for p in members.gone if members.records[p].status == DEAD and members.has_identity(p)]
             if dead:
                 coordinates = (0.0, 0.0, 0.0, 1.5)  # placeholder: the origin, with the maximum error

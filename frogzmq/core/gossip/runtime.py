@@ -1,4 +1,7 @@
-"""State shared by the parts of the membership protocol: the outbox, notices, timers and timing profile."""
+"""State shared by the parts of the membership protocol: the outbox, notices, timers and timing profile.
+
+A *member* here is a peer in the cluster. Each member probes a few others, which are its *monitored* members.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +33,10 @@ class TimingProfile:
     min_suspicion_s: float = 2.6  # minimum time for a suspect to refute the suspicion
     max_suspicion_factor: float = 3.0  # multiplies ``min_suspicion_s`` if no member confirms the suspicion
     batch_interval_s: float = 0.1  # updates that arrive within this interval are pushed together
-    settle_s: float = 2.0  # member lists that differ for this long are compared
-    reconnect_interval_s: float = 5.0  # the cluster as a whole probes one dead member about this often
-    min_reconnect_interval_s: float = 15.0  # a single member probes a dead member at most about this often
+    settle_s: float = 2.0  # if two member lists' digests differ for this long, entries are exchanged
+    # the cluster as a whole probes one dead member about this often
+    cluster_reconnect_interval_s: float = 5.0
+    member_reconnect_interval_s: float = 15.0  # a single member probes a dead member at most about this often
     forget_s: float = 3600.0  # members that have been gone for this long are removed from the list
     flap_half_life_s: float = 120.0  # half-life of the count of a member's recent departures (flaps)
     flap_delay_s: float = 5.0  # delays ``MemberJoined`` after more than two flaps; doubles with each flap
@@ -40,8 +44,8 @@ class TimingProfile:
 
 
 LAN = TimingProfile()
-# The WAN profile allows for RTTs of 300 ms and for TCP retransmissions after one second. Being about three
-# times as slow overall cuts the traffic to a third, and a failure is still detected within half a minute.
+# The WAN profile allows for RTTs of 300 ms and for TCP retransmissions after one second. Its longer
+# intervals also reduce the traffic, and a failure is still detected within half a minute.
 WAN = replace(
     LAN,
     name="wan",
@@ -84,12 +88,16 @@ Notice: TypeAlias = MemberJoined | MemberDeparted | MemberSuspected
 
 
 class Runtime:
-    """The shared state of one member. ``Swim.drain`` empties ``out`` and ``notices`` after every call."""
+    """State shared by the protocol's components within one peer.
+
+    ``Swim.drain`` empties ``out`` and ``notices`` after every call.
+    """
 
     def __init__(self, rng: Random) -> None:
         self.rng = rng
         self.timing: TimingProfile = LAN
-        # Lifeguard's local health score. 0 is healthy, and timeouts are multiplied by one plus the score.
+        # The local health score from Lifeguard, an extension of SWIM. 0 is healthy, and timeouts are
+        # multiplied by one plus the score.
         self.health_score = 0
         self.out: list[tuple[PeerId, Control]] = []
         self.notices: list[Notice] = []
@@ -100,7 +108,10 @@ class Runtime:
         self.out.append((to, message))
 
     def adjust_health(self, change: int) -> None:
-        """Change the health score. Timely acks lower it; missed replies and refuted suspicions raise it."""
+        """Change the health score. Timely acks lower it.
+
+        A missed reply raises it, and so does having to refute a suspicion about this peer.
+        """
         self.health_score = max(0, min(WORST_HEALTH_SCORE, self.health_score + change))
 
     def call_at(self, when: float, action: Callable[[Any, float], None], subject: Any = None) -> list[Any]:

@@ -1,7 +1,8 @@
 """The campaign record: a JSON file that is saved after every run and from which a campaign can resume.
 
-The field names of the models below are the keys of the stored file. A *system* is a method of exchanging
-gradients, and a *variant* is a system that changes the training algorithm (see ``systems``).
+A *campaign* is a series of benchmark training runs that compares *systems*, which are methods of exchanging
+gradients, such as DDP over Gloo. A *variant* is a system that changes the training algorithm, such as DiLoCo.
+The field names of the models below are the keys of the stored file.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ class Versions(RecordModel):
     python: str
     kernel: str
     processor: str
+    """The CPU architecture, such as x86_64."""
     cores: int
 
 
@@ -53,6 +55,7 @@ class RankResult(RecordModel):
 
     rank: int
     host: int
+    """The index of the rank's machine."""
     setup_s: FiniteFloat
     """The time from initializing the process group to the first step."""
     elapsed_s: FiniteFloat
@@ -63,7 +66,7 @@ class RankResult(RecordModel):
     accuracy: FiniteFloat
     parameter_hash: str
     used: int = 0
-    """For variants, the number of contributions that were used. ``skipped`` counts the others."""
+    """For variants, the number of contributions that were averaged. ``skipped`` counts those left out."""
     skipped: int = 0
 
 

@@ -1,5 +1,6 @@
 """Runs a membership scenario and measures dissemination times, false positives and traffic.
 
+The scenario runs on a ``Swarm``, a simulated cluster whose peers run only the membership protocol.
 An *incarnation* is the version number of a peer's membership entry. In an *announcement*, a peer increases
 its incarnation, so that the simulation can measure how fast the update spreads.
 """
@@ -84,7 +85,7 @@ class Simulation:
         self.swarm = Swarm(scenario.peers, scenario.links, scenario.seed)
         self.swarm.notify = self._on_notice
         self._event_rng = self.swarm.rng("events")
-        self._position_rng = self.swarm.rng("joiners")
+        self._position_rng = self.swarm.rng("joiners")  # places joining peers in the simulated network
         self.failures: dict[PeerId, UpdateTracker] = {}
         self.joins: dict[PeerId, UpdateTracker] = {}
         self.announcements: dict[tuple[PeerId, int], UpdateTracker] = {}
@@ -174,7 +175,7 @@ class Simulation:
     def _announce(self, node: Node, now: float) -> None:
         """Make a peer announce a new incarnation, an update that must reach every other peer."""
         dissemination = node.swim.dissemination
-        dissemination.refute(dissemination.incarnation, now)
+        dissemination.refute(dissemination.incarnation, now)  # Refuting an incarnation increments it.
         self.announcements[node.peer, dissemination.incarnation] = self._track_update(node)
         self.swarm.flush(node)
         self._poll_announcement((node.peer, dissemination.incarnation), now)
@@ -219,8 +220,9 @@ class Simulation:
         reachable = other.alive and other.partition == node.partition
         if isinstance(notice, MemberDeparted):
             failure = self.failures.get(notice.peer)
+            # Count an awaited notice even if the failed peer has restarted since.
             if failure is not None and (not other.alive or node.index in failure.waiting):
-                failure.mark_received(node, now)  # The failed peer may have restarted by now.
+                failure.mark_received(node, now)
             elif reachable and notice.status == DEAD and self._converging_since == math.inf:
                 self.falsely_failed.add(notice.peer)
         elif isinstance(notice, MemberSuspected):
@@ -232,6 +234,13 @@ class Simulation:
 
     # -------------------------------------------------------------------------- report
     def _report(self) -> SimulationReport:
+        """Compute the metrics. Their names are part of the JSON output and of scenario files.
+
+        ``death`` stands for failures and ``birth`` for joins. ``*_known_s`` is the longest time until all
+        peers knew of one. ``diameter_s`` is the largest delay between two peers, and ``*_diameters`` are
+        times in multiples of it. ``one_swarm_s`` is the longest time to convergence, and ``agreed`` is 1 if
+        all member lists match at the end. ``*_per_peer_s`` means per peer per second.
+        """
         swarm = self.swarm
         report = SimulationReport(self.scenario)
         metrics = report.metrics

@@ -262,7 +262,7 @@ def test_outage_does_not_lower_the_bandwidth_estimate(monkeypatch: pytest.Monkey
 def test_progress_to_an_address_counts_for_all_machines_behind_that_nat() -> None:
     progressed = []
     links = {
-        name: SimpleNamespace(bulk=SimpleNamespace(host=host))
+        name: SimpleNamespace(lane_set=SimpleNamespace(host=host))
         for name, host in (("a", "203.0.113.7"), ("b", "203.0.113.7"), ("c", "203.0.113.9"))
     }
     uplink = Mock(
