@@ -74,6 +74,21 @@ def run_shell(script: str, directory: Path) -> str:
     return result.stdout
 
 
+def assert_same_trained_model(output: str, processes: int) -> None:
+    results = re.findall(r"accuracy (\S+), parameter checksum (\S+)", output)
+    assert len(results) == processes, output
+    assert len(set(results)) == 1, output
+    assert float(results[0][0]) > 0.9, output
+
+
+def save_tutorial_scripts(directory: Path, step: int) -> str:
+    """Save each script of the tutorial under the name in its first line, and return the text of one step."""
+    tutorial = (DOCS / "tutorial.md").read_text()
+    for code in code_blocks(tutorial, "python"):
+        (directory / code.splitlines()[0].removeprefix("# ")).write_text(code)
+    return tutorial.partition(f"\n## {step}. ")[2].partition("\n## ")[0]
+
+
 # ------------------------------------------------------------------------------ runnable examples
 @pytest.mark.timeout(300)
 def test_the_readmes_first_screen_runs_in_an_empty_directory(tmp_path: Path) -> None:
@@ -87,18 +102,29 @@ def test_the_readmes_first_screen_runs_in_an_empty_directory(tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(("step", "processes"), [(1, 1), (2, 2), (3, 2), (4, 2)])
+@pytest.mark.parametrize(("step", "processes"), [(1, 1), (2, 2), (4, 2)])
 def test_the_tutorial_runs_in_an_empty_directory(tmp_path: Path, step: int, processes: int) -> None:
-    """Step 5 needs a second machine. The tests in ``netns`` cover its commands."""
-    tutorial = (DOCS / "tutorial.md").read_text()
-    for code in code_blocks(tutorial, "python"):
-        (tmp_path / code.splitlines()[0].removeprefix("# ")).write_text(code)
-    section = tutorial.partition(f"\n## {step}. ")[2].partition("\n## ")[0]
+    """The next test covers step 3. Step 5 needs a second machine, so the ``netns`` tests cover it."""
+    section = save_tutorial_scripts(tmp_path, step)
     output = run_shell("".join(code_blocks(section, "bash")), tmp_path)
-    results = re.findall(r"accuracy (\S+), parameter checksum (\S+)", output)
-    assert len(results) == processes, output
-    assert len(set(results)) == 1, output
-    assert float(results[0][0]) > 0.9, output
+    assert_same_trained_model(output, processes)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_the_tutorials_second_terminal_joins_the_team(tmp_path: Path) -> None:
+    """Both commands start together, so that the first cannot finish before the second on a slow machine."""
+    section = save_tutorial_scripts(tmp_path, step=3)
+    (first_terminal,) = code_blocks(section, "bash")
+    (second_terminal,) = re.findall(r"^1\. Run `(.*?)`", section, re.MULTILINE)
+    script = f"""
+        {first_terminal.strip()} > first.log &
+        {second_terminal}
+        wait $!
+        cat first.log
+    """
+    output = run_shell(script, tmp_path)
+    assert_same_trained_model(output, processes=3)
 
 
 # --------------------------------------------------------------------------------- every page
