@@ -59,8 +59,8 @@ TUNNEL_INTERFACE_PREFIXES = (
 """Name prefixes of VPN and tunnel interfaces."""
 VIRTUAL_MBPS = 10  # software interfaces report this speed, whatever their real bandwidth is
 DEFAULT_PORT = 29650  # the only port of a peer that other machines must be able to reach
-# The bulk port is a second port that receives large chunks from machines on the same LAN. It is below the
-# main port, because a second peer on the same machine often uses DEFAULT_PORT + 1.
+# The bulk port is a second port that receives large chunks from machines on the same LAN. Its number is
+# one lower than the main port, because a second peer on the same machine often uses DEFAULT_PORT + 1.
 BULK_PORT = DEFAULT_PORT - 1
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _NET_NAMESPACE = Path("/proc/self/ns/net")
@@ -247,7 +247,13 @@ def _interface_route(interface: str, stats: Any) -> Route:
     flags = getattr(stats, "flags", "").split(",")
     virtual = stats.speed == VIRTUAL_MBPS
     tunnel = "pointopoint" in flags or interface.startswith(TUNNEL_INTERFACE_PREFIXES)
-    return Route(interface, False, tunnel, stats.mtu, 0.0 if virtual else stats.speed * 1e6)
+    return Route(
+        interface,
+        same_subnet=False,
+        tunnel=tunnel,
+        mtu=stats.mtu,
+        speed=0.0 if virtual else stats.speed * 1e6,
+    )
 
 
 def tcp_endpoint(address: str, port: int) -> str:

@@ -508,7 +508,8 @@ class Launcher:
             code = rank_process.exit_code()
             if code:
                 self._exit_code = code if code > 0 else 128 - code  # signal N gives 128 + N, as in a shell
-                self._fail(f"rank {rank_process.rank} on {self._machine_name} {rank_process.describe()}")
+                outcome = rank_process.describe() if code > 0 else f"was {rank_process.describe()}"
+                self._fail(f"rank {rank_process.rank} on {self._machine_name} {outcome}")
                 return True
         return False
 

@@ -225,8 +225,8 @@ def read_token(text: str) -> Token:
     # The first 33 bytes of the body are the version byte and the 32-byte public key.
     if not has_valid_start or len(body) < 33 + _SECRET_BYTES or checksum != _checksum(body):
         raise ConfigError(
-            f"This is not a complete invite token. A token starts with {TOKEN_PREFIX!r}. "
-            "Copy it again from the output of `frogzmq invite`."
+            "This is not a complete invite token. A token is one long word that starts with "
+            f"{TOKEN_PREFIX!r}. Copy it again from the output of `frogzmq invite`."
         )
     if body[0] != _TOKEN_VERSION:
         raise ConfigError(

@@ -2,11 +2,13 @@
 
 The file is ``keys/known.json``, next to the machine's key. Both CLI commands and the running peer change it,
 by replacing it atomically under a lock. The peer notices a change within a second
-(``KnownHosts.fingerprint``), so commands do not have to notify it, and they work even if no peer is running.
+by polling the file's metadata, so commands do not have to notify it, and they work even if no peer is
+running.
 
 A machine can be *denied* (refused by this machine only), *revoked* (refused by all machines) or *forgotten*
-(removed from all machines' lists, but able to join again). It keeps its entry in all three cases, so that the
-records that other machines replicate cannot add it back.
+(no longer listed on any machine, but able to join again). In all three cases its entry stays as a tombstone,
+so that a stale record from another machine cannot authorize it again. Forgotten entries are dropped only if
+the list is full.
 """
 
 from __future__ import annotations
@@ -52,8 +54,8 @@ class _StoredModel(BaseModel):
 class KnownHost(_StoredModel):
     """One machine's entry.
 
-    The fields that ``HostRecord`` also has are replicated to other machines, and are explained there. The
-    remaining fields are local.
+    The fields that ``HostRecord`` also has are replicated to other machines, and are explained there. So is
+    ``addresses``, as ``endpoints``. The remaining fields are local.
     """
 
     key: Key
@@ -61,11 +63,11 @@ class KnownHost(_StoredModel):
     addresses: Annotated[list[Endpoint], Field(max_length=MAX_ADDRESSES)] = []  # most recent first
     allowed: bool = True  # False if denied locally, which overrides records from other machines
     how: Name = ""  # how the entry was added, for display
-    alias: Name = ""  # set by `frogzmq allow --name`
-    other_names: Annotated[list[Name], Field(max_length=limits.HOST_NAMES)] = []
+    alias: Name = ""  # a local name in addition to `name`, set by `frogzmq allow --name`
+    other_names: Annotated[list[Name], Field(max_length=limits.HOST_NAMES)] = []  # former names
     name_version: U63 = 0
-    revocations: U63 = 0  # odd while the key is revoked
-    removals: U63 = 0  # odd while the machine is forgotten
+    revocations: U63 = 0  # incremented by every revocation and every undo, so odd means revoked
+    removals: U63 = 0  # the same for forgetting the machine
 
     @property
     def peer(self) -> PeerId:
@@ -102,8 +104,8 @@ class KnownHost(_StoredModel):
     def note_name(self, name: str) -> None:
         """Record a name that arrived without a ``name_version``, for example while pairing.
 
-        It becomes the current name only if the machine has not published a versioned name yet. The name that
-        is not current is kept in ``other_names``.
+        It becomes the current name only if the machine has not published a versioned name yet. Whichever of
+        the old and the new name is not used goes into ``other_names``.
         """
         if not name or name == self.name:
             return

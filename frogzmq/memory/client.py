@@ -27,11 +27,11 @@ MIN_BLOCK_BYTES = 1 << 20
 # Block sizes up to this value are powers of two. Larger sizes are multiples of a quarter of this value, which
 # wastes less memory.
 MAX_POWER_OF_TWO_BYTES = 1 << 26
-MAX_IDLE_BYTES = 512 << 20  # Enough for the gradient buckets of one step, and small compared with a model.
+MAX_IDLE_BYTES = 512 << 20  # Enough to reuse the gradient buckets of one step of a mid-sized model.
 
 
 class ArenaMap:
-    """Maps the peer's segment files on demand. Each is mapped once, in full, for as long as an array uses it.
+    """Maps the peer's segment files on demand. Each is mapped once and in full.
 
     ``paths`` comes from the peer and lists segment files, or directories in which segments may appear later.
     """
@@ -198,7 +198,7 @@ class LeasePool:
 
 
 class BlocksInUse:
-    """Tracks the blocks that hold this process's inputs, until they are written and the peer has read them.
+    """Keeps each input block until this process has written it and the peer no longer needs it.
 
     Each block belongs to one op or message, and may outlive it. ``handle`` identifies the group. ``key`` is
     the op's sequence number, or the message's (destination, number). ``on_freed`` is called after a block has

@@ -96,7 +96,8 @@ def _poll_cluster(directory: Path, name: str) -> Iterator[set[LogEntry]]:
         for row in rows.values() if selected is None else ():
             if not row["answers"]:
                 print(
-                    f"frogzmq: Cannot get the events of {row['name']}, because it is {row['state']}.",
+                    f"frogzmq: Cannot get the events of {row['name']}, because its state is "
+                    f"{row['state']!r}.",
                     file=sys.stderr,
                 )
         names = {str(machine.peer): printable(machine.name) for machine in machines}

@@ -22,6 +22,8 @@ MIN_BLOCKED_S = 1.0  # an operation is reported as blocked once it has been in f
 HISTORY_LENGTH = 60  # number of reports per machine whose transfer rates are kept
 SHOWN_EVENTS = 50  # the overview includes this many of the latest events
 KEPT_EVENTS = limits.REPORTED_EVENTS * (limits.MONITORED_MACHINES + 1)  # beyond this, the oldest is dropped
+# "lost" (just closed) and "down" are states of a connection, like "up". "dead" and "left" (shut down cleanly)
+# come from the membership protocol, like "alive", and apply to machines without a connection.
 UNREACHABLE_STATES = ("lost", "down", "dead", "left")
 
 
@@ -93,8 +95,8 @@ class FabricState:
     def is_complete(self) -> bool:
         """Whether every machine that is believed to be alive has reported.
 
-        A machine with process groups must have reported twice, because rates need two samples. ``load.cpu``
-        is None in the first report.
+        A machine with process groups must have reported twice, because rates need two samples. A first
+        report is recognized by ``load.cpu`` being None.
         """
         alive = [peer for peer, link in self._links.items() if link.state in ("up", "alive")]
         reported = [self._machines.get(peer) for peer in (self.local_peer, *alive)]
@@ -136,7 +138,7 @@ class FabricState:
             "name": known.name if known else (link and link.name) or peer,
             "state": "up",
             "here": peer == self.local_peer,  # whether this is the local machine
-            "answers": responding,
+            "answers": responding,  # whether the machine is responding
             "reason": "",
             "links": [],
             "history": [],
@@ -150,6 +152,7 @@ class FabricState:
                     "rtt_s": link and link.rtt_s,
                     "counters": report.counters,
                     "history": list(known.rates),
+                    # `way` is the type of route, and is empty if there is no connection.
                     "links": [peer_link.model_dump() for peer_link in report.links if peer_link.way],
                 }
             )
@@ -277,7 +280,8 @@ def _process_row(
     largest = max(
         memberships, key=lambda membership: sum(len(host.ranks) for host in membership[0].hosts), default=None
     )
-    # Take the maximum over all machines, because the rank's own machine does not see the transfer time.
+    # How long others waited for this rank. Only remote machines include the transfer time, so take the
+    # maximum.
     waited = [
         max(
             group_report.waited_for_s.get(rank_report.rank, 0.0)

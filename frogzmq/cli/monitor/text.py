@@ -187,7 +187,7 @@ def _ops(ops: list[Row]) -> Iterator[Text]:
         )
         yield Text(f"  {' > '.join(arrivals) or 'nothing yet'}", "dim")
     if not ops:
-        yield Text("No operation of the current process groups has gone through its peer.", "dim")
+        yield Text("No operations to show. Those within one machine usually bypass the peer.", "dim")
 
 
 PROCESS_COLUMNS: Columns = {

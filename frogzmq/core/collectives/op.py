@@ -16,7 +16,11 @@ DELIVERY_STEP_BYTES = 4 << 20
 
 ROLES = tuple(Role)
 ChunkKey: TypeAlias = tuple[int, int, int]
-"""Identifies a chunk within an operation as (role, part, index). The index is that of a span or a piece."""
+"""Identifies a chunk within an operation as (role, part, index).
+
+For `Role.PART`, the index selects a *span*, the byte range of the part that one chunk carries. For
+`Role.RESULT`, the part is 0 and the index selects a piece of the result.
+"""
 
 
 class Op:
@@ -25,8 +29,9 @@ class Op:
     An operation goes through these stages, which overlap for different chunks:
 
     1. Local ranks call (*post*) the operation and write their inputs.
-    2. Once every rank of a local part has written a span that other machines reduce, the part chunk is
-       produced (`ReducePart`) and pushed to those machines.
+    2. When all ranks that contribute to a part have written a span, the driver reduces that span to a chunk
+       (`ReducePart`), which is sent to the machines that need it. By default a machine has one part, but
+       in the `rank` and `gloo` reduction orders it has one per rank.
     3. Once all local and remote sources of a piece are available, the piece is reduced (`ReducePiece`). Its
        owner sends it to the receivers.
     4. Local ranks are notified as the readable prefix of their result grows (`Deliver`).
@@ -103,7 +108,9 @@ class Op:
         """Chunks that arrived before the plan was known, with their arrival times."""
         self.early_tags: dict[int, bytes] = {}
         """The `tag` of the chunks in `early_chunks`, by sending machine."""
-        self.local_chunks_left = self.pieces_left = self.unconfirmed_parts = 0
+        self.local_chunks_left = self.pieces_left = 0
+        self.unconfirmed_parts = 0
+        """Parts from which no chunk has arrived. Results are withheld until then, in case calls mismatch."""
         self.piece_done = bytearray()
         self.observed: list[tuple[tuple[int, ...], int, float]] = []
         """Completed contributions in arrival order, as (ranks, host, seconds after `opened_at`)."""
@@ -117,7 +124,8 @@ class Op:
         self.keeps_receipt = self.receipt_pending = False
         """Whether the group keeps receipts, and whether a pending receipt still needs the buffers."""
         self.throttle = False
-        """Whether to delay the completion of `LocalPlan.independent_ranks`, which are too far ahead."""
+        """Whether to delay ranks that need no data from others, because they are too many operations
+        ahead."""
         self.throttled_ranks: list[int] = []
         """Ranks whose completion was just delayed. The group moves them to its own queue."""
         self.repair_delay_s = repair_after_s
@@ -125,7 +133,7 @@ class Op:
         self.corrupt_senders: dict[ChunkKey, list[int]] = {}
         """For each chunk, the machines that sent a corrupted copy."""
         self.repair_attempts: dict[int, int] = {}
-        """For each machine that owes chunks, the number of the latest attempt to get them, from 0."""
+        """For each machine whose chunks are missing, the zero-based index of the latest request for them."""
         self.late_remote_ranks: dict[int, list[int]] = {}
         """For each other machine, the ranks that it has reported it is still waiting for."""
         self.holders: dict[int, set[int]] = {}
@@ -143,7 +151,7 @@ class Op:
         self.piece_done = bytearray(local_plan.plan.num_pieces)
         self.next_span = local_plan.initial_next_span.copy()
         self.first_missing_piece = local_plan.first_pieces.copy()
-        """For each of `LocalPlan.reader_groups`, the first piece that is still missing."""
+        """For each set of local ranks that read the same range of the result, the first missing piece."""
         self.sources_left = local_plan.sources_per_piece.copy()
         self.chunks_left_by_part = local_plan.chunks_per_part.copy()
         out.append(OpenOp(self.gid, self.seq, local_plan, self.tag))
@@ -184,7 +192,8 @@ class Op:
                 self._finish_or_throttle(rank, out)
         self._produce_chunks(part, now, out, digest)
         if is_complete and local_plan.plan.layout is not None:
-            self._deliver_all(out)  # The rank's result may have been waiting only for this input.
+            # In a gather or scatter, the result can be complete before this rank has written its input.
+            self._deliver_all(out)
 
     def _produce_chunks(self, part: Part, now: float, out: list[Effect], digest: Digest | None) -> None:
         """Produce the chunks of a local part that all of its ranks have written so far."""
@@ -200,14 +209,16 @@ class Op:
         targets = local_plan.targets[part.index]
         index = self.next_span[part.index]
         if len(spans) > 1 or len(part.ranks) > 1:
-            digest = None  # It covers one rank's whole input, so it is not the digest of any chunk.
+            digest = None  # An input's digest is a chunk's digest only with one rank and one span.
         while index < len(spans) and spans[index].stop <= ready_bytes:
             if self.keeps_receipt or targets[index]:
                 if digest is not None:
                     self.on_part_reduced(part.index, index, digest, now, out)
                 else:
                     out.append(ReducePart(self.gid, self.seq, part.index, index))
-            else:  # The chunk stays here. It is reduced in one pass with the remote parts, while in cache.
+            else:
+                # No other machine needs the chunk. `ReducePiece` reduces the local and remote inputs in one
+                # pass, which makes better use of the CPU cache.
                 self._on_local_chunk(part.index, index, None, now, out)
             index += 1
         self.next_span[part.index] = index
@@ -345,7 +356,7 @@ class Op:
         self.finished_ranks.add(rank)
         interval = self.local_plan.result_intervals.get(rank)
         result_bytes = -1 if interval is None else interval.stop - interval.start
-        # A rank that has left will not read its result.
+        # A rank that has left is no longer in `delivered_bytes`, and will not read its result.
         if result_bytes > INLINE_BYTES and rank in self.delivered_bytes:
             self.unconsumed.add(rank)
         out.append(Deliver(self.gid, self.seq, rank, result_bytes, True))
@@ -360,7 +371,8 @@ class Op:
     def _header(self, key: ChunkKey, digest: Digest) -> ChunkHeader:
         role, part, index = key
         start, stop = self.local_plan.plan.chunk_bounds(role, part, index)
-        # The final 0 is `done`, the watermark. It is filled in when flow control sends the chunk.
+        # The final 0 is `ChunkHeader.done`, the number below which all operations are complete on this
+        # machine. It is filled in when flow control sends the chunk.
         fields = self.gid, self.seq, ROLES[role], part, index, stop - start, digest, self.tag, 0
         return tuple.__new__(ChunkHeader, fields)  # Twice as fast as the NamedTuple constructor.
 
@@ -398,7 +410,7 @@ class Op:
         return root_of(known) if len(known) == len(digests) else None
 
     def has_chunk(self, key: ChunkKey) -> bool:
-        """Return whether a chunk is available here, which means that it has been or is being sent."""
+        """Return whether a chunk is available on this machine."""
         role, part, index = key
         if role == Role.PART:
             return (part, index) in self.chunk_digests
@@ -406,7 +418,7 @@ class Op:
         return done or (-1, index) in self.chunk_digests
 
     def resend(self, key: ChunkKey, peer: PeerId, out: list[Effect]) -> bool:
-        """Retransmit any available chunk, even another machine's. Returns whether it was sent."""
+        """Retransmit a chunk whose digest is known, even another machine's. Returns whether it was sent."""
         role, part, index = key
         plan = self.plan
         if plan is None:

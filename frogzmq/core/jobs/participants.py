@@ -17,7 +17,9 @@ from frogzmq.wire.messages import Identity, JobRecordMessage, Participant, Parti
 
 @dataclass(slots=True)
 class LocalParticipant:
-    """A local process in a job: a launcher for all of its ranks, or a single rank without a launcher.
+    """A local process in a job: a launcher, which represents the ranks that it starts, or a rank without one.
+
+    A launcher *closes* the job when it has finished or finally failed, so that no further round starts.
 
     ``join`` is the process's request. ``join.place`` is the requested node rank (the rank, if there is no
     launcher), or -1 for any. ``join.low`` and ``join.high`` are the minimum and maximum number of
@@ -47,7 +49,7 @@ class LocalParticipant:
         return (self.join.low, self.join.high) == (other.low, other.high)
 
     def conflicting_process(self, me: PeerId, participants: list[tuple[Identity, Participant]]) -> str:
-        """Describe the process that has a prior claim to this one's node rank, or return "" if none has.
+        """Describe the process that takes precedence for this one's node rank, or return "" if none has.
 
         If several processes request the same node rank, the lowest ``(peer id, participant id)`` gets it.
         """
@@ -62,6 +64,7 @@ class LocalParticipant:
 
     def to_record(self, now: float) -> Participant:
         """Return this participant's entry for the job record."""
+        # `slots` is the number of ranks that this participant runs.
         fields = self.join.model_dump(include={"slots", "place", "low", "high"})
         fields |= {"state": self.state, "round": self.round, "closed": self.closed, "text": ""}
         waited_s = max(0.0, now - self.joined_at)
@@ -124,8 +127,8 @@ def waiting_status_text(
         ]
         if other_sizes:
             details.append(
-                f"{row.who.name} was started with a job size of {other_sizes[0]}, but this machine with "
-                f"{_format_size(join.low, join.high)}."
+                f"{row.who.name} was started with a job size of {other_sizes[0]}, but this machine was "
+                f"started with {_format_size(join.low, join.high)}."
             )
         num_matching = len(waiting) - len(other_sizes)
         if num_matching:

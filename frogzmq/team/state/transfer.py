@@ -312,8 +312,8 @@ class Fetcher:
         if assembly.missing:
             return None
         self._session.tell(
-            f"This member has the state of step {best.position.step}. It downloaded {lacked / 1e6:.1f} of "
-            f"{whole / 1e6:.1f} MB from {givers} member{'s' * (givers != 1)} in "
+            f"This member has the state of step {best.position.step}. It downloaded {lacked / 1e6:.2f} of "
+            f"{whole / 1e6:.2f} MB from {givers} member{'s' * (givers != 1)} in "
             f"{time.monotonic() - began:.1f} s."
         )
         return assembly.contents()[0]

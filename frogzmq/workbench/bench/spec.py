@@ -116,7 +116,7 @@ class Spec:
 
 
 def tensor_bytes(collective: str, nbytes: int, ranks: int) -> int:
-    """Return the total size of the benchmark's input, output and reference tensors on all ranks."""
+    """Return the total size of the benchmark's inputs, outputs and expected results on all ranks."""
     bytes_by_extent = {
         Extent.FULL: ranks * nbytes,
         Extent.SHARD: nbytes,

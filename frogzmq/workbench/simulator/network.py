@@ -1,7 +1,8 @@
 """Links between simulated peers, with delay, bandwidth, loss, corruption, duplication and partitions.
 
-Control messages are delivered reliably, as with TCP, and in order unless there is jitter. A partition drops
-everything in flight and blocks new connections until it heals. It does not close existing connections; use
+Control messages are delivered reliably, as with TCP, and in order unless there is jitter. Unlike with TCP,
+a message is lost permanently if a partition is in effect when it is sent or when it would arrive. A partition
+also blocks new connections. It does not close existing connections; use
 ``SimPeer.close_connections`` to make a peer see ``LinkDown``, followed by ``LinkUp`` once it reconnects.
 
 Chunks can also be lost, duplicated or corrupted individually. On a real connection, that happens only if
@@ -78,9 +79,9 @@ class SimNetwork:
             copies += self._rng.random() < model.duplicate
             corrupted = self._rng.random() < model.damage
         jitter = self._rng.random() * model.jitter_s
-        arrival = self._free_at[key] + model.delay_s + jitter - self.world.now
+        arrival_delay_s = self._free_at[key] + model.delay_s + jitter - self.world.now
         for _ in range(copies):
-            self.world.after(arrival, lambda: self._arrive(source, target, corrupted, deliver))
+            self.world.after(arrival_delay_s, lambda: self._arrive(source, target, corrupted, deliver))
 
     def _arrive(self, source: str, target: str, corrupted: bool, deliver: Callable[[bool], None]) -> None:
         if not self.is_partitioned(source, target):

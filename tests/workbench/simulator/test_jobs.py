@@ -56,7 +56,7 @@ def test_waiting_participant_is_notified_of_missing_and_mismatched_participants(
     jobs.world.advance(8)
     notes = [m.text for m in jobs.messages["A", 1] if isinstance(m, JobNote)]
     assert "1 of 3 participants: A." in notes[-1]
-    assert "B was started with a job size of 2, but this machine with 3" in notes[-1]
+    assert "B was started with a job size of 2, but this machine was started with 3" in notes[-1]
 
 
 def test_second_process_to_claim_a_rank_is_rejected_and_both_are_named() -> None:
