@@ -56,6 +56,8 @@ class GroupMessages:
         self.departed_ranks: dict[int, str] = {}
         # The final number of messages sent, by (src, dst), for each remote `src` that has left.
         self.final_counts: dict[tuple[int, int], int] = {}
+        # Maps each rank whose machine has failed or closed the group to the error message for that.
+        self.unreachable_ranks: dict[int, str] = {}
         self.closed = False  # The group has failed or closed.
         self.sent = self.received = 0
 
@@ -164,6 +166,9 @@ class GroupMessages:
         if key.dst in self.departed_ranks:
             self._close(message, now, out)
             return
+        if key.src in self.unreachable_ranks and not message.complete:
+            # The offer arrived late, and no machine would answer a request for its payload.
+            message.lost_reason = self.unreachable_ranks[key.src]
         receive = self.queues[key.dst].add_message(message)
         if receive is not None:
             self._on_match(message, receive, now, out)
@@ -330,6 +335,7 @@ class GroupMessages:
         """Fail unfinished messages to and from the `ranks` of a machine that failed or closed the group."""
         if self.closed:
             return
+        self.unreachable_ranks.update(dict.fromkeys(ranks, text))
         self.sender.drop(ranks, text, out)
         for message in self.receiver.messages():
             if message.key.src in ranks and not message.complete:

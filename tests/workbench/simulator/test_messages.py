@@ -301,6 +301,18 @@ def test_small_messages_are_requested_only_as_fast_as_they_are_read(hosts: list[
     assert_drained(cluster)
 
 
+@pytest.mark.parametrize("seed", range(8))
+def test_receive_fails_if_an_offer_arrives_after_the_sender_closed_the_group(seed: int) -> None:
+    """Jitter lets the sender's final watermark overtake its offer with most of these seeds."""
+    cluster = joined_cluster([2, 1], link=LinkModel(jitter_s=0.003), seed=str(seed))
+    cluster.messages.send(2, 0, b"", tag=0, withhold=True)
+    recv = cluster.messages.receive(0, -1, 0, tag=0)
+    cluster.leave(1)
+    cluster.leave(2)
+    cluster.world.run(lambda: recv in cluster.messages.failed, limit_s=10)
+    assert recv not in cluster.messages.received
+
+
 @settings(max_examples=60, deadline=None)
 @given(st.data())
 def test_ranks_leaving_at_any_time_cause_no_hangs_or_leaks(data: st.DataObject) -> None:
