@@ -310,3 +310,8 @@ class HostStaging:
         # An inference tensor can be written only in inference mode.
         with torch.inference_mode(self._tensor.is_inference()):
             self._tensor.copy_(self.staged)
+
+
+def host_copy(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a contiguous copy of ``tensor`` in host memory."""
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor.detach())

@@ -7,7 +7,7 @@ member's own until the whole step has an outcome.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -16,12 +16,13 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
+from frogzmq.algorithms.all_reduce import RoundedSum
+from frogzmq.algorithms.buffers import share_buffers
 from frogzmq.backend.errors import untraced
 from frogzmq.backend.tensors import Bytes, as_bytes, dtype_name
 from frogzmq.client.group import GroupHandle, OpHandle, Series
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.quantize import BLOCK, block_count, block_slices, decode, decode_into, encode, row_bytes
-from frogzmq.team.state.content import host_copy
+from frogzmq.quantize import decode_into
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 
 BUCKET_BYTES = 25 << 20  # DDP's
@@ -152,23 +153,6 @@ class Exchanged(NamedTuple):
     reports: Floats  # a row for each member
 
 
-def share_buffers(
-    group: GroupHandle,
-    buffers: dict[str, Tensor],
-    root: int,
-    post: Callable[[Descriptor, Bytes | None, list[Bytes]], None],
-) -> dict[str, Tensor]:
-    """Copies that are those of ``root`` once the posted operation is done."""
-    copies = {name: host_copy(buffer) for name, buffer in buffers.items()}
-    parts = [as_bytes(copy) for copy in copies.values()]
-    size = sum(map(len, parts))
-    gives = root == group.rank
-    if size and group.size > 1:
-        descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "uint8", (size,), root)
-        post(descriptor, np.concatenate(parts) if gives else None, [] if gives else parts)
-    return copies
-
-
 class RoundedGradients:
     """Buckets in few bits, and what rounding took of each."""
 
@@ -277,53 +261,3 @@ class StepExchange:
                 self._ops.append(self._group.post(descriptor, given, sinks))
         except FrogError as error:
             self._error = error
-
-
-# ----------------------------------------------------------------------------------------------------
-# A weighted sum in few bits: each member adds up one share in float32, rounds it, and hands it out.
-
-SHARE_TAG = 1
-
-
-class RoundedSum:
-    """Of ``count`` numbers, again and again. Add to ``owed`` what is to be given: rounding leaves a rest."""
-
-    def __init__(self, count: int, bits: int) -> None:
-        self.bits = bits
-        self._owed = torch.zeros(block_count(count), BLOCK, dtype=torch.float32, device="cpu")
-        self.owed = self._owed.view(-1)[:count]
-        self._share = slice(0, 0)
-        self._summed = self._owed[:0]
-
-    def round(self) -> Tensor:
-        return encode(self._owed, self.bits)
-
-    def exchange(self, group: GroupHandle, rows: Tensor | None, weights: Mapping[int, float]) -> Tensor:
-        """The rows of the sum, the same on all. ``weights``: of the ranks that give, in the order to add."""
-        blocks = len(self._owed)
-        width = row_bytes(self.bits)
-        shares = [slice(blocks * n // group.size, blocks * (n + 1) // group.size) for n in range(group.size)]
-        mine = shares[group.rank]
-        whole = self._owed.new_empty((blocks, width), dtype=torch.uint8)
-        if mine != self._share:  # the last rounding of another share is lost
-            self._share, self._summed = mine, torch.zeros_like(self._owed[mine])
-        given = {rank: torch.empty_like(whole[mine]) for rank in weights if rank != group.rank}
-        messages = [
-            group.messages.receive(rank, SHARE_TAG, "uint8", [as_bytes(room)]) for rank, room in given.items()
-        ]
-        if rows is not None:
-            given[group.rank] = rows[mine]
-            messages += [
-                group.messages.send(rank, SHARE_TAG, "uint8", as_bytes(rows[share]))
-                for rank, share in enumerate(shares)
-                if rank != group.rank
-            ]
-        for message in messages:
-            message.wait()
-        for run in block_slices(self._summed):
-            for rank, weight in weights.items():
-                self._summed[run].add_(decode(given[rank][run], self.bits).mul_(weight))
-        splits = tuple((share.stop - share.start) * width for share in shares)
-        descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (sum(splits),), splits=splits)
-        group.post(descriptor, as_bytes(encode(self._summed, self.bits)), [as_bytes(whole)]).wait()
-        return whole

@@ -22,7 +22,8 @@ from frogzmq.team.data import Batch, IndexedSource, StreamSource
 from frogzmq.team.gradients import Exchanged, Replica, RoundedGradients, StepExchange, strays
 from frogzmq.team.member import Crew, TeamMember, TeamSettings
 from frogzmq.team.schedule import Spans, count
-from frogzmq.team.state.content import Content, SharedState
+from frogzmq.team.state.content import Content
+from frogzmq.team.state.shared import SharedState
 from frogzmq.wire.team import UNBOUNDED_END, Position
 
 TIMED_STEPS = 3  # a speed is the median of so many: one slow step moves no share, two do

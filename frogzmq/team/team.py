@@ -22,7 +22,7 @@ from frogzmq.team.outer.batches import LeasedBatches
 from frogzmq.team.outer.rules import OuterSettings
 from frogzmq.team.outer.state import OuterState
 from frogzmq.team.state.checkpoint import Checkpoint
-from frogzmq.team.state.content import SharedState
+from frogzmq.team.state.shared import SharedState
 from frogzmq.team.steps import GradientSteps
 from frogzmq.wire.limits import TEAM_MEMBERS
 

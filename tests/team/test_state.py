@@ -17,7 +17,8 @@ from torch import nn
 from frogzmq import Checkpoint, ConfigError, IntegrityError, Team
 from frogzmq.team import membership
 from frogzmq.team.gradients import strays
-from frogzmq.team.state.content import Assembly, Content, SharedState
+from frogzmq.team.state.content import Assembly, Content
+from frogzmq.team.state.shared import SharedState
 from frogzmq.wire.team import Position, StateManifest
 
 pytestmark = pytest.mark.torch

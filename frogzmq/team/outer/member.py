@@ -19,12 +19,12 @@ from typing import Any
 
 import numpy as np
 
+from frogzmq.algorithms.buffers import share_buffers
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.progress import progress
 from frogzmq.errors import FrogError
 from frogzmq.hooks import Report
 from frogzmq.team import schedule
-from frogzmq.team.gradients import share_buffers
 from frogzmq.team.member import Crew, TeamMember, TeamSettings
 from frogzmq.team.outer import rules
 from frogzmq.team.outer.learner import Learner

@@ -11,12 +11,12 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
+from frogzmq.algorithms.all_reduce import RoundedSum
+from frogzmq.backend.tensors import host_copy
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.quantize import BLOCK, block_slices, decode
-from frogzmq.team.gradients import RoundedSum
 from frogzmq.team.outer.rules import OuterSettings
 from frogzmq.team.schedule import name_of
-from frogzmq.team.state.content import host_copy
 
 Rows = tuple[Tensor, int, int]  # a parameter, its first row, behind its last
 

@@ -14,7 +14,8 @@ from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPla
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, WriteResult
 from torch.futures import Future
 
-from frogzmq.team.state.content import Content, host_copy
+from frogzmq.backend.tensors import host_copy
+from frogzmq.team.state.content import Content
 from frogzmq.wire.team import Position
 
 T = TypeVar("T")

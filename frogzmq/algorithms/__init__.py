@@ -1,0 +1,1 @@
+"""Training algorithms that reduce communication: quantization, DDP hooks and DiLoCo."""

@@ -1,0 +1,29 @@
+"""Broadcasts a model's buffers, such as batch normalization statistics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+from torch import Tensor
+
+from frogzmq.backend.tensors import Bytes, as_bytes, host_copy
+from frogzmq.client.group import GroupHandle
+from frogzmq.types import Descriptor, OpKind, ReduceOp
+
+
+def share_buffers(
+    group: GroupHandle,
+    buffers: dict[str, Tensor],
+    root: int,
+    post: Callable[[Descriptor, Bytes | None, list[Bytes]], None],
+) -> dict[str, Tensor]:
+    """Copies that are those of ``root`` once the posted operation is done."""
+    copies = {name: host_copy(buffer) for name, buffer in buffers.items()}
+    parts = [as_bytes(copy) for copy in copies.values()]
+    size = sum(map(len, parts))
+    gives = root == group.rank
+    if size and group.size > 1:
+        descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "uint8", (size,), root)
+        post(descriptor, np.concatenate(parts) if gives else None, [] if gives else parts)
+    return copies
