@@ -1,8 +1,8 @@
-"""Who takes which samples, and what is left then. Pure functions: every member works out the same."""
+"""Decides which member trains on which samples. These are pure functions, so all members agree."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TypeAlias
 
 from blake3 import blake3
@@ -10,14 +10,17 @@ from blake3 import blake3
 from frogzmq.wire.limits import TEAM_VIEWS
 from frogzmq.wire.team import UNBOUNDED_END, Position
 
-Spans: TypeAlias = list[tuple[int, int]]  # places in an epoch's order: (first, behind the last), ascending
+Spans: TypeAlias = list[tuple[int, int]]
+"""Half-open ``(start, stop)`` ranges of positions in an epoch's sample order, ascending."""
 
-WORTH = 1.03  # shares change where a step takes so many times longer than need be: loaders work ahead
-UNTRIED = 0.25  # a newcomer counts as this part of the slowest: it may be a laptop among GPUs
+# Shares change only if that speeds up a step by this factor, because a change discards prefetched batches.
+REBALANCE_GAIN = 1.03
+# An unmeasured member is assumed to have this fraction of the lowest speed. It may be a laptop among GPUs.
+UNMEASURED_SPEED_FACTOR = 0.25
 
 
 def name_of(*parts: object) -> str:
-    """An id for a view, a group or a lineage that follows from plain values."""
+    """Derive the ID of a view, a group or a lineage from plain values."""
     return blake3(ascii(parts).encode(), derive_key_context="frogzmq 2026 v1 team").hexdigest(16)
 
 
@@ -25,17 +28,18 @@ def count(spans: Spans) -> int:
     return sum(stop - start for start, stop in spans)
 
 
-def first(spans: Spans, many: int) -> Spans:
+def first(spans: Spans, size: int) -> Spans:
+    """Return the first ``size`` positions."""
     taken = []
     for start, stop in spans:
-        if many > 0:
-            taken.append((start, min(stop, start + many)))
-            many -= stop - start
+        if size > 0:
+            taken.append((start, min(stop, start + size)))
+            size -= stop - start
     return taken
 
 
-def without(spans: Spans, others: Spans) -> Spans:
-    for low, high in others:
+def without(spans: Spans, removed: Spans) -> Spans:
+    for low, high in removed:
         sides = (
             side for start, stop in spans for side in ((start, min(stop, low)), (max(start, high), stop))
         )
@@ -43,77 +47,122 @@ def without(spans: Spans, others: Spans) -> Spans:
     return spans
 
 
-def shares(total: int, speeds: Sequence[float], least: int) -> list[int]:
-    """Cut ``total`` samples so that the last member ends as early as can be. A speed of 0 is not known.
+def intersection(spans: Spans, others: Spans) -> Spans:
+    return without(spans, without(spans, others))
 
-    Everybody gets ``least`` or more, and so stays measured; where that cannot be, the slowest get none.
+
+def union(spans: Iterable[tuple[int, int]]) -> Spans:
+    """Sort ranges, and merge those that touch or overlap."""
+    merged: Spans = []
+    for start, stop in sorted(spans):
+        if merged and start <= merged[-1][1]:
+            merged[-1] = merged[-1][0], max(merged[-1][1], stop)
+        else:
+            merged.append((start, stop))
+    return merged
+
+
+def positions(spans: Spans) -> list[int]:
+    return [position for span in spans for position in range(*span)]
+
+
+def split(spans: Spans, size: int) -> list[Spans]:
+    """Split ``spans`` into parts of ``size`` positions. The last part may be smaller."""
+    parts = []
+    while spans:
+        parts.append(first(spans, size))
+        spans = without(spans, parts[-1])
+    return parts
+
+
+def shares(total: int, speeds: Sequence[float], min_share: int) -> list[int]:
+    """Divide ``total`` samples so that the last member finishes as early as possible.
+
+    A speed of 0 means unknown. Every member gets at least ``min_share`` samples, so that its speed is still
+    measured. If there are too few samples for that, the slowest members get none.
     """
-    untried = UNTRIED * min((speed for speed in speeds if speed), default=1.0)
-    rates = [speed or untried for speed in speeds]
-    takers = sorted(range(len(rates)), key=lambda member: -rates[member])[: max(1, total // least)]
-    whole = 0.0
-    for member in takers:  # sum() rounds differently from Python 3.12 on, and members may differ in that
-        whole += rates[member]
-    cut = [0] * len(rates)
-    spare = max(0, total - least * len(takers))
-    for member in takers:
-        cut[member] = max(min(least, total), int(spare * rates[member] / whole))
-    for _ in range(total - sum(cut)):
-        cut[min(takers, key=lambda member: (cut[member] + 1) / rates[member])] += 1
-    return cut
+    assumed_speed = UNMEASURED_SPEED_FACTOR * min((speed for speed in speeds if speed), default=1.0)
+    rates = [speed or assumed_speed for speed in speeds]
+    workers = sorted(range(len(rates)), key=lambda rank: -rates[rank])[: max(1, total // min_share)]
+    total_rate = 0.0
+    for rank in workers:  # sum() rounds differently from Python 3.12 on, and members' versions may differ
+        total_rate += rates[rank]
+    sizes = [0] * len(rates)
+    spare = max(0, total - min_share * len(workers))
+    for rank in workers:
+        sizes[rank] = max(min(min_share, total), int(spare * rates[rank] / total_rate))
+    for _ in range(total - sum(sizes)):
+        sizes[min(workers, key=lambda rank: (sizes[rank] + 1) / rates[rank])] += 1
+    return sizes
 
 
-def reweigh(batch: int, weights: list[float], speeds: list[float], least: int) -> list[float]:
-    """The speeds that shares follow from now on: the measured ones, where that is worth a change."""
+def rebalance(batch_size: int, current: list[float], measured: list[float], min_share: int) -> list[float]:
+    """Return the speeds by which to divide the next batches: ``measured`` if that helps, else ``current``."""
 
-    def takes(by: list[float]) -> float:
-        pairs = zip(shares(batch, by, least), speeds, strict=True)
+    def step_time(speeds: list[float]) -> float:
+        pairs = zip(shares(batch_size, speeds, min_share), measured, strict=True)
         return max((share / speed for share, speed in pairs if speed), default=0.0)
 
-    return speeds if takes(weights) > WORTH * takes(speeds) else weights
+    return measured if step_time(current) > REBALANCE_GAIN * step_time(measured) else current
 
 
 def assign(
-    pool: Spans, batch: int, weights: Sequence[float], least: int, held: Sequence[Spans] = ()
+    pool: Spans, batch_size: int, speeds: Sequence[float], min_share: int, held: Sequence[Spans] = ()
 ) -> list[Spans]:
-    """The samples that count for each member in the next step. ``pool`` ends where the data does.
+    """Return each member's samples for the next step. ``pool`` must end where the data ends.
 
-    ``held``: what members have computed already, where the step was broken off. They keep it, unless
-    another has some of it too. Nobody makes up for the dead: their samples stay in the pool.
+    ``held`` lists the samples whose gradients the members have already computed for an interrupted step. A
+    member keeps them unless they overlap another member's. The samples of failed members stay in the pool.
     """
-    room = min(batch, count(pool))
-    if 0 < count(pool) - room < least < room:  # batch norm could not take what would be left
-        room = count(pool) - least
-    cut = shares(room, weights, least)
-    members = range(len(weights))
-    given: list[Spans] = [[] for _ in members]
-    held = held or list(given)
-    for member in sorted(members, key=lambda member: -count(held[member])):
-        spans = held[member] or first(pool, cut[member])
-        if count(spans) <= room and not without(spans, pool):
-            given[member], pool, room = spans, without(pool, spans), room - count(spans)
-    return given
+    remaining = min(batch_size, count(pool))
+    if 0 < count(pool) - remaining < min_share < remaining:  # the last batch would be too small
+        remaining = count(pool) - min_share
+    sizes = shares(remaining, speeds, min_share)
+    ranks = range(len(speeds))
+    assigned: list[Spans] = [[] for _ in ranks]
+    held = held or list(assigned)
+    for rank in sorted(ranks, key=lambda rank: -count(held[rank])):
+        spans = held[rank] or first(pool, sizes[rank])
+        if count(spans) <= remaining and not without(spans, pool):
+            assigned[rank] = spans
+            pool = without(pool, spans)
+            remaining -= count(spans)
+    return assigned
 
 
-def advance(position: Position, view: str, given: Sequence[Spans], samples: int) -> Position:
-    """The position after a step of ``view``; the epoch has at least ``samples``, or ends there."""
-    pool = without(position.pool, [span for spans in given for span in spans])
+def advance(position: Position, view: str, assigned: Sequence[Spans], epoch_size: int) -> Position:
+    """Return the position after a step in ``view``. ``epoch_size`` may be a lower bound beyond this step."""
+    pool = without(position.pool, [span for spans in assigned for span in spans])
     step = position.step + 1
-    ended = pool[0][0] >= samples
+    epoch_ended = pool[0][0] >= epoch_size
     views = [*(row for row in position.views if row[0] != view), (view, step)]
-    return Position(
-        step=step,
-        epoch=position.epoch + ended,
-        pool=[(0, UNBOUNDED_END)] if ended else pool,
-        lineage=name_of(position.lineage, view, given),
-        views=views[-TEAM_VIEWS:],
-        data=position.data,
-        origin=position.origin or position.lineage,
-    )
+    changes = {
+        "step": step,
+        "epoch": position.epoch + epoch_ended,
+        "pool": [(0, UNBOUNDED_END)] if epoch_ended else pool,
+        "lineage": name_of(position.lineage, view, assigned),
+        "origin": position.origin or position.lineage,
+        "sealed": False,
+        "views": views[-TEAM_VIEWS:],
+        "members": len(assigned),
+    }
+    return position.model_copy(update=changes)
+
+
+def after_evaluation(position: Position, view: str) -> Position:
+    """Return the position after a shared evaluation in ``view``."""
+    lineage = name_of(position.lineage, view)
+    return position.model_copy(update={"evaluations": position.evaluations + 1, "lineage": lineage})
+
+
+def diverged(position: Position, member_id: str) -> Position:
+    """Return the position of a member whose state may be wrong. Any other state of that step beats it."""
+    lineage = name_of(position.lineage, member_id)
+    return position.model_copy(update={"lineage": lineage, "sealed": False, "members": 0})
 
 
 def steps_apart(mine: Position, theirs: Position) -> int:
-    """How many of the steps that led to ``mine`` are not in ``theirs``, as far as they remember."""
+    """Return how many of the steps that led to ``mine`` are not in ``theirs``, judging by recent views."""
     known = dict(theirs.views)
     forgotten = theirs.views[0][1] if len(known) == TEAM_VIEWS else 0
     common = max((min(last, known[view]) for view, last in mine.views if view in known), default=forgotten)

@@ -88,6 +88,10 @@ TEAM_MEMBERS = 256  #: Processes of one team that a peer or a member tracks.
 TEAM_DONORS = 8  #: Members (donors) from which a joining member fetches the training state.
 TEAM_LOSSES = 4  #: Failed members listed in one heartbeat.
 TEAM_SPANS = 1024  #: Ranges of samples in one member's batch, or in the remainder of an epoch.
+TEAM_SETUP_BYTES = 32 << 10  #: JSON that describes what a member's script trains.
+TEAM_SUSPECT_RANGES = 64  #: Ranges of samples that are suspected of having crashed a member.
+TEAM_BAD_SAMPLES = 256  #: Samples that a team skips because loading them crashes.
+TEAM_METRICS_BYTES = 32 << 10  #: JSON of the metrics in one heartbeat.
 TEAM_VIEWS = 64
 """Recent views (agreed memberships) recorded in a team's ``Position``. They are used to find where the two
 sides of a network partition diverged.

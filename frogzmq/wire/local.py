@@ -34,6 +34,8 @@ from frogzmq.wire.messages import (
     Count,
     Endpoint,
     Heartbeat,
+    SampleIndex,
+    SampleRanges,
     HexGroup,
     HexId,
     Identity,
@@ -629,6 +631,13 @@ class SendHeartbeat(JobJson):
     beat: Heartbeat
 
 
+class LoadingSamples(JobJson):
+    """A member tells its peer which samples it is loading, so that the team learns of them if it crashes."""
+
+    ranges: SampleRanges = []  #: Empty once the samples are loaded.
+    testing: SampleIndex = -1  #: A suspect sample that the member is loading by itself.
+
+
 class HeartbeatReceived(JobJson):
     """Delivers a member's heartbeat. Members also receive their own heartbeats."""
 
@@ -683,6 +692,7 @@ DATAGRAMS: dict[int, type] = {
     43: StoreRequest,
     44: JobClose,
     45: SendHeartbeat,
+    50: LoadingSamples,
     64: LocalWelcome,
     65: LocalJoined,
     66: LeaseReply,

@@ -707,15 +707,21 @@ class RemoteStoreReply(Control, kind=54):
 MemberId = Annotated[str, Field(pattern=r"^[0-9a-f]{16}$")]
 SampleSpans = Annotated[list[tuple[U63, U63]], Field(max_length=limits.TEAM_SPANS)]
 """Half-open ``(start, stop)`` ranges of positions in an epoch's sample order, ascending."""
+SampleRanges = Annotated[list[tuple[U63, U63, U63]], Field(max_length=limits.TEAM_SUSPECT_RANGES)]
+"""``(epoch, start, stop)`` ranges of positions in the sample orders of several epochs."""
+SampleIndex = Annotated[int, Field(ge=-1, lt=1 << 63)]  #: A dataset index; -1 for none.
+BadSamples = Annotated[list[U63], Field(max_length=limits.TEAM_BAD_SAMPLES)]
+"""Dataset indices of the samples that are skipped because loading them crashes."""
 
 
 class TeamPhase(StrEnum):
-    """The state of a process in its team."""
+    """The state of a process in its team, as the other members see it."""
 
     JOINING = "joining"  #: Catching up with the training state. The other members do not wait for it.
-    SPARE = "spare"  #: Waiting on standby because the team is full.
+    SPARE = "spare"  #: Waiting on standby, because the team is full or some members are unreachable.
     READY = "ready"  #: Waiting for a new view (agreed membership). The other members wait for it.
     TRAINING = "training"
+    STALLED = "stalled"  #: Stuck in its data loader or in user code. The other members do not wait for it.
     LEFT = "left"
     LOST = "lost"
 
@@ -723,18 +729,38 @@ class TeamPhase(StrEnum):
 GONE_PHASES = (TeamPhase.LEFT, TeamPhase.LOST)
 
 
+class StopRequest(IntEnum):
+    """A request to end a team's run early. The highest value wins."""
+
+    NONE = 0
+    PAUSE = 1  #: From ``frogzmq stop``. The run resumes when it is started again.
+    FINISH = 2  #: From ``Team.stop()``. The run stays finished.
+
+
 class Heartbeat(WireModel):
     """The state that a member reports to its team. A *view* is one agreed membership of the team."""
 
-    id: MemberId  #: Random ID that is fixed for the lifetime of the process.
+    id: MemberId  #: Random ID that is fixed while the process is a member.
     pid: U32
-    setup: Name  #: Human-readable description of what the member trains. It must be equal on all members.
+    setup: Name  #: Digest of the member's ``Setup``, which describes what its script trains.
     script: Name = ""  #: Digest of the main script; empty if unknown. A mismatch causes only a warning.
     serial: U63 = 0  #: Sequence number of the heartbeat. The highest one wins.
+    started_at: float = 0.0  #: Unix time at which the member started. The earliest start wins at step 0.
+    age_s: float = 0.0  #: Seconds since then. Members use it to correct ``started_at`` for clock errors.
+    timeout_s: float = 0.0  #: How long the member waits for a step.
+    machines: tuple[Count, Count] | None = None  #: The member's ``nnodes``; None if it accepts the team's.
     phase: TeamPhase = Field(default=TeamPhase.JOINING, strict=False)
+    waiting: bool = False  #: Whether the member is waiting for other members.
     step: U63 = 0  #: Number of steps whose result the member has.
-    lineage: MaybeRound = ""  #: Digest of those steps. Equal lineages imply equal states.
-    done: bool = False  #: Whether the member has finished the last epoch.
+    evaluations: U63 = 0  #: Number of shared evaluations whose result the member has.
+    lineage: MaybeRound = ""  #: Digest of those steps and evaluations. Equal lineages imply equal states.
+    origin: MaybeRound = ""  #: ``Position.origin``
+    run_setup: Name = ""  #: Digest of ``Position.setup``.
+    resumed: bool = False  #: ``Position.resumed``
+    imported: bool = False  #: Whether the initial state was written by ``torch.distributed.checkpoint``.
+    stop: StopRequest = Field(default=StopRequest.NONE, strict=False)
+    done: bool = False  #: Whether the member has finished the last step.
+    leader: bool = False  #: Whether the member has finished as the leader.
     attempt: U63 = 0  #: Number of views that the member has left. It ensures that no view is repeated.
     view: MaybeRound = ""
     """The view in which the member trains, or the view that it proposes while it is ``ready``."""
@@ -754,8 +780,25 @@ class Heartbeat(WireModel):
     """The members from which it fetches the training state."""
     lost: Annotated[list[tuple[MemberId, U63]], Field(max_length=limits.TEAM_LOSSES)] = []
     """``(member ID, last serial received)`` of the members that it most recently declared failed."""
+    reaches: Annotated[list[MemberId], Field(max_length=limits.TEAM_MEMBERS)] = []
+    """The members of its team whose heartbeats it receives."""
+    clique_score: Name = ""
+    """Score of the best fully connected set that contains the member. Scores are compared as strings. Empty
+    unless the member knows of two members that cannot reach each other.
+    """
+    missing_setups: Annotated[list[Name], Field(max_length=limits.TEAM_DONORS)] = []
+    """Digests of other members' setups that it needs."""
+    setups: Annotated[list[Annotated[bytes, Field(max_length=limits.TEAM_SETUP_BYTES)]], Field(max_length=2)] = []
+    """The JSON of ``setup`` or ``run_setup``, if another member has listed it in ``missing_setups``."""
+    loading: SampleRanges = []
+    """Only in the final heartbeat, which the peer sends: the ranges of its last ``LoadingSamples``."""
+    testing: SampleIndex = -1  #: Likewise, the ``testing`` of its last ``LoadingSamples``.
+    suspects: SampleRanges = []  #: Samples that a member was loading when it crashed.
+    bad_samples: BadSamples = []
+    metrics: Annotated[bytes, Field(max_length=limits.TEAM_METRICS_BYTES)] = b""
+    """JSON of the logged metrics that no step carries to the other members."""
     dropped: U63 = 0  #: Total steps that the member rolled back to adopt the state of another partition.
-    text: Name = ""  #: Why the member has left or failed, or why it is on standby.
+    text: Name = ""  #: Why the member has left, failed or stalled, or why it is on standby.
 
 
 class TeamHeartbeat(Control, kind=55):

@@ -16,6 +16,8 @@ from frogzmq.types import DTYPES
 from frogzmq.wire import limits
 from frogzmq.wire.messages import (
     U63,
+    BadSamples,
+    Count,
     HexDigest,
     HexGroup,
     MaybeDigest,
@@ -39,8 +41,17 @@ LEASE_SPANS = 16
 UNBOUNDED_END = 1 << 62  #: End of the initial ``Position.pool``, because a dataset's length may be unknown.
 
 
+class Setup(WireModel):
+    """What a script trains, as it was before the first step. Only keys that both sides have are compared."""
+
+    settings: dict[Name, Name] = Field(default={})  #: Values as text, by field name. They must be equal.
+    probe: dict[Name, list[float]] = Field(default={})
+    """Fingerprints of a few samples, by name. They must be equal within a tolerance."""
+    seed: U63 = 0  #: The seed of the script's random number generator. It is not compared.
+
+
 class Position(WireModel):
-    """The progress of a training run."""
+    """The identity and the progress of a training run. ``origin`` and ``setup`` identify the run."""
 
     step: U63 = 0
     epoch: U63 = 0
@@ -54,6 +65,14 @@ class Position(WireModel):
     """``(view ID, last step)`` of the most recent views that completed a step."""
     data: Name = ""
     """Human-readable description of the dataset and its order. An empty string matches any dataset."""
+    # Format 1 lacks the following fields.
+    setup: Setup | None = None  #: The setup with which the run began.
+    resumed: bool = False  #: Whether the state was loaded from a checkpoint at some point.
+    evaluations: U63 = 0  #: Number of shared evaluations so far.
+    members: Count = 0  #: Number of members in the last step.
+    stopped_with: tuple[U63, U63] | None = None
+    """Only in a checkpoint: the ``(epochs, steps)`` limits of a run that ``Team.stop()`` ended."""
+    bad_samples: BadSamples = Field(default=[])  #: Only in a checkpoint.
 
 
 class TensorEntry(WireModel):
@@ -78,7 +97,7 @@ class StateManifest(WireModel):
     ``tree`` is the structure of the state, in the format defined by ``team.state.content``.
     """
 
-    format: Literal[1] = 1
+    format: Literal[1, 2] = 2
     position: Position
     tree: Any
     tensors: list[TensorEntry]

@@ -205,6 +205,7 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
     local.RoundAnswer(req=5, waiting=1),
     local.ProgressReport(steps=7, steps_per_s=2.0, elapsed_s=3.0, left_s=0.0, waiting_share=0.25),
     local.SendHeartbeat(beat=HEARTBEAT),
+    local.LoadingSamples(ranges=[(2, 64, 96)], testing=17),
     local.HeartbeatReceived(who=IDENTITY, beat=HEARTBEAT),
     local.JobClose(job="digits", reason="done"),
     local.StoreRequest(req=2, round=GID, call=CALL),

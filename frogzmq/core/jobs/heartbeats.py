@@ -1,6 +1,6 @@
 """The peer's role in a team: it relays heartbeats and reports when a member's process or machine is lost.
 
-The members interpret the heartbeats themselves (see ``frogzmq.team.membership``). Nothing is retransmitted or
+The members interpret the heartbeats themselves (see ``frogzmq.team.protocol``). Nothing is retransmitted or
 acked here, because every heartbeat carries the member's full state.
 """
 
@@ -51,6 +51,7 @@ class HeartbeatRelay:
         self._participants = participants
         self._measured_identity = measured_identity
         self._local_heartbeats: dict[ConnId, Heartbeat] = {}
+        self._loading: dict[ConnId, local.LoadingSamples] = {}
         self._latest: dict[str, dict[str, tuple[local.HeartbeatReceived, float]]] = {}
         """(latest heartbeat, arrival time) by team and member, least recent first. Only teams with a local
         member are tracked."""
@@ -73,12 +74,19 @@ class HeartbeatRelay:
         self.deadline = min(self.deadline, now + CHECK_INTERVAL_S)
         self._broadcast(participant.join.job, beat, now, out)
 
+    def on_loading_samples(self, conn: ConnId, loading: local.LoadingSamples) -> None:
+        """Remember which samples a local member is loading, for its final heartbeat."""
+        if conn in self._local_heartbeats:
+            self._loading[conn] = loading
+
     def on_local_departure(
         self, participant: LocalParticipant, clean: bool, reason: str, now: float, out: list[Effect]
     ) -> None:
         """Broadcast a final heartbeat on behalf of a local member that has left or failed."""
         beat = self._local_heartbeats.pop(participant.conn, None)
+        loading = self._loading.pop(participant.conn, local.LoadingSamples())
         if beat is not None:
+            beat = beat.model_copy(update={"loading": loading.ranges, "testing": loading.testing})
             self._broadcast(participant.join.job, _final_heartbeat(beat, clean, reason), now, out)
 
     def on_remote_heartbeat(

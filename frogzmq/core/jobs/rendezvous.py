@@ -230,6 +230,7 @@ class Jobs:
             local.JobClose: self._on_close,
             local.StoreRequest: self._on_local_store_request,
             local.SendHeartbeat: self._on_local_heartbeat,
+            local.LoadingSamples: self._on_loading_samples,
         }
         self._handlers: dict[type[Control], Callable[[PeerId, Any, float, list[Effect]], None]] = {
             JobRecordMessage: self._on_row,
@@ -345,6 +346,11 @@ class Jobs:
         out.append(
             SendToProcess(event.conn, local.JobStatusReply(req=query.req, waiting=waiting, team=team_running))
         )
+
+    def _on_loading_samples(
+        self, event: JobRequestReceived, request: local.LoadingSamples, now: float, out: list[Effect]
+    ) -> None:
+        self.teams.on_loading_samples(event.conn, request)
 
     def _on_local_heartbeat(
         self, event: JobRequestReceived, request: local.SendHeartbeat, now: float, out: list[Effect]

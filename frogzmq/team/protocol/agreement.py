@@ -1,0 +1,327 @@
+"""Decides who trains together and whose state counts, from heartbeats alone.
+
+Members take steps together in a *view*. When the membership changes, they leave the view and become *ready*.
+A member that is behind catches up first. Once all ready members have the same lineage, each proposes the
+digest of their heartbeats as the next view, and starts it when all propose the same one (as in Totem, Amir et
+al. 1995). There is no coordinator that could fail. A view that some member does not start is harmless: its
+process group never forms, and that member's next heartbeat shows that the view is broken.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from dataclasses import dataclass
+from typing import TypeAlias
+
+from frogzmq.errors import Mismatch, RankLost
+from frogzmq.team.protocol.connectivity import Connectivity, clique_score
+from frogzmq.team.protocol.events import Finish, Member, View
+from frogzmq.team.protocol.roster import ACTIVE_PHASES, PRESENT_PHASES, Roster, seniority
+from frogzmq.team.protocol.setups import Conflict
+from frogzmq.team.schedule import name_of
+from frogzmq.wire.limits import NAME_CHARS, TEAM_DONORS, TEAM_MEMBERS, clip
+from frogzmq.wire.messages import GONE_PHASES, Heartbeat, TeamPhase
+
+DISCOVERY_S = 2.0  # how long a process listens for other members before it starts a team
+RANK_RETURN_S = 5.0  # extra time for a required rank to return, so that it gets as long as in a fixed job
+OUTSCORED_S = 2.0  # how long a neighbor must advertise a better clique before this member stands by
+
+
+@dataclass(frozen=True)
+class Quorum:
+    """Which sets of members may take steps, in addition to the heartbeats' range of machines.
+
+    Attributes:
+        majority: Whether more than half of the last step's members are required.
+        ranks: If the members are the ranks of a process group: how many are required, and how many exist.
+    """
+
+    majority: bool = False
+    ranks: tuple[int, int] | None = None
+
+
+@dataclass(frozen=True)
+class CatchUp:
+    """Fetch from ``donors``. Those whose IDs are in ``ahead`` are known to have a better state."""
+
+    donors: list[Member]
+    ahead: set[str]
+
+
+@dataclass(frozen=True)
+class KeepWaiting:
+    reason: str
+
+
+Decision: TypeAlias = View | CatchUp | KeepWaiting | Finish
+
+
+def _names(members: list[Member]) -> str:
+    return ", ".join(map(str, members))
+
+
+def _progress(beat: Heartbeat) -> tuple[int, int]:
+    return beat.step, beat.evaluations
+
+
+def _mismatch(member: Member, conflict: Conflict, resumed: bool) -> Mismatch:
+    if not conflict.other_run:
+        return Mismatch(
+            f"This process does not match the team of {member}: {conflict}. Start all members with the same "
+            "script, data and arguments, or give this experiment its own name with --job or Team(job=...)."
+        )
+    state = "This machine's checkpoint" if resumed else "This process's training state"
+    return Mismatch(
+        f"{state} is from a different run than the team of {member}. When the two runs began, {conflict}. "
+        "No files were changed. To join the team, use a different checkpoint directory. To resume the other "
+        "run, stop the team first, or use a different name with --job or Team(job=...)."
+    )
+
+
+class Agreement:
+    """Makes one member's decisions about views. They change its heartbeat in ``roster``."""
+
+    def __init__(self, roster: Roster, quorum: Quorum, now: float) -> None:
+        self._roster = roster
+        self._quorum = quorum
+        self._connectivity = Connectivity()
+        self._discovery_ends_at = now + (0.0 if quorum.ranks else DISCOVERY_S)
+        self._outscored_at = math.inf
+        self.has_trained = False  # whether this process has been in a view
+
+    def tick(self, now: float) -> None:
+        roster = self._roster
+        self._connectivity.update([roster.me, *roster.teammates(*PRESENT_PHASES)], now)
+        score = clique_score(self._clique()) if self._connectivity.broken_links else ""
+        if score != roster.me.beat.clique_score:
+            roster.update(clique_score=score)
+
+    def _clique(self) -> list[Member]:
+        """Return this member and the active teammates with which it should form a view."""
+        return self._connectivity.best_clique(self._roster.me, self._roster.teammates(*ACTIVE_PHASES))
+
+    # ----------------------------------------------------------------------------------- during a view
+    def view_problem(self, view: View) -> str:
+        """Return why the current step cannot complete in ``view``, or an empty string if it can."""
+        me = self._roster.me
+        for agreed in view.members:
+            member = me if agreed.beat.id == me.beat.id else self._roster.others.get(agreed.beat.id)
+            if member is None or member.beat.phase == TeamPhase.LOST or member.who.instance != agreed.who.instance:
+                return f"{agreed} was lost"
+            contributed = member.beat.last_view == view.id and member.beat.step > me.beat.step
+            if not contributed and (member.beat.view != view.id or member.beat.phase == TeamPhase.LEFT):
+                return f"{agreed} is no longer taking part in this step"
+        return ""
+
+    def others_want_to_join(self, view: View) -> bool:
+        """Return whether a member is waiting to be included, or another partition has become reachable."""
+        return any(member.beat.view != view.id for member in self._clique())
+
+    def is_behind(self) -> bool:
+        """Return whether an active teammate has more results than this member."""
+        mine = _progress(self._roster.me.beat)
+        return any(_progress(member.beat) > mine for member in self._roster.teammates(*ACTIVE_PHASES))
+
+    # ----------------------------------------------------------------------------------- between views
+    def decide(self, now: float, *, needs_quorum: bool) -> Decision:
+        """Decide what to do next. Without ``needs_quorum``, any set of members may form a view.
+
+        Raises:
+            Mismatch: If this process does not belong to the team.
+            RankLost: If the team has finished without this member, or has lost required ranks.
+        """
+        roster = self._roster
+        roster.update(view="", text="")
+        active = roster.teammates(*ACTIVE_PHASES)
+        if not self.has_trained:
+            self._check_admission()
+            if self._is_discovering(active, now):
+                return KeepWaiting("Looking for other members.")
+        elif not active or self._quorum.ranks:
+            self._check_not_left_behind()
+        clique = sorted(self._clique(), key=seniority)
+        excluded = self._unreached(active) or self._outscored(clique, active, now) or self._no_slot(active)
+        if excluded:
+            roster.update(phase=TeamPhase.SPARE, since=-1, text=clip(excluded, NAME_CHARS))
+            return KeepWaiting(excluded)
+        catch_up = self._catch_up(active)
+        if catch_up is not None:
+            if roster.me.beat.phase == TeamPhase.SPARE:
+                roster.update(phase=TeamPhase.JOINING)
+            return catch_up
+        roster.update(phase=TeamPhase.READY)
+        return self._propose(clique, needs_quorum)
+
+    def _is_discovering(self, active: list[Member], now: float) -> bool:
+        if not all(map(self._roster.is_identified, self._roster.present())):
+            return True
+        found_whole_team = 0 < max((member.beat.size for member in active), default=0) <= len(active)
+        if found_whole_team:
+            self._discovery_ends_at = now
+        return now < self._discovery_ends_at
+
+    def _check_admission(self) -> None:
+        """Admit processes in order of seniority, and raise if this one conflicts with an admitted one."""
+        roster = self._roster
+        # A process that is about to exit may be the previous experiment of the same script.
+        others = [each for each in roster.present() if roster.is_identified(each) and not each.beat.done]
+        admitted: list[Member] = []
+        for member in sorted([roster.me, *others], key=seniority):
+            conflicts = ((each, roster.setups.conflict(member.beat, each.beat)) for each in admitted)
+            senior, conflict = next(((each, found) for each, found in conflicts if found), (member, None))
+            if member is roster.me and conflict is not None:
+                raise _mismatch(senior, conflict, roster.me.beat.resumed)
+            if member is roster.me:
+                return
+            if conflict is None:
+                admitted.append(member)
+
+    def _check_not_left_behind(self) -> None:
+        mine = self._roster.me.beat
+        for member in self._roster.teammates(TeamPhase.LEFT):
+            if member.beat.done and self._quorum.ranks and not mine.done:
+                raise RankLost(
+                    "DiLoCo: The other ranks finished while this rank was unreachable. Use the model from "
+                    "one of them."
+                )
+            if member.beat.done and member.beat.step > mine.step and not self._quorum.ranks:
+                raise RankLost(
+                    f"The team ended at step {member.beat.step} while this member was stalled or unreachable "
+                    f"at step {mine.step}. Use the model or the checkpoint of {member}."
+                )
+
+    def _unreached(self, active: list[Member]) -> str:
+        """Keep a joining member from interrupting a team whose members it cannot all reach."""
+        me = self._roster.me
+        best = max((member.beat for member in active), key=lambda beat: beat.step, default=None)
+        if best is None or me.beat.since >= 0 or me.beat.fetch or not best.view or best.view != best.last_view:
+            return ""
+        reached = [member for member in [*active, me] if member.beat.last_view == best.last_view]
+        if len(reached) >= best.size:
+            return ""
+        return (
+            f"Cannot reach all {best.size} members, only {_names(reached)}. "
+            "Check the connections with `frogzmq peers` and `frogzmq doctor`."
+        )
+
+    def _outscored(self, clique: list[Member], active: list[Member], now: float) -> str:
+        score = clique_score(clique)
+        better = [each for each in active if each.beat.clique_score > score and not each.beat.done]
+        self._outscored_at = min(self._outscored_at, now) if better else math.inf
+        if now - self._outscored_at < OUTSCORED_S:
+            return ""
+        return (
+            f"Cannot reach all members that train with {better[0]}, so they continue without this one. "
+            "Check the connections with `frogzmq peers` and `frogzmq doctor`."
+        )
+
+    def _machine_range(self) -> tuple[int, int]:
+        """Return this member's ``nnodes``, or that of a teammate if it has none."""
+        members = [self._roster.me, *self._roster.teammates(*PRESENT_PHASES)]
+        return next((each.beat.machines for each in members if each.beat.machines), (1, TEAM_MEMBERS))
+
+    def _no_slot(self, active: list[Member]) -> str:
+        me = self._roster.me
+        maximum = self._machine_range()[1]
+        members = sorted([me, *active], key=seniority)
+        admitted = list(dict.fromkeys(member.who.peer for member in members))[:maximum]
+        has_best_state = all(member.beat.step < me.beat.step for member in active)  # the others need it first
+        if me.who.peer in admitted or has_best_state or any(member.beat.done for member in members):
+            return ""
+        return f"Waiting for a free slot. The team already has its maximum of {maximum} machines."
+
+    def _catch_up(self, active: list[Member]) -> CatchUp | None:
+        me = self._roster.me
+        members = [me, *active]
+        if me.beat.done and not all(member.beat.done for member in active) and not self.is_behind():
+            return None  # the final state that most members end with will count
+        finished = Counter(member.beat.lineage for member in members if member.beat.done)
+
+        def standing(member: Member) -> tuple[tuple[int, int], int, int, tuple[bool, float], str]:
+            """Prefer the more advanced state, then the larger partition's, then the first starter's."""
+            beat = member.beat
+            precedence = (beat.imported, -beat.started_at) if beat.step == 0 else (False, 0.0)
+            return _progress(beat), finished[beat.lineage], beat.size, precedence, beat.lineage
+
+        best = max(members, key=standing).beat
+        if best.lineage == me.beat.lineage:
+            return None
+
+        def has_best_state(beat: Heartbeat) -> bool:  # the heartbeats of training members lag by some steps
+            return beat.lineage == best.lineage or (beat.phase == TeamPhase.TRAINING and beat.view == best.view)
+
+        donors = [member for member in active if has_best_state(member.beat)]
+        ahead = {member.beat.id for member in donors if standing(member) > standing(me)}
+        donors.sort(key=lambda each: (each.beat.id != best.id, each.who.peer != me.who.peer, -each.beat.uplink))
+        return CatchUp(donors[:TEAM_DONORS], ahead)
+
+    def _propose(self, members: list[Member], needs_quorum: bool) -> View | KeepWaiting | Finish:
+        roster = self._roster
+        mine = roster.me.beat
+        late = [member for member in members if member.beat.lineage != mine.lineage]
+        if mine.done:  # all members end together
+            late = [each for each in roster.teammates(*ACTIVE_PHASES) if each.beat.lineage != mine.lineage]
+            late += roster.teammates(TeamPhase.JOINING, TeamPhase.SPARE)
+        elif needs_quorum and all(member.beat.since < 0 for member in members):  # and they start together
+            late += roster.teammates(TeamPhase.JOINING)
+        if late:
+            return KeepWaiting(f"Waiting for {_names(late)} to reach step {mine.step}.")
+        if mine.done:
+            return self._finish(members)
+        shortage = self._shortage(members) if needs_quorum else ""
+        if shortage:
+            return KeepWaiting(shortage)
+        rows = [(who.instance, beat.id, beat.attempt, beat.held, beat.speed, beat.uplink) for who, beat in members]
+        view_id = name_of(mine.lineage, rows)
+        roster.update(view=view_id)
+        late = [member for member in members if member.beat.id != mine.id and member.beat.view != view_id]
+        if late:
+            return KeepWaiting(
+                f"Waiting for {_names(late)} to finish the current step and connect to all other members."
+            )
+        roster.update(phase=TeamPhase.TRAINING)
+        return View(view_id, members, [member.beat.id for member in members].index(mine.id))
+
+    def _finish(self, members: list[Member]) -> Finish:
+        """Elect the most senior member that has the final state, unless one has already claimed the role."""
+        roster = self._roster
+        mine = roster.me.beat
+        exited = [each for each in roster.teammates(TeamPhase.LEFT) if each.beat.lineage == mine.lineage]
+        finished = sorted([*members, *exited], key=lambda each: (not each.beat.leader, seniority(each)))
+        roster.update(leader=finished[0].beat.id == mine.id)
+        return Finish(finished)
+
+    def _shortage(self, members: list[Member]) -> str:
+        """Return why these members are too few to take a step, or an empty string."""
+        roster = self._roster
+        if self._quorum.ranks:
+            return self._rank_shortage(members, *self._quorum.ranks)
+        # A stalled member counts as present, so that it cannot make the healthy ones time out.
+        present = [*members, *roster.teammates(TeamPhase.STALLED)]
+        machines = len({member.who.peer for member in present})
+        minimum = self._machine_range()[0]
+        if machines < minimum:
+            return (
+                f"Waiting for more machines: {machines} of at least {minimum} have joined. Start the script "
+                "on other paired machines (see `frogzmq invite` and `frogzmq join`)."
+            )
+        mine = roster.me.beat
+        withdrawn = roster.teammates(TeamPhase.LEFT, TeamPhase.STALLED)
+        voters = mine.size - sum(member.beat.last_view == mine.last_view for member in withdrawn)
+        if self._quorum.majority and 2 * len(members) <= voters:
+            return (
+                f'Waiting for more than half of the {voters} members, because alone="wait". '
+                f"Present: {_names(members)}."
+            )
+        return ""
+
+    def _rank_shortage(self, members: list[Member], required: int, size: int) -> str:
+        roster = self._roster
+        gone = [member for member in roster.others.values() if member.beat.phase in GONE_PHASES]
+        failed = [member for member in gone if roster.silent_for(member) > RANK_RETURN_S]
+        if size - len(failed) < required:
+            reasons = "; ".join(f"{member}: {member.beat.text}" for member in failed)
+            raise RankLost(f"DiLoCo needs a quorum of {required} of its {size} ranks, but lost {reasons}")
+        enough = len(members) >= required and (roster.me.beat.step or len(members) + len(gone) >= size)
+        return "" if enough else f"Waiting for more of the {size} ranks. Present: {_names(members)}."

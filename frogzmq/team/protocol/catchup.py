@@ -1,0 +1,87 @@
+"""Tracks how a member catches up: its donors, and the results or the state that it has yet to apply."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from frogzmq.team.protocol.agreement import CatchUp
+from frogzmq.team.protocol.events import Effect, EndTransfer, Member, Payload, Transfer
+from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster
+from frogzmq.team.schedule import name_of
+from frogzmq.wire.messages import TeamPhase
+
+# The team waits for a joining member unless each fetch has fewer than this fraction of the previous results.
+GAINING_FACTOR = 0.75
+REPLAY_ATTEMPTS = 3  # if the loop skips this many placeholder batches in a row, the member fetches the state
+
+
+class Backlog:
+    """What a member has received but not yet applied.
+
+    Attributes:
+        results: The results to replay, oldest first.
+        state: A state to load before the next step.
+        skipped_replays: How often the loop has skipped the replay of the oldest result.
+    """
+
+    def __init__(self, roster: Roster) -> None:
+        self._roster = roster
+        self.results: deque[Payload] = deque()
+        self.state: Payload | None = None
+        self.skipped_replays = 0
+        self.transfer: Transfer | None = None
+        self._connected: frozenset[str] = frozenset()
+        self._transfers_started = 0
+        self._last_fetch_size: int | None = None
+
+    @property
+    def can_replay(self) -> bool:
+        return self.skipped_replays < REPLAY_ATTEMPTS
+
+    def skip_replay(self) -> None:
+        self.skipped_replays += 1
+        if not self.can_replay:
+            self.results.clear()
+
+    def pop_result(self) -> Payload:
+        self.skipped_replays = 0
+        return self.results.popleft()
+
+    def add_results(self, results: list[Payload], donors: frozenset[str]) -> None:
+        self._connected = donors
+        if results and self._last_fetch_size and len(results) >= GAINING_FACTOR * self._last_fetch_size:
+            self._roster.update(phase=TeamPhase.READY)
+        self._last_fetch_size = len(results) or self._last_fetch_size
+        self.results.extend(results)
+
+    def set_state(self, state: Payload | None, donors: frozenset[str]) -> None:
+        self.state = state
+        self._connected = donors
+        self._last_fetch_size = None
+
+    def start_transfer(self, decision: CatchUp) -> Transfer:
+        """Return the transfer to use. The current one is preferred, because its donors keep their results."""
+        if self.transfer is None or not decision.ahead & self._connected:
+            self._transfers_started += 1
+            self.transfer = Transfer(name_of(self._roster.me.beat.id, self._transfers_started), decision.donors)
+            self._roster.update(fetch=self.transfer.id, donors=[donor.beat.id for donor in decision.donors])
+        return self.transfer
+
+    def end_transfer(self, out: list[Effect]) -> None:
+        if self.transfer is not None:
+            self.transfer = None
+            self._connected = frozenset()
+            self._roster.update(fetch="", donors=[])
+            out.append(EndTransfer())
+
+    def donor_problem(self, transfer: Transfer, donor: Member) -> str:
+        """Return why this member can no longer fetch from ``donor``, or an empty string."""
+        active = {(beat.id, who.instance) for who, beat in self._roster.teammates(*ACTIVE_PHASES)}
+        if transfer is self.transfer and (donor.beat.id, donor.who.instance) in active:
+            return ""
+        return "the member that was sending the state is no longer available"
+
+    def requests(self) -> dict[str, Member]:
+        """Return the teammates that want to fetch from this member, by transfer ID."""
+        members = self._roster.teammates(TeamPhase.JOINING, TeamPhase.READY)
+        return {each.beat.fetch: each for each in members if self._roster.me.beat.id in each.beat.donors}

@@ -1,0 +1,316 @@
+"""The events that a member's state machine receives, and the effects that it returns.
+
+Three kinds of events come from the thread that trains. A *request* asks for something, a *completion* reports
+the result of a task, and a *notice* only informs the machine. The machine answers a request or a completion
+with exactly one *task* or *reply*, which is its last effect. Heartbeats and ticks can come from any thread.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol, TypeAlias
+
+from frogzmq.team.schedule import Spans
+from frogzmq.wire.messages import Heartbeat, Identity, StopRequest
+from frogzmq.wire.team import Position
+
+
+class Member(NamedTuple):
+    """A member's machine and its latest heartbeat."""
+
+    who: Identity
+    beat: Heartbeat
+
+    def __str__(self) -> str:
+        return f"{self.who.name} (pid {self.beat.pid})"
+
+
+@dataclass(frozen=True)
+class View:
+    """An agreed membership. ``members`` are in rank order, with the heartbeats on which they agreed."""
+
+    id: str
+    members: list[Member]
+    rank: int
+
+
+@dataclass(frozen=True)
+class Transfer:
+    """The connections through which a member catches up. *Donors* are the members that it fetches from."""
+
+    id: str
+    donors: list[Member]
+
+
+class Payload(Protocol):
+    """A training state, or the result of a step or an evaluation. The protocol sees only its position."""
+
+    @property
+    def position(self) -> Position: ...
+
+
+# ----------------------------------------------------------------------------- events from any thread
+@dataclass(frozen=True)
+class HeartbeatReceived:
+    member: Member
+
+
+@dataclass(frozen=True)
+class Tick:
+    """Sent several times a second, with this machine's identity and measured upload bandwidth."""
+
+    who: Identity
+    uplink: float
+
+
+@dataclass(frozen=True)
+class StopRequested:
+    """``at_once``: this member's own loop asked, so it starts no further step."""
+
+    request: StopRequest
+    at_once: bool
+
+
+# ------------------------------------------------------------------------------------------- requests
+@dataclass(frozen=True)
+class NextStepRequested:
+    """The previous step has been applied, and the training state is that of the current position."""
+
+
+@dataclass(frozen=True)
+class ResultRequested:
+    """The local work on the samples ``held`` is done.
+
+    If the loop ``skipped`` its batch, it cannot apply the result in this iteration, and replays it instead.
+    """
+
+    held: Spans
+    skipped: bool = False
+
+
+@dataclass(frozen=True)
+class EvaluationRequested:
+    """The loop wants to evaluate the state after the current step."""
+
+
+# ---------------------------------------------------------------------------------------- completions
+@dataclass(frozen=True)
+class WaitEnded:
+    """Completes ``Wait``."""
+
+
+@dataclass(frozen=True)
+class GroupFormed:
+    """Completes ``FormGroup``."""
+
+
+@dataclass(frozen=True)
+class GroupFailed:
+    """Completes ``FormGroup`` or ``Exchange``."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class Exchanged:
+    """Completes ``Exchange``."""
+
+    result: Payload
+
+
+@dataclass(frozen=True)
+class ResultsFetched:
+    """Completes ``FetchResults``.
+
+    ``results`` is None if no donor has kept them. ``donors`` are the IDs of those that are still connected.
+    """
+
+    results: list[Payload] | None
+    donors: frozenset[str]
+
+
+@dataclass(frozen=True)
+class StateObtained:
+    """Completes ``FetchState`` or ``CopyState``. ``state`` is None if the donors were lost."""
+
+    state: Payload | None
+    donors: frozenset[str] = frozenset()
+
+
+@dataclass(frozen=True)
+class StateLoaded:
+    """Completes ``LoadState``."""
+
+
+@dataclass(frozen=True)
+class StateSealed:
+    """Completes ``SealState``."""
+
+    position: Position
+
+
+# -------------------------------------------------------------------------------------------- notices
+@dataclass(frozen=True)
+class LoadingChanged:
+    """The member started or finished loading a batch."""
+
+    loading: bool
+
+
+@dataclass(frozen=True)
+class InnerStepChanged:
+    """A DiLoCo member's training thread started an inner step, or finished one."""
+
+    running: bool
+
+
+@dataclass(frozen=True)
+class SampleFailed:
+    """A suspect sample has failed to load again."""
+
+    index: int
+
+
+@dataclass(frozen=True)
+class StatusChanged:
+    """New values for the fields of the heartbeat that do not affect the member's state."""
+
+    speed: float | None = None
+    share: int | None = None
+    metrics: bytes | None = None
+
+
+@dataclass(frozen=True)
+class StateDiverged:
+    """This member's parameters differ from the team's."""
+
+
+# ---------------------------------------------------------------------------------------------- tasks
+@dataclass(frozen=True)
+class Wait:
+    """Wait for a heartbeat, but only briefly."""
+
+
+@dataclass(frozen=True)
+class FormGroup:
+    """Form a process group of the view's members."""
+
+    view: View
+
+
+@dataclass(frozen=True)
+class Exchange:
+    """Compute the result of the requested step or evaluation together with the view's members."""
+
+    view: View
+
+
+@dataclass(frozen=True)
+class FetchResults:
+    """Fetch the results that follow ``position``."""
+
+    transfer: Transfer
+    position: Position
+
+
+@dataclass(frozen=True)
+class FetchState:
+    """Fetch the donors' training state."""
+
+
+@dataclass(frozen=True)
+class CopyState:
+    """Copy this member's own state, so that the current iteration can be undone."""
+
+
+@dataclass(frozen=True)
+class LoadState:
+    state: Payload
+
+
+@dataclass(frozen=True)
+class SealState:
+    """Compute a lineage from the bytes of the state, so that members can compare their final states."""
+
+
+# -------------------------------------------------------------------------------------------- replies
+@dataclass(frozen=True)
+class RunStep:
+    """Compute this member's part of the next step in ``view``."""
+
+    view: View
+
+
+@dataclass(frozen=True)
+class ReplayStep:
+    """Run the loop once on a placeholder batch, in order to apply a result that the team already has.
+
+    ``attempt`` counts the placeholder batches for this result that the loop has skipped.
+    """
+
+    result: Payload
+    attempt: int
+
+
+@dataclass(frozen=True)
+class Finish:
+    """All ``members`` have the final state. The first of them is the leader."""
+
+    members: list[Member]
+
+
+@dataclass(frozen=True)
+class ApplyResult:
+    result: Payload
+
+
+@dataclass(frozen=True)
+class NoResult:
+    """There is nothing to apply now. The step will be replayed, or the state will be replaced."""
+
+
+# -------------------------------------------------------------------------------------- other effects
+@dataclass(frozen=True)
+class SendHeartbeat:
+    beat: Heartbeat
+
+
+@dataclass(frozen=True)
+class Log:
+    text: str
+
+
+@dataclass(frozen=True)
+class LeaveGroup:
+    """Leave the process group of the last view."""
+
+
+@dataclass(frozen=True)
+class EndTransfer:
+    """Disconnect from the donors."""
+
+
+@dataclass(frozen=True)
+class PublishState:
+    """The state is stable at ``position`` until the next result, so it can be copied and saved."""
+
+    position: Position
+
+
+@dataclass(frozen=True)
+class RecordResult:
+    """The state is about to change by ``result``, or in a way that cannot be replayed if that is None."""
+
+    result: Payload | None
+
+
+Request: TypeAlias = NextStepRequested | ResultRequested | EvaluationRequested
+Completion: TypeAlias = (
+    WaitEnded | GroupFormed | GroupFailed | Exchanged | ResultsFetched | StateObtained | StateLoaded | StateSealed
+)
+Event: TypeAlias = (
+    Request | Completion | HeartbeatReceived | Tick | StopRequested | LoadingChanged | InnerStepChanged | SampleFailed | StatusChanged | StateDiverged
+)
+Task: TypeAlias = Wait | FormGroup | Exchange | FetchResults | FetchState | CopyState | LoadState | SealState
+Reply: TypeAlias = RunStep | ReplayStep | Finish | ApplyResult | NoResult
+Effect: TypeAlias = Task | Reply | SendHeartbeat | Log | LeaveGroup | EndTransfer | PublishState | RecordResult

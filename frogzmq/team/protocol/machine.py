@@ -1,0 +1,435 @@
+"""The state machine of a team member: ``handle(event, now) -> effects``.
+
+It decides when the member trains, replays, waits, catches up or finishes. It has no clock, threads, sockets
+or tensors. ``team/member.py`` drives it in a training process, and ``workbench/simulator/team.py`` drives it
+in virtual time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+from frogzmq.errors import ConfigError, DeadlineExceeded, Mismatch
+from frogzmq.team import schedule
+from frogzmq.team.protocol import events
+from frogzmq.team.protocol.agreement import Agreement, CatchUp, KeepWaiting, Quorum
+from frogzmq.team.protocol.catchup import Backlog
+from frogzmq.team.protocol.crashes import add_bad_sample, merge_crash_reports
+from frogzmq.team.protocol.events import Effect, Event, Log, Member, Payload, Reply, Task, View
+from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster, describe_rollback
+from frogzmq.team.protocol.setups import SetupRegistry
+from frogzmq.team.protocol.stalls import WITHDRAWAL_MARGIN_S, StallDetector
+from frogzmq.team.protocol.states import ACCEPTED_EVENTS, NEXT_STATE, USER_STATES, Goal, State
+from frogzmq.wire.messages import GONE_PHASES, StopRequest, TeamPhase
+from frogzmq.wire.team import Position, Setup
+
+# when a waiting member first logs the reason, at the start and later, and how often it repeats it
+STARTUP_NOTICE_S = 4.0
+FIRST_NOTICE_S = 12.0
+NOTICE_INTERVAL_S = 60.0
+EVALUATION_ADVICE = "Call team.evaluate() at the same steps on all members, not only on the leader."
+
+Action = Task | Reply
+
+
+@dataclass(frozen=True)
+class Rules:
+    """How a member behaves.
+
+    Attributes:
+        is_complete: Whether the run has had its last step at a position.
+        background: Whether steps run in a thread of their own, as with DiLoCo. Such a member reports its inner
+            steps, and after a stop request it keeps taking steps until ``is_complete``.
+    """
+
+    job: str
+    is_complete: Callable[[Position], bool]
+    quorum: Quorum
+    background: bool = False
+
+
+class MemberMachine:
+    """One member's protocol state. Calls must not overlap.
+
+    ``me`` is the member's first heartbeat. If ``handle`` raises a ``FrogError``, the member must exit.
+
+    Attributes:
+        position: The position after the last result that the member has applied.
+        view: The view that the member is in, if any.
+    """
+
+    def __init__(self, me: Member, setup: Setup, position: Position, rules: Rules, now: float) -> None:
+        self._rules = rules
+        setups = SetupRegistry()
+        self.roster = Roster(me, setups, now)
+        self.roster.update(setup=setups.add(setup), bad_samples=position.bad_samples)
+        self.backlog = Backlog(self.roster)
+        self._agreement = Agreement(self.roster, rules.quorum, now)
+        self._stalls = StallDetector()
+        self.state = State.APPLYING
+        self.view: View | None = None
+        self._goal = Goal.NEXT_STEP
+        self._request = events.ResultRequested([])
+        self._view_is_new = False  # no step has completed in it, so it is not left for a joining member
+        self._view_has_quorum = True
+        self._previous_members: set[str] = set()
+        self._published = False
+        self._is_stuck = False
+        self._stops_at_once = False
+        self._last_failure = ""
+        self._uplink = 0.0
+        self._deadline = math.inf
+        self._notice_at = math.inf
+        self._move_to(position.model_copy(update={"bad_samples": [], "stopped_with": None}))
+
+    # ---------------------------------------------------------------------------------------- queries
+    @property
+    def stop_request(self) -> StopRequest:
+        return self.roster.me.beat.stop
+
+    def view_problem(self, view: View) -> str:
+        """Return why the view's process group must be closed, or an empty string."""
+        return self._agreement.view_problem(view)
+
+    def view_holds(self) -> bool:
+        """Return whether to start another step in the current view."""
+        view = self.view
+        if view is None or not self._view_has_quorum or self.view_problem(view):
+            return False
+        return self._view_is_new or not self._agreement.others_want_to_join(view)
+
+    # ----------------------------------------------------------------------------------------- events
+    def handle(self, event: Event, now: float) -> list[Effect]:
+        out: list[Effect] = []
+        if type(event) in self._NOTICES:
+            self._NOTICES[type(event)](self, event, now, out)
+            self.roster.send_if_due(now, out, waiting=self._is_waiting)
+            return out
+        if not isinstance(event, ACCEPTED_EVENTS[self.state]):
+            raise RuntimeError(f"A team member cannot handle {type(event).__name__} in the state {self.state.name}.")
+        action = self._TRANSITIONS[type(event)](self, event, now, out) or self._advance(now, out)
+        previous, self.state = self.state, NEXT_STATE[type(action)]
+        if (previous in USER_STATES) != (self.state in USER_STATES) and not self._rules.background:
+            self._stalls.set_busy(self.state in USER_STATES, now)
+        if self.state not in (*USER_STATES, State.EXCHANGING):
+            self.roster.send_if_changed(now, out, waiting=self._is_waiting)
+        return [*out, action]
+
+    @property
+    def _is_waiting(self) -> bool:
+        return self.state not in USER_STATES and self.roster.me.beat.phase in ACTIVE_PHASES
+
+    # --------------------------------------------------------------- events that are valid in any state
+    def _on_heartbeat(self, event: events.HeartbeatReceived, now: float, out: list[Effect]) -> None:
+        roster = self.roster
+        beat = event.member.beat
+        previous = roster.others.get(beat.id)
+        if not roster.receive(event.member, now, out) or not roster.is_teammate(event.member):
+            return
+        merge_crash_reports(roster, beat, self.position.epoch, out)
+        if beat.stop > self.stop_request and beat.phase not in GONE_PHASES:
+            roster.update(stop=beat.stop)
+            out.append(Log(f"Stopping after the current step, as requested through {event.member}."))
+        if beat.phase == TeamPhase.STALLED and previous and previous.beat.phase != TeamPhase.STALLED:
+            self._extend_deadline(now)
+
+    def _on_tick(self, event: events.Tick, now: float, out: list[Effect]) -> None:
+        roster = self.roster
+        roster.me = Member(event.who, roster.me.beat)
+        self._uplink = event.uplink
+        roster.tick(now, out)
+        self._agreement.tick(now)
+        waiting = [member for member in roster.teammates(*ACTIVE_PHASES) if member.beat.waiting]
+        reason = self._stalls.check(waiting, now)
+        if reason and roster.me.beat.phase != TeamPhase.STALLED:
+            self._is_stuck = True
+            roster.update(phase=TeamPhase.STALLED, view="", text=reason)
+            roster.send_if_changed(now, out, waiting=False)
+            out.append(Log(f"The team continues without this member until it recovers, because {reason}"))
+
+    def _on_stop(self, event: events.StopRequested, now: float, out: list[Effect]) -> None:
+        self._stops_at_once |= event.at_once
+        self.roster.update(stop=max(event.request, self.stop_request))
+        self.roster.send_if_changed(now, out, waiting=self._is_waiting)
+
+    def _on_loading(self, event: events.LoadingChanged, now: float, out: list[Effect]) -> None:
+        self._stalls.set_loading(event.loading, now)
+
+    def _on_inner_step(self, event: events.InnerStepChanged, now: float, out: list[Effect]) -> None:
+        self._is_stuck = False
+        self._stalls.set_busy(event.running, now)
+
+    def _on_sample_failed(self, event: events.SampleFailed, now: float, out: list[Effect]) -> None:
+        add_bad_sample(self.roster, event.index, out)
+        self.roster.send_if_changed(now, out, waiting=self._is_waiting)
+
+    def _on_status(self, event: events.StatusChanged, now: float, out: list[Effect]) -> None:
+        self.roster.update(**{name: value for name, value in vars(event).items() if value is not None})
+
+    def _on_diverged(self, event: events.StateDiverged, now: float, out: list[Effect]) -> None:
+        out.append(events.RecordResult(None))
+        self._move_to(schedule.diverged(self.position, self.roster.me.beat.id))
+        self._leave_view(out)
+
+    # --------------------------------------------------------------------------------------- requests
+    def _begin(self, goal: Goal, now: float) -> None:
+        self._goal = goal
+        self._is_stuck &= self._rules.background
+        self._extend_deadline(now)
+        self._notice_at = now + (FIRST_NOTICE_S if self._agreement.has_trained else STARTUP_NOTICE_S)
+
+    def _extend_deadline(self, now: float) -> None:
+        self._deadline = now + self.roster.me.beat.timeout_s
+
+    def _on_next_step(self, event: events.NextStepRequested, now: float, out: list[Effect]) -> None:
+        self._begin(Goal.NEXT_STEP, now)
+        if not self.backlog.results and not (self.backlog.can_replay and self.view_holds()):
+            self._leave_view(out)
+
+    def _on_result_request(self, event: events.ResultRequested, now: float, out: list[Effect]) -> Action | None:
+        self._begin(Goal.STEP_RESULT, now)
+        self._request = event
+        if event.skipped and self.backlog.results:
+            self.backlog.skip_replay()
+            return events.NoResult()
+        return None
+
+    def _on_evaluation(self, event: events.EvaluationRequested, now: float, out: list[Effect]) -> None:
+        self._begin(Goal.EVALUATION_RESULT, now)
+
+    # ------------------------------------------------------------------------------------ completions
+    def _on_wait_ended(self, event: events.WaitEnded, now: float, out: list[Effect]) -> None:
+        """Nothing changes, but the next decision uses the heartbeats that have arrived."""
+
+    def _on_group_formed(self, event: events.GroupFormed, now: float, out: list[Effect]) -> None:
+        assert self.view is not None
+        step = self.position.step
+        self._agreement.has_trained = True
+        self._view_is_new = True
+        if self.roster.me.beat.since < 0:
+            self.roster.update(since=step)
+        for member in self.view.members:
+            is_new = member.beat.since < 0 or (self._previous_members and member.beat.id not in self._previous_members)
+            if is_new and (step or not self._rules.quorum.ranks):
+                out.append(Log(f"{member} joined at step {step}."))
+        self._previous_members = {member.beat.id for member in self.view.members}
+        # All members take the run's identity from rank 0. Before the first step, that is its own setup.
+        leader = self.view.members[0].beat
+        setup = self.roster.setups.get(leader.run_setup if leader.origin and leader.run_setup else leader.setup)
+        self._move_to(self.position.model_copy(update={"setup": setup, "resumed": leader.resumed}))
+
+    def _on_group_failed(self, event: events.GroupFailed, now: float, out: list[Effect]) -> Action | None:
+        self._last_failure = event.reason
+        self._leave_view(out)
+        return events.Wait() if self.state == State.FORMING else None  # a heartbeat will soon tell the cause
+
+    def _on_exchanged(self, event: events.Exchanged, now: float, out: list[Effect]) -> None:
+        self._view_is_new &= self._goal != Goal.STEP_RESULT
+        self.backlog.results.append(event.result)
+
+    def _on_results_fetched(self, event: events.ResultsFetched, now: float, out: list[Effect]) -> Action | None:
+        if event.results is not None and not self.backlog.can_replay:
+            self.roster.update(phase=TeamPhase.READY)  # the team waits, so that there is nothing to replay
+            return events.FetchState()
+        if event.results is None:
+            was_member = self.roster.me.beat.since >= 0
+            self.roster.update(phase=TeamPhase.JOINING, since=-1)
+            if not was_member:  # otherwise it first checks again that it is admitted, like any joining member
+                return events.FetchState()
+        self.backlog.add_results(event.results or [], event.donors)
+        return self._after_fetch(bool(event.results), now, out)
+
+    def _on_state_obtained(self, event: events.StateObtained, now: float, out: list[Effect]) -> Action | None:
+        self.backlog.set_state(event.state, event.donors)
+        return self._after_fetch(event.state is not None, now, out)
+
+    def _after_fetch(self, succeeded: bool, now: float, out: list[Effect]) -> Action | None:
+        if not succeeded:
+            self.backlog.end_transfer(out)
+            return events.Wait()
+        self._extend_deadline(now)
+        return None
+
+    def _on_state_loaded(self, event: events.StateLoaded, now: float, out: list[Effect]) -> None:
+        assert self.backlog.state is not None
+        previous, position = self.position, self.backlog.state.position
+        self.backlog.state = None
+        self.backlog.skipped_replays = 0
+        dropped = schedule.steps_apart(previous, position)
+        if dropped:
+            self.roster.update(dropped=self.roster.me.beat.dropped + dropped)
+            out.append(Log(describe_rollback("This member", dropped)))
+        if not previous.step and previous.lineage != (position.origin or position.lineage):
+            out.append(Log(
+                "This member's initial weights or optimizer state differed from the team's, and were replaced. "
+                "The team uses those of the member that started first."
+            ))
+        self._move_to(position)
+
+    def _on_state_sealed(self, event: events.StateSealed, now: float, out: list[Effect]) -> None:
+        self._move_to(event.position)
+        self._published = False
+
+    # ------------------------------------------------------------------------ choosing the next action
+    def _advance(self, now: float, out: list[Effect]) -> Action:
+        """Return the reply to the current request, or the next task that leads to it."""
+        if self._goal == Goal.NEXT_STEP:
+            action = self._start_step(out)
+        else:
+            action = self._complete_step(out)
+        return action or self._regroup(now, out)
+
+    def _start_step(self, out: list[Effect]) -> Action | None:
+        backlog = self.backlog
+        if backlog.state is not None:
+            self._check_adoptable(backlog.state.position)
+            self._unpublish(None, out)
+            return events.LoadState(backlog.state)
+        is_over = not backlog.results and (self._rules.is_complete(self.position) or self._must_stop())
+        if is_over:
+            self._leave_view(out)
+            if not self.position.sealed:
+                return events.SealState()
+        if is_over != self.roster.me.beat.done:
+            self.roster.update(done=is_over)
+        if not self._published:
+            self._published = True
+            out.append(events.PublishState(self.position))
+        if backlog.results:
+            if backlog.results[0].position.step == self.position.step:
+                raise ConfigError(f"The team evaluated after step {self.position.step - 1}, but this member did not. {EVALUATION_ADVICE}")
+            return events.ReplayStep(backlog.results[0], backlog.skipped_replays)
+        return None if self.view is None else events.RunStep(self.view)
+
+    def _complete_step(self, out: list[Effect]) -> Action | None:
+        backlog = self.backlog
+        is_step = self._goal == Goal.STEP_RESULT
+        if backlog.state is not None:
+            self._unpublish(None, out)
+            return events.NoResult()
+        if backlog.results:
+            if is_step and self._request.skipped:
+                return events.NoResult()
+            if is_step != (backlog.results[0].position.step > self.position.step):
+                raise ConfigError(f"This member and the team evaluate after different steps. {EVALUATION_ADVICE}")
+            result = backlog.pop_result()
+            self._unpublish(result, out)
+            self._last_failure = ""
+            self._move_to(result.position)
+            return events.ApplyResult(result)
+        if self.view is not None and self.roster.me.beat.phase == TeamPhase.TRAINING:
+            return events.Exchange(self.view)
+        self._leave_view(out)
+        if is_step and (self._must_stop() or self._rules.is_complete(self.position)):
+            return events.CopyState()
+        return None
+
+    def _must_stop(self) -> bool:
+        """Return whether to stop at this position. In a view, the members first agree on the step."""
+        if not self.stop_request or self._rules.background:
+            return False
+        return (self._stops_at_once or self.view is None) and not self._agreement.is_behind()
+
+    def _regroup(self, now: float, out: list[Effect]) -> Action:
+        roster = self.roster
+        if self._is_stuck or roster.me.beat.phase == TeamPhase.SPARE:
+            self._extend_deadline(now)
+        if self._is_stuck:
+            return events.Wait()
+        if roster.me.beat.phase == TeamPhase.STALLED:
+            roster.update(phase=TeamPhase.JOINING, attempt=roster.me.beat.attempt + 1)
+        roster.update(held=self._request.held if self._goal == Goal.STEP_RESULT else [])
+        # An evaluation needs no quorum, because no member can get the state and join until it has ended.
+        needs_quorum = self._goal != Goal.EVALUATION_RESULT and not (self._rules.background and self.stop_request)
+        decision = self._agreement.decide(now, needs_quorum=needs_quorum)
+        self._check_deadline(decision.reason if isinstance(decision, KeepWaiting) else "", now)
+        if isinstance(decision, KeepWaiting):
+            if now >= self._notice_at:
+                self._notice_at = now + NOTICE_INTERVAL_S
+                out.append(Log(decision.reason))
+            return events.Wait()
+        if isinstance(decision, CatchUp):
+            self._last_failure = f"Could not catch up with {decision.donors[0]}."
+            return events.FetchResults(self.backlog.start_transfer(decision), self.position)
+        self.backlog.end_transfer(out)
+        self.backlog.skipped_replays = 0
+        if isinstance(decision, events.Finish):
+            return decision
+        self.view = decision
+        self._view_has_quorum = self._goal != Goal.EVALUATION_RESULT
+        return events.FormGroup(decision)
+
+    def _check_deadline(self, reason: str, now: float) -> None:
+        if now <= self._deadline:
+            return
+        busy = any(not member.beat.waiting for member in self.roster.teammates(*ACTIVE_PHASES))
+        if now > self._deadline + busy * WITHDRAWAL_MARGIN_S:
+            raise DeadlineExceeded(
+                f"{self._rules.job}: No step completed within the timeout of {self.roster.me.beat.timeout_s:g} s. "
+                f"{reason or f'Retries keep failing: {self._last_failure}'}"
+            )
+
+    def _check_adoptable(self, position: Position) -> None:
+        origins = {each.origin or each.lineage for each in (self.position, position)}
+        if self.roster.me.beat.imported and len(origins) > 1:
+            raise Mismatch(
+                "The team started without the initial state that was written to this machine's checkpoint. "
+                "Stop the team, delete the other machines' checkpoints, and start this machine first."
+            )
+
+    # ---------------------------------------------------------------------------------------- helpers
+    def _move_to(self, position: Position) -> None:
+        self.position = position
+        self.roster.update(
+            step=position.step,
+            evaluations=position.evaluations,
+            lineage=position.lineage,
+            origin=position.origin,
+            run_setup=self.roster.setups.add(position.setup),
+            resumed=position.resumed,
+            last_view=position.views[-1][0] if position.views else "",
+            size=position.members,
+            held=[],
+            done=False,
+        )
+
+    def _unpublish(self, result: Payload | None, out: list[Effect]) -> None:
+        self._published = False
+        out.append(events.RecordResult(result))
+
+    def _leave_view(self, out: list[Effect]) -> None:
+        if self.view is None:
+            return
+        self.view = None
+        beat = self.roster.me.beat
+        if beat.phase == TeamPhase.TRAINING:
+            self.roster.update(phase=TeamPhase.READY, view="", attempt=beat.attempt + 1, uplink=self._uplink)
+        out.append(events.LeaveGroup())
+
+    _NOTICES: ClassVar[dict[type, Callable[[MemberMachine, Any, float, list[Effect]], None]]] = {
+        events.HeartbeatReceived: _on_heartbeat,
+        events.Tick: _on_tick,
+        events.StopRequested: _on_stop,
+        events.LoadingChanged: _on_loading,
+        events.InnerStepChanged: _on_inner_step,
+        events.SampleFailed: _on_sample_failed,
+        events.StatusChanged: _on_status,
+        events.StateDiverged: _on_diverged,
+    }
+    # A handler returns the next action, or None to leave the choice to ``_advance``.
+    _TRANSITIONS: ClassVar[dict[type, Callable[[MemberMachine, Any, float, list[Effect]], Action | None]]] = {
+        events.NextStepRequested: _on_next_step,
+        events.ResultRequested: _on_result_request,
+        events.EvaluationRequested: _on_evaluation,
+        events.WaitEnded: _on_wait_ended,
+        events.GroupFormed: _on_group_formed,
+        events.GroupFailed: _on_group_failed,
+        events.Exchanged: _on_exchanged,
+        events.ResultsFetched: _on_results_fetched,
+        events.StateObtained: _on_state_obtained,
+        events.StateLoaded: _on_state_loaded,
+        events.StateSealed: _on_state_sealed,
+    }

@@ -1,0 +1,196 @@
+"""What a member knows about the others: their latest heartbeats, and which of them have failed."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from frogzmq.team.protocol.events import Effect, Log, Member, SendHeartbeat
+from frogzmq.team.protocol.setups import Conflict, SetupRegistry
+from frogzmq.wire.limits import TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS
+from frogzmq.wire.messages import GONE_PHASES, Heartbeat, TeamPhase
+
+HEARTBEAT_INTERVAL_S = 0.5
+# Shorter than for a fixed-size job, because a member that is excluded by mistake only has to catch up.
+HEARTBEAT_TIMEOUT_S = 10.0
+SUSPENDED_AFTER_S = 2.0  # a longer gap between two ticks means that this process itself was suspended
+OUTSIDER_REPORT_DELAY_S = 5.0  # a member that stays outside the team for this long is reported
+AGE_MARGIN_S = 1.0  # a member that is older by more than this certainly started first
+ACTIVE_PHASES = (TeamPhase.READY, TeamPhase.TRAINING)
+PRESENT_PHASES = tuple(phase for phase in TeamPhase if phase not in GONE_PHASES)
+
+
+def seniority(member: Member) -> tuple[bool, int, float, str, int, str]:
+    """Sort key that puts first the member that has trained longest, or else the one that started first."""
+    beat = member.beat
+    return beat.since < 0, beat.since, beat.started_at, member.who.peer, beat.pid, beat.id
+
+
+def describe_rollback(subject: str, steps: int) -> str:
+    return (
+        f"{subject} diverged from the team and rolled back {steps} step{'s' * (steps != 1)} to adopt the "
+        "more advanced state. The affected samples will be rescheduled."
+    )
+
+
+class Roster:
+    """This member's heartbeat (``me``) and the latest heartbeat of every other process in the job.
+
+    A *teammate* is a process whose setup and run are known to match this member's.
+    """
+
+    def __init__(self, me: Member, setups: SetupRegistry, now: float) -> None:
+        self.me = me
+        self.setups = setups
+        self.others: dict[str, Member] = {}
+        self._last_seen: dict[str, float] = {}
+        self._outsiders: dict[tuple[str, str], float] = {}  # when to report each (member, reason)
+        self._created_at = now
+        self._ticked_at = now
+        self._sent: Heartbeat | None = None
+        self._serial = 0
+        self._send_at = now
+
+    def update(self, **changes: Any) -> None:
+        """Change fields of this member's next heartbeat."""
+        self.me = Member(self.me.who, self.me.beat.model_copy(update=changes))
+
+    # ---------------------------------------------------------------------------------------- queries
+    def present(self) -> list[Member]:
+        """Return the other processes that have not left or failed."""
+        return [member for member in self.others.values() if member.beat.phase not in GONE_PHASES]
+
+    def is_identified(self, member: Member) -> bool:
+        """Return whether the member's setups have arrived."""
+        return not self.setups.missing(member.beat)
+
+    def conflict(self, member: Member) -> Conflict | None:
+        return self.setups.conflict(self.me.beat, member.beat) if self.is_identified(member) else None
+
+    def is_teammate(self, member: Member) -> bool:
+        return self.is_identified(member) and self.setups.conflict(self.me.beat, member.beat) is None
+
+    def teammates(self, *phases: TeamPhase) -> list[Member]:
+        return [each for each in self.others.values() if each.beat.phase in phases and self.is_teammate(each)]
+
+    def silent_for(self, member: Member) -> float:
+        return self._ticked_at - self._last_seen[member.beat.id]
+
+    # -------------------------------------------------------------------------------------- receiving
+    def receive(self, member: Member, now: float, out: list[Effect]) -> bool:
+        """Record a heartbeat. Return False if it is outdated."""
+        beat = member.beat
+        previous = self.others.get(beat.id)
+        if previous is not None and _order(beat) <= _order(previous.beat):
+            return False
+        self.others[beat.id] = member
+        self._last_seen[beat.id] = now
+        if len(self.others) > TEAM_MEMBERS:
+            oldest = min(self._last_seen, key=self._last_seen.__getitem__)
+            del self.others[oldest], self._last_seen[oldest]
+        self._receive_setups(beat, now)
+        if previous is None:
+            self._send_at = now  # answer a new member at once
+        else:
+            self._log_changes(previous.beat, member, out)
+        if beat.age_s > now - self._created_at + AGE_MARGIN_S and beat.started_at >= self.me.beat.started_at:
+            self.update(started_at=beat.started_at + AGE_MARGIN_S)  # one of the two clocks is wrong
+        if beat.phase == TeamPhase.LOST:
+            self.update(lost=[*self.me.beat.lost, (beat.id, beat.serial)][-TEAM_LOSSES:])
+        # The first member to notice a failure is believed, until a newer heartbeat of the failed one arrives.
+        for member_id, serial in beat.lost:
+            other = self.others.get(member_id)
+            if other is not None and other.beat.serial <= serial:
+                self._declare_lost(other, f"{member.who.name} lost the connection to it", now, out)
+        return True
+
+    def _receive_setups(self, beat: Heartbeat, now: float) -> None:
+        for encoded in beat.setups:
+            self.setups.add_encoded(encoded)
+        if beat.setups:
+            self.setups.retain([self.me.beat, *(member.beat for member in self.others.values())])
+        mine = self.me.beat
+        if mine.setup in beat.missing_setups or mine.run_setup in beat.missing_setups:
+            self._send_at = now
+
+    def _log_changes(self, previous: Heartbeat, member: Member, out: list[Effect]) -> None:
+        beat = member.beat
+        step = self.me.beat.step
+        if beat.phase in GONE_PHASES and previous.phase not in GONE_PHASES and not beat.done:
+            if self.conflict(member) is not None:
+                out.append(Log(f"{member} exited without joining this team: {beat.text}"))
+            else:
+                verb = "left" if beat.phase == TeamPhase.LEFT else "was lost"
+                out.append(Log(f"{member} {verb} at step {step}: {beat.text}"))
+        if beat.phase == TeamPhase.STALLED != previous.phase:
+            out.append(Log(f"Continuing without {member} at step {step}: {beat.text}"))
+        if beat.dropped > previous.dropped:
+            out.append(Log(describe_rollback(str(member), beat.dropped - previous.dropped)))
+
+    def _declare_lost(self, member: Member, reason: str, now: float, out: list[Effect]) -> None:
+        beat = member.beat.model_copy(update={"phase": TeamPhase.LOST, "text": reason})
+        self.receive(Member(member.who, beat), now, out)
+
+    # ----------------------------------------------------------------------------------------- timers
+    def tick(self, now: float, out: list[Effect]) -> None:
+        """Detect silent members, and update the fields of the heartbeat that depend on the others."""
+        if now - self._ticked_at > SUSPENDED_AFTER_S:  # do not blame others for this process's own pause
+            self._last_seen = dict.fromkeys(self._last_seen, now)
+        self._ticked_at = now
+        for member in self.present():
+            if self.silent_for(member) > HEARTBEAT_TIMEOUT_S:
+                reason = f"no heartbeat for {HEARTBEAT_TIMEOUT_S:g} s; it is suspended or the network is down"
+                self._declare_lost(member, reason, now, out)
+        self._report_outsiders(now, out)
+        reaches = [member.beat.id for member in self.teammates(*PRESENT_PHASES)]
+        unknown = {digest for member in self.present() for digest in self.setups.missing(member.beat)}
+        missing_setups = sorted(unknown)[:TEAM_DONORS]
+        if missing_setups != self.me.beat.missing_setups:
+            self._send_at = now
+            self.update(missing_setups=missing_setups)
+        if reaches != self.me.beat.reaches:
+            self.update(reaches=reaches)
+
+    def _report_outsiders(self, now: float, out: list[Effect]) -> None:
+        """Log, once for each reason, why a connected process of the same job does not train with this one."""
+        previous, self._outsiders = self._outsiders, {}
+        for member in self.present():
+            conflict = self.conflict(member)
+            if conflict is not None:
+                cause = "its state is from another run" if conflict.other_run else "its settings differ"
+                reason = f"{cause} ({conflict})."
+            elif member.beat.phase == TeamPhase.SPARE:
+                reason = f'it is on standby and reports "{member.beat.text}"'
+            else:
+                continue
+            report_at = previous.get((member.beat.id, reason), now + OUTSIDER_REPORT_DELAY_S)
+            if now >= report_at:
+                out.append(Log(f"{member} runs the same job but is not in this team: {reason}"))
+            self._outsiders[member.beat.id, reason] = math.inf if now >= report_at else report_at
+
+    # ---------------------------------------------------------------------------------------- sending
+    def send_if_due(self, now: float, out: list[Effect], *, waiting: bool) -> None:
+        if now >= self._send_at:
+            self._send(now, out, waiting)
+
+    def send_if_changed(self, now: float, out: list[Effect], *, waiting: bool) -> None:
+        if self.me.beat != self._sent:
+            self._send(now, out, waiting)
+
+    def _send(self, now: float, out: list[Effect], waiting: bool) -> None:
+        beat = self._sent = self.me.beat
+        self._serial += 1
+        self._send_at = now + HEARTBEAT_INTERVAL_S
+        requested = {digest for member in self.present() for digest in member.beat.missing_setups}
+        extras = {
+            "serial": self._serial,
+            "age_s": now - self._created_at,
+            "waiting": waiting,
+            "setups": [self.setups.encoded(each) for each in sorted(requested & {beat.setup, beat.run_setup})],
+        }
+        out.append(SendHeartbeat(beat.model_copy(update=extras)))
+
+
+def _order(beat: Heartbeat) -> tuple[int, bool]:
+    """Order the heartbeats of one member. A final heartbeat repeats the serial of the one before it."""
+    return beat.serial, beat.phase in GONE_PHASES

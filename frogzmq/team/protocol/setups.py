@@ -1,0 +1,149 @@
+"""Decides whether two members belong to the same experiment and the same run, and explains any difference.
+
+A *setup* describes what a script trains. A *run* is identified by its initial state and the setup with which
+it began. Heartbeats carry only digests of setups, and a member asks for those that it does not know.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from pydantic import ValidationError
+
+from frogzmq.team.schedule import name_of
+from frogzmq.wire.limits import NAME_CHARS, TEAM_SETUP_BYTES, clip
+from frogzmq.wire.messages import Heartbeat
+from frogzmq.wire.team import Setup
+
+PROBE_ABSOLUTE_TOLERANCE = 0.01
+PROBE_RELATIVE_TOLERANCE = 0.02
+LISTED_DIFFERENCES = 4
+# Settings that members must agree on, but that say nothing about which run a checkpoint belongs to.
+OPERATIONAL_SETTINGS = ("nnodes", "resume_settings")
+
+
+def make_setup(settings: dict[str, str], probe: dict[str, list[float]], seed: int) -> Setup:
+    """Return a setup that fits in a heartbeat. If necessary, the last settings are replaced by a digest."""
+    items = [(clip(name, NAME_CHARS), clip(value, NAME_CHARS)) for name, value in settings.items()]
+    kept = len(items)
+    while True:
+        rest = {"the digest of the remaining settings": name_of(items[kept:])} if items[kept:] else {}
+        setup = Setup(settings=dict(items[:kept]) | rest, probe=probe, seed=seed)
+        if len(setup.model_dump_json().encode()) <= TEAM_SETUP_BYTES:
+            return setup
+        kept //= 2
+
+
+def _close(ours: Sequence[float], theirs: Sequence[float]) -> bool:
+    return len(ours) == len(theirs) and all(
+        abs(a - b) <= PROBE_ABSOLUTE_TOLERANCE + PROBE_RELATIVE_TOLERANCE * max(abs(a), abs(b))
+        for a, b in zip(ours, theirs, strict=True)
+    )
+
+
+def _format_fingerprint(values: Sequence[float]) -> str:
+    return f"[{', '.join(f'{value:.3g}' for value in values)}]"
+
+
+def differences(ours: Setup, theirs: Setup, ignored: Sequence[str] = ()) -> list[str]:
+    """Describe each field that both setups have and in which they differ."""
+    found = [
+        f"{name} is {value} here, but {theirs.settings[name]} there"
+        for name, value in ours.settings.items()
+        if theirs.settings.get(name, value) != value and name not in ignored
+    ]
+    for name, values in ours.probe.items():
+        if not _close(values, theirs.probe.get(name, values)):
+            found.append(
+                f"{name} is a different sample, with the summary statistics {_format_fingerprint(values)} "
+                f"here, but {_format_fingerprint(theirs.probe[name])} there"
+            )
+            break  # one sample shows that the datasets differ
+    return found
+
+
+@dataclass(frozen=True)
+class Conflict:
+    """Why another member cannot be in this member's team."""
+
+    differences: list[str]
+    other_run: bool  # the scripts match, but the states come from different runs
+
+    def __str__(self) -> str:
+        more = len(self.differences) - LISTED_DIFFERENCES
+        listed = self.differences[:LISTED_DIFFERENCES] + [f"and {more} more"] * (more > 0)
+        return "; ".join(listed)
+
+
+class SetupRegistry:
+    """The setups that this member knows, by digest."""
+
+    def __init__(self) -> None:
+        self._setups: dict[str, Setup] = {}
+        self._encoded: dict[str, bytes] = {}
+        self._differences: dict[tuple[str, str, tuple[str, ...]], list[str]] = {}
+
+    def add(self, setup: Setup | None) -> str:
+        """Register a setup and return its digest, which is empty for None."""
+        if setup is None:
+            return ""
+        for digest, known in self._setups.items():
+            if known is setup:
+                return digest
+        encoded = setup.model_dump_json().encode()
+        digest = name_of(encoded)
+        self._setups[digest] = setup
+        self._encoded[digest] = encoded
+        return digest
+
+    def add_encoded(self, encoded: bytes) -> None:
+        """Register a setup from another member. A malformed one stays unknown, so its sender is ignored."""
+        digest = name_of(encoded)
+        if digest not in self._setups:
+            try:
+                self._setups[digest] = Setup.model_validate_json(encoded)
+            except ValidationError:
+                return
+            self._encoded[digest] = encoded
+
+    def get(self, digest: str) -> Setup:
+        return self._setups[digest]
+
+    def encoded(self, digest: str) -> bytes:
+        return self._encoded[digest]
+
+    def missing(self, beat: Heartbeat) -> list[str]:
+        """Return the digests in a heartbeat whose setups are not known."""
+        return [digest for digest in (beat.setup, beat.run_setup) if digest and digest not in self._setups]
+
+    def retain(self, beats: Iterable[Heartbeat]) -> None:
+        """Forget the setups that none of these heartbeats refers to."""
+        used = {digest for beat in beats for digest in (beat.setup, beat.run_setup)}
+        for digest in self._setups.keys() - used:
+            del self._setups[digest], self._encoded[digest]
+        self._differences.clear()
+
+    def conflict(self, ours: Heartbeat, theirs: Heartbeat) -> Conflict | None:
+        """Compare two members whose setups are known.
+
+        Members that began at step 0 with matching scripts always merge, even from different initial weights.
+        A state from a checkpoint merges only with its own run, or with members that have taken no step.
+        """
+        found = self._compare(ours.setup, theirs.setup, ())
+        if found:
+            return Conflict(found, other_run=False)
+        if not (ours.origin and theirs.origin and (ours.resumed or theirs.resumed)):
+            return None
+        found = self._compare(ours.run_setup, theirs.run_setup, OPERATIONAL_SETTINGS)
+        if ours.origin != theirs.origin:
+            found = [*found, "the initial weights or optimizer state differ"]
+        return Conflict(found, other_run=True) if found else None
+
+    def _compare(self, ours: str, theirs: str, ignored: tuple[str, ...]) -> list[str]:
+        if ours == theirs or not (ours and theirs):  # a format-1 checkpoint has no setup
+            return []
+        key = ours, theirs, ignored
+        if key not in self._differences:
+            self._differences[key] = differences(self._setups[ours], self._setups[theirs], ignored)
+        return self._differences[key]

@@ -1,0 +1,41 @@
+"""Detects that this member is stuck while others wait for it, so that it can withdraw from the team."""
+
+from __future__ import annotations
+
+import math
+
+from frogzmq.team.protocol.events import Member
+
+LOADING_GRACE_S = 60.0
+# A healthy member waits this much longer than its timeout, so that a stuck member withdraws first.
+WITHDRAWAL_MARGIN_S = 15.0
+
+
+class StallDetector:
+    """Times the member's own work. Only time during which a teammate is waiting counts.
+
+    Members that are all equally slow therefore never drop each other.
+    """
+
+    def __init__(self) -> None:
+        self._busy_since = math.inf
+        self._loading_since = math.inf
+        self._awaited_since = math.inf
+
+    def set_busy(self, busy: bool, now: float) -> None:
+        """Record that control has passed to the user's loop, or back to the team."""
+        self._busy_since = now if busy else math.inf
+
+    def set_loading(self, loading: bool, now: float) -> None:
+        self._loading_since = now if loading else math.inf
+
+    def check(self, waiting: list[Member], now: float) -> str:
+        """Return why this member must withdraw, or an empty string. ``waiting`` are the waiting teammates."""
+        self._awaited_since = min(self._awaited_since, now) if waiting else math.inf
+        timeout_s = min((member.beat.timeout_s for member in waiting), default=math.inf)
+        grace_s = min(LOADING_GRACE_S, timeout_s)
+        if now - max(self._loading_since, self._awaited_since) > grace_s:
+            return f"it has been loading a batch for more than {grace_s:g} s. Check its dataset's storage."
+        if now - max(self._busy_since, self._awaited_since) > timeout_s:
+            return f"it has been busy in the training script for more than the timeout of {timeout_s:g} s."
+        return ""
