@@ -1,0 +1,1 @@
+"""Data loading for ``Team.batches()``. Start with ``sources.py``."""

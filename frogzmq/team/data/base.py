@@ -1,0 +1,62 @@
+"""The interface that the training loop uses to read any kind of dataset."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple, Protocol
+
+from frogzmq.team.schedule import Spans
+from frogzmq.wire.team import Position
+
+
+class BatchRequest(NamedTuple):
+    """A batch to load."""
+
+    epoch: int
+    spans: Spans  # half-open ranges of positions in the epoch's sample order
+    seed: int  # seeds the global generators of the DataLoader worker that loads the batch
+
+
+class Source(Protocol):
+    """Turns positions in an epoch's sample order into batches."""
+
+    length: int  # samples per epoch; 0 for a stream
+    expected_length: int  # for progress display only: ``length``, or a stream's ``__len__`` if it has one
+    description: str  # stored in checkpoints, so its wording must not change
+    has_workers: bool
+
+    def epoch_size(self, position: Position, limit: int) -> int:
+        """Return the number of samples in the epoch of ``position``, counting no further than ``limit``."""
+
+    def indices(self, epoch: int, spans: Spans) -> list[int]:
+        """Return the dataset indices at the given positions."""
+
+    def order_digest(self, epoch: int) -> int:
+        """Return a 32-bit digest of the order that the user's sampler gives, or 0 without a sampler."""
+
+    def load(self, request: BatchRequest, upcoming: Iterator[BatchRequest]) -> Any:
+        """Return a collated batch.
+
+        ``upcoming`` is a forecast of the following requests, which workers prefetch. It may be empty, finite
+        or infinite. Later calls keep reading it for as long as it is correct and not exhausted.
+        """
+
+    def in_flight(self) -> list[BatchRequest]:
+        """Return the requests that are being loaded, including one whose ``load`` has just raised."""
+
+    def worker_died(self) -> bool:
+        """Return whether a DataLoader worker has crashed. Valid until ``close``."""
+
+    def is_loadable(self, epoch: int, position: int) -> bool:
+        """Return whether a single sample can be loaded and collated."""
+
+    def probe(self) -> dict[str, list[float]]:
+        """Return fingerprints of a few samples, or nothing if the dataset is random or a stream."""
+
+    def close(self) -> None:
+        """Stop the workers and release buffered samples. The source cannot be used afterward."""
+
+
+def positions_in(spans: Spans) -> list[int]:
+    """List every position in ``spans``."""
+    return [position for span in spans for position in range(*span)]

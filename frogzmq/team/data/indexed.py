@@ -1,0 +1,89 @@
+"""The source for map-style datasets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from frogzmq.team.data.base import BatchRequest, Source
+from frogzmq.team.data.inspection import SampleInspector, Verdict, probe_indices
+from frogzmq.team.data.loaders import BatchLoader
+from frogzmq.team.data.orders import SampleOrder
+from frogzmq.team.data.sandbox import InspectorProcess, StartupError
+from frogzmq.team.schedule import Spans
+from frogzmq.wire.team import Position
+
+
+class IndexedSource(Source):
+    """A map-style dataset, read in the given order by a DataLoader with the given options."""
+
+    def __init__(self, dataset: Any, order: SampleOrder, options: dict[str, Any]) -> None:
+        self._dataset = dataset
+        self._order = order
+        self._loader = BatchLoader(dataset, order, options)
+        dataloader = self._loader.dataloader
+        self._inspector = SampleInspector(dataset, dataloader.collate_fn)
+        self._sandbox = InspectorProcess(dataloader) if dataloader.num_workers else None
+        self.length = order.length
+        self.expected_length = order.length
+        self.description = order.description
+        self.has_workers = dataloader.num_workers > 0
+
+    def epoch_size(self, position: Position, limit: int) -> int:
+        return min(self.length, limit)
+
+    def indices(self, epoch: int, spans: Spans) -> list[int]:
+        return self._order.indices(epoch, spans)
+
+    def order_digest(self, epoch: int) -> int:
+        return self._order.digest(epoch)
+
+    def load(self, request: BatchRequest, upcoming: Iterator[BatchRequest]) -> Any:
+        self._inspector.set_epoch(request.epoch)
+        return self._loader.load(request, upcoming)
+
+    def in_flight(self) -> list[BatchRequest]:
+        return self._loader.in_flight()
+
+    def worker_died(self) -> bool:
+        return self._loader.worker_died()
+
+    def is_loadable(self, epoch: int, position: int) -> bool:
+        (index,) = self.indices(epoch, [(position, position + 1)])
+        if self._sandbox is None:
+            return self._inspector.is_loadable(epoch, index)
+        try:
+            return bool(self._sandbox.call(SampleInspector.is_loadable, epoch, index))
+        except StartupError:
+            return True  # the sample is not at fault, and the DataLoader's workers will report the cause
+        except (ChildProcessError, TimeoutError):
+            return False
+
+    def probe(self) -> dict[str, list[float]]:
+        fingerprints = {}
+        try:
+            for index in probe_indices(len(self._dataset)):
+                result = self._fingerprint(index)
+                if result is Verdict.RANDOM:
+                    return {}
+                if isinstance(result, list):
+                    fingerprints[f"dataset[{index}]"] = result
+        except (StartupError, TimeoutError):
+            return {}
+        finally:
+            if self._sandbox is not None:
+                self._sandbox.stop()  # most runs never need this copy of the dataset again
+        return fingerprints
+
+    def _fingerprint(self, index: int) -> list[float] | Verdict:
+        if self._sandbox is None:
+            return self._inspector.fingerprint(index)
+        try:
+            return self._sandbox.call(SampleInspector.fingerprint, index)
+        except ChildProcessError:
+            return Verdict.UNUSABLE
+
+    def close(self) -> None:
+        if self._sandbox is not None:
+            self._sandbox.stop()
+        self._loader.close()

@@ -1,0 +1,100 @@
+"""Loading of single samples outside of training, to test or fingerprint them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from enum import Enum, auto
+from typing import Any
+
+from frogzmq.team.data.fingerprints import fingerprint
+from frogzmq.team.data.seeding import GeneratorStates, derive_seed, isolated_generators
+
+# Different subsets of one dataset often share their first, middle or last sample.
+_PROBED_PERCENTILES = (13, 41, 67, 89)
+
+# A rare augmentation that uses a private generator shows only in repeated loads.
+_MIN_LOADS = 3
+_MAX_LOADS = 32
+_REPEAT_BUDGET_S = 0.05  # per sample
+
+
+class Verdict(Enum):
+    """The reason why a sample has no fingerprint."""
+
+    RANDOM = auto()  # the sample can differ from one load to the next
+    UNUSABLE = auto()  # the sample fails to load, or contains nothing that can be compared
+
+
+def probe_indices(dataset_length: int) -> list[int]:
+    """Return the indices of the samples that members compare."""
+    last = dataset_length - 1
+    indices = {dataset_length * percentile // 100 for percentile in _PROBED_PERCENTILES}
+    return sorted(indices - {0, last // 2, dataset_length // 2, last})
+
+
+class SampleInspector:
+    """Loads single samples in this process, without disturbing the global generators or the current epoch."""
+
+    def __init__(self, dataset: Any, collate: Callable[[Any], Any]) -> None:
+        self._dataset = dataset
+        self._collate = collate
+        self._training_epoch: int | None = None
+
+    def set_epoch(self, epoch: int) -> None:
+        """Pass a new epoch to the dataset. The dataset returns to this epoch after each inspection."""
+        if epoch != self._training_epoch:
+            self._notify_dataset(epoch)
+            self._training_epoch = epoch
+
+    def is_loadable(self, epoch: int, index: int) -> bool:
+        """Return whether the sample can be loaded and collated."""
+        with self._inspecting(epoch, index):
+            try:
+                self._collate(self._fetch(index))
+            except Exception:
+                return False
+        return True
+
+    def fingerprint(self, index: int) -> list[float] | Verdict:
+        """Return the fingerprint of the sample as it is in epoch 0."""
+        with self._inspecting(0, index):
+            try:
+                return self._stable_fingerprint(index)
+            except Exception:
+                return Verdict.UNUSABLE
+
+    def _stable_fingerprint(self, index: int) -> list[float] | Verdict:
+        states = GeneratorStates.capture()
+        deadline = time.monotonic() + _REPEAT_BUDGET_S
+        first = fingerprint(self._fetch(index))
+        if GeneratorStates.capture() != states:
+            return Verdict.RANDOM
+        for loads in range(1, _MAX_LOADS):
+            if loads >= _MIN_LOADS and time.monotonic() > deadline:
+                break
+            if fingerprint(self._fetch(index)) != first:
+                return Verdict.RANDOM
+        return first or Verdict.UNUSABLE
+
+    @contextmanager
+    def _inspecting(self, epoch: int, index: int) -> Iterator[None]:
+        with isolated_generators(derive_seed("inspection", epoch, index)):
+            if epoch != self._training_epoch:
+                self._notify_dataset(epoch)
+            try:
+                yield
+            finally:
+                if self._training_epoch is not None and self._training_epoch != epoch:
+                    self._notify_dataset(self._training_epoch)
+
+    def _notify_dataset(self, epoch: int) -> None:
+        if hasattr(self._dataset, "set_epoch"):
+            self._dataset.set_epoch(epoch)
+
+    def _fetch(self, index: int) -> Any:
+        """Load an uncollated batch of one sample, in the same way as a DataLoader."""
+        if getattr(self._dataset, "__getitems__", None):
+            return self._dataset.__getitems__([index])
+        return [self._dataset[index]]

@@ -1,0 +1,164 @@
+"""The order of a map-style dataset's samples in each epoch: sequential, shuffled or drawn by a sampler."""
+
+from __future__ import annotations
+
+import operator
+import random
+import zlib
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from itertools import islice
+from typing import Any, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from frogzmq.errors import ConfigError
+from frogzmq.team.data.base import positions_in
+from frogzmq.team.data.seeding import derive_seed, isolated_generators
+from frogzmq.team.schedule import Spans
+
+Indices: TypeAlias = npt.NDArray[np.int64]
+
+# Prefetching reaches into the next epoch, or many epochs ahead if the dataset is small.
+_MIN_CACHED_EPOCHS = 2
+_MAX_CACHED_EPOCHS = 256
+_CACHED_INDICES = 1 << 21
+
+
+class SampleOrder:
+    """The dataset's own order, and the base class of the other orders."""
+
+    def __init__(self, length: int) -> None:
+        self.length = length
+        self.description = f"{length} samples in order"
+
+    def indices(self, epoch: int, spans: Spans) -> list[int]:
+        """Return the dataset indices at the given positions."""
+        return positions_in(spans)
+
+    def digest(self, epoch: int) -> int:
+        """Return a 32-bit digest of the order, or 0 if the description already determines the order."""
+        return 0
+
+
+class ShuffledOrder(SampleOrder):
+    """A random permutation that depends only on the seed and the epoch."""
+
+    def __init__(self, length: int, seed: int) -> None:
+        super().__init__(length)
+        self.description = f"{length} samples with seed {seed}"
+        self._seed = seed
+        self._cache: dict[int, Indices] = {}
+        self._cache_limit = min(_MAX_CACHED_EPOCHS, max(_MIN_CACHED_EPOCHS, _CACHED_INDICES // (length or 1)))
+
+    def indices(self, epoch: int, spans: Spans) -> list[int]:
+        order = self._order(epoch)
+        return [index for start, stop in spans for index in order[start:stop].tolist()]
+
+    def _order(self, epoch: int) -> Indices:
+        if epoch not in self._cache:
+            if len(self._cache) >= self._cache_limit:
+                del self._cache[max(self._cache, key=lambda cached: abs(cached - epoch))]
+            self._cache[epoch] = self._draw(epoch)
+        return self._cache[epoch]
+
+    def _draw(self, epoch: int) -> Indices:
+        # RandomState is the only generator in NumPy or torch that promises the same numbers in every release.
+        return np.random.RandomState([self._seed % (1 << 32), epoch]).permutation(self.length)
+
+
+class SamplerOrder(ShuffledOrder):
+    """The order that the user's sampler yields when its generators are seeded from the seed and the epoch."""
+
+    def __init__(self, sampler: Any, dataset_length: int, seed: int) -> None:
+        super().__init__(_checked_length(sampler), seed)
+        self._sampler = sampler
+        self._name = type(sampler).__name__
+        self._dataset_length = dataset_length
+        self._digests: dict[int, int] = {}
+        self.description = f"{self.length} samples from {self._name[:48]} with seed {seed}"
+        self._order(0)  # reports an invalid sampler before this member joins the team
+
+    def digest(self, epoch: int) -> int:
+        if epoch not in self._digests:
+            if len(self._digests) >= _MAX_CACHED_EPOCHS:
+                del self._digests[next(iter(self._digests))]
+            self._digests[epoch] = zlib.crc32(self._order(epoch).astype("<i8").tobytes())
+        return self._digests[epoch]
+
+    def _draw(self, epoch: int) -> Indices:
+        generator = getattr(self._sampler, "generator", None)
+        with (
+            isolated_generators(derive_seed("sampler", self._seed, epoch)),
+            _seeded(generator, derive_seed("sampler.generator", self._seed, epoch)),
+        ):
+            if hasattr(self._sampler, "set_epoch"):
+                self._sampler.set_epoch(epoch)
+            items = islice(self._sampler, self.length + 1)  # the sampler may be infinite
+            order = np.fromiter(map(self._checked_index, items), dtype=np.int64)
+        if len(order) != self.length:
+            actual = "more" if len(order) > self.length else len(order)
+            raise ConfigError(
+                f"The sampler ({self._name}) has length {self.length}, but yielded {actual} indices in epoch "
+                f"{epoch}. It must yield exactly len(sampler) indices in every epoch."
+            )
+        return order
+
+    def _checked_index(self, item: Any) -> int:
+        try:
+            index = operator.index(item)
+        except TypeError:
+            raise ConfigError(
+                f"The sampler ({self._name}) yielded a {type(item).__name__} instead of an integer index. "
+                "batches() does not accept a batch sampler, because the team does the batching. Pass a "
+                "sampler that yields one index at a time."
+            ) from None
+        if not 0 <= index < self._dataset_length:
+            raise ConfigError(
+                f"The sampler ({self._name}) yielded index {index}, which is out of range for a dataset of "
+                f"{self._dataset_length} samples. Create the sampler for the dataset passed to batches()."
+            )
+        return index
+
+
+def _checked_length(sampler: Any) -> int:
+    """Return the sampler's length, after checking that it can define a whole epoch."""
+    name = type(sampler).__name__
+    replicas = getattr(sampler, "num_replicas", None) or 1
+    if replicas > 1:
+        raise ConfigError(
+            f"The sampler ({name}) splits the dataset among {replicas} replicas, but the team already splits "
+            "every batch among its members. Remove the sampler, or use one that covers the whole dataset."
+        )
+    try:
+        length = len(sampler)
+    except (TypeError, NotImplementedError):
+        raise ConfigError(
+            f"The sampler ({name}) has no length, which the team needs to plan an epoch. Define __len__, or "
+            "pass a list of indices."
+        ) from None
+    if not length:
+        raise ConfigError(f"The sampler ({name}) is empty. It must yield at least one index.")
+    return length
+
+
+@contextmanager
+def _seeded(generator: Any, seed: int) -> Iterator[None]:
+    """Seed a sampler's own generator for the duration of the block. Other code may share the generator."""
+    with ExitStack() as restore:
+        if isinstance(generator, torch.Generator):
+            restore.callback(generator.set_state, generator.get_state())
+            generator.manual_seed(seed)
+        elif isinstance(generator, np.random.Generator):
+            bits = generator.bit_generator
+            restore.callback(setattr, bits, "state", bits.state)
+            bits.state = type(bits)(seed).state
+        elif isinstance(generator, np.random.RandomState):
+            restore.callback(generator.set_state, generator.get_state())
+            generator.seed(seed % (1 << 32))
+        elif isinstance(generator, random.Random):
+            restore.callback(generator.setstate, generator.getstate())
+            generator.seed(seed)
+        yield

@@ -1,0 +1,97 @@
+"""The source for iterable datasets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any
+
+from frogzmq.team.data.base import BatchRequest, Source, positions_in
+from frogzmq.team.data.seeding import GeneratorStates, derive_seed, isolated_generators
+from frogzmq.team.schedule import Spans
+from frogzmq.wire.team import Position
+
+
+class StreamSource(Source):
+    """An iterable dataset, which every member reads in full and in the same order.
+
+    Samples are buffered from the first one that has not yet contributed to a step. The stream runs with its
+    own states of the global generators, because the training loop seeds those differently on each member.
+    """
+
+    length = 0
+    description = "a stream"
+    has_workers = False
+
+    def __init__(self, dataset: Any, seed: int, collate: Callable[[list[Any]], Any]) -> None:
+        try:
+            self.expected_length = len(dataset)
+        except (TypeError, NotImplementedError):
+            self.expected_length = 0
+        self._dataset = dataset
+        self._seed = seed
+        self._collate = collate
+        self._stream: Iterator[Any] = iter(())
+        self._generator_states = GeneratorStates.capture()
+        self._epoch: int | None = None
+        self._buffer: dict[int, Any] = {}
+        self._first_needed = 0
+        self._samples_read = 0
+
+    def epoch_size(self, position: Position, limit: int) -> int:
+        first_needed = position.pool[0][0]
+        if position.epoch != self._epoch or first_needed < self._first_needed:
+            self._start_epoch(position.epoch)
+        if first_needed != self._first_needed:
+            self._first_needed = first_needed
+            self._buffer = {key: sample for key, sample in self._buffer.items() if key >= first_needed}
+        if self._samples_read < limit:
+            self._read_until(limit)
+        return min(self._samples_read, limit)
+
+    def _start_epoch(self, epoch: int) -> None:
+        with isolated_generators(derive_seed("stream", self._seed, epoch)):
+            if hasattr(self._dataset, "set_epoch"):
+                self._dataset.set_epoch(epoch)
+            self._stream = iter(self._dataset)
+            self._generator_states = GeneratorStates.capture()
+        self._epoch = epoch
+        self._buffer = {}
+        self._samples_read = 0
+
+    def _read_until(self, limit: int) -> None:
+        outer = GeneratorStates.capture()
+        try:
+            self._generator_states.restore()
+            for sample in islice(self._stream, limit - self._samples_read):
+                if self._samples_read >= self._first_needed:
+                    self._buffer[self._samples_read] = sample
+                self._samples_read += 1
+        finally:
+            self._generator_states = GeneratorStates.capture()
+            outer.restore()
+
+    def indices(self, epoch: int, spans: Spans) -> list[int]:
+        return positions_in(spans)
+
+    def order_digest(self, epoch: int) -> int:
+        return 0
+
+    def load(self, request: BatchRequest, upcoming: Iterator[BatchRequest]) -> Any:
+        return self._collate([self._buffer[position] for position in positions_in(request.spans)])
+
+    def in_flight(self) -> list[BatchRequest]:
+        return []
+
+    def worker_died(self) -> bool:
+        return False
+
+    def is_loadable(self, epoch: int, position: int) -> bool:
+        return True
+
+    def probe(self) -> dict[str, list[float]]:
+        return {}  # reading from a stream can change what it yields later
+
+    def close(self) -> None:
+        self._stream = iter(())
+        self._buffer = {}
