@@ -2,30 +2,60 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from copy import deepcopy
 from typing import Any
 
 import torch
 from torch import nn
+from torch.nn.modules.batchnorm import _NormBase
+from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
 from frogzmq.errors import ConfigError
 from frogzmq.team.schedule import name_of
+from frogzmq.team.state import settings
 from frogzmq.team.state.content import encode
+from frogzmq.team.state.fields import config_settings, shorten
+from frogzmq.team.state.groups import RepeatedGroupGuard, function_sources, load_optimizer
+from frogzmq.team.state.overrides import OptimizerSetup
+from frogzmq.team.state.settings import optimizer_settings, plain_name
 
-TRAINED = "requires grad"  # in a state beside its parts: names of the parameters that are not frozen
-PER_DEVICE = ("fused", "foreach", "capturable")  # an optimizer's options that stay each member's own
+__all__ = ["METADATA_KEY", "REQUIRES_GRAD_KEY", "SharedState", "config_settings", "optimizer_settings"]
+
+# Top-level keys of a state that are not parts.
+REQUIRES_GRAD_KEY = "requires grad"  # the names of the parameters that are not frozen
+METADATA_KEY = "frogzmq"  # the parameter groups, and the script settings in effect
+
+_MAX_REPORTED_FIELDS = 12
 
 
 def _kind(part: Any) -> str:
-    """With what tells two experiments apart, and a scaler that would ignore the team's scale."""
+    """Return a part's class and main options, for ``describe()``."""
     numbers = sorted(pair for pair in getattr(part, "defaults", {}).items() if isinstance(pair[1], float))
-    said = [f"{name}={number:g}" for name, number in numbers]
+    options = [f"{name}={number:g}" for name, number in numbers]
     if isinstance(part, torch.amp.GradScaler):
-        said.append(f"enabled={part.is_enabled()}")
-    return f"{type(part).__name__}({', '.join(said)})"
+        options.append(f"enabled={part.is_enabled()}")
+    return f"{type(part).__name__}({', '.join(options)})"
 
 
 class SharedState:
-    """``parts`` by their names. ``ConfigError`` where one cannot be handed to another machine."""
+    """Reads and loads the state dicts of a model and of the objects that train it.
+
+    Args:
+        model: The model, which may be compiled.
+        others: The optimizer, schedulers and other objects with a ``state_dict()``, by name.
+
+    Attributes:
+        model: The model without its ``torch.compile`` wrapper.
+        parts: The model and the other objects, by name.
+        settings: The script's initial settings, as text by field name. Two members run the same experiment
+            if the fields that both have are equal.
+
+    Raises:
+        ConfigError: If a part cannot be sent to another machine.
+    """
 
     def __init__(self, model: nn.Module, others: dict[str, Any]) -> None:
         if not isinstance(model, nn.Module) or isinstance(model, nn.parallel.DistributedDataParallel):
@@ -47,7 +77,7 @@ class SharedState:
                 raise ConfigError(
                     f"Team: The argument {name} ({type(part).__name__}) must have state_dict() and "
                     "load_state_dict() methods, or be one of the options job, nnodes, checkpoint, alone, "
-                    "timeout and exchange."
+                    "timeout, exchange, config and resume_settings."
                 )
             encode(part.state_dict(), [], f"{name}.state_dict()")
             trained = {each for group in getattr(part, "param_groups", ()) for each in group["params"]}
@@ -56,9 +86,63 @@ class SharedState:
                     f"Team: {name} has parameters that are not part of the model, so their gradients would "
                     "not be averaged. Pass all layers as one module, such as an nn.ModuleList."
                 )
+        if METADATA_KEY in others:
+            raise ConfigError(
+                f"Team: The name {METADATA_KEY} is reserved. Use another name for that argument."
+            )
+        self._record_settings()
+        # Functions of added groups that a rollback removed, by scheduler and index.
+        self._removed_functions: dict[tuple[str, int], Any] = {}
+
+    def _record_settings(self) -> None:
+        names = self._parameter_names()
+        self._classes = {
+            name: settings.scheduler_classes(part)
+            if isinstance(part, LRScheduler)
+            else settings.class_name(part)
+            for name, part in sorted(self.parts.items())
+            if name != "model"
+        }
+        self._setups = {
+            name: OptimizerSetup.of(name, part, self._schedulers_of(part), names)
+            for name, part in sorted(self.parts.items())
+            if isinstance(part, torch.optim.Optimizer)
+        }
+        self._overridable: dict[str, str] = {}  # the fields that loading a state overrides
+        fields = self._classes | {
+            "parts": ", ".join(f"{name}={kind}" for name, kind in self._classes.items())
+        }
+        for name, scaler in self._scalers().items():
+            fields[f"{name}.enabled"] = str(scaler.is_enabled())
+            self._overridable |= settings.scaler_fields(name, scaler.state_dict())
+        fields |= settings.model_fields(self.model) | self._overridable
+        for setup in self._setups.values():
+            fields |= setup.layout | setup.options | setup.functions
+            self._overridable |= setup.options
+        self.settings = settings.summarize(fields)
+        self._script_fields = {name: shorten(text) for name, text in fields.items()}
+        self._fields_in_effect = self._script_fields
+
+    def _parameter_names(self) -> dict[torch.Tensor, str]:
+        return {parameter: plain_name(name) for name, parameter in self.model.named_parameters()}
+
+    def _scalers(self) -> dict[str, torch.amp.GradScaler]:
+        return {name: part for name, part in self.parts.items() if isinstance(part, torch.amp.GradScaler)}
+
+    def _schedulers_of(self, optimizer: Any) -> dict[str, Any]:
+        return {
+            name: part
+            for name, part in self.parts.items()
+            if isinstance(part, LRScheduler) and getattr(part, "optimizer", None) is optimizer
+        }
+
+    def _all_schedulers_of(self, optimizer: Any) -> dict[str, Any]:
+        """Return an optimizer's schedulers, including nested ones, by field name."""
+        schedulers = self._schedulers_of(optimizer).items()
+        return dict(pair for name, part in schedulers for pair in settings.nested_schedulers(name, part))
 
     def describe(self) -> str:
-        """For people, and equal only where two members can take each other's state."""
+        """Return a summary that is equal only if two members can load each other's state."""
         tensors = [(name, each) for name, each in self.model.state_dict().items() if torch.is_tensor(each)]
         shapes = [(name, list(each.shape), str(each.dtype)) for name, each in tensors]
         kinds = [_kind(part) for name, part in sorted(self.parts.items()) if name != "model"]
@@ -67,38 +151,296 @@ class SharedState:
         return f"{numbers} parameters with {', '.join(kinds)[:90]} (layout {layout[:8]})"
 
     def read(self) -> dict[str, Any]:
-        trained = [name for name, each in self.model.named_parameters() if each.requires_grad]
-        return {name: part.state_dict() for name, part in sorted(self.parts.items())} | {TRAINED: trained}
+        """Return the current state. Its tensors are not copies."""
+        state: dict[str, Any] = {name: part.state_dict() for name, part in sorted(self.parts.items())}
+        parameters = dict(self.model.named_parameters())
+        state[REQUIRES_GRAD_KEY] = [name for name, each in parameters.items() if each.requires_grad]
+        names = {id(each): plain_name(name) for name, each in parameters.items()}
+        groups = {}
+        sources = {}
+        for name, setup in self._setups.items():
+            optimizer = self.parts[name]
+            listed = [[names.get(id(each)) for each in group["params"]] for group in optimizer.param_groups]
+            if all(map(all, listed)):  # a parameter outside the model cannot be restored by name
+                groups[name] = listed
+            for path, count in setup.function_counts.items():
+                if added := function_sources(self._all_schedulers_of(optimizer)[path].lr_lambdas, count):
+                    sources[path] = [*range(count), *added]
+        state[METADATA_KEY] = {"parameter_groups": groups, "settings": dict(self._fields_in_effect)}
+        if sources:
+            state[METADATA_KEY]["lr_lambdas"] = sources
+        return state
 
     def optimized(self) -> list[torch.Tensor]:
+        """Return the optimizer's parameters that are not frozen."""
         groups = getattr(self.parts["optimizer"], "param_groups", ())
         return [each for group in groups for each in group["params"] if each.requires_grad]
 
+    def extend_schedules(self) -> None:
+        """Prepare the schedulers and optimizers for the next step.
+
+        Failures can add steps to a run. ``OneCycleLR`` raises an error after its last step, so it is held
+        there. A step can also be repeated, so adding its parameter groups again must be harmless.
+        """
+        for part in self.parts.values():
+            if isinstance(part, OneCycleLR):
+                part.last_epoch = min(part.last_epoch, part.total_steps - 2)
+        self._guard_added_groups()
+
+    def _guard_added_groups(self) -> None:
+        for name, setup in self._setups.items():
+            optimizer = self.parts[name]
+            if len(optimizer.param_groups) > len(setup.parameters):
+                schedulers = list(self._all_schedulers_of(optimizer).values())
+                RepeatedGroupGuard.install(optimizer, len(setup.parameters), schedulers)
+
+    # ----------------------------------------------------------------------- loading
     def load(self, state: dict[str, Any], source: str) -> None:
-        """Parts that ``state`` lacks stay as they are. ``ConfigError`` names the ``source`` of a misfit."""
+        """Load a state, adding or removing parameter groups to match it.
+
+        Parts that ``state`` lacks are left unchanged. If loading fails, the optimizers, schedulers and
+        scalers are unchanged, and so is the model unless it has its own loading code.
+
+        Args:
+            state: The result of ``read()``, or state dicts by part name.
+            source: Where the state comes from, for error messages.
+
+        Raises:
+            ConfigError: If the state does not fit the parts.
+        """
         if "model" not in state:
             raise ConfigError(
                 f"Cannot load {source}: it has no 'model' key, only {', '.join(list(state)[:5])}. Save the "
                 "model under the key 'model'."
             )
-        for name in [name for name in self.parts if name in state]:
-            part = self.parts[name]
-            try:
-                if isinstance(part, torch.optim.Optimizer):
-                    for own, other in zip(part.param_groups, state[name]["param_groups"], strict=True):
-                        other.update({key: own[key] for key in PER_DEVICE if key in own})
-                part.load_state_dict(state[name])
-            except (RuntimeError, ValueError, KeyError) as error:
-                raise ConfigError(
-                    f"Cannot load {source}: it is from a different training run, and its {name} does not "
-                    f"match: {error}"
-                ) from None
+        with _reporting_mismatch(source, "model"):
+            model_state = _fit_model_state(self.model, state["model"])
+        # The parts that are cheap to restore are loaded first.
+        order = sorted(self.parts, key=lambda name: (name == "model", not self._is_restorable(name)))
+        with self._restoring_on_error():
+            for name in [name for name in order if name in state]:
+                part = self.parts[name]
+                with _reporting_mismatch(source, name):
+                    if name in self._setups:
+                        load_optimizer(part, state[name], self._saved_groups(name, state))
+                    elif isinstance(part, LRScheduler):
+                        self._match_functions(name, state, source)
+                        part.load_state_dict(deepcopy(state[name]))  # it would keep the state's lists
+                    else:
+                        part.load_state_dict(model_state if name == "model" else state[name])
         self.model.zero_grad()
-        for name, parameter in self.model.named_parameters() if TRAINED in state else ():
-            parameter.requires_grad_(name in state[TRAINED])
+        if REQUIRES_GRAD_KEY in state:
+            trainable = set(map(plain_name, state[REQUIRES_GRAD_KEY]))
+            for parameter, name in self._parameter_names().items():
+                parameter.requires_grad_(name in trainable)
+        self._guard_added_groups()
+        self._fields_in_effect = self._saved_fields(state)
 
-    def extend_schedules(self) -> None:
-        """Deaths add steps to a training, and OneCycleLR raises at one too many: it stays at its end."""
-        for part in self.parts.values():
-            if isinstance(part, torch.optim.lr_scheduler.OneCycleLR):
-                part.last_epoch = min(part.last_epoch, part.total_steps - 2)
+    def _is_restorable(self, name: str) -> bool:
+        return isinstance(self.parts[name], torch.optim.Optimizer | LRScheduler | torch.amp.GradScaler)
+
+    @contextmanager
+    def _restoring_on_error(self) -> Iterator[None]:
+        """Undo a failed load. These parts load by replacing attributes, so shallow copies are enough."""
+        parts = [part for name, part in self.parts.items() if self._is_restorable(name)]
+        objects = [each for part in parts for _, each in settings.nested_schedulers("", part)]
+        attributes = [dict(vars(each)) for each in objects]
+        scalers = [(scaler, scaler.state_dict()) for scaler in self._scalers().values()]
+        try:
+            yield
+        except BaseException:
+            for scaler, saved in scalers:
+                scaler.load_state_dict(saved)  # the scale is a tensor that is overwritten in place
+            for each, saved in zip(objects, attributes, strict=True):
+                vars(each).clear()
+                vars(each).update(saved)
+            raise
+
+    def _saved_groups(self, name: str, state: dict[str, Any]) -> list[list[torch.Tensor]] | None:
+        """Return the parameters of each group in ``state``, or None if it does not name them."""
+        metadata = state.get(METADATA_KEY, {})
+        groups = metadata.get("parameter_groups", {}).get(name)
+        if groups is None:
+            return None
+        setup = self._setups[name]
+        began_alike = all(
+            metadata.get("settings", {}).get(key) == self._script_fields[key] for key in setup.layout
+        )
+        for index, own in enumerate(() if began_alike else setup.parameters):
+            saved = groups[index] if index < len(groups) else []
+            if different := set(own) ^ set(saved):
+                where = "the script" if min(different) in own else "the saved state"
+                raise ValueError(f"Parameter group {index} has {min(different)} only in {where}.")
+        parameters = {each: parameter for parameter, each in self._parameter_names().items()}
+        return [[parameters[each] for each in group] for group in groups]
+
+    def _match_functions(self, name: str, state: dict[str, Any], source: str) -> None:
+        """Give each ``LambdaLR`` one function per group of ``state``. State dicts do not contain them."""
+        if METADATA_KEY not in state:
+            return
+        counts = {
+            path: count for each in self._setups.values() for path, count in each.function_counts.items()
+        }
+        for path, scheduler in settings.nested_schedulers(name, self.parts[name]):
+            if path not in counts:
+                continue
+            sources = state[METADATA_KEY].get("lr_lambdas", {}).get(path, ())
+            count = max(len(sources), counts[path])
+            for index, function in enumerate(scheduler.lr_lambdas[count:], count):
+                self._removed_functions[path, index] = function
+            functions = list(scheduler.lr_lambdas[:count])
+            for index, origin in enumerate(sources[len(functions) :], len(functions)):
+                function = self._removed_functions.get((path, index)) if origin is None else functions[origin]
+                if function is None:
+                    raise ConfigError(
+                        f"Cannot load {source}: parameter group {index} was added during training with its "
+                        f"own function in {path}.lr_lambdas, and functions cannot be saved. Create that "
+                        "group and its function before the Team, and freeze its parameters until needed."
+                    )
+                functions.append(function)
+            scheduler.lr_lambdas = functions
+
+    def _saved_fields(self, state: dict[str, Any]) -> dict[str, str]:
+        """Return the script settings that ``state`` was trained with."""
+        if recorded := state.get(METADATA_KEY, {}).get("settings"):
+            return dict(recorded)
+        fields = dict(self._fields_in_effect)
+        for setup in self._setups.values():
+            fields |= setup.infer_options(state)
+        for name in self._scalers():
+            fields |= settings.scaler_fields(name, state.get(name, {}))
+        return {name: shorten(text) for name, text in fields.items()}
+
+    # ----------------------------------------------------------------------- resuming
+    def resume(self, state: dict[str, Any], source: str, *, use_script_settings: bool) -> list[str]:
+        """Load a checkpoint like ``load()``, and report settings that the script has changed since.
+
+        Args:
+            state: The checkpoint's state.
+            source: Where the state comes from, for messages.
+            use_script_settings: Whether to apply the script's settings instead of the checkpoint's. Progress,
+                such as momentum and the position in the schedule, is kept in both cases.
+
+        Returns:
+            Warnings to log. The list is empty if the script is unchanged.
+
+        Raises:
+            ConfigError: If the state does not fit the parts, or the script's schedule cannot be applied.
+        """
+        script = self._script_fields
+        recorded = state.get(METADATA_KEY, {}).get("settings", {})
+        replaced = [name for name, kind in self._classes.items() if recorded.get(name, kind) != shorten(kind)]
+        # With the script's settings, a scheduler of another class takes only its position from the state.
+        skipped = [
+            name for name in replaced if use_script_settings and isinstance(self.parts[name], LRScheduler)
+        ]
+        self.load({name: value for name, value in state.items() if name not in skipped}, source)
+        saved = self._fields_in_effect
+        changed = [name for name, text in script.items() if saved.get(name, text) != text]
+        overridden = [name for name in changed if name in self._overridable]
+        lines = [
+            f"{name} is {script[name]} in the script, but {source} was trained with {saved[name]}. Its saved "
+            "state was loaded anyway and may not fit."
+            for name in replaced
+            if name not in skipped
+        ]
+        lines += [
+            f"{name} is {script[name]} in the script, but {source} began with {saved[name]}. All of its "
+            "parameter groups were restored."
+            for name in changed
+            if name.endswith(" group count") and int(script[name]) < int(saved[name])
+        ]
+        if use_script_settings:
+            functions = [
+                name for name in changed if any(name in each.functions for each in self._setups.values())
+            ]
+            applied = skipped + overridden + functions
+            self._apply_script_settings(set(applied), state, source)
+            self._fields_in_effect = script
+            if applied:
+                listed = _join([f"{name} is now {script[name]} instead of {saved[name]}" for name in applied])
+                lines.append(f"Applied the script's settings to {source}: {listed}.")
+            return lines
+        self._fields_in_effect = script | {name: saved[name] for name in overridden + replaced}
+        if overridden:
+            listed = _join(
+                [
+                    f"{name} is {script[name]} in the script, but {saved[name]} in the checkpoint"
+                    for name in overridden
+                ]
+            )
+            lines.append(
+                f"Training continues with the settings of {source}, which differ from the script's: "
+                f'{listed}. To apply the script\'s settings, pass resume_settings="script" to Team.'
+            )
+        return lines
+
+    def _apply_script_settings(self, changed: set[str], state: dict[str, Any], source: str) -> None:
+        for name, setup in self._setups.items():
+            try:
+                setup.apply(self.parts[name], changed, self._fields_in_effect, state)
+            except (ArithmeticError, LookupError, ValueError) as error:
+                raise ConfigError(
+                    f"Cannot apply the script's settings to {source}: the schedule of {name} fails before it "
+                    f"reaches the saved position ({error}). Lengthen the schedule, or remove resume_settings."
+                ) from error
+        for name, scaler in self._scalers().items():
+            for option in settings.SCALER_OPTIONS:
+                if f"{name}.{option}" in changed:
+                    value = float(self._script_fields[f"{name}.{option}"])
+                    getattr(scaler, f"set_{option}")(int(value) if option == "growth_interval" else value)
+
+
+def _join(clauses: list[str]) -> str:
+    hidden = len(clauses) - _MAX_REPORTED_FIELDS
+    return "; ".join(clauses[:_MAX_REPORTED_FIELDS]) + (f"; and {hidden} more" if hidden > 0 else "")
+
+
+@contextmanager
+def _reporting_mismatch(source: str, name: str) -> Iterator[None]:
+    try:
+        yield
+    except ConfigError:
+        raise
+    except (RuntimeError, ValueError, LookupError, TypeError) as error:
+        raise ConfigError(
+            f"Cannot load {source}: it is from a different training run, and its {name} does not "
+            f"match: {error}"
+        ) from None
+
+
+def _fit_model_state(model: nn.Module, saved: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return ``saved`` with this model's names, which depend on which submodules are compiled.
+
+    Raises:
+        ValueError: If the tensors do not fit. torch notices that only after it has copied the others.
+    """
+    if not isinstance(saved, Mapping):
+        raise ValueError(f"It is a {type(saved).__name__} instead of a state dict.")
+    own = model.state_dict()
+    if own.keys() != saved.keys():
+        names = {plain_name(name): name for name in own}
+        renamed: Any = OrderedDict((names.get(plain_name(name), name), each) for name, each in saved.items())
+        if renamed.keys() == own.keys():
+            renamed._metadata = getattr(own, "_metadata", None)
+            saved = renamed
+    if any(map(_has_loading_code, model.modules())):
+        return saved
+    for name in sorted(own.keys() ^ saved.keys()):
+        if not name.endswith("num_batches_tracked"):  # batch norm accepts older states without it
+            raise ValueError(f"{name} exists only in {'the script' if name in own else 'the saved state'}.")
+    for name, each in saved.items():
+        shape = getattr(own.get(name), "shape", None)
+        if shape and torch.is_tensor(each) and each.shape != shape:
+            raise ValueError(f"{name} has shape {list(each.shape)} instead of {list(shape)}.")
+    return saved
+
+
+def _has_loading_code(module: nn.Module) -> bool:
+    """Return whether a module may accept a state dict with other names or shapes than its own."""
+    standard = (nn.Module._load_from_state_dict, _NormBase._load_from_state_dict)
+    return (
+        type(module)._load_from_state_dict not in standard
+        or type(module).load_state_dict is not nn.Module.load_state_dict
+        or bool(module._load_state_dict_pre_hooks or module._load_state_dict_post_hooks)
+    )
