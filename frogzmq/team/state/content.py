@@ -1,11 +1,13 @@
-"""A team's state dicts, and those by content: a manifest, and chunks named by their digests. No pickle.
+"""Content-addressed training state: a manifest, and chunks of tensor data that are named by their digests.
 
-A manifest's tree is JSON in which everything but None, booleans, integers and strings is ``[kind, value]``;
-tensors are numbers in the manifest's list.
+Pickle is not used. A manifest's *tree* describes the structure of the state in JSON. None, booleans, integers
+and strings are stored as they are, and every other value as ``[kind, value]``. A tensor is stored as its
+index in the manifest's list of tensors.
 """
 
 from __future__ import annotations
 
+import copy
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
@@ -20,9 +22,16 @@ from frogzmq.errors import ConfigError, WireError
 from frogzmq.team.schedule import name_of
 from frogzmq.wire.team import STATE_CHUNK_BYTES, Position, StateManifest, TensorEntry
 
+METADATA_KEY = "frogzmq"
+"""Reserved top-level key of a state, for parameter names and settings. Format-1 and DiLoCo states lack it."""
+
 
 def encode(value: Any, tensors: list[torch.Tensor], where: str) -> Any:
-    """The tree of ``value``; its tensors are appended. ``ConfigError`` names what cannot be handed over."""
+    """Return the tree of ``value``, and append its tensors to ``tensors``.
+
+    Raises:
+        ConfigError: If ``value`` contains an unsupported type. ``where`` names ``value`` in the message.
+    """
     if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufc":
         kind = "array" if isinstance(value, np.ndarray) else "scalar"
         return [kind, encode(torch.from_numpy(np.array(value)), tensors, where)]
@@ -42,7 +51,7 @@ def encode(value: Any, tensors: list[torch.Tensor], where: str) -> Any:
         items = [encode(item, tensors, f"{where}[{index}]") for index, item in enumerate(value)]
         return ["list" if isinstance(value, list) else "tuple", items]
     if isinstance(value, Mapping):
-        if hasattr(value, "_metadata"):  # versions of a model's layers
+        if hasattr(value, "_metadata"):  # a module's state dict records the versions of its layers
             return ["module", encode([dict(value), value._metadata], tensors, where)]
         pairs = [[encode(each, tensors, f"{where}[{pair[0]!r}]") for each in pair] for pair in value.items()]
         return ["counter" if isinstance(value, Counter) else "dict", pairs]
@@ -53,7 +62,11 @@ def encode(value: Any, tensors: list[torch.Tensor], where: str) -> Any:
 
 
 def decode(tree: Any, tensors: list[torch.Tensor]) -> Any:
-    """What ``encode`` was given; ``WireError`` where that is no such tree."""
+    """Rebuild the value that ``encode`` turned into ``tree`` and ``tensors``.
+
+    Raises:
+        WireError: If the tree is malformed.
+    """
 
     def module(items: dict[str, Any], metadata: Any) -> Any:
         state: Any = OrderedDict(items)
@@ -82,15 +95,17 @@ def decode(tree: Any, tensors: list[torch.Tensor]) -> Any:
     except (LookupError, TypeError, ValueError, AttributeError) as error:
         raise WireError(f"The team's training state is malformed: {error!r}.") from None
     finally:
-        kinds.clear()  # its circle of references would keep the tensors until the next collection
+        kinds.clear()  # break the reference cycle, which would keep the tensors alive until the next GC
 
 
 class StateChunk(NamedTuple):
+    """Up to ``STATE_CHUNK_BYTES`` of one tensor's data."""
+
     data: Bytes
-    dtype: str  # floats travel packed
+    dtype: str  # lets the transport compress floating-point data
 
 
-def _chunks(tensor: torch.Tensor) -> Iterator[StateChunk]:
+def _split_into_chunks(tensor: torch.Tensor) -> Iterator[StateChunk]:
     data = as_bytes(tensor)
     dtype = dtype_name(tensor)
     return (
@@ -98,10 +113,18 @@ def _chunks(tensor: torch.Tensor) -> Iterator[StateChunk]:
     )
 
 
-class Content:
-    """A state, or a step's outcome, that never changes. It is hashed only when somebody asks for that.
+def _without_metadata(value: Any) -> Any:
+    """Return a shallow copy of ``value`` without ``METADATA_KEY``, or ``value`` if it lacks the key."""
+    if isinstance(value, dict) and METADATA_KEY in value:
+        value = copy.copy(value)
+        del value[METADATA_KEY]
+    return value
 
-    The tensors in ``value`` are contiguous, on the CPU, and nobody else's.
+
+class Content:
+    """An immutable snapshot of a training state, or of a step's result. It is hashed on first use.
+
+    The tensors in ``value`` must be contiguous and on the CPU, and nothing else may modify them.
     """
 
     def __init__(self, position: Position, value: Any) -> None:
@@ -110,6 +133,7 @@ class Content:
 
     @classmethod
     def copy_of(cls, position: Position, value: Any) -> Content:
+        """Take a snapshot of ``value``, copying its tensors to the CPU."""
         tensors: list[torch.Tensor] = []
         tree = encode(value, tensors, "state")
         return cls(position, decode(tree, [host_copy(tensor) for tensor in tensors]))
@@ -117,11 +141,14 @@ class Content:
     @cached_property
     def _hashed(self) -> tuple[StateManifest, dict[str, StateChunk]]:
         tensors: list[torch.Tensor] = []
-        tree = encode(self.value, tensors, "state")
+        value = _without_metadata(self.value)
+        if value is not self.value:  # encode the metadata last, so that it shifts no other tensor's index
+            value[METADATA_KEY] = self.value[METADATA_KEY]
+        tree = encode(value, tensors, "state")
         entries = []
         chunks = dict[str, StateChunk]()
         for tensor in tensors:
-            named = [(digest_chunk(chunk.data).hex(), chunk) for chunk in _chunks(tensor)]
+            named = [(digest_chunk(chunk.data).hex(), chunk) for chunk in _split_into_chunks(tensor)]
             digests = [digest for digest, _ in named]
             entries.append(TensorEntry(dtype=dtype_name(tensor), shape=list(tensor.shape), chunks=digests))
             chunks.update(named)
@@ -136,47 +163,55 @@ class Content:
         return self._hashed[1]
 
     def sealed(self) -> Position:
-        """Its position, with a lineage that only the same bytes have."""
-        digests = [entry.chunks for entry in self.manifest.tensors]
-        lineage = name_of(self.position.step, self.manifest.tree, digests)
+        """Return the position, with a digest of the state as its lineage. ``METADATA_KEY`` is ignored."""
+        tensors: list[torch.Tensor] = []
+        tree = encode(_without_metadata(self.value), tensors, "state")
+        digests = [entry.chunks for entry in self.manifest.tensors[: len(tensors)]]
+        lineage = name_of(self.position.step, tree, digests)
         return self.position.model_copy(update={"lineage": lineage, "sealed": True})
 
 
 class Assembly:
-    """Contents that are being put together. ``missing``: where each chunk belongs that has yet to come."""
+    """Rebuilds snapshots from their manifests, one chunk at a time.
+
+    Attributes:
+        missing: For the digest of each chunk that is still needed, the tensor memory that it will fill.
+        found: The data of each chunk that has been received, by digest.
+    """
 
     def __init__(self, manifests: list[StateManifest]) -> None:
         self.missing: dict[str, list[Bytes]] = {}
         self.found: dict[str, Bytes] = {}
-        self._parts = [(manifest, list(map(self._room, manifest.tensors))) for manifest in manifests]
+        self._snapshots = [(manifest, list(map(self._allocate, manifest.tensors))) for manifest in manifests]
 
-    def _room(self, entry: TensorEntry) -> torch.Tensor:
+    def _allocate(self, entry: TensorEntry) -> torch.Tensor:
         tensor = torch.empty(entry.shape, dtype=getattr(torch, entry.dtype), device="cpu")
-        for digest, chunk in zip(entry.chunks, _chunks(tensor), strict=True):
+        for digest, chunk in zip(entry.chunks, _split_into_chunks(tensor), strict=True):
             self.missing.setdefault(digest, []).append(chunk.data)
         return tensor
 
     @property
     def missing_bytes(self) -> int:
-        return sum(len(places[0]) for places in self.missing.values())
+        return sum(len(targets[0]) for targets in self.missing.values())
 
     def put(self, digest: str, data: Bytes) -> bool:
-        """Take a missing chunk; False where these are not its bytes."""
-        places = self.missing[digest]
-        if any(len(place) != len(data) for place in places) or digest_chunk(data).hex() != digest:
+        """Copy a missing chunk into its tensors. Return False if ``data`` does not match ``digest``."""
+        targets = self.missing[digest]
+        if any(len(target) != len(data) for target in targets) or digest_chunk(data).hex() != digest:
             return False
-        for place in places:
-            np.copyto(place, data)
+        for target in targets:
+            np.copyto(target, data)
         self.found[digest] = self.missing.pop(digest)[0]
         return True
 
-    def fill(self, look_up: Callable[[str], Bytes | None]) -> None:
-        """Take what is at hand."""
+    def fill(self, read_chunk: Callable[[str], Bytes | None]) -> None:
+        """Add every missing chunk that ``read_chunk`` can supply."""
         for digest in list(self.missing):
-            data = look_up(digest)
+            data = read_chunk(digest)
             if data is not None:
                 self.put(digest, data)
 
     def contents(self) -> list[Content]:
+        """Return the snapshots, in the order of the manifests. No chunk may be missing."""
         assert not self.missing
-        return [Content(each.position, decode(each.tree, tensors)) for each, tensors in self._parts]
+        return [Content(each.position, decode(each.tree, tensors)) for each, tensors in self._snapshots]
