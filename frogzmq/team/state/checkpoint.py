@@ -1,42 +1,34 @@
-"""A team's state on this machine's disk, by content: ``chunks/DIGEST``, and manifests ``step-N.json``.
+"""``Checkpoint``: decides when a team's state is saved, and reports saves that fail.
 
-Chunks reach the disk before the manifest that names them, and the one before stays, so a power cut at any
-moment leaves a whole state.
+The files are managed by ``checkpoint_files``, and the writer thread by ``checkpoint_thread``.
 """
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import os
 import re
-import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from pathlib import Path
-from typing import TYPE_CHECKING
-
-import numpy as np
-from pydantic import ValidationError
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
 
 from frogzmq.backend.tensors import Bytes
 from frogzmq.config import environment
-from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, IntegrityError
-from frogzmq.files import describe_os_error, expand_path, write_atomic
-from frogzmq.team.state.content import Assembly, Content
-from frogzmq.wire.team import StateManifest
+from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
+from frogzmq.files import expand_path
+from frogzmq.team.state.checkpoint_files import DISK_TIMEOUT_S, CheckpointFiles
+from frogzmq.team.state.checkpoint_thread import BackgroundWriter
+from frogzmq.team.state.content import Content
+from frogzmq.team.state.finite import FiniteCheck
 
 if TYPE_CHECKING:
     from frogzmq.team.state.dcp import CheckpointReader, CheckpointWriter
 
 logger = logging.getLogger("frogzmq")
 
-KEPT = 2
-DEFAULT_S = 60.0
-DISK_S = 600.0  # for one writing, by this process or another that shares the folder
-_MANIFEST = re.compile(r"step-\d{12}\.json")
-_CHUNK = re.compile(r"[0-9a-f]{64}")
+DEFAULT_INTERVAL_S = 60.0
+REPEAT_ERROR_INTERVAL_S = 600.0  # a failure that persists is logged again this often
 
 
 class Checkpoint:
@@ -44,6 +36,10 @@ class Checkpoint:
 
     Checkpoints are written in the background, and once more when training ends. Only the chunks that changed
     are written. The two newest checkpoints are kept, and the older one is used if the newer one is damaged.
+    Training never waits for the disk: if the disk cannot keep up, intermediate checkpoints are skipped.
+
+    A state is not saved if it has NaN or infinity in a tensor that is finite in the newest checkpoint. Like
+    any other failure to save, this is logged and does not stop training.
 
     No shared file system is needed: each machine uses its own disk, and processes on one machine can share a
     directory. After a restart, the team continues from the most advanced checkpoint of any member.
@@ -56,6 +52,12 @@ class Checkpoint:
         steps: Save every this many steps. With DiLoCo, this counts exchanges.
         seconds: Save every this many seconds. Defaults to 60 unless `steps` is given. If both are given,
             either one triggers a save.
+
+    Attributes:
+        error: Why the last save failed, or why the directory cannot be written. Empty after a successful
+            save.
+        on_error: A function that is called with `error` after each failure, and with an empty string when
+            the failure clears. It may be called from any thread. `Team` sets it.
 
     Raises:
         ConfigError: If `steps` or `seconds` is not positive, or if `folder` uses a variable that is not set.
@@ -77,16 +79,26 @@ class Checkpoint:
                 )
         self.folder = expand_path(os.fspath(folder), environment(), "checkpoint").absolute()
         self.steps = steps
-        self.seconds = seconds or (None if steps else DEFAULT_S)
-        self._chunks = self.folder / "chunks"
-        self._verified: set[str] = set()  # chunks that this process has written or read whole
-        self._damaged: list[Path] = []  # put aside by the next writing: they would push whole ones out
-        self._writing: threading.Thread | None = None
-        self._step = 0
-        self._at = time.monotonic()
+        self.seconds = seconds or (None if steps else DEFAULT_INTERVAL_S)
+        self._init_process_state()
+
+    def _init_process_state(self) -> None:
+        self.error = ""
+        self.on_error: Callable[[str], None] | None = None
+        self._files = CheckpointFiles(self.folder)
+        self._finite_check = FiniteCheck()
+        self._background = BackgroundWriter(self._save_in_background, DISK_TIMEOUT_S)
+        self._last_step = 0  # of the last snapshot that was loaded or submitted
+        self._last_time = time.monotonic()
+        self._logged_cause = ""
+        self._logged_time = 0.0
 
     def reader(self) -> CheckpointReader:
         """Open the newest intact checkpoint for `torch.distributed.checkpoint.load`.
+
+        The optimizer state can be requested by parameter index, as in `optimizer.state_dict()`, or by
+        parameter name, as in torch's `get_state_dict`. The key `optim` is accepted for `optimizer`, and all
+        keys may be nested under `app`. The directory may be read-only.
 
         Returns:
             The object to pass as `storage_reader`.
@@ -98,13 +110,18 @@ class Checkpoint:
         Example:
             ```python
             import torch.distributed.checkpoint as dcp
+            from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
-            dcp.load({"model": model}, storage_reader=frogzmq.Checkpoint("~/runs/digits").reader())
+            model_state, optimizer_state = get_state_dict(model, optimizer)
+            reader = frogzmq.Checkpoint("~/runs/digits").reader()
+            dcp.load({"model": model_state, "optimizer": optimizer_state}, storage_reader=reader)
+            set_state_dict(model, optimizer, model_state_dict=model_state, optim_state_dict=optimizer_state)
             ```
         """
         from frogzmq.team.state.dcp import CheckpointReader
 
-        content = self.load() if self.folder.is_dir() else None
+        self.wait()
+        content = CheckpointFiles(self.folder).load() if self.folder.is_dir() else None
         if content is None:
             raise ConfigError(
                 f"There is no checkpoint in {self.folder}. Pass the directory that the Team saved to."
@@ -114,7 +131,8 @@ class Checkpoint:
     def writer(self) -> CheckpointWriter:
         """Let `torch.distributed.checkpoint.save` write a state that a new team starts from at step 0.
 
-        Start the machine that has this checkpoint before the others.
+        Start the machine that has this checkpoint before the others. The state may have any of the forms
+        that `reader` accepts.
 
         Returns:
             The object to pass as `storage_writer`.
@@ -132,164 +150,124 @@ class Checkpoint:
         """
         from frogzmq.team.state.dcp import CheckpointWriter
 
-        if self._manifests():
+        if self.folder.is_dir() and self._files.manifest_paths():
             raise ConfigError(f"{self.folder} already contains a checkpoint. Write to a new directory.")
         return CheckpointWriter(self.save)
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Pickle only the settings. Everything else belongs to one process."""
+        return {"folder": self.folder, "steps": self.steps, "seconds": self.seconds}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self._init_process_state()
+
     # ------------------------------------------------------------------------------ reading
     def load(self) -> Content | None:
-        """Load the newest intact checkpoint for a `Team`. In your own code, use `reader`.
+        """Load the newest intact checkpoint to start a training run. In your own code, use `reader`.
+
+        If the directory exists but cannot be written, loading still works, and `error` is set.
 
         Returns:
             The state and its position in the training run, or `None` if there is no checkpoint.
 
         Raises:
+            ConfigError: If the directory cannot be created or read.
             IntegrityError: If all checkpoints in the directory are damaged.
         """
-        with self._locked():
-            paths = self._manifests()
-            for path in paths:
-                manifest = _read(path)
-                if manifest is not None:
-                    assembly = Assembly([manifest])
-                    assembly.fill(self.chunk)
-                    if not assembly.missing:
-                        self._verified = set(assembly.found)
-                        self._step = manifest.position.step
-                        return assembly.contents()[0]
-                self._damaged.append(path)
-                logger.warning("Skipping the checkpoint %s. It is damaged or from a newer release.", path)
-        if paths:
-            raise IntegrityError(
-                f"All checkpoints in {self.folder} are damaged. First start another machine that has an "
-                "intact checkpoint, or move the directory away to start from scratch."
-            )
-        return None
+        self.wait()
+        self._last_step = 0
+        self._last_time = time.monotonic()
+        self._logged_cause = ""
+        self._set_error(self._files.prepare())
+        content = self._files.load()
+        if content is not None:
+            self._last_step = content.position.step
+        return content
 
     def chunk(self, digest: str) -> Bytes | None:
         """Read the chunk with this digest, unverified, or return `None` if it is missing. Used by `Team`."""
-        try:
-            return np.fromfile(self._chunks / digest, np.uint8)
-        except OSError:
-            return None
-
-    def _manifests(self) -> list[Path]:
-        return sorted(
-            (path for path in self.folder.glob("*") if _MANIFEST.fullmatch(path.name)), reverse=True
-        )
+        return self._files.read_chunk(digest)
 
     # ------------------------------------------------------------------------------ writing
+    def allow_infinities(self, initial_state: Any) -> None:
+        """Let the tensors that contain infinities in `initial_state` do so at any time. Used by `Team`.
+
+        Without this, a running minimum that is reset to infinity would look as if training had diverged.
+        """
+        self._finite_check.allow_infinities(initial_state)
+
     def is_due(self, step: int) -> bool:
-        """Return whether the step or time interval has passed since the last save. Used by `Team`."""
-        if self.steps and step // self.steps > self._step // self.steps:
+        """Return whether the state at `step` should be saved. Used by `Team`.
+
+        A save is due when the step or time interval has passed, and after a rollback to before the last save.
+        A save that is due only by time is postponed until the current write has finished.
+        """
+        if step < self._last_step or (self.steps and step // self.steps > self._last_step // self.steps):
             return True
-        return self.seconds is not None and step != self._step and time.monotonic() - self._at >= self.seconds
+        if self.seconds is None or step == self._last_step or self._background.busy:
+            return False
+        return time.monotonic() - self._last_time >= self.seconds
 
     def save_behind(self, content: Content) -> None:
-        """Wait for the previous save, then save `content` in the background. Used by `Team`.
+        """Save `content` in the background, without blocking. Used by `Team`.
 
-        A failure, such as a full disk, is logged and does not stop training.
+        If a write is in progress, `content` is written next, and replaces any snapshot that was waiting. A
+        failure, such as a full disk, sets `error` and does not stop training. This method is safe to call
+        from a signal handler.
         """
-
-        def write() -> None:
-            try:
-                self.save(content)
-            except FrogError as error:
-                logger.warning("Could not save the checkpoint for step %d: %s", content.position.step, error)
-
-        self.wait()
-        self._step = content.position.step
-        self._at = time.monotonic()
-        self._writing = threading.Thread(target=write, name="frogzmq-checkpoint", daemon=True)
-        self._writing.start()
+        self._last_step = content.position.step
+        self._last_time = time.monotonic()
+        self._background.submit(content)
 
     def wait(self) -> None:
-        """Wait for a background save to finish.
+        """Wait for all background saves to finish. Check `error` to see whether the last one succeeded.
 
         Raises:
-            DeadlineExceeded: If it is still running after 10 minutes.
+            DeadlineExceeded: If they are still running after 10 minutes.
         """
-        if self._writing is not None:
-            self._writing.join(DISK_S)
-            if self._writing.is_alive():
-                raise DeadlineExceeded(
-                    f"Writing a checkpoint to {self.folder} did not finish in {DISK_S:g} s. Check that disk."
-                )
+        if not self._background.wait(DISK_TIMEOUT_S):
+            text = (
+                f"Writing a checkpoint to {self.folder} did not finish in {DISK_TIMEOUT_S:g} s. "
+                "Check that disk."
+            )
+            self._set_error(text)
+            raise DeadlineExceeded(text)
 
     def save(self, content: Content) -> None:
-        """Write the new chunks of `content`, then its manifest, and prune old checkpoints. Used by `Team`."""
-        text = content.manifest.model_dump_json()
-        path = self.folder / f"step-{content.position.step:012}.json"
-        with self._locked():
-            try:
-                new = [
-                    digest for digest, chunk in content.chunks.items() if not self._has(digest, chunk.data)
-                ]
-                for digest in new:
-                    (self._chunks / digest).write_bytes(content.chunks[digest].data.data)
-                for digest in {*new, *(content.chunks.keys() - self._verified)}:
-                    _sync(self._chunks / digest)
-                _sync(self._chunks)
-                while self._damaged:
-                    with suppress(FileNotFoundError):
-                        damaged = self._damaged.pop()
-                        damaged.replace(damaged.with_suffix(".damaged"))
-                write_atomic(path, text, "checkpoint")
-                _sync(self.folder)
-                self._verified = set(content.chunks)
-            finally:
-                self._prune()
+        """Write the new chunks of `content`, then its manifest, and prune old checkpoints. Used by `Team`.
 
-    def _has(self, digest: str, data: Bytes) -> bool:
-        if digest in self._verified:
-            return (self._chunks / digest).exists()
-        found = self.chunk(digest)
-        return found is not None and np.array_equal(found, data)
-
-    def _prune(self) -> None:
-        paths = self._manifests()
-        for path in paths[KEPT:]:
-            path.unlink()
-        kept = filter(None, map(_read, paths[:KEPT]))
-        needed = {digest for manifest in kept for entry in manifest.tensors for digest in entry.chunks}
-        for path in self._chunks.iterdir():
-            if _CHUNK.fullmatch(path.name) and path.name not in needed:
-                path.unlink()
-
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        """Have the folder alone. A record lock: a loader's forked workers would inherit ``flock``'s."""
+        Raises:
+            ConfigError: If the directory cannot be written.
+            IntegrityError: If `content` has NaN or infinity in a tensor that is finite on disk.
+        """
         try:
-            self._chunks.mkdir(parents=True, exist_ok=True)
-            with open(self.folder / "lock", "ab") as lock:
-                until = time.monotonic() + DISK_S
-                while True:
-                    with suppress(BlockingIOError, PermissionError):
-                        fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                        break
-                    if time.monotonic() > until:
-                        raise DeadlineExceeded(
-                            f"Another process has held the checkpoint lock {lock.name} for {DISK_S:g} s. "
-                            "End that process."
-                        )
-                    time.sleep(0.02)
-                yield
-        except OSError as error:
-            raise ConfigError(
-                f"Cannot store checkpoints in {self.folder}: {describe_os_error(error, self.folder)}."
-            ) from None
+            self._files.save(content, self._finite_check.check)
+        except Exception as error:
+            reason = str(error) if isinstance(error, FrogError) else f"{type(error).__name__}: {error}"
+            self._set_error(f"Could not save the checkpoint for step {content.position.step}: {reason}")
+            raise
+        self._set_error("")
 
+    def _save_in_background(self, content: Content) -> None:
+        with suppress(Exception):  # ``save`` has reported it
+            self.save(content)
 
-def _read(path: Path) -> StateManifest | None:
-    try:
-        return StateManifest.model_validate_json(path.read_bytes())
-    except ValidationError:
-        return None
-
-
-def _sync(path: Path) -> None:
-    fd = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
+    def _set_error(self, text: str) -> None:
+        """Publish the outcome of a save. A failure is logged unless the same one was logged recently."""
+        previous = self.error
+        self.error = text
+        cause = re.sub(r"\d+", "", text)  # steps and free bytes change from one save to the next
+        now = time.monotonic()
+        if text and (cause != self._logged_cause or now - self._logged_time >= REPEAT_ERROR_INTERVAL_S):
+            logger.warning("%s", text)
+            self._logged_time = now
+        elif previous and not text:
+            logger.info("Checkpoints can be saved to %s again.", self.folder)
+        self._logged_cause = cause
+        callback = self.on_error
+        if callback is not None and (text or previous):
+            try:
+                callback(text)
+            except Exception:
+                logger.exception("The on_error callback of the checkpoint in %s failed.", self.folder)

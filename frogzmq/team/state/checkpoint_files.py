@@ -1,0 +1,334 @@
+"""The files in a checkpoint directory.
+
+``chunks/DIGEST``       tensor data, shared by all checkpoints that contain it
+``step-N.json``         the manifest of the checkpoint for step N
+``step-N.superseded``   a manifest from before a rollback, kept with its chunks until training reaches step N
+``step-N.damaged``      a manifest that could not be loaded
+``lock``                serializes the processes that share the directory
+
+Chunks reach the disk before the manifest that names them, and the previous checkpoint is kept. A power
+failure at any moment therefore leaves a complete checkpoint.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import logging
+import os
+import re
+import tempfile
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import numpy as np
+from pydantic import ValidationError
+
+from frogzmq import forks
+from frogzmq.backend.tensors import Bytes
+from frogzmq.errors import ConfigError, DeadlineExceeded, IntegrityError
+from frogzmq.files import describe_os_error, write_atomic
+from frogzmq.team.state.content import Assembly, Content
+from frogzmq.team.state.finite import ChunkReader
+from frogzmq.wire.team import StateManifest
+
+logger = logging.getLogger("frogzmq")
+
+KEPT_CHECKPOINTS = 2
+DISK_TIMEOUT_S = 600.0  # for one save, by this process or by another that shares the directory
+LOCK_POLL_INTERVAL_S = 0.02
+CONCURRENT_WRITES = 32  # the threads mostly wait for fsync, which file systems can batch
+LOAD_ATTEMPTS = 5
+_MANIFEST_STEM = re.compile(r"step-\d{12}")
+_CHUNK_NAME = re.compile(r"[0-9a-f]{64}")
+_UNSUPPORTED_ERRNOS = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS)
+_NO_DIRECTORY_SYNC_ERRNOS = (*_UNSUPPORTED_ERRNOS, errno.EBADF, errno.EACCES)  # CIFS, 9p and FUSE
+_NO_LOCK_ERRNOS = (*_UNSUPPORTED_ERRNOS, errno.ENOLCK)
+
+_thread_locks: dict[str, threading.Lock] = {}  # by directory; a record lock excludes only other processes
+
+
+class CheckpointFiles:
+    """Loads, saves and prunes the checkpoints in one directory."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._chunk_directory = directory / "chunks"
+        self._verified: set[str] = set()  # chunks that this process has written, or read and found intact
+        self._damaged: dict[Path, bytes] = {}  # renamed by the next save, or they would evict intact ones
+        self._last_step = 0  # of the last checkpoint that this object loaded or saved
+
+    def prepare(self) -> str:
+        """Create the directory if needed. Return why it cannot be written, or "" if it can.
+
+        Raises:
+            ConfigError: If the path cannot hold checkpoints at all.
+        """
+        try:
+            self._chunk_directory.mkdir(parents=True, exist_ok=True)
+            for directory in (self._directory, self._chunk_directory):
+                tempfile.TemporaryFile(dir=directory).close()
+        except OSError as error:
+            if isinstance(error, FileExistsError) or not os.path.isdir(self._directory):
+                raise self._cannot("store", error) from None
+            return f"{self._cannot('store', error)} Training progress will not be saved on this machine."
+        return ""
+
+    def _cannot(self, verb: str, error: OSError) -> ConfigError:
+        reason = describe_os_error(error, self._directory)
+        return ConfigError(f"Cannot {verb} checkpoints in {self._directory}: {reason}.")
+
+    # ------------------------------------------------------------------------------ reading
+    def manifest_paths(self, suffix: str = ".json") -> list[Path]:
+        """Return the paths of the manifests, highest step first."""
+        try:
+            paths = [path for path in self._directory.iterdir() if _MANIFEST_STEM.fullmatch(path.stem)]
+        except OSError as error:
+            raise self._cannot("read", error) from None
+        return sorted((path for path in paths if path.suffix == suffix), reverse=True)
+
+    def read_chunk(self, digest: str) -> Bytes | None:
+        try:
+            return np.fromfile(self._chunk_directory / digest, np.uint8)
+        except OSError:
+            return None
+
+    def load(self) -> Content | None:
+        """Load the newest intact checkpoint, or return None if there is none. Needs no write access."""
+        with ExitStack() as stack:
+            with suppress(OSError):
+                stack.enter_context(self._locked())
+            try:
+                # Without the lock, a concurrent save can prune a checkpoint while it is being read.
+                for _ in range(LOAD_ATTEMPTS):
+                    manifests = self._read_manifests()
+                    content = self._load_newest(manifests)
+                    if not self._damaged or manifests == self._read_manifests():
+                        break
+            except OSError as error:
+                raise self._cannot("read", error) from None
+        for path in self._damaged:
+            logger.warning("Skipping the checkpoint %s. It is damaged or from a newer release.", path)
+        if content is None and self._damaged:
+            raise IntegrityError(
+                f"All checkpoints in {self._directory} are damaged. First start another machine that has an "
+                "intact checkpoint, or move the directory away to start from scratch."
+            )
+        return content
+
+    def _read_manifests(self, suffix: str = ".json") -> dict[Path, bytes]:
+        manifests = {}
+        for path in self.manifest_paths(suffix):
+            with suppress(FileNotFoundError):
+                manifests[path] = path.read_bytes()
+        return manifests
+
+    def _load_newest(self, manifests: dict[Path, bytes]) -> Content | None:
+        self._verified = set()
+        self._damaged = {}
+        self._last_step = 0
+        for path, text in manifests.items():
+            for manifest in _parse([text]):
+                assembly = Assembly([manifest])
+                assembly.fill(self.read_chunk)
+                if not assembly.missing:
+                    self._verified = set(assembly.found)
+                    self._last_step = manifest.position.step
+                    return assembly.contents()[0]
+            self._damaged[path] = text
+        return None
+
+    # ------------------------------------------------------------------------------ writing
+    def save(
+        self, content: Content, check: Callable[[Content, list[StateManifest], ChunkReader], None]
+    ) -> None:
+        """Write ``content``, unless ``check`` raises an error when given the existing manifests."""
+        step = content.position.step
+        text = content.manifest.model_dump_json()
+        path = self._directory / f"step-{step:012}.json"
+        try:
+            self._chunk_directory.mkdir(parents=True, exist_ok=True)
+            with self._locked() as exclusive:
+                existing = self._read_manifests()
+                # Another process may have replaced a damaged manifest since it was loaded.
+                damaged = [each for each in existing if existing[each] == self._damaged.get(each)]
+                intact = _parse(existing[each] for each in existing if each not in damaged)
+                check(content, intact, self.read_chunk)
+                try:
+                    _run_concurrently(
+                        lambda name: self._store(name, content.chunks[name].data), content.chunks
+                    )
+                    _sync_directory(self._chunk_directory)
+                    for each in damaged:
+                        with suppress(FileNotFoundError):
+                            each.replace(each.with_suffix(".damaged"))
+                    self._damaged = {}
+                    write_atomic(path, text, "checkpoint")
+                    if step < self._last_step:
+                        self._supersede_after(path)
+                    _sync_directory(self._directory)
+                except Exception:
+                    if exclusive:
+                        with suppress(OSError, ConfigError):  # free the space that the partial save took
+                            self._prune_chunks(None)
+                    raise
+                self._verified = set(content.chunks)
+                self._last_step = step
+                self._prune_manifests(path)
+                self._prune_chunks(None if exclusive else _digests(intact))
+        except OSError as error:
+            raise self._cannot("store", error) from None
+
+    def _store(self, digest: str, data: Bytes) -> None:
+        """Make sure that a chunk is intact on disk. Called from several threads."""
+        path = self._chunk_directory / digest
+        if digest in self._verified and path.exists():
+            return
+        found = self.read_chunk(digest)
+        if found is not None and np.array_equal(found, data):
+            _sync(path)  # the process that wrote it may have crashed before its own fsync
+            return
+        # Truncate last: without file locks, another process may have written the same bytes in the meantime.
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o666), "wb") as file:
+            file.write(data.data)
+            file.truncate()
+            os.fsync(file.fileno())
+
+    def _supersede_after(self, saved: Path) -> None:
+        """After a rollback, set aside the later checkpoints, so that a restart does not resume from them."""
+        for path in self.manifest_paths():
+            if path > saved:
+                with suppress(FileNotFoundError):
+                    renamed = path.replace(path.with_suffix(".superseded"))
+                    logger.warning(
+                        "Training was rolled back to before the checkpoint %s, which is now named %s. It is "
+                        "deleted when training reaches that step again. To use it, restore its name.",
+                        path,
+                        renamed.name,
+                    )
+
+    def _prune_manifests(self, saved: Path) -> None:
+        for path in self.manifest_paths()[KEPT_CHECKPOINTS:]:
+            if path != saved:  # it is not the newest if another process that shares the directory is ahead
+                path.unlink(missing_ok=True)
+        for rank, path in enumerate(self.manifest_paths(".superseded")):
+            if path.stem <= saved.stem or rank >= KEPT_CHECKPOINTS:
+                path.unlink(missing_ok=True)
+
+    def _prune_chunks(self, previously_used: set[str] | None) -> None:
+        """Delete the chunks that no manifest names.
+
+        Without a file lock, such a chunk may belong to another process's unfinished save. Pass
+        ``previously_used`` in that case. Any other chunk is then deleted only once it is old.
+        """
+        manifests = self._read_manifests() | self._read_manifests(".superseded")
+        needed = _digests(_parse(manifests.values()))
+        for path in self._chunk_directory.iterdir():
+            if not _CHUNK_NAME.fullmatch(path.name) or path.name in needed:
+                continue
+            with suppress(FileNotFoundError):
+                is_safe = previously_used is None or path.name in previously_used
+                if is_safe or time.time() - path.stat().st_mtime > DISK_TIMEOUT_S:
+                    path.unlink()
+
+    @contextmanager
+    def _locked(self) -> Iterator[bool]:
+        """Lock the directory. Yield False if the file system has no locks to exclude other processes."""
+        lock_path = self._directory / "lock"
+        deadline = time.monotonic() + DISK_TIMEOUT_S
+        thread_lock = _thread_locks.setdefault(os.path.realpath(self._directory), forks.lock())
+        if not thread_lock.acquire(timeout=DISK_TIMEOUT_S):
+            raise DeadlineExceeded(
+                f"Another thread has held the checkpoint lock {lock_path} for {DISK_TIMEOUT_S:g} s. "
+                "Check that disk."
+            )
+        try:
+            with open(lock_path, "ab") as file:
+                yield _lock_file(file.fileno(), lock_path, deadline)
+        finally:
+            thread_lock.release()
+
+
+def _lock_file(fd: int, path: Path, deadline: float) -> bool:
+    """Take a record lock, which forked DataLoader workers do not inherit. Return False if unsupported."""
+    while True:
+        try:
+            fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return True
+        except OSError as error:
+            if error.errno in _NO_LOCK_ERRNOS:
+                return False
+            if error.errno not in (errno.EAGAIN, errno.EACCES):
+                raise
+        if time.monotonic() > deadline:
+            raise DeadlineExceeded(
+                f"Another process has held the checkpoint lock {path} for {DISK_TIMEOUT_S:g} s. "
+                "End that process."
+            )
+        time.sleep(LOCK_POLL_INTERVAL_S)
+
+
+def _parse(texts: Iterable[bytes]) -> list[StateManifest]:
+    """Parse manifests, and leave out the invalid ones."""
+    manifests = []
+    for text in texts:
+        with suppress(ValidationError):
+            manifests.append(StateManifest.model_validate_json(text))
+    return manifests
+
+
+def _digests(manifests: list[StateManifest]) -> set[str]:
+    return {digest for manifest in manifests for entry in manifest.tensors for digest in entry.chunks}
+
+
+def _run_concurrently(function: Callable[[str], None], items: Iterable[str]) -> None:
+    """Call ``function`` for every item, and raise the first error after all calls in flight have ended.
+
+    ``ThreadPoolExecutor`` would refuse the work at interpreter exit, when the last checkpoint may be written.
+    """
+    remaining = deque(items)
+    errors: list[Exception] = []
+
+    def work() -> None:
+        while not errors:
+            try:
+                item = remaining.popleft()
+            except IndexError:
+                return
+            try:
+                function(item)
+            except Exception as error:
+                errors.append(error)
+
+    threads: list[threading.Thread] = []
+    with suppress(RuntimeError):  # no more threads can be started, so continue with fewer
+        while len(remaining) > 1 and len(threads) < CONCURRENT_WRITES - 1 and not errors:
+            thread = threading.Thread(target=work, name="frogzmq-checkpoint-chunks", daemon=True)
+            thread.start()
+            threads.append(thread)
+    work()
+    for thread in threads:
+        thread.join()  # ``Checkpoint.wait`` enforces the deadline
+    if errors:
+        del errors[1:]
+        raise errors.pop()  # a reference from the list would keep the snapshot alive through the traceback
+
+
+def _sync(path: Path) -> None:
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+def _sync_directory(path: Path) -> None:
+    try:
+        _sync(path)
+    except OSError as error:
+        if error.errno not in _NO_DIRECTORY_SYNC_ERRNOS:
+            raise
