@@ -1,333 +1,318 @@
-"""One member's way through a training: catch up, step, regroup, end with the same bits as the others.
+"""Drives a member's state machine in a training process: it carries out the tasks and effects.
 
-What a step is, ``steps.py`` says (a mean of gradients) or ``outer/member.py`` (a fragment of DiLoCo).
+What a step computes is defined elsewhere: in ``gradients/`` for averaged gradients, and in ``diloco/``.
 """
 
 from __future__ import annotations
 
 import os
-import time
-from abc import ABC, abstractmethod
-from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
-from typing import Any, Protocol
+from typing import Any, cast
 
 from frogzmq.client.group import GroupHandle
-from frogzmq.client.lifecycle import summarize_error
-from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, IntegrityError, InternalError, Mismatch
+from frogzmq.client.progress import progress
+from frogzmq.errors import DeadlineExceeded, FrogError, InternalError, Mismatch
 from frogzmq.team import schedule
-from frogzmq.team.membership import AllDone, CatchUp, KeepWaiting, TeamMembership, TeamView, dropped_text
-from frogzmq.team.schedule import Spans
-from frogzmq.team.session import LOOK_S, TeamSession, outlive
+from frogzmq.team.protocol import events
+from frogzmq.team.protocol.agreement import Quorum
+from frogzmq.team.protocol.events import Completion, Member, Reply, Request, View
+from frogzmq.team.protocol.machine import EVALUATION_ADVICE, MemberMachine, Rules
+from frogzmq.team.session import POLL_INTERVAL_S, TeamSession, is_recoverable
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.content import Content
-from frogzmq.team.state.transfer import Donor, Fetcher
-from frogzmq.wire.limits import NAME_CHARS, clip
-from frogzmq.wire.messages import TeamPhase
-from frogzmq.wire.team import UNBOUNDED_END, Position
+from frogzmq.team.state.donor import Donor
+from frogzmq.team.state.fetcher import Fetcher
+from frogzmq.team.state.resume import ReplicatedState, find_start
+from frogzmq.wire.messages import StopRequest
+from frogzmq.wire.team import UNBOUNDED_END, Position, Setup
 
-GAINING = 0.75  # whose backlog does not shrink below this part from fetch to fetch has the team wait for it
-# when a member first says what it waits for, and how often then
-NOTE_S = 12.0
-NEXT_NOTE_S = 60.0
-
-
-class ReplicatedState(Protocol):
-    def describe(self) -> str: ...
-    def read(self) -> dict[str, Any]: ...
-    def load(self, state: dict[str, Any], source: str) -> None: ...
+ExchangeFunction = Callable[[View, GroupHandle], Content | None]
+"""Computes a result together with the members of a view, or returns None to leave the view."""
 
 
 @dataclass(frozen=True)
-class TeamSettings:
+class MemberOptions:
+    """The options of ``Team`` that concern membership. ``machines`` is None to accept the team's range."""
+
     job: str
-    machines: tuple[int, int]
-    checkpoint: Checkpoint | None
-    majority: bool
     timeout_s: float
-    ranks: tuple[int, int] | None = None  # see ``TeamMembership``
+    quorum: Quorum
+    machines: tuple[int, int] | None = None
+    checkpoint: Checkpoint | None = None
 
 
-@dataclass
-class Crew:
-    """A view at work."""
+@dataclass(frozen=True)
+class RunPlan:
+    """What a member trains.
 
-    view: TeamView
-    group: GroupHandle
-    weights: list[float]  # the speeds that shares follow
-    held: list[Spans]  # what members brought along, for its first step
-
-
-class TeamMember(ABC):
-    """``began``: the position before the present step; ``position``: after the last one with an outcome.
-
-    ``data`` and ``plan`` say what is trained, and must be equal on all; ``data`` in a checkpoint, too.
+    Attributes:
+        data: Describes the dataset and its order. A checkpoint must have the same description.
+        limits: The maximum numbers of epochs and steps.
+        interrupted: The position of an earlier loop whose state is still in memory.
     """
 
-    def __init__(self, state: ReplicatedState, data: str, plan: str, settings: TeamSettings) -> None:
+    setup: Setup
+    data: str
+    limits: tuple[int, int] = (UNBOUNDED_END, UNBOUNDED_END)
+    interrupted: Position | None = None
+
+
+class TeamMember:
+    """One process's membership in a team. Creating it loads the checkpoint and starts the heartbeats.
+
+    One thread calls ``next_step``, ``step_result`` and ``evaluation_result``, which block. See ``Rules`` for
+    ``is_complete`` and ``background``.
+
+    Attributes:
+        finishers: After the last step, the members that have the final state, with the leader first.
+        on_publish: Called whenever the state has become stable between two steps.
+    """
+
+    def __init__(
+        self,
+        state: ReplicatedState,
+        plan: RunPlan,
+        options: MemberOptions,
+        is_complete: Callable[[Position], bool],
+        *,
+        background: bool = False,
+    ) -> None:
         self._state = state
-        self._data = data
         self._plan = plan
-        self._settings = settings
-        self.began = self.position = Position(data=data)
-        self.held: Spans = []  # samples that it has computed for the present step
-        self.shares: dict[str, int] = {}
-        self.leads = False
-        self._crew: Crew | None = None
-        self._replay: deque[Content] = deque()
-        self._fetched: Content | None = None  # a state to load after this step
-        self._fetched_from: dict[str, Any] = {}  # what its donor's heartbeat says of its last step
-        self._damaged: IntegrityError | None = None  # its own checkpoint: it can join, but not begin
-        self._imported = False  # its checkpoint was written by torch, to begin with
-        self._backlog = UNBOUNDED_END  # steps in the last fetch
-        self._exchange_s = self._stuck_at = 0.0
-        self._trouble = ""  # how the last view broke
-        self._met: set[str] = set()  # the members of that view
+        self._checkpoint = checkpoint = options.checkpoint
+        self._pid = os.getpid()
+        self._start = start = find_start(state, plan.data, checkpoint, plan.interrupted)
+        stopped_with = start.position.stopped_with
+        self.stays_finished = stopped_with is not None and all(
+            limit <= previous for limit, previous in zip(plan.limits, stopped_with, strict=True)
+        )
+        rules = Rules(options.job, is_complete, options.quorum, background)
+        fields = {"timeout_s": options.timeout_s, "machines": options.machines, "imported": start.imported}
+
+        def make_machine(me: Member, now: float) -> MemberMachine:
+            me = Member(me.who, me.beat.model_copy(update=fields))
+            return MemberMachine(me, plan.setup, start.position, rules, now)
+
+        self.session = session = TeamSession(options.job, make_machine)
+        self.machine = session.machine
+        self._donor = Donor(session, start.position, state.read)
+        self._fetcher = Fetcher(session)
+        self._group: GroupHandle | None = None
+        self._saved = start.position  # the position of the last checkpoint
+        self._retried_internal_error = False
+        self.exchange_s = 0.0  # the duration of the last step's transfers
+        self.finishers: list[Member] = []
+        self.on_publish: Callable[[], None] = lambda: None
+        if self.stays_finished:
+            self.notify(events.StopRequested(StopRequest.FINISH, at_once=True))
+        session.start(self._donor.start_requested_transfers)
+        self._report_start()
+
+    def _report_start(self) -> None:
+        session = self.session
+        for text in self._start.messages:
+            session.log(text)
+        if self.stays_finished:
+            session.log("This run was ended by team.stop(). To continue it, raise epochs or steps.")
+        progress.start_run(session.job)
+        if self._checkpoint is not None:
+            self._checkpoint.on_error = self._report_checkpoint_error
+            if self._checkpoint.error:
+                self._report_checkpoint_error(self._checkpoint.error)
 
     @property
-    @abstractmethod
-    def _over(self) -> bool:
-        """Whether the training has had its last step."""
+    def position(self) -> Position:
+        return self.machine.position
 
-    def _enter(self) -> None:
-        settings = self._settings
-        if settings.checkpoint is not None:
-            self._resume(settings.checkpoint)
-        if not self.position.lineage:  # members that were seeded alike have nothing to fetch
-            self.position = Content.copy_of(self.position, self._state.read()).sealed()
-        low, high = settings.machines
-        setup = f"{self._state.describe()} on {self._data}, {self._plan}, nnodes={low}:{high}"
-        rules = partial(
-            TeamMembership, machines=settings.machines, majority=settings.majority, ranks=settings.ranks
-        )
-        self._session = TeamSession(settings.job, clip(setup, NAME_CHARS), rules, settings.timeout_s)
-        self._donor, self._fetcher = (
-            Donor(self._session, self.position, self._state.read),
-            Fetcher(self._session),
-        )
-        self._move(self.position, size=int(self._imported))  # such a state counts before random ones
-        self._session.start(self._donor.look)
-        if self.position.step:
-            self._session.tell(f"Loaded the checkpoint for step {self.position.step}.")
+    @property
+    def has_checkpoint(self) -> bool:
+        return self._checkpoint is not None
 
-    def _resume(self, checkpoint: Checkpoint) -> None:
-        try:
-            content = checkpoint.load()
-        except IntegrityError as error:
-            content = None
-            self._damaged = error
-        if content is None:
-            return
-        state = content.value
-        source = f"the checkpoint in {checkpoint.folder}"
-        if not content.position.data:
-            from frogzmq.team.state.dcp import restore_keys
+    @property
+    def group(self) -> GroupHandle:
+        """The process group of the current view."""
+        assert self._group is not None
+        return self._group
 
-            self._state.load(restore_keys(state, self._state.read()), source)
-            self._imported = True
-        elif content.position.data == self._data:
-            self._state.load(state, source)
-            self.position = content.position
-        else:
-            raise ConfigError(
-                f"Cannot resume from {source}: it was trained on {content.position.data}, but this run uses "
-                f"{self._data}. Use the same data, or a different checkpoint directory."
-            )
+    # --------------------------------------------------------------------------------------- requests
+    def next_step(self) -> events.RunStep | events.ReplayStep | None:
+        """Wait until there is a step to run or to replay. Return None when the run is over."""
+        reply = self._request(events.NextStepRequested(), None)
+        if isinstance(reply, events.Finish):
+            self.finishers = reply.members
+            return None
+        assert isinstance(reply, events.RunStep | events.ReplayStep)
+        return reply
 
-    @contextmanager
-    def _taking_part(self) -> Iterator[None]:
-        """Around all steps: the others hear how they ended."""
-        pid = os.getpid()
-        clean = True
-        why = "it exited its training loop"
-        try:
-            yield
-            why = "done"
-            if self._settings.checkpoint is not None:
-                self._settings.checkpoint.save_behind(self._donor.copy())
-        except (Exception, KeyboardInterrupt) as error:
-            clean = False
-            why = summarize_error(error)
-            raise
-        finally:
-            if os.getpid() == pid:
-                self._exit(clean, why)
+    def step_result(self, request: events.ResultRequested, exchange: ExchangeFunction) -> Content | None:
+        """Return the result of the current step, which the caller must apply, or None if there is none."""
+        return self._result(request, exchange)
 
-    def _exit(self, clean: bool, why: str) -> None:
-        self._session.close(clean, why)
-        self._donor.close()
-        if self._settings.checkpoint is not None:
-            self._settings.checkpoint.wait()
+    def evaluation_result(self, exchange: ExchangeFunction) -> Content | None:
+        """Return the team's result of an evaluation, or None if this member's state is being replaced."""
+        return self._result(events.EvaluationRequested(), exchange)
 
-    def _move(self, position: Position, **more: Any) -> None:
-        self.position = position
-        done = position.sealed and self._over
-        self._session.update(step=position.step, lineage=position.lineage, done=done, **more)
+    def notify(self, event: events.Event) -> None:
+        self._apply(self.session.dispatch(event))
 
-    def _survive(self, error: FrogError) -> None:
-        """Raise what broke a step, unless another view may mend it."""
-        if isinstance(error, InternalError) and not self._trouble:  # it has ended only this view's group
-            self._session.tell(f"Retrying the step after an internal error: {error}")
-        elif not outlive(error):
-            raise error
-        self._trouble = str(error)
+    def view_holds(self) -> bool:
+        with self.session.lock:
+            return self.machine.view_holds() and not self.group.error()
 
-    # ----------------------------------------------------------------------- between two steps
-    def _settle(self) -> bool:
-        """Until there is a step to make or to replay; False: the training is over."""
-        self._stand()
-        self._donor.make_room(self._exchange_s)
-        self._stuck_at = time.monotonic() + self._settings.timeout_s
-        while not self._replay and not self._view_holds():
-            if not self._regroup():
-                return False
-            self._stand()
-        return True
+    def _result(self, request: Request, exchange: ExchangeFunction) -> Content | None:
+        reply = self._request(request, exchange)
+        return cast(Content, reply.result) if isinstance(reply, events.ApplyResult) else None
 
-    def _view_holds(self) -> bool:
-        """Whether to begin a step in the present view. A new one makes at least one, whoever comes."""
-        crew = self._crew
-        membership = self._session.membership
-        with self._session.changed:
-            if crew is None or crew.group.error() or membership.broken(crew.view):
-                return False
-            return bool(crew.held) or not membership.wanted(crew.view)
-
-    def _stand(self) -> None:
-        """Make the state that of ``position``, and let others have it."""
-        if self._fetched is not None:
-            self._adopt(self._fetched)
-        if self._over and not self.position.sealed:
-            # From here on bytes count: who has rounded differently fetches what differs.
-            self._move(Content.copy_of(self.position, self._state.read()).sealed())
-            self._leave_view()
-        self.began = self.position
-        checkpoint = self._settings.checkpoint
-        self._donor.stands(self.position)
-        if checkpoint is not None and checkpoint.is_due(self.position.step):
-            checkpoint.save_behind(self._donor.copy())
-
-    def _adopt(self, content: Content) -> None:
-        origins = {position.origin or position.lineage for position in (self.position, content.position)}
-        if self._imported and len(origins) > 1:
-            raise Mismatch(
-                "The team started without the initial state that was written to this machine's checkpoint. "
-                "Stop the team, delete the other machines' checkpoints, and start this machine first."
-            )
-        dropped = schedule.steps_apart(self.position, content.position)
-        self._donor.changes(None)
-        self._state.load(content.value, "the team's state")
-        self._fetched = None
-        self._move(
-            content.position, **self._fetched_from, dropped=self._session.membership.me.beat.dropped + dropped
-        )
-        if dropped:
-            self._session.tell(dropped_text("This member", dropped))
-
-    # ----------------------------------------------------------------------- between two views
-    def _leave_view(self) -> None:
-        crew, self._crew, session = self._crew, None, self._session
-        with session.changed:
-            if session.membership.me.beat.phase == TeamPhase.TRAINING:
-                session.membership.leave_view(uplink=session.uplink)
-        if crew is not None:
-            crew.group.leave(True, "the team's membership is changing")
-
-    def _regroup(self) -> bool:
-        """Until there is a view to step in, or something to catch up with; False: everybody is done."""
+    def _request(self, request: Request, exchange: ExchangeFunction | None) -> Reply:
+        """Carry out the machine's tasks until it replies."""
+        session = self.session
+        event: Request | Completion = request
         while True:
-            self._leave_view()
-            self._session.update(held=self.held)
-            decision = self._decision()
-            if isinstance(decision, AllDone):
-                return False
-            if self._catch_up(decision) if isinstance(decision, CatchUp) else self._form(decision):
-                return True
-            time.sleep(LOOK_S / 2)  # the heartbeats that tell why are on their way
+            if session.failure is not None:
+                raise session.failure
+            session.heartbeat_arrived.clear()
+            *effects, action = session.dispatch(event)
+            self._apply(effects)
+            if isinstance(action, events.Exchange):
+                assert exchange is not None
+                event = self._run_exchange(action.view, exchange)
+            elif isinstance(action, Reply):
+                return action
+            else:
+                event = self._run_task(action)
 
-    def _decision(self) -> TeamView | CatchUp | AllDone:
-        session = self._session
-        timeout_s = self._settings.timeout_s
-        note_at = time.monotonic() + (NOTE_S if self.shares else NOTE_S / 3)
-        with session.changed:
-            while session.failure is None:
-                now = time.monotonic()
-                decision = session.membership.decide(now)
-                session.announce()
-                if session.membership.me.beat.phase == TeamPhase.SPARE:  # as long as the team lives
-                    self._stuck_at = now + timeout_s
-                if now > self._stuck_at:
-                    why = (
-                        decision.why
-                        if isinstance(decision, KeepWaiting)
-                        else f"Retries keep failing: {self._trouble}"
-                    )
-                    raise DeadlineExceeded(
-                        f"{session.job}: No step completed within the timeout of {timeout_s:g} s. {why}"
-                    )
-                if not isinstance(decision, KeepWaiting):
-                    return decision
-                if now >= note_at:
-                    note_at = now + NEXT_NOTE_S
-                    session.tell(decision.why)
-                session.changed.wait(LOOK_S)
-        raise session.failure
+    # ------------------------------------------------------------------------------ effects and tasks
+    def _apply(self, effects: list[events.Effect]) -> None:
+        for effect in effects:
+            match effect:
+                case events.RecordResult(result):
+                    self._donor.record(cast(Content | None, result))
+                case events.PublishState(position):
+                    self._publish(position)
+                case events.EndTransfer():
+                    self._fetcher.close()
+                case events.LeaveGroup() if self._group is not None:
+                    group, self._group = self._group, None
+                    group.leave(True, "the team's membership is changing")
 
-    def _catch_up(self, decision: CatchUp) -> bool:
-        self._trouble = f"Could not catch up with {decision.donors[0]}."
-        self._exchange_s = 0.0
-        session = self._session
-        checkpoint = self._settings.checkpoint
-        self._fetcher.connect(decision)
-        steps = self._fetcher.steps(self.position)
-        if steps is None:
-            away = session.membership.me.beat.since >= 0
-            self._backlog = UNBOUNDED_END
-            session.announce(phase=TeamPhase.JOINING, since=-1)
-            if not away:  # else it first hears who is there now, as a newcomer does
-                at_hand = [checkpoint.chunk] if checkpoint else []
-                self._fetched_from = decision.donors[0].beat.model_dump(include={"last_view", "size"})
-                self._fetched = self._fetcher.state(self._donor.copy(), *at_hand)
-        elif steps:
-            if len(steps) >= GAINING * self._backlog:
-                session.announce(phase=TeamPhase.READY)
-            self._backlog = len(steps)
-        self._replay.extend(steps or ())
-        if not steps and self._fetched is None:
-            self._fetcher.close()
-            return False
-        self._stuck_at = time.monotonic() + self._settings.timeout_s
-        return True
+    def _publish(self, position: Position) -> None:
+        self._donor.publish(position)
+        checkpoint = self._checkpoint
+        # A checkpoint from before two runs merged would be refused as another run's, so it is replaced.
+        merged = self._saved.origin not in ("", position.origin)
+        if checkpoint is not None and (checkpoint.is_due(position.step) or merged):
+            self._save(self._donor.snapshot())
+        self.on_publish()
+        self._donor.yield_to_joining_members(self.exchange_s)
 
-    def _form(self, view: TeamView) -> bool:
-        session = self._session
+    def _run_task(self, task: events.Effect) -> Completion:
+        match task:
+            case events.FormGroup(view):
+                return self._form_group(view)
+            case events.FetchResults(transfer, position):
+                self.exchange_s = 0.0
+                self._fetcher.connect(transfer)
+                results = self._fetcher.fetch_results(position)
+                return events.ResultsFetched(results, self._fetcher.connected_donors)
+            case events.FetchState():
+                sources = [self._checkpoint.chunk] if self._checkpoint else []
+                state = self._fetcher.fetch_state(self.position.step, self._donor.snapshot_if_stable(), *sources)
+                return events.StateObtained(state, self._fetcher.connected_donors)
+            case events.CopyState():
+                return events.StateObtained(Content.copy_of(self.position, self._state.read()))
+            case events.LoadState(payload):
+                self._state.load(cast(Content, payload).value, "the team's state")
+                return events.StateLoaded()
+            case events.SealState():
+                return events.StateSealed(Content.copy_of(self.position, self._state.read()).sealed())
+        assert isinstance(task, events.Wait)
+        self.session.heartbeat_arrived.wait(POLL_INTERVAL_S)
+        return events.WaitEnded()
+
+    def _form_group(self, view: View) -> Completion:
+        session = self.session
         step = self.position.step
-        if self._damaged is not None and not step:
-            raise self._damaged
-        self._fetcher.close()
+        if self._start.damage is not None and not step:
+            raise self._start.damage
         try:
-            group = session.join(
-                session.steps,
-                view.id,
-                f"from step {step}",
-                view.mates,
-                lambda: session.membership.broken(view),
+            self._group = session.join_group(
+                session.steps, view.id, f"steps {step} and later", view.members, lambda: self.machine.view_problem(view)
             )
         except FrogError as error:
-            if not (outlive(error) or isinstance(error, DeadlineExceeded)):
+            if not (is_recoverable(error) or isinstance(error, DeadlineExceeded)):
                 raise
-            self._trouble = str(error)
-            return False
-        beats = [mate.beat for mate in view.mates]
-        self._crew = Crew(view, group, [each.speed for each in beats], [each.held for each in beats])
-        if beats[group.rank].since < 0:
-            session.update(since=step)
-        for mate in view.mates:
-            new = mate.beat.since < 0 or (self._met and mate.beat.id not in self._met)
-            if new and (step or not self._settings.ranks):
-                session.tell(f"{mate} joined at step {step}.")
-        self._met = {beat.id for beat in beats}
-        return True
+            return events.GroupFailed(str(error))
+        return events.GroupFormed()
+
+    def _run_exchange(self, view: View, exchange: ExchangeFunction) -> Completion:
+        try:
+            result = exchange(view, self.group)
+        except FrogError as error:
+            if isinstance(error, InternalError) and not self._retried_internal_error:
+                self._retried_internal_error = True
+                self.session.log(f"Retrying the step after an internal error: {error}")
+            elif error is self.group.error() and isinstance(error, Mismatch):
+                raise Mismatch(
+                    f"The members are not running the same step. {EVALUATION_ADVICE} Freeze the same "
+                    f"parameters on all members. Details: {error}"
+                ) from None
+            elif not is_recoverable(error):
+                raise
+            return events.GroupFailed(str(error))
+        if result is None:
+            return events.GroupFailed("the team's membership is changing")
+        self._retried_internal_error = False
+        return events.Exchanged(result)
+
+    # ------------------------------------------------------------------------------------ checkpoints
+    def save_now(self) -> bool:
+        """Start saving a checkpoint. Return False if that is impossible because the state is changing."""
+        if self._checkpoint is None or not self.position.step or self.position.lineage == self._saved.lineage:
+            return True
+        snapshot = self._donor.snapshot_if_stable()
+        if snapshot is not None:
+            self.session.log(f"Saving a checkpoint for step {snapshot.position.step} before exiting.")
+            self._save(snapshot)
+        return snapshot is not None
+
+    def _save(self, snapshot: Content) -> None:
+        assert self._checkpoint is not None
+        beat = self.machine.roster.me.beat
+        changes: dict[str, Any] = {"bad_samples": beat.bad_samples} if beat.bad_samples else {}
+        if beat.done and beat.stop == StopRequest.FINISH:
+            changes["stopped_with"] = self._start.position.stopped_with if self.stays_finished else self._plan.limits
+        if changes:
+            snapshot = Content(snapshot.position.model_copy(update=changes), snapshot.value)
+        self._saved = snapshot.position
+        self._checkpoint.save_behind(snapshot)
+
+    def _report_checkpoint_error(self, text: str) -> None:
+        progress.report_checkpoint_error(self.session.control, self.session.job, text)
+
+    def wait_for_checkpoint(self) -> None:
+        checkpoint = self._checkpoint
+        if checkpoint is not None:
+            checkpoint.wait()
+            checkpoint.on_error = None
+            if checkpoint.error:
+                self.session.log(f"This machine has no checkpoint of the last steps. {checkpoint.error}")
+
+    # ---------------------------------------------------------------------------------------- leaving
+    def resumable_position(self) -> Position:
+        """Return the position from which another loop can continue with the state in memory."""
+        position = self.position.model_copy(update={"bad_samples": self.machine.roster.me.beat.bad_samples})
+        return position if self._donor.is_stable else schedule.diverged(position, self.session.id)
+
+    def close(self, clean: bool, reason: str) -> None:
+        """Leave the team. If the run is over, save the final checkpoint."""
+        if os.getpid() != self._pid:  # a forked child, such as a DataLoader worker, is not a member
+            return
+        try:
+            if self.finishers and self._checkpoint is not None:
+                self._save(self._donor.snapshot())
+            progress.flush()
+        finally:
+            self.session.close(clean, reason)
+            self._donor.close()
+        self.wait_for_checkpoint()

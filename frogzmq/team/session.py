@@ -1,4 +1,4 @@
-"""A member's tie to its team: heartbeats in a thread of their own, and groups that end when they should."""
+"""Connects a member's state machine to its machine's peer: the heartbeat thread, and process groups."""
 
 from __future__ import annotations
 
@@ -8,136 +8,141 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
 
 from frogzmq.client.client import Client
 from frogzmq.client.connection import PendingReply
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.script import describe_difference, main_script_digest
 from frogzmq.errors import FrogError, GroupBroken, PeerUnreachable, RankLost
-from frogzmq.team.membership import BEAT_S, Mate, TeamMembership
-from frogzmq.wire import local
-from frogzmq.wire.messages import GroupOptions, Heartbeat, JoinGroup, Member
+from frogzmq.team.protocol import events
+from frogzmq.team.protocol.events import Effect, Event, Member
+from frogzmq.team.protocol.machine import MemberMachine
+from frogzmq.team.protocol.stalls import WITHDRAWAL_MARGIN_S
+from frogzmq.wire import local, messages
+from frogzmq.wire.messages import GroupOptions, Heartbeat, JoinGroup, StopRequest
 
 logger = logging.getLogger("frogzmq")
 
-FORMING_S = 30.0  # all members have just agreed on the group: only their peers have yet to
-LOOK_S = 0.1
+GROUP_FORMATION_TIMEOUT_S = 30.0  # the members have already agreed, so only their peers have to connect
+POLL_INTERVAL_S = 0.1
 
 
-def outlive(error: Exception) -> bool:
-    """Whether an error only says that somebody has gone. Then its traceback is dropped: with the handle that
-    raised it, that makes a circle which would keep whole states and gradients until the next collection."""
-    loss = type(error) in (RankLost, PeerUnreachable, GroupBroken)
-    if loss:
+def is_recoverable(error: BaseException) -> bool:
+    """Return whether an error only means that a member has failed or left.
+
+    The traceback of such an error is dropped. It forms a reference cycle with the handle that raised it, and
+    would keep whole states and gradients alive until the next garbage collection.
+    """
+    recoverable = type(error) in (RankLost, PeerUnreachable, GroupBroken)
+    if recoverable:
         error.__traceback__ = None
-    return loss
+    return recoverable
 
 
 class TeamSession:
-    """``membership`` is used with ``changed`` held, which is notified of every heartbeat.
+    """Runs a ``MemberMachine`` in a process. If the machine's peer dies, a new one is started.
 
-    Where the machine's peer dies, another is started. Steps have a connection of their own to it, so that
-    the thread that waits for one reads its result itself.
+    Attributes:
+        machine: The state machine. Hold ``lock`` to query it.
+        control: The connection for heartbeats and state transfers, which the heartbeat thread reads.
+        steps: The connection for steps. It is separate so that a waiting thread reads its own results.
+        heartbeat_arrived: Set whenever another member's heartbeat has been handled.
+        failure: Why heartbeats have stopped, if they have.
     """
 
-    def __init__(self, job: str, setup: str, rules: Callable[..., TeamMembership], timeout_s: float) -> None:
+    def __init__(self, job: str, make_machine: Callable[[Member, float], MemberMachine]) -> None:
         self.job = job
-        self.timeout_s = timeout_s
-        self.changed = threading.Condition()
-        self.failure: Exception | None = None  # why no heartbeat leaves any more
-        self.uplink = 0.0
+        self.id = secrets.token_hex(8)
+        self.lock = threading.RLock()
+        self.heartbeat_arrived = threading.Event()
+        self.failure: Exception | None = None
+        self._uplink = 0.0
         self._closed = False
         self._watched: dict[GroupHandle, Callable[[], str]] = {}
+        self._script = main_script_digest()
         self._reported_scripts: set[tuple[str, str]] = set()  # (peer, digest)
-        self._arrived = PendingReply()
-        self._connect()
-        self._said = Heartbeat(
-            id=secrets.token_hex(8), pid=os.getpid(), setup=setup, script=main_script_digest()
-        )
-        self._say_at = 0.0
-        self.id = self._said.id
-        me = Mate(self.control.welcome.who, self._said)
-        self.membership = rules(me, now=time.monotonic())
+        self._wakeup = PendingReply()
         self._thread: threading.Thread | None = None
+        self._connect()
+        beat = Heartbeat(id=self.id, pid=os.getpid(), setup="", script=self._script, started_at=time.time())
+        self.machine = make_machine(Member(self.control.welcome.who, beat), time.monotonic())
+        self.timeout_s = self.machine.roster.me.beat.timeout_s
 
     def _connect(self) -> None:
         self.control = Client()
         self.steps = Client()
-        self.control.jobs.on_heartbeat = self._heard
-        self.control.jobs.on_note = self.tell
+        self.control.jobs.on_heartbeat = self._on_heartbeat
+        self.control.jobs.on_note = self.log
+        self.control.jobs.on_stop = self._on_stop
         self.control.say(
             local.JobJoin(
                 job=self.job, slots=1, place=-1, low=1, high=1, last_call_s=0.0, timeout_s=0.0, member=True
             )
         )
 
-    def start(self, on_heartbeats: Callable[[], None]) -> None:
-        """Begin to speak. ``on_heartbeats`` is called with ``changed`` held, and must not wait."""
-        self._thread = threading.Thread(
-            target=self._run, args=[on_heartbeats], name="frogzmq-team", daemon=True
-        )
+    def start(self, on_tick: Callable[[], None]) -> None:
+        """Start sending heartbeats. ``on_tick`` is called with ``lock`` held, and must not block."""
+        self._thread = threading.Thread(target=self._run, args=[on_tick], name="frogzmq-team", daemon=True)
         self._thread.start()
 
     def close(self, clean: bool, reason: str) -> None:
-        """The first reason counts: a thread that is at a step meets an error for it, and closes again."""
-        if self._closed:
-            return
-        self.announce()
-        self._closed = True
+        """Leave the team. Only the first call has an effect."""
+        with self.lock:
+            if self._closed:
+                return
+            self.dispatch(events.Exiting())
+            self._closed = True
+        self.failure = self.failure or GroupBroken(reason)
         self.steps.close(clean, reason)
         self.control.close(clean, reason)
-        self.failure = self.failure or GroupBroken(reason)
         if self._thread is not None and self._thread is not threading.current_thread():
-            self._thread.join(FORMING_S)
+            self._thread.join(GROUP_FORMATION_TIMEOUT_S)
 
-    def tell(self, text: str) -> None:
-        """A line for the user."""
+    def log(self, text: str) -> None:
         logger.warning("%s: %s", self.job, text)
 
-    # ------------------------------------------------------------------------- heartbeats
-    def update(self, **changes: Any) -> None:
-        """Change what the next heartbeat says."""
-        with self.changed:
-            self.membership.update(**changes)
+    def dispatch(self, event: Event) -> list[Effect]:
+        """Pass an event to the machine, send its heartbeats and logs, and return its other effects."""
+        with self.lock:
+            effects = self.machine.handle(event, time.monotonic())
+            for effect in effects:
+                if isinstance(effect, events.SendHeartbeat):
+                    self.control.say(local.SendHeartbeat(beat=effect.beat))
+        for effect in effects:
+            if isinstance(effect, events.Log):
+                self.log(effect.text)
+        return [effect for effect in effects if not isinstance(effect, events.SendHeartbeat | events.Log)]
 
-    def announce(self, **changes: Any) -> None:
-        """Send a heartbeat now, if it says something new or is due."""
-        with self.changed:
-            self.membership.update(**changes)
-            now = time.monotonic()
-            if self.membership.me.beat != self._said or now >= self._say_at:
-                self.membership.update(serial=self._said.serial + 1)
-                self._said = self.membership.me.beat
-                self._say_at = now + BEAT_S
-                self.control.say(local.SendHeartbeat(beat=self._said))
-
-    def _heard(self, heard: local.HeartbeatReceived) -> None:
-        if heard.beat.id == self.id:
-            self.uplink = heard.who.uplink
+    # --------------------------------------------------------------------------- the heartbeat thread
+    def _on_heartbeat(self, message: local.HeartbeatReceived) -> None:
+        if message.beat.id == self.id:
+            self._uplink = message.who.uplink
             return
-        with self.changed:
-            if heard.beat.id not in self.membership.others:
-                self._say_at = 0.0  # a newcomer is answered at once
-                self._compare_scripts(heard)
-            self.membership.heard(Mate(heard.who, heard.beat), time.monotonic())
-            self.changed.notify_all()
-        self._arrived.resolve()
+        self._compare_scripts(message)
+        self.dispatch(events.HeartbeatReceived(Member(message.who, message.beat)))
+        self.heartbeat_arrived.set()
+        self._wakeup.resolve()
 
-    def _compare_scripts(self, heard: local.HeartbeatReceived) -> None:
+    def _on_stop(self, requester: str) -> None:
+        if not self.machine.stop_request:
+            self.log(f"Stopping after the current step, because `frogzmq stop` was run on {requester}.")
+            self.dispatch(events.StopRequested(StopRequest.PAUSE, at_once=False))
+
+    def _compare_scripts(self, message: local.HeartbeatReceived) -> None:
         """Warn about a member with a different script, once for each machine and version."""
-        version = heard.who.peer, heard.beat.script
-        text = describe_difference(self._said.script, [(heard.who.name, heard.beat.script)])
-        if text and version not in self._reported_scripts:
+        version = message.who.peer, message.beat.script
+        if version not in self._reported_scripts:
             self._reported_scripts.add(version)
-            self.tell(text)
+            text = describe_difference(self._script, [(message.who.name, message.beat.script)])
+            if text:
+                self.log(text)
 
-    def _run(self, on_heartbeats: Callable[[], None]) -> None:
+    def _run(self, on_tick: Callable[[], None]) -> None:
         try:
             while not self._closed and not self.control.departed:
-                self._arrived = PendingReply()
-                self._look(on_heartbeats)
-                self.control.connection.wait_for(self._arrived, time.monotonic() + LOOK_S)
+                self._wakeup = PendingReply()
+                self._tick(on_tick)
+                self.control.connection.wait_for(self._wakeup, time.monotonic() + POLL_INTERVAL_S)
                 lost = self.control.connection.lost or self.steps.connection.lost
                 if lost and not (self._closed or self.control.departed or self.steps.departed):
                     self._reconnect(lost)
@@ -145,62 +150,55 @@ class TeamSession:
             self.failure = error
             self.steps.close(False, str(error))
 
-    def _look(self, on_heartbeats: Callable[[], None]) -> None:
-        with self.changed:
-            now = time.monotonic()
-            self.membership.tick(now)
-            if now >= self._say_at:
-                self.announce()
-            on_heartbeats()
-            news, self.membership.news = self.membership.news, []
-            self._watched = {group: broken for group, broken in self._watched.items() if not group.left}
-            verdicts = [(group, broken()) for group, broken in self._watched.items()]
-        for text in news:
-            self.tell(text)
-        for group, why in verdicts:
-            if why:
-                group.leave(True, why)  # in good order: what this member has given may still be needed
+    def _tick(self, on_tick: Callable[[], None]) -> None:
+        self.dispatch(events.Tick(self.control.welcome.who, self._uplink))
+        with self.lock:
+            on_tick()
+            self._watched = {group: problem for group, problem in self._watched.items() if not group.left}
+            problems = [(group, problem()) for group, problem in self._watched.items()]
+        for group, reason in problems:
+            if reason:
+                group.leave(True, reason)  # cleanly, because others may still need this member's contribution
 
-    def _reconnect(self, lost: FrogError) -> None:
-        self.tell(f"Lost the connection to this machine's peer. Continuing with a new one. Cause: {lost}")
+    def _reconnect(self, error: FrogError) -> None:
+        self.log(f"Lost the connection to this machine's peer. Continuing with a new one. Cause: {error}")
         for client in (self.steps, self.control):
-            client.close(False, str(lost))
+            client.close(False, str(error))
         self._connect()
-        with self.changed:
-            self.membership.me = Mate(self.control.welcome.who, self.membership.me.beat)
 
-    # ----------------------------------------------------------------------------- groups
-    def join(
-        self, client: Client, gid: str, name: str, mates: Sequence[Mate], broken: Callable[[], str]
+    # ----------------------------------------------------------------------------------------- groups
+    def join_group(
+        self, client: Client, gid: str, name: str, members: Sequence[Member], problem: Callable[[], str]
     ) -> GroupHandle:
-        """Form a group, which is left as soon as ``broken`` gives a reason (called with ``changed`` held)."""
-        rates = [mate.beat.uplink if len(mates) > 2 else 0.0 for mate in mates]  # two have nothing to plan
-        thinnest = min(filter(None, rates), default=0.0)  # what is not measured yet is not relied on
-        members = [
-            Member(
-                rank=rank,
-                pid=beat.pid,
-                host=who.name,
-                who=who.model_copy(update={"uplink": rate or thinnest}),
+        """Form a process group, which is left as soon as ``problem`` returns a reason.
+
+        ``problem`` is called with ``lock`` held.
+        """
+        # Bandwidth affects the plans of three or more machines. An unmeasured machine counts as the slowest.
+        uplinks = [member.beat.uplink if len(members) > 2 else 0.0 for member in members]
+        slowest = min(filter(None, uplinks), default=0.0)
+        ranks = [
+            messages.Member(
+                rank=rank, pid=beat.pid, host=who.name, who=who.model_copy(update={"uplink": uplink or slowest})
             )
-            for rank, ((who, beat), rate) in enumerate(zip(mates, rates, strict=True))
+            for rank, ((who, beat), uplink) in enumerate(zip(members, uplinks, strict=True))
         ]
-        rank = [mate.beat.id for mate in mates].index(self.id)
-        if mates[rank].who.instance != client.welcome.who.instance:
+        rank = [member.beat.id for member in members].index(self.id)
+        if members[rank].who.instance != client.welcome.who.instance:
             raise PeerUnreachable("This machine's peer was restarted while the team was forming a group.")
         request = JoinGroup(
             gid=gid,
             job=self.job,
             name=name,
             rank=rank,
-            size=len(mates),
-            members=members,
-            timeout_s=FORMING_S,
+            size=len(members),
+            members=ranks,
+            timeout_s=GROUP_FORMATION_TIMEOUT_S,
             options=GroupOptions(),
         )
         group = client.offer(request)
         group.blocks_training = client is self.steps
-        with self.changed:
-            self._watched[group] = broken
-        client.join(request, group).timeout_s = self.timeout_s
+        with self.lock:
+            self._watched[group] = problem
+        client.join(request, group).timeout_s = self.timeout_s + WITHDRAWAL_MARGIN_S
         return group

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from enum import IntEnum
 from math import prod
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal, Self, TypeAlias
 
-from pydantic import Field, model_validator
+from pydantic import ConfigDict, Field, model_validator
 
 from frogzmq.types import DTYPES
 from frogzmq.wire import limits
@@ -25,6 +25,7 @@ from frogzmq.wire.messages import (
     Name,
     PerSecond,
     SampleSpans,
+    StopRequest,
     WireModel,
 )
 
@@ -121,6 +122,47 @@ class StateOffer(WireModel):
 
     manifests: list[StateManifest] | None  #: None if the donor does not have the requested data.
     soon: U63  #: An upper estimate of the donor's step when the next request arrives.
+
+
+MetricTotals: TypeAlias = dict[Name, tuple[float, float]]
+"""``(weighted sum, weight)`` of each metric, by name."""
+
+
+class MetricsModel(WireModel):
+    """Base class of the models that carry losses and metrics, which may be NaN or infinite."""
+
+    model_config = ConfigDict(allow_inf_nan=True, ser_json_inf_nan="constants")
+
+
+class LoggedMetrics(MetricsModel):
+    """The content of ``Heartbeat.metrics``."""
+
+    totals: MetricTotals
+
+
+class StepReport(MetricsModel):
+    """What each member sends to all other members in every step, besides its gradient."""
+
+    check: U63  #: Digest of the position after the step and of the sampler's order. It must be equal on all.
+    speed: PerSecond  #: Samples per second; 0 if unknown.
+    weight: float = 0.0  #: The weight of the member's gradient, such as its number of samples or tokens.
+    loss: float | None = None  #: Its loss times ``weight``; None if it did not call ``Team.backward``.
+    skipped: SampleSpans = []  #: The samples of its share that did not contribute.
+    updates: bool = True  #: False if its loop skipped the batch, and so does not run the optimizer.
+    finite: bool = True  #: Whether its gradient is finite. Always true with a ``GradScaler``.
+    resend: bool = False  #: Whether the gradient that it has sent is incomplete or has overflowed.
+    used: str = ""  #: Hexadecimal bit mask of the trainable parameters that have a gradient.
+    stop: StopRequest = Field(default=StopRequest.NONE, strict=False)
+    metrics: MetricTotals = Field(default={})  #: The values passed to ``Team.log`` since its last report.
+    probe: list[float] = Field(default=[])  #: In every tenth step, a few values of its parameters.
+
+
+class EvaluationReport(MetricsModel):
+    """What each member sends to all other members in every round of a shared evaluation."""
+
+    samples: U63  #: Length of the dataset. It must be equal on all members.
+    speed: PerSecond  #: Training samples per second; 0 if unknown.
+    parts: list[tuple[SampleSpans, MetricTotals]]  #: The samples that it has evaluated, and their totals.
 
 
 class Readiness(IntEnum):

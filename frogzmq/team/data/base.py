@@ -55,8 +55,3 @@ class Source(Protocol):
 
     def close(self) -> None:
         """Stop the workers and release buffered samples. The source cannot be used afterward."""
-
-
-def positions_in(spans: Spans) -> list[int]:
-    """List every position in ``spans``."""
-    return [position for span in spans for position in range(*span)]

@@ -15,9 +15,9 @@ import numpy.typing as npt
 import torch
 
 from frogzmq.errors import ConfigError
-from frogzmq.team.data.base import positions_in
+
 from frogzmq.team.data.seeding import derive_seed, isolated_generators
-from frogzmq.team.schedule import Spans
+from frogzmq.team.schedule import Spans, positions
 
 Indices: TypeAlias = npt.NDArray[np.int64]
 
@@ -36,7 +36,7 @@ class SampleOrder:
 
     def indices(self, epoch: int, spans: Spans) -> list[int]:
         """Return the dataset indices at the given positions."""
-        return positions_in(spans)
+        return positions(spans)
 
     def digest(self, epoch: int) -> int:
         """Return a 32-bit digest of the order, or 0 if the description already determines the order."""

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any
 
-from frogzmq.team.data.base import BatchRequest, Source, positions_in
+from frogzmq.team.data.base import BatchRequest, Source
 from frogzmq.team.data.seeding import GeneratorStates, derive_seed, isolated_generators
-from frogzmq.team.schedule import Spans
+from frogzmq.team.schedule import Spans, positions
 from frogzmq.wire.team import Position
 
 
@@ -72,13 +72,13 @@ class StreamSource(Source):
             outer.restore()
 
     def indices(self, epoch: int, spans: Spans) -> list[int]:
-        return positions_in(spans)
+        return positions(spans)
 
     def order_digest(self, epoch: int) -> int:
         return 0
 
     def load(self, request: BatchRequest, upcoming: Iterator[BatchRequest]) -> Any:
-        return self._collate([self._buffer[position] for position in positions_in(request.spans)])
+        return self._collate([self._buffer[position] for position in positions(request.spans)])
 
     def in_flight(self) -> list[BatchRequest]:
         return []

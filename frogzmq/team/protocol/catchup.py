@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 
 from frogzmq.team.protocol.agreement import CatchUp
 from frogzmq.team.protocol.events import Effect, EndTransfer, Member, Payload, Transfer
@@ -47,7 +48,7 @@ class Backlog:
         self.skipped_replays = 0
         return self.results.popleft()
 
-    def add_results(self, results: list[Payload], donors: frozenset[str]) -> None:
+    def add_results(self, results: Sequence[Payload], donors: frozenset[str]) -> None:
         self._connected = donors
         if results and self._last_fetch_size and len(results) >= GAINING_FACTOR * self._last_fetch_size:
             self._roster.update(phase=TeamPhase.READY)

@@ -7,6 +7,7 @@ with exactly one *task* or *reply*, which is its last effect. Heartbeats and tic
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol, TypeAlias
 
@@ -125,7 +126,7 @@ class ResultsFetched:
     ``results`` is None if no donor has kept them. ``donors`` are the IDs of those that are still connected.
     """
 
-    results: list[Payload] | None
+    results: Sequence[Payload] | None
     donors: frozenset[str]
 
 
@@ -158,10 +159,10 @@ class LoadingChanged:
 
 
 @dataclass(frozen=True)
-class InnerStepChanged:
-    """A DiLoCo member's training thread started an inner step, or finished one."""
+class BusyChanged:
+    """User code started or finished running during an exchange: an evaluation, or a DiLoCo inner step."""
 
-    running: bool
+    busy: bool
 
 
 @dataclass(frozen=True)
@@ -178,6 +179,11 @@ class StatusChanged:
     speed: float | None = None
     share: int | None = None
     metrics: bytes | None = None
+
+
+@dataclass(frozen=True)
+class Exiting:
+    """The member is about to disconnect, so its heartbeat must be up to date."""
 
 
 @dataclass(frozen=True)
@@ -309,7 +315,7 @@ Completion: TypeAlias = (
     WaitEnded | GroupFormed | GroupFailed | Exchanged | ResultsFetched | StateObtained | StateLoaded | StateSealed
 )
 Event: TypeAlias = (
-    Request | Completion | HeartbeatReceived | Tick | StopRequested | LoadingChanged | InnerStepChanged | SampleFailed | StatusChanged | StateDiverged
+    Request | Completion | HeartbeatReceived | Tick | StopRequested | LoadingChanged | BusyChanged | SampleFailed | StatusChanged | Exiting | StateDiverged
 )
 Task: TypeAlias = Wait | FormGroup | Exchange | FetchResults | FetchState | CopyState | LoadState | SealState
 Reply: TypeAlias = RunStep | ReplayStep | Finish | ApplyResult | NoResult

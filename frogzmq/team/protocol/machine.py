@@ -120,7 +120,8 @@ class MemberMachine:
 
     @property
     def _is_waiting(self) -> bool:
-        return self.state not in USER_STATES and self.roster.me.beat.phase in ACTIVE_PHASES
+        is_free = self._rules.background or not (self.state in USER_STATES or self._stalls.is_busy)
+        return is_free and self.roster.me.beat.phase in ACTIVE_PHASES
 
     # --------------------------------------------------------------- events that are valid in any state
     def _on_heartbeat(self, event: events.HeartbeatReceived, now: float, out: list[Effect]) -> None:
@@ -158,9 +159,9 @@ class MemberMachine:
     def _on_loading(self, event: events.LoadingChanged, now: float, out: list[Effect]) -> None:
         self._stalls.set_loading(event.loading, now)
 
-    def _on_inner_step(self, event: events.InnerStepChanged, now: float, out: list[Effect]) -> None:
+    def _on_busy(self, event: events.BusyChanged, now: float, out: list[Effect]) -> None:
         self._is_stuck = False
-        self._stalls.set_busy(event.running, now)
+        self._stalls.set_busy(event.busy, now)
 
     def _on_sample_failed(self, event: events.SampleFailed, now: float, out: list[Effect]) -> None:
         add_bad_sample(self.roster, event.index, out)
@@ -168,6 +169,9 @@ class MemberMachine:
 
     def _on_status(self, event: events.StatusChanged, now: float, out: list[Effect]) -> None:
         self.roster.update(**{name: value for name, value in vars(event).items() if value is not None})
+
+    def _on_exiting(self, event: events.Exiting, now: float, out: list[Effect]) -> None:
+        self.roster.send_if_changed(now, out, waiting=False)
 
     def _on_diverged(self, event: events.StateDiverged, now: float, out: list[Effect]) -> None:
         out.append(events.RecordResult(None))
@@ -414,9 +418,10 @@ class MemberMachine:
         events.Tick: _on_tick,
         events.StopRequested: _on_stop,
         events.LoadingChanged: _on_loading,
-        events.InnerStepChanged: _on_inner_step,
+        events.BusyChanged: _on_busy,
         events.SampleFailed: _on_sample_failed,
         events.StatusChanged: _on_status,
+        events.Exiting: _on_exiting,
         events.StateDiverged: _on_diverged,
     }
     # A handler returns the next action, or None to leave the choice to ``_advance``.

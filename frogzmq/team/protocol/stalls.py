@@ -22,6 +22,10 @@ class StallDetector:
         self._loading_since = math.inf
         self._awaited_since = math.inf
 
+    @property
+    def is_busy(self) -> bool:
+        return self._busy_since < math.inf
+
     def set_busy(self, busy: bool, now: float) -> None:
         """Record that control has passed to the user's loop, or back to the team."""
         self._busy_since = now if busy else math.inf

@@ -16,7 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 from frogzmq.errors import ConfigError
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state import settings
-from frogzmq.team.state.content import encode
+from frogzmq.team.state.content import METADATA_KEY, encode
 from frogzmq.team.state.fields import config_settings, shorten
 from frogzmq.team.state.groups import RepeatedGroupGuard, function_sources, load_optimizer
 from frogzmq.team.state.overrides import OptimizerSetup
@@ -24,20 +24,9 @@ from frogzmq.team.state.settings import optimizer_settings, plain_name
 
 __all__ = ["METADATA_KEY", "REQUIRES_GRAD_KEY", "SharedState", "config_settings", "optimizer_settings"]
 
-# Top-level keys of a state that are not parts.
 REQUIRES_GRAD_KEY = "requires grad"  # the names of the parameters that are not frozen
-METADATA_KEY = "frogzmq"  # the parameter groups, and the script settings in effect
 
 _MAX_REPORTED_FIELDS = 12
-
-
-def _kind(part: Any) -> str:
-    """Return a part's class and main options, for ``describe()``."""
-    numbers = sorted(pair for pair in getattr(part, "defaults", {}).items() if isinstance(pair[1], float))
-    options = [f"{name}={number:g}" for name, number in numbers]
-    if isinstance(part, torch.amp.GradScaler):
-        options.append(f"enabled={part.is_enabled()}")
-    return f"{type(part).__name__}({', '.join(options)})"
 
 
 class SharedState:
@@ -140,15 +129,6 @@ class SharedState:
         """Return an optimizer's schedulers, including nested ones, by field name."""
         schedulers = self._schedulers_of(optimizer).items()
         return dict(pair for name, part in schedulers for pair in settings.nested_schedulers(name, part))
-
-    def describe(self) -> str:
-        """Return a summary that is equal only if two members can load each other's state."""
-        tensors = [(name, each) for name, each in self.model.state_dict().items() if torch.is_tensor(each)]
-        shapes = [(name, list(each.shape), str(each.dtype)) for name, each in tensors]
-        kinds = [_kind(part) for name, part in sorted(self.parts.items()) if name != "model"]
-        layout = name_of(shapes, kinds, sorted(self.parts))
-        numbers = sum(parameter.numel() for parameter in self.model.parameters())
-        return f"{numbers} parameters with {', '.join(kinds)[:90]} (layout {layout[:8]})"
 
     def read(self) -> dict[str, Any]:
         """Return the current state. Its tensors are not copies."""

@@ -1,0 +1,104 @@
+"""Tracks the weight and the loss of the gradient that a member accumulates for one step."""
+
+from __future__ import annotations
+
+from torch import Tensor, nn
+
+from frogzmq.errors import ConfigError
+from frogzmq.team.schedule import Spans, count, union
+
+
+def scale_gradients(model: nn.Module, factor: float) -> None:
+    for parameter in model.parameters():
+        if parameter.grad is not None:
+            parameter.grad.mul_(factor)
+
+
+class Accumulator:
+    """Sums the gradients of a batch's parts (its micro-batches), each weighted by its samples or tokens.
+
+    The total weight is known only after the last part. Until then, ``.grad`` holds the weighted sum divided by
+    ``unit``. For a batch with one backward pass, ``unit`` is its weight, so ``.grad`` is not rescaled.
+
+    Attributes:
+        weight: The total weight so far.
+        skipped: The samples of the parts that had no backward pass.
+        passes: The number of backward passes so far.
+    """
+
+    def __init__(self, model: nn.Module, samples: int, weight_per_sample: float) -> None:
+        self._model = model
+        self._samples = samples
+        self._weight_per_sample = weight_per_sample  # an estimate
+        self.unit = 0.0
+        self.weight = 0.0
+        self.skipped: Spans = []
+        self.passes = 0
+        self.in_pass = False
+        self.part: Spans = []
+        self._part_passes = 0
+        self._pass_weight = 0.0
+        self._has_explicit_weights = False
+        self._loss_sum: Tensor | float | None = None
+        self._first_gradient: tuple[nn.Parameter, Tensor] | None = None
+
+    def start_part(self, spans: Spans) -> None:
+        self.part = spans
+        self._part_passes = 0
+        if self.passes and self._first_gradient is None:
+            pairs = ((each, each.grad) for each in self._model.parameters() if each.grad is not None)
+            self._first_gradient = next(pairs, None) if self.weight else None
+        # A plain backward() cannot be scaled, so the sum so far is converted to the unit of the new part.
+        if self.unit and not self._has_explicit_weights and self.unit != count(spans):
+            scale_gradients(self._model, self.unit / count(spans))
+            self.unit = count(spans)
+
+    def end_part(self) -> None:
+        if not self._part_passes:
+            self.skipped = union(self.skipped + self.part)
+
+    def start_pass(self, weight: float | None) -> float:
+        """Record a backward pass, and return the factor for its loss. The default weight is the samples."""
+        if self.passes and self._has_explicit_weights != (weight is not None):
+            raise ConfigError("Pass weight= to team.backward() for all micro-batches of a step, or for none.")
+        self._check_not_cleared()
+        samples = count(self.part)
+        self._has_explicit_weights = weight is not None
+        self.passes += 1
+        self._part_passes += 1
+        self.in_pass = True
+        if weight is None:
+            # With several passes under no_sync(), the script itself scales each loss by its fraction.
+            self.weight += samples if self._part_passes == 1 else 0
+            self.unit = self._pass_weight = samples
+            return 1.0
+        if weight and not self.unit:
+            # An estimate of the total keeps the factors below 1, so that float16 gradients do not overflow.
+            estimate = self._samples * max(weight / samples, self._weight_per_sample)
+            self.unit = weight if samples == self._samples else estimate
+        self.weight += weight
+        self._pass_weight = weight
+        return weight / self.unit if weight else 0.0
+
+    def _check_not_cleared(self) -> None:
+        if self._first_gradient is None:
+            return
+        parameter, gradient = self._first_gradient
+        if parameter.grad is not gradient and not gradient.requires_grad:
+            raise ConfigError(
+                "The gradients were cleared between two micro-batches. Call optimizer.zero_grad() once per "
+                "step, outside the loop over micro-batches."
+            )
+
+    def add_loss(self, loss: Tensor) -> None:
+        """Record the mean loss of the current pass. It stays on its device, to avoid a synchronization."""
+        weighted = _widened(loss.detach()) * self._pass_weight if self._pass_weight else 0.0
+        self._loss_sum = weighted if self._loss_sum is None else self._loss_sum + weighted
+
+    def loss_sum(self) -> float | None:
+        """Return the weighted sum of the losses, or None if they were not recorded."""
+        return None if self._loss_sum is None else float(self._loss_sum)
+
+
+def _widened(loss: Tensor) -> Tensor:
+    return loss.float() if loss.element_size() < 4 else loss

@@ -1,0 +1,63 @@
+"""Observes the backward passes of a model."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from frogzmq.backend.errors import untraced
+
+
+@untraced
+class BackwardHooks:
+    """Calls ``on_gradient(name)`` when a parameter's gradient is ready, and ``on_end()`` after each pass.
+
+    Autograd may run hooks in one thread per device, so the calls of ``on_gradient`` are serialized.
+    """
+
+    def __init__(self, model: nn.Module, on_gradient: Callable[[str], None], on_end: Callable[[], None]) -> None:
+        self._parameters = dict(model.named_parameters())
+        self._on_gradient = on_gradient
+        self._on_end = on_end
+        self._lock = threading.RLock()
+        self._handles: dict[str, Any] = {}
+        self._running_passes: set[int] = set()
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Add hooks to the parameters that have been unfrozen."""
+        if len(self._handles) == len(self._parameters):
+            return
+        for name, parameter in self._parameters.items():
+            if parameter.requires_grad and name not in self._handles:
+                register: Any = parameter.register_post_accumulate_grad_hook
+                self._handles[name] = register(partial(self._accumulated, name))
+
+    def close(self) -> None:
+        for handle in self._handles.values():
+            handle.remove()
+
+    def _accumulated(self, name: str, _: Tensor) -> None:
+        with self._lock:
+            self._await_end()
+            self._on_gradient(name)
+
+    def _await_end(self, *_: object) -> None:
+        task = torch._C._current_graph_task_id()
+        with self._lock:
+            if task not in self._running_passes:
+                self._running_passes.add(task)
+                torch.autograd.Variable._execution_engine.queue_callback(self._ended)
+
+    def _ended(self) -> None:
+        outer_node: Any = torch._C._current_autograd_node()
+        if outer_node is not None:  # the inner pass of a layer with reentrant activation checkpointing
+            outer_node.register_hook(self._await_end)
+        else:
+            self._running_passes.clear()
+            self._on_end()

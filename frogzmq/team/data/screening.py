@@ -1,0 +1,101 @@
+"""Loads batches on behalf of a member, and keeps samples that crash members out of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from frogzmq.team import schedule
+from frogzmq.team.data.base import BatchRequest, Source
+from frogzmq.team.data.seeding import derive_seed
+from frogzmq.team.member import TeamMember
+from frogzmq.team.protocol import events
+from frogzmq.team.schedule import Spans
+from frogzmq.wire import local
+from frogzmq.wire.limits import TEAM_SUSPECT_RANGES
+
+CONTROL_SAMPLES = 3  # other samples to try, to tell a bad sample from storage that is broken altogether
+
+Batch = tuple[int, Spans]  # an epoch, and positions in its sample order
+
+
+class ScreenedLoader:
+    """Tells the peer what is being loaded, and tests suspect samples (see ``protocol/crashes.py``)."""
+
+    def __init__(self, source: Source, member: TeamMember) -> None:
+        self._source = source
+        self._member = member
+        self._tested: dict[int, Spans] = {}  # by epoch
+
+    def usable(self, epoch: int, spans: Spans) -> Spans:
+        """Return ``spans`` without the bad samples. Suspects among them are tested first."""
+        roster = self._member.machine.roster
+        if not self._source.length or not (roster.me.beat.suspects or roster.me.beat.bad_samples):
+            return spans
+        suspects = schedule.union(row[1:] for row in roster.me.beat.suspects if row[0] == epoch)
+        tested = self._tested.get(epoch, [])
+        untested = schedule.without(schedule.intersection(spans, suspects), tested)
+        if untested:
+            self._test(epoch, untested)
+            recent = {each: done for each, done in self._tested.items() if abs(each - epoch) <= 1}
+            self._tested = recent | {epoch: schedule.union(tested + untested)}
+        bad = set(roster.me.beat.bad_samples)
+        pairs = zip(schedule.positions(spans), self._source.indices(epoch, spans), strict=True)
+        return schedule.without(spans, [(position, position + 1) for position, index in pairs if index in bad])
+
+    def _test(self, epoch: int, spans: Spans) -> None:
+        source = self._source
+        member = self._member
+        member.notify(events.LoadingChanged(True))
+        for position, index in zip(schedule.positions(spans), source.indices(epoch, spans), strict=True):
+            if index in member.machine.roster.me.beat.bad_samples:
+                continue
+            self._announce(local.LoadingSamples(testing=index))
+            try:
+                is_loadable = source.is_loadable(epoch, position)
+            finally:
+                self._announce(local.LoadingSamples())
+            if is_loadable:
+                continue
+            strides = (source.length * n // (CONTROL_SAMPLES + 1) for n in range(1, CONTROL_SAMPLES + 1))
+            if not any(source.is_loadable(epoch, (position + stride) % source.length) for stride in strides):
+                break  # this machine's storage is at fault, and loading the batch will raise its error
+            member.notify(events.SampleFailed(index))
+        member.notify(events.LoadingChanged(False))
+
+    def load(self, batch: Batch, upcoming: Iterator[Batch]) -> Any:
+        """Load a batch of usable samples. ``upcoming`` is a forecast of the following batches."""
+        member = self._member
+        request = self._request(batch)
+        # A worker's crash is reported by ``report_worker_crash``, because this process survives it.
+        is_announced = bool(self._source.length) and not self._source.has_workers
+        member.notify(events.LoadingChanged(True))
+        if is_announced:
+            self._announce_requests([request])
+        try:
+            loaded = self._source.load(request, map(self._request, upcoming))
+        except Exception:
+            self._announce_requests([request])
+            raise
+        if is_announced:
+            self._announce(local.LoadingSamples())
+        member.notify(events.LoadingChanged(False))
+        return loaded
+
+    def report_worker_crash(self) -> None:
+        """If a worker has crashed, report the samples in flight. Call this before leaving the team."""
+        if self._source.worker_died():
+            self._announce_requests(self._source.in_flight())
+
+    def _request(self, batch: Batch) -> BatchRequest:
+        epoch, spans = batch
+        setup = self._member.position.setup
+        seed = derive_seed(setup.seed if setup else 0, epoch, spans[0][0]) if self._source.has_workers else 0
+        return BatchRequest(epoch, spans, seed)
+
+    def _announce_requests(self, requests: Iterable[BatchRequest]) -> None:
+        ranges = [(request.epoch, *span) for request in requests for span in request.spans]
+        self._announce(local.LoadingSamples(ranges=ranges[:TEAM_SUSPECT_RANGES]))
+
+    def _announce(self, message: local.LoadingSamples) -> None:
+        self._member.session.control.say(message)

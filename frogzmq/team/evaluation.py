@@ -1,0 +1,113 @@
+"""Evaluates a model on a dataset, either alone or divided among the members of a view."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset
+
+from frogzmq.client.group import GroupHandle
+from frogzmq.errors import ConfigError, Mismatch
+from frogzmq.team import schedule
+from frogzmq.team.gather import ReportGatherer
+from frogzmq.team.metrics import add_totals, as_weight, means, weigh
+from frogzmq.team.protocol import events
+from frogzmq.team.schedule import Spans
+from frogzmq.wire.team import EvaluationReport, MetricTotals
+
+UNNAMED = ""  # the name of the metric if the user's function returns a single number
+_RESERVED_OPTIONS = ("batch_sampler", "sampler", "shuffle", "drop_last", "in_order")
+
+Notify = Callable[[events.Event], None]
+
+
+@contextmanager
+def _evaluation_mode(model: nn.Module) -> Iterator[None]:
+    modes = [(module, module.training) for module in model.modules()]
+    model.eval()
+    try:
+        with torch.no_grad():
+            yield
+    finally:
+        for module, training in modes:  # parents come before their children
+            if module.training != training:
+                module.train(training)
+
+
+class Evaluation:
+    """One call of ``Team.evaluate``. It keeps its partial results if the view changes."""
+
+    def __init__(
+        self, model: nn.Module, dataset: Any, function: Callable[[Any], Any], batch_size: int, options: dict[str, Any]
+    ) -> None:
+        is_indexed = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
+        if not is_indexed or isinstance(dataset, IterableDataset) or not len(dataset):
+            raise ConfigError(
+                "evaluate() needs a non-empty dataset with __getitem__ and __len__, but got a "
+                f"{type(dataset).__name__}. Pass the dataset itself, and any DataLoader options as keywords."
+            )
+        if not callable(function):
+            raise ConfigError("evaluate(): The second argument must be a function that evaluates one batch.")
+        if not isinstance(batch_size, int) or batch_size < 1:
+            raise ConfigError(f"evaluate(): batch_size={batch_size!r} is not allowed. It must be at least 1.")
+        for name in options.keys() & _RESERVED_OPTIONS:
+            raise ConfigError(f"evaluate() does not accept {name}, because it uses every sample exactly once.")
+        self._model = model
+        self._dataset = dataset
+        self._function = function
+        self._batch_size = batch_size
+        self._options = options
+        self._samples: Spans = [(0, len(dataset))]
+        self._parts: list[tuple[Spans, MetricTotals]] = []
+
+    def run_alone(self) -> dict[str, float]:
+        return means([self._evaluate(self._samples, lambda event: None)])
+
+    def run_shared(self, group: GroupHandle, speed: float, notify: Notify) -> dict[str, float]:
+        """Evaluate in rounds: gather what all members have, and divide the samples that are missing."""
+        gatherer = ReportGatherer(group)
+        while True:
+            reports = gatherer.gather(EvaluationReport(samples=len(self._dataset), speed=speed, parts=self._parts))
+            if any(report.samples != len(self._dataset) for report in reports):
+                sizes = ", ".join(str(report.samples) for report in reports)
+                raise Mismatch(f"The members' evaluation datasets have {sizes} samples. Use the same one on all.")
+            missing = self._samples
+            accepted = []
+            for rank, report in enumerate(reports):
+                for part in report.parts:
+                    if not schedule.without(part[0], missing):
+                        missing = schedule.without(missing, part[0])
+                        accepted.append(part[1])
+                    elif rank == group.rank:  # it overlaps a part that another member computed in another view
+                        self._parts = [each for each in self._parts if each[0] != part[0]]
+            if not missing:
+                return means(accepted)
+            speeds = [report.speed for report in reports]
+            share = schedule.assign(missing, schedule.count(missing), speeds, 1)[group.rank]
+            if share:
+                self._parts = [*self._parts, (share, self._evaluate(share, notify))]
+
+    def _evaluate(self, spans: Spans, notify: Notify) -> MetricTotals:
+        batches = [schedule.positions(part) for part in schedule.split(spans, self._batch_size)]
+        totals: MetricTotals = {}
+        notify(events.BusyChanged(True))
+        with _evaluation_mode(self._model):
+            loader = iter(DataLoader(self._dataset, batch_sampler=batches, **self._options))
+            for indices in batches:
+                notify(events.LoadingChanged(True))
+                batch = next(loader)
+                notify(events.LoadingChanged(False))
+                totals = add_totals([totals, _totals_of(self._function(batch), len(indices))])
+        notify(events.BusyChanged(False))
+        return totals
+
+
+def _totals_of(returned: Any, samples: int) -> MetricTotals:
+    weight: float = samples
+    if isinstance(returned, tuple) and len(returned) == 2:
+        returned, weight = returned[0], as_weight(returned[1], "evaluate(): The weight")
+    return weigh(returned if isinstance(returned, Mapping) else {UNNAMED: returned}, weight, "evaluate()")

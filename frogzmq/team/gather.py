@@ -1,0 +1,60 @@
+"""An all-gather of reports whose sizes vary."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import numpy as np
+from pydantic import ValidationError
+
+from frogzmq.client.group import GroupHandle
+from frogzmq.errors import WireError
+from frogzmq.types import Descriptor, OpKind, ReduceOp
+from frogzmq.wire.limits import JSON_BYTES
+from frogzmq.wire.messages import WireModel
+
+Report = TypeVar("Report", bound=WireModel)
+
+INITIAL_CAPACITY_BYTES = 256
+_SIZE_BYTES = 4
+
+
+class ReportGatherer:
+    """Gathers one report from every rank of a group. All ranks must make the same calls.
+
+    Reports are padded to a capacity, so one round trip usually suffices. If any report is larger, all ranks
+    raise the capacity and repeat the all-gather.
+    """
+
+    def __init__(self, group: GroupHandle) -> None:
+        self._group = group
+        self._capacity = INITIAL_CAPACITY_BYTES
+
+    def gather(self, report: Report) -> list[Report]:
+        group = self._group
+        if group.size == 1:
+            return [report]
+        encoded = report.model_dump_json(exclude_defaults=True).encode()
+        while True:
+            rows = self._all_gather(len(encoded).to_bytes(_SIZE_BYTES, "little") + encoded)
+            sizes = [int.from_bytes(row[:_SIZE_BYTES], "little") for row in rows]
+            if max(sizes) > JSON_BYTES:
+                raise WireError(f"A member's report has {max(sizes)} bytes, but the limit is {JSON_BYTES}.")
+            if _SIZE_BYTES + max(sizes) <= self._capacity:
+                break
+            self._capacity = _SIZE_BYTES + max(sizes) * 5 // 4
+        try:
+            return [
+                type(report).model_validate_json(row[_SIZE_BYTES : _SIZE_BYTES + size])
+                for row, size in zip(rows, sizes, strict=True)
+            ]
+        except ValidationError as error:
+            raise WireError(f"A member's report is malformed: {error.errors()[0]['msg']}.") from None
+
+    def _all_gather(self, data: bytes) -> list[bytes]:
+        capacity = self._capacity
+        own = np.frombuffer(data[:capacity].ljust(capacity), np.uint8)
+        rows = np.empty((self._group.size, capacity), np.uint8)
+        descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (capacity,))
+        self._group.post(descriptor, own, [rows.reshape(-1)]).wait()
+        return [row.tobytes() for row in rows]

@@ -1,0 +1,1 @@
+"""Training in which every step averages the members' gradients, as ``DistributedDataParallel`` does."""

@@ -1,0 +1,150 @@
+"""A member's copy of the model and of the rest of the shared state, as the gradient exchange sees it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from frogzmq.backend.errors import untraced
+from frogzmq.errors import ConfigError
+from frogzmq.team.state.shared import SharedState
+
+BUCKET_BYTES = 25 << 20  # as in DDP
+PROBED_PARAMETERS = 8
+PROBED_VALUES = 8  # per parameter
+DRIFT_TOLERANCE = 1e-3  # different processors round an optimizer step differently, but by far less than this
+
+
+@untraced
+class Replica:
+    """Groups the gradients into buckets, applies results, and reads and loads the shared state.
+
+    A forward pass changes buffers such as batch normalization statistics. The state that other threads read
+    during a step therefore has the buffers that ``save_buffers`` copied before it.
+
+    Attributes:
+        trainable: The names of the parameters that require gradients.
+        buckets: The names of the parameters that are reduced together, in the order of reduction.
+    """
+
+    def __init__(self, state: SharedState, use_script_settings: bool) -> None:
+        self._state = state
+        self._use_script_settings = use_script_settings
+        self._model = model = state.model
+        self.parameters = dict(model.named_parameters())
+        self._buffer_names = sorted(dict(model.named_buffers()).keys() & model.state_dict().keys())
+        self.saved_buffers: dict[str, Tensor] = {}
+        self.trainable: list[str] = []
+        self.buckets: list[list[str]] = []
+        self._cuda_devices = {each.device for each in self.parameters.values() if each.is_cuda}
+        self._has_result = False  # no backward pass has run since the last result was applied
+        self._leftover_hook: Any = None
+        self.refresh()
+        self.save_buffers()
+
+    # ------------------------------------------------------------------------------- the shared state
+    def read(self) -> dict[str, Any]:
+        state = self._state.read()
+        state["model"].update(self.saved_buffers)
+        return state
+
+    def load(self, state: dict[str, Any], source: str) -> None:
+        self._state.load(state, source)
+        self.save_buffers()
+
+    def resume(self, state: dict[str, Any], source: str) -> list[str]:
+        warnings = self._state.resume(state, source, use_script_settings=self._use_script_settings)
+        self.save_buffers()
+        return warnings
+
+    def buffers(self) -> dict[str, Tensor]:
+        return {name: self._model.get_buffer(name) for name in self._buffer_names}
+
+    def save_buffers(self) -> None:
+        self.saved_buffers = {name: buffer.detach().clone() for name, buffer in self.buffers().items()}
+
+    # -------------------------------------------------------------------------------------- gradients
+    def refresh(self) -> None:
+        """Rebuild the buckets if parameters were frozen or unfrozen."""
+        trainable = [name for name, parameter in self.parameters.items() if parameter.requires_grad]
+        if trainable == self.trainable:
+            return
+        self.trainable = trainable
+        self.buckets = []
+        open_buckets: dict[torch.dtype, tuple[list[str], int]] = {}
+        for name in reversed(trainable):  # roughly the order in which the backward pass reaches them
+            parameter = self.parameters[name]
+            bucket, size = open_buckets.get(parameter.dtype, ([], 0))
+            if not bucket or size + parameter.nbytes > BUCKET_BYTES:
+                bucket = []
+                size = 0
+                self.buckets.append(bucket)
+            bucket.append(name)
+            open_buckets[parameter.dtype] = bucket, size + parameter.nbytes
+
+    def reject_leftover_gradients(self) -> None:
+        """Watch one parameter for a gradient from the previous step, which a joining member would lack."""
+
+        def check(_: Tensor) -> None:
+            had_result, self._has_result = self._has_result, False
+            if had_result and parameter.grad is not None and parameter.grad.any():
+                raise ConfigError(
+                    "The gradients of the previous step were not cleared. Call optimizer.zero_grad() and "
+                    "backward() once in every step. To accumulate gradients, use a larger global_batch_size "
+                    "and pass micro_batch_size to batches()."
+                )
+
+        for parameter in self._state.optimized()[-1:]:
+            self._leftover_hook = parameter.register_hook(check)  # type: ignore[no-untyped-call]
+
+    def close(self) -> None:
+        if self._leftover_hook is not None:
+            self._leftover_hook.remove()
+
+    def synchronize(self) -> None:
+        """Wait for the GPUs to finish their work, so that it can be timed."""
+        for device in self._cuda_devices:
+            torch.cuda.synchronize(device)
+
+    def apply(self, gradients: dict[str, Tensor], buffers: dict[str, Tensor]) -> None:
+        """Apply a step's result. A parameter that no member used gets no gradient, as in a single process."""
+        self._has_result = True
+        with torch.no_grad():
+            for name, parameter in self.parameters.items():
+                if name not in gradients:
+                    parameter.grad = None
+                elif parameter.grad is None:
+                    parameter.grad = torch.empty_like(parameter).copy_(gradients[name])
+                else:
+                    parameter.grad.copy_(gradients[name])
+            for name, buffer in self.buffers().items():
+                buffer.copy_(buffers[name])
+
+    def fill_gradients_with_nan(self) -> None:
+        for name in self.trainable:
+            self.parameters[name].grad = torch.full_like(self.parameters[name], torch.nan)
+
+    def probe(self) -> list[float]:
+        """Return a few values of the parameters, by which members check that they still agree."""
+        names = [
+            candidates[(len(candidates) - 1) * index // (PROBED_PARAMETERS - 1)]
+            for candidates in (self.trainable, list(self.parameters))
+            for index in range(PROBED_PARAMETERS)
+        ]
+        flattened = [self.parameters[name].detach().reshape(-1) for name in names]
+        return [value for flat in flattened for value in flat[:: len(flat) // PROBED_VALUES + 1].real.tolist()]
+
+
+def diverged_ranks(probes: Sequence[Sequence[float]]) -> list[int]:
+    """Return the ranks that differ from the majority, or in a tie from the lowest rank. NaN never wins."""
+    values = np.array(probes)
+    rows = np.nan_to_num(values, posinf=0.0, neginf=0.0)
+    agreeing = [
+        np.abs(rows - row).max(axis=1, initial=0) <= DRIFT_TOLERANCE * np.abs(row).max(initial=0) for row in rows
+    ]
+    best = max(range(len(rows)), key=lambda rank: (np.isfinite(values[rank]).all(), agreeing[rank].sum()))
+    return [int(rank) for rank in np.flatnonzero(~agreeing[best])]

@@ -1,0 +1,109 @@
+"""Saves a checkpoint when a member gets Ctrl-C or SIGTERM, and then lets the signal take its usual effect."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from types import FrameType
+from typing import Any
+
+from frogzmq.team.member import TeamMember
+
+DEFERRAL_S = 20.0  # how long a signal waits for the current step to be applied
+REPEAT_S = 1.0  # an earlier second Ctrl-C is the same one, forwarded by a launcher
+
+
+class SignalGuard:
+    """Wraps the handlers of SIGINT and SIGTERM while a training loop runs in the main thread.
+
+    Between ``backward()`` and the next batch, the state is partly updated and cannot be saved. A signal that
+    arrives then is deferred until ``deliver_deferred``.
+
+    Attributes:
+        interrupted: Whether a signal was passed on to the script. The loop resets this in every step.
+    """
+
+    def __init__(self, member: TeamMember) -> None:
+        self._member = member
+        self._pid = os.getpid()
+        self._previous: dict[int, Any] = {}
+        self._deferred: int | None = None
+        self._deferred_at = 0.0
+        self._timer: threading.Timer | None = None
+        self._is_saving = False
+        self.interrupted = False
+
+    def install(self) -> None:
+        if threading.current_thread() is not threading.main_thread():
+            return
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            previous = signal.getsignal(signum)
+            # A Python handler does not run while C code blocks, so SIGTERM is wrapped only for a checkpoint.
+            is_needed = self._member.has_checkpoint or callable(previous)
+            if is_needed and previous not in (signal.SIG_IGN, None):
+                self._previous[signum] = signal.signal(signum, self._handle)
+
+    def uninstall(self) -> None:
+        """Restore the previous handlers, and pass on a signal that is still deferred."""
+        if os.getpid() != self._pid or threading.current_thread() is not threading.main_thread():
+            return
+        for signum, previous in self._previous.items():
+            if signal.getsignal(signum) == self._handle:
+                signal.signal(signum, previous)
+        if self._deferred is not None:
+            self._deliver(self._deferred, None)
+
+    def deliver_deferred(self) -> None:
+        """Call in the main thread when the state has become stable."""
+        if self._deferred is not None and self._save():
+            self._deliver(self._deferred, None)
+
+    def _save(self) -> bool:
+        self._is_saving = True
+        try:
+            return self._member.save_now()
+        finally:
+            self._is_saving = False
+
+    def _handle(self, signum: int, frame: FrameType | None) -> None:
+        if os.getpid() != self._pid:
+            self._deliver(signum, frame)
+        elif self._is_saving:
+            return
+        elif self._deferred is not None:
+            waited_s = time.monotonic() - self._deferred_at
+            if waited_s >= (REPEAT_S if signum == signal.SIGINT else DEFERRAL_S):
+                self._member.session.log("Exiting without a checkpoint, because the step has not ended.")
+                self._deliver(signum, frame)
+        elif self._save():
+            self._deliver(signum, frame)
+        else:
+            self._defer(signum)
+
+    def _defer(self, signum: int) -> None:
+        self._deferred = signum
+        self._deferred_at = time.monotonic()
+        self._timer = threading.Timer(DEFERRAL_S, signal.pthread_kill, [threading.get_ident(), signum])
+        self._timer.daemon = True
+        self._timer.start()
+        self._member.session.log("Finishing the current step to save a checkpoint. Press Ctrl-C to exit now.")
+
+    def _deliver(self, signum: int, frame: FrameType | None) -> None:
+        self._deferred = None
+        if self._timer is not None:
+            self._timer.cancel()
+        self.interrupted = True
+        previous = self._previous[signum]
+        if callable(previous):
+            previous(signum, frame)
+            return
+        if os.getpid() == self._pid:
+            # The default action ends the process. Another thread leaves the team first, because this one may
+            # have been interrupted while it held a lock.
+            reason = f"it received {signal.Signals(signum).name}"
+            threading.Thread(target=self._member.session.close, args=[False, reason], daemon=True).start()
+            self._member.wait_for_checkpoint()
+        signal.signal(signum, signal.SIG_DFL)
+        signal.raise_signal(signum)

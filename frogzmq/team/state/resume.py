@@ -1,0 +1,83 @@
+"""Finds the state and the position from which a member starts: a checkpoint, or its own initial state."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from frogzmq.errors import ConfigError, IntegrityError
+from frogzmq.team.state.checkpoint import Checkpoint
+from frogzmq.team.state.content import Content
+from frogzmq.wire.team import Position
+
+
+class ReplicatedState(Protocol):
+    """The state that a team keeps equal on all members. ``source`` is named in error messages."""
+
+    def read(self) -> dict[str, Any]: ...
+
+    def load(self, state: dict[str, Any], source: str) -> None: ...
+
+    def resume(self, state: dict[str, Any], source: str) -> list[str]:
+        """Load a checkpoint, and return warnings about the script's settings that it overrides."""
+
+
+@dataclass(frozen=True)
+class Start:
+    """Where a member starts.
+
+    Attributes:
+        imported: Whether the state is an initial state that ``torch.distributed.checkpoint`` wrote.
+        damage: The error to raise if all checkpoints are damaged and no other member has a state.
+        messages: What to log.
+    """
+
+    position: Position
+    imported: bool = False
+    damage: IntegrityError | None = None
+    messages: list[str] = field(default_factory=list)
+
+
+def _initial_position(state: ReplicatedState, data: str) -> Position:
+    """Return a position whose lineage is a digest of the state, so that equal states need no transfer."""
+    return Content.copy_of(Position(data=data), state.read()).sealed()
+
+
+def _check_data(position: Position, data: str, source: str) -> None:
+    if position.data != data:
+        raise ConfigError(
+            f"Cannot resume from {source}: it was trained on {position.data}, but this run uses {data}. Use "
+            "the same data, or start a new run with a new Team and a different checkpoint directory."
+        )
+
+
+def find_start(
+    state: ReplicatedState, data: str, checkpoint: Checkpoint | None, interrupted: Position | None
+) -> Start:
+    """Load the checkpoint, if there is one. ``data`` describes the dataset and its order.
+
+    ``interrupted`` is the position of an earlier loop of the same ``Team``, whose state is still in memory.
+    """
+    if interrupted is not None and interrupted.step:
+        _check_data(interrupted, data, "the interrupted loop")
+        position = interrupted.model_copy(update={"members": 0})
+        return Start(position, messages=[f"Continuing the interrupted loop from step {position.step}."])
+    if checkpoint is None:
+        return Start(_initial_position(state, data))
+    checkpoint.allow_infinities(state.read())
+    try:
+        content = checkpoint.load()
+    except IntegrityError as error:
+        return Start(_initial_position(state, data), damage=error)
+    if content is None:
+        return Start(_initial_position(state, data))
+    source = f"the checkpoint in {checkpoint.folder}"
+    if not content.position.data:
+        from frogzmq.team.state.dcp import restore_keys
+
+        messages = state.resume(restore_keys(content.value, state.read()), source)
+        return Start(_initial_position(state, data), imported=True, messages=messages)
+    _check_data(content.position, data, source)
+    messages = state.resume(content.value, source)
+    position = content.position.model_copy(update={"resumed": True, "members": 0})
+    return Start(position, messages=[f"Loaded the checkpoint for step {position.step}.", *messages])
