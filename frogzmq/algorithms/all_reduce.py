@@ -7,9 +7,9 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
+from frogzmq.algorithms.quantize import BLOCK, block_count, block_slices, decode, encode, row_bytes
 from frogzmq.backend.tensors import as_bytes
 from frogzmq.client.group import GroupHandle
-from frogzmq.quantize import BLOCK, block_count, block_slices, decode, encode, row_bytes
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 
 SHARE_TAG = 1
