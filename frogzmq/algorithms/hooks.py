@@ -457,7 +457,7 @@ class Passes:
     passes from reentrant activation checkpointing (``use_reentrant``) count as part of the outer pass.
     """
 
-    def __init__(self, end: Callable[[], None], begin: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, end: Callable[[], None], begin: Callable[[], None] | None = None) -> None:
         self._begin = begin
         self._end = end
         self._task = _NO_PASS
@@ -479,7 +479,8 @@ class Passes:
         # but buckets arrive in order, so a repeated bucket index means that a new pass has begun.
         same_pass = not repeated if _NESTED_PASS in (task, self._task) else task == self._task
         if not self._open or not same_pass:
-            self._begin()
+            if self._begin is not None:
+                self._begin()
             self._task = _NO_PASS
             self._count = 0
             self._open = True

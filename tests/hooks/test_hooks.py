@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import time
 
 import pytest
@@ -288,6 +289,27 @@ def test_names_from_the_first_release_are_still_exported() -> None:
     assert sorted(hooks.__all__) == sorted(names)
     assert all(hasattr(hooks, name) for name in names)
     assert diloco.Report is hooks.Report
+
+
+def every_k_across_a_pickle(rank: int, size: int, interrupt: bool) -> list[float]:
+    from frogzmq.hooks import EveryKState, every_k
+
+    model = _model()
+    state = EveryKState(2)
+    for step in range(2):
+        if interrupt:
+            model, state = pickle.loads(pickle.dumps((model, state)))
+        if interrupt or not step:
+            ddp = DistributedDataParallel(model)
+            ddp.register_comm_hook(state, every_k)
+        ddp.zero_grad()
+        _loss(ddp, rank, step).backward()
+    assert state.exchanged
+    return [value for parameter in model.parameters() for value in parameter.grad.reshape(-1).tolist()]
+
+
+def test_every_k_state_keeps_its_accumulated_gradients_in_a_pickle(pool: Pool) -> None:
+    assert pool.run(every_k_across_a_pickle, [0, 0], True) == pool.run(every_k_across_a_pickle, [0, 0], False)
 
 
 def checkpointed_steps(rank: int, size: int, name: str, reentrant: bool) -> list[list[float]]:
