@@ -1,10 +1,21 @@
-"""A quantized all-reduce with error feedback."""
+"""A quantized all-reduce with error feedback, and the transports that it runs on.
+
+The DDP hook, a ``Team`` with quantized gradients, and streaming DiLoCo all use this algorithm:
+
+1. Each rank quantizes its input and sends one shard of it to each rank.
+2. Each rank sums the shards that it received, quantizes the sum, and sends it to all ranks.
+
+Both stages use error feedback: their quantization error is carried into the next all-reduce. All ranks decode
+the same bytes, so their results are bitwise identical.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Protocol, TypeAlias
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from frogzmq.algorithms.quantize import BLOCK, block_count, block_slices, decode, encode, row_bytes
@@ -12,48 +23,177 @@ from frogzmq.backend.tensors import as_bytes
 from frogzmq.client.group import GroupHandle
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 
-SHARE_TAG = 1
+SHARD_TAG = 1
+
+# Functions that wait for a transfer in flight and return the encoded rows that it delivered.
+WaitForShards: TypeAlias = Callable[[], Mapping[int, Tensor]]  # keyed by the sender's rank
+WaitForResult: TypeAlias = Callable[[], Tensor]
 
 
-class RoundedSum:
-    """Of ``count`` numbers, again and again. Add to ``owed`` what is to be given: rounding leaves a rest."""
+class Transport(Protocol):
+    """Moves encoded rows between ranks. ``shards[r]`` selects the rows that rank ``r`` reduces."""
 
-    def __init__(self, count: int, bits: int) -> None:
-        self.bits = bits
-        self._owed = torch.zeros(block_count(count), BLOCK, dtype=torch.float32, device="cpu")
-        self.owed = self._owed.view(-1)[:count]
-        self._share = slice(0, 0)
-        self._summed = self._owed[:0]
+    rank: int
+    size: int
 
-    def round(self) -> Tensor:
-        return encode(self._owed, self.bits)
+    def all_to_all(
+        self, rows: Tensor | None, shards: list[slice], senders: Collection[int], width: int
+    ) -> WaitForShards:
+        """Start sending each shard to its rank. ``rows`` is None if this rank is not one of ``senders``."""
 
-    def exchange(self, group: GroupHandle, rows: Tensor | None, weights: Mapping[int, float]) -> Tensor:
-        """The rows of the sum, the same on all. ``weights``: of the ranks that give, in the order to add."""
-        blocks = len(self._owed)
-        width = row_bytes(self.bits)
-        shares = [slice(blocks * n // group.size, blocks * (n + 1) // group.size) for n in range(group.size)]
-        mine = shares[group.rank]
-        whole = self._owed.new_empty((blocks, width), dtype=torch.uint8)
-        if mine != self._share:  # the last rounding of another share is lost
-            self._share, self._summed = mine, torch.zeros_like(self._owed[mine])
-        given = {rank: torch.empty_like(whole[mine]) for rank in weights if rank != group.rank}
+    def all_gather(self, rows: Tensor, shards: list[slice]) -> WaitForResult:
+        """Start sending this rank's reduced shard to all ranks."""
+
+
+class GroupTransport:
+    """A transport on a frogzmq group. Shards may differ in size, and any subset of the ranks may send."""
+
+    def __init__(self, group: GroupHandle) -> None:
+        self._group = group
+        self.rank = group.rank
+        self.size = group.size
+
+    def all_to_all(
+        self, rows: Tensor | None, shards: list[slice], senders: Collection[int], width: int
+    ) -> WaitForShards:
+        own_shard = shards[self.rank]
+        received = {
+            rank: torch.empty(own_shard.stop - own_shard.start, width, dtype=torch.uint8, device="cpu")
+            for rank in senders
+            if rank != self.rank
+        }
         messages = [
-            group.messages.receive(rank, SHARE_TAG, "uint8", [as_bytes(room)]) for rank, room in given.items()
+            self._group.messages.receive(rank, SHARD_TAG, "uint8", [as_bytes(buffer)])
+            for rank, buffer in received.items()
         ]
         if rows is not None:
-            given[group.rank] = rows[mine]
+            received[self.rank] = rows[own_shard]
             messages += [
-                group.messages.send(rank, SHARE_TAG, "uint8", as_bytes(rows[share]))
-                for rank, share in enumerate(shares)
-                if rank != group.rank
+                self._group.messages.send(rank, SHARD_TAG, "uint8", as_bytes(rows[shard]))
+                for rank, shard in enumerate(shards)
+                if rank != self.rank
             ]
-        for message in messages:
-            message.wait()
-        for run in block_slices(self._summed):
-            for rank, weight in weights.items():
-                self._summed[run].add_(decode(given[rank][run], self.bits).mul_(weight))
-        splits = tuple((share.stop - share.start) * width for share in shares)
+
+        def wait() -> Mapping[int, Tensor]:
+            for message in messages:
+                message.wait()
+            return received
+
+        return wait
+
+    def all_gather(self, rows: Tensor, shards: list[slice]) -> WaitForResult:
+        width = rows.shape[1]
+        result = rows.new_empty((shards[-1].stop, width))
+        splits = tuple((shard.stop - shard.start) * width for shard in shards)
         descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (sum(splits),), splits=splits)
-        group.post(descriptor, as_bytes(encode(self._summed, self.bits)), [as_bytes(whole)]).wait()
-        return whole
+        op = self._group.post(descriptor, as_bytes(rows), [as_bytes(result)])
+
+        def wait() -> Tensor:
+            op.wait()
+            return result
+
+        return wait
+
+
+class TorchTransport:
+    """A transport on a process group of any backend. Shards must have equal sizes, and all ranks send."""
+
+    def __init__(self, group: dist.ProcessGroup | None) -> None:
+        self._group = group
+        self.rank = dist.get_rank(group)
+        self.size = dist.get_world_size(group)
+
+    def all_to_all(
+        self, rows: Tensor | None, shards: list[slice], senders: Collection[int], width: int
+    ) -> WaitForShards:
+        assert rows is not None
+        received = torch.empty_like(rows)
+        work: Any = dist.all_to_all_single(received, rows, group=self._group, async_op=True)
+
+        def wait() -> Mapping[int, Tensor]:
+            work.wait()
+            return {rank: received[shards[rank]] for rank in senders}
+
+        return wait
+
+    def all_gather(self, rows: Tensor, shards: list[slice]) -> WaitForResult:
+        result = rows.new_empty((shards[-1].stop, rows.shape[1]))
+        work: Any = dist.all_gather_single(result, rows, group=self._group, async_op=True)
+
+        def wait() -> Tensor:
+            work.wait()
+            return result
+
+        return wait
+
+
+class QuantizedAllReduce:
+    """Repeatedly sums ``count`` values over all ranks, sending ``bits`` bits per value.
+
+    Args:
+        count: The number of values.
+        bits: 32, 8 or 4.
+        errors: The float32 blocks in which to keep the quantization errors of the input and of this rank's
+            shard of the sum. By default they are allocated on the CPU.
+
+    Example:
+        ```python
+        all_reduce.input.add_(values)
+        rows = all_reduce.run(transport, all_reduce.quantize(), dict.fromkeys(range(transport.size), 1.0))
+        decode_into(values, rows, all_reduce.bits)
+        ```
+    """
+
+    def __init__(self, count: int, bits: int, errors: tuple[Tensor, Tensor] | None = None) -> None:
+        self.bits = bits
+        self._count = count
+        self._shard: slice | None = None  # the shard that this rank reduced last
+        self._sum: Tensor | None = None
+        if errors is None:
+            self._input = torch.zeros(block_count(count), BLOCK, dtype=torch.float32, device="cpu")
+        else:
+            self._input, self._sum = errors
+
+    @property
+    def input(self) -> Tensor:
+        """The flat tensor to add the next values to. It holds the quantization error of the previous ones."""
+        return self._input.view(-1)[: self._count]
+
+    def quantize(self) -> Tensor:
+        """Encode ``input``, leaving its quantization error. The rows can be sent again after a failure."""
+        return encode(self._input, self.bits)
+
+    def run(self, transport: Transport, rows: Tensor | None, weights: Mapping[int, float]) -> Tensor:
+        """Run both stages, and return the encoded weighted sum.
+
+        Args:
+            transport: The ranks that take part.
+            rows: The result of ``quantize``, or None if this rank does not contribute.
+            weights: The weight of each contributing rank, in the order of summation.
+        """
+        shards = self.send(transport, rows, weights)()
+        return self.reduce(transport, shards, weights)()
+
+    def send(self, transport: Transport, rows: Tensor | None, senders: Collection[int]) -> WaitForShards:
+        """Start the first stage. Use ``send`` and ``reduce`` instead of ``run`` to overlap all-reduces."""
+        return transport.all_to_all(rows, self._shards(transport.size), senders, row_bytes(self.bits))
+
+    def reduce(
+        self, transport: Transport, received: Mapping[int, Tensor], weights: Mapping[int, float]
+    ) -> WaitForResult:
+        """Sum the shards from the first stage, and start the second stage."""
+        shards = self._shards(transport.size)
+        shard = shards[transport.rank]
+        if self._sum is None or self._shard not in (None, shard):
+            # After a membership change, the quantization error of the previous shard is lost.
+            self._sum = torch.zeros_like(self._input[shard])
+        self._shard = shard
+        for block_slice in block_slices(self._sum):
+            for rank, weight in weights.items():
+                values = decode(received[rank][block_slice], self.bits)
+                self._sum[block_slice].add_(values if weight == 1 else values.mul_(weight))
+        return transport.all_gather(encode(self._sum, self.bits), shards)
+
+    def _shards(self, size: int) -> list[slice]:
+        blocks = len(self._input)
+        return [slice(blocks * rank // size, blocks * (rank + 1) // size) for rank in range(size)]

@@ -13,7 +13,8 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import GradBucket
 
-from frogzmq.algorithms.quantize import BLOCK, block_slices, decode, decode_into, encode
+from frogzmq.algorithms.all_reduce import QuantizedAllReduce, TorchTransport, WaitForShards
+from frogzmq.algorithms.quantize import BLOCK, decode_into
 from frogzmq.algorithms.report import Report
 from frogzmq.backend.errors import in_nested_backward, untraced
 
@@ -325,9 +326,8 @@ class _SentBucket(NamedTuple):
 
     buffer: torch.Tensor
     future: Future
-    residual: _Kept
-    incoming: torch.Tensor
-    work: Any
+    all_reduce: QuantizedAllReduce
+    wait_for_shards: WaitForShards
 
 
 @untraced
@@ -396,34 +396,27 @@ class QuantizedState:
 
     def _process_bucket(self, bucket: GradBucket) -> Future:
         """Quantize the bucket and start sending each shard to the rank that reduces it."""
-        world_size = dist.get_world_size(self.group)
+        transport = TorchTransport(self.group)
         buffer = bucket.buffer()
-        residual = self._residual_of(bucket, world_size)
-        residual.input_error.view(-1)[: buffer.numel()].add_(buffer.float().div_(world_size))
-        outgoing = encode(residual.input_error.view(-1, BLOCK), self.bits)
-        incoming = torch.empty_like(outgoing)
-        work = dist.all_to_all_single(incoming, outgoing, group=self.group, async_op=True)
-        self._step.append(_SentBucket(buffer, Future(), residual, incoming, work))
+        residual = self._residual_of(bucket, transport.size)
+        errors = residual.input_error.view(-1, BLOCK), residual.sum_error
+        all_reduce = QuantizedAllReduce(buffer.numel(), self.bits, errors)
+        all_reduce.input.add_(buffer.float().div_(transport.size))
+        wait_for_shards = all_reduce.send(transport, all_reduce.quantize(), range(transport.size))
+        self._step.append(_SentBucket(buffer, Future(), all_reduce, wait_for_shards))
         return self._step[-1].future
 
     def _finish(self) -> None:
         """End a backward pass: sum this rank's shard of each bucket, quantize it, and gather all shards."""
         sent_buckets = self._step.copy()
         self._step.clear()
-        gathers = []
-        for sent in sent_buckets:
-            sent.work.wait()
-            shard_sum = sent.residual.sum_error
-            shards = sent.incoming.view(*sent.residual.input_error.shape[:2], -1)
-            for block_slice in block_slices(shard_sum):
-                shard_sum[block_slice].add_(decode(shards[:, block_slice], self.bits).sum(0))
-            outgoing = encode(shard_sum, self.bits)
-            incoming = torch.empty_like(sent.incoming)
-            work: Any = dist.all_gather_single(incoming, outgoing, group=self.group, async_op=True)
-            gathers.append((incoming, work))
-        for sent, (incoming, work) in zip(sent_buckets, gathers, strict=True):
-            work.wait()
-            decode_into(sent.buffer, incoming, self.bits)
+        transport = TorchTransport(self.group)
+        weights = dict.fromkeys(range(transport.size), 1.0)
+        gathers = [
+            sent.all_reduce.reduce(transport, sent.wait_for_shards(), weights) for sent in sent_buckets
+        ]
+        for sent, wait_for_result in zip(sent_buckets, gathers, strict=True):
+            decode_into(sent.buffer, wait_for_result(), self.bits)
             sent.future.set_result(sent.buffer)
 
 

@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 
+from frogzmq.algorithms.all_reduce import GroupTransport
 from frogzmq.algorithms.buffers import share_buffers
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.progress import progress
@@ -256,7 +257,7 @@ class OuterMember(TeamMember):
             began = time.monotonic()
             rows = fragment.rounded() if group.rank in steps else None
             weights = {rank: each / sum(steps.values()) for rank, each in steps.items()}
-            value["rows"] = fragment.sum.exchange(group, rows, weights)
+            value["rows"] = fragment.sum.run(GroupTransport(group), rows, weights)
             if fragment is self._outer.fragments[0]:
                 root = max(steps, key=steps.__getitem__)
                 value["buffers"] = share_buffers(

@@ -11,7 +11,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
-from frogzmq.algorithms.all_reduce import RoundedSum
+from frogzmq.algorithms.all_reduce import QuantizedAllReduce
 from frogzmq.backend.tensors import host_copy
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.quantize import BLOCK, block_slices, decode
@@ -55,7 +55,7 @@ class Fragment:
         self._velocity = velocity
         self._settings = settings
         self._copy = torch.empty_like(anchor)  # what was given; until a shift lands, the anchor as it was
-        self.sum = RoundedSum(len(anchor), settings.bits)
+        self.sum = QuantizedAllReduce(len(anchor), settings.bits)
         self.counted_at = self.given_at = 0  # the inner steps that are in the anchor, and in what was given
         self.due = self.taken = False
         self.lands: Literal["", "mix", "shift", "replace"] = ""
@@ -102,8 +102,8 @@ class Fragment:
                 raise FrogError(
                     "DiLoCo: This process's parameters contain NaN or infinity. Lower the learning rate."
                 )
-            self.sum.owed.sub_(self._copy.sub_(self._anchor))
-            self._rounded = self.sum.round()
+            self.sum.input.sub_(self._copy.sub_(self._anchor))
+            self._rounded = self.sum.quantize()
         return self._rounded
 
     def put_back(self) -> None:
