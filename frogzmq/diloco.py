@@ -11,25 +11,49 @@ from __future__ import annotations
 
 import logging
 import secrets
+import sys
+from typing import Any, Generic, TypeVar
 
 import torch
 import torch.distributed as dist
 
+from frogzmq.algorithms.diloco.blocking import BlockingDiLoCo
+from frogzmq.algorithms.diloco.settings import OuterSettings
+from frogzmq.algorithms.diloco.state import OuterState
+from frogzmq.algorithms.report import Report
 from frogzmq.backend.errors import untraced
 from frogzmq.backend.process_group import FrogProcessGroup
 from frogzmq.backend.receipts import compare_fingerprints
 from frogzmq.errors import ConfigError
-from frogzmq.hooks import Report
+from frogzmq.team.diloco.member import DiLoCoMember
 from frogzmq.team.member import TeamSettings
-from frogzmq.team.outer.member import OuterMember
-from frogzmq.team.outer.rules import OuterSettings
-from frogzmq.team.outer.state import OuterState
 from frogzmq.wire.limits import TEAM_MEMBERS
 
 OUTER_LR = 0.7
 STREAMING_LR = 0.4
 # wait for the first exchange; the ranks have just finished a collective, so all are running
 STARTUP_TIMEOUT_S = 120.0
+
+logger = logging.getLogger("frogzmq")
+
+# Pickles of earlier releases refer to the settings by this module name.
+sys.modules["frogzmq.team.outer.rules"] = sys.modules[OuterSettings.__module__]
+
+T = TypeVar("T")
+
+
+class _Forwarded(Generic[T]):
+    """An attribute of `DiLoCo` that is stored in its `BlockingDiLoCo`, if it has one."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, instance: DiLoCo | None, owner: type | None = None) -> T:
+        value: T = self if instance is None else vars(instance._blocking or instance)[self._name]  # type: ignore[assignment]
+        return value
+
+    def __set__(self, instance: DiLoCo, value: T) -> None:
+        vars(instance._blocking or instance)[self._name] = value
 
 
 @untraced
@@ -75,6 +99,9 @@ class DiLoCo:
     Attributes:
         report (Report): The contributions used and skipped in each exchange, and the ranks that were late.
         inner_steps (int): The number of calls to `step` so far.
+        lr (float): The learning rate of the outer step. To schedule it, assign the same value on all ranks
+            between steps. Streaming ignores such assignments, because its outer steps run in the background.
+        momentum (float): The momentum of the outer step, which can be assigned in the same way.
 
     Raises:
         ValueError: If an argument is out of range, if the model has no trainable parameters, or if streaming
@@ -100,7 +127,19 @@ class DiLoCo:
     """
 
     # Instances are pickled in users' checkpoints, so attribute names must not change.
-    _stream: _Stream | None = None  # a class default, because pickles of release 0.1.0 lack this attribute
+    # At most one of these two is set, and neither in a Team. Older pickles rely on the class defaults.
+    _blocking: BlockingDiLoCo | None = None
+    _stream: _Stream | None = None
+
+    every = _Forwarded[int]()
+    overlap = _Forwarded[bool]()
+    lr = _Forwarded[float]()
+    momentum = _Forwarded[float]()
+    nesterov = _Forwarded[bool]()
+    group = _Forwarded[dist.ProcessGroup | None]()
+    size = _Forwarded[int]()
+    report = _Forwarded[Report]()
+    inner_steps = _Forwarded[int]()
 
     def __init__(  # noqa: PLR0913  one argument for each hyperparameter in the papers
         self,
@@ -132,8 +171,15 @@ class DiLoCo:
             every, fragments, bits, quorum, delay, mixing, outer_lr, outer_momentum, nesterov
         )
         if streaming:
-            _validate_streaming(self._settings)
+            self._settings.validate_streaming()
         self.model = model
+        parameters: list[torch.Tensor] = [p for p in model.parameters() if p.requires_grad]
+        if not parameters:
+            raise ValueError("DiLoCo: The model has no parameters that require gradients.")
+        if not streaming:
+            _broadcast_model(model, group)
+            self._blocking = BlockingDiLoCo(parameters, self._settings, overlap=overlap, group=group)
+            return
         self.every = every
         self.overlap = overlap
         self.lr = outer_lr
@@ -142,29 +188,19 @@ class DiLoCo:
         self.group = group
         self.size = dist.get_world_size(group) if dist.is_initialized() else 0
         self.report = Report()
-        self.inner_steps = self._unsent = 0  # _unsent counts the inner steps since the last exchange began
-        self._parameters = [p for p in model.parameters() if p.requires_grad]
-        if not self._parameters:
-            raise ValueError("DiLoCo: The model has no parameters that require gradients.")
-        # The exchange in flight: (all-reduce, pseudo-gradient, local parameters when it started).
-        self._pending: tuple[dist.Work, torch.Tensor, torch.Tensor] | None = None
+        self.inner_steps = 0
         if self.size:
-            self._initialize(group or dist.distributed_c10d._get_default_group(), streaming)
+            frog_group = _streaming_group(group or dist.distributed_c10d._get_default_group(), quorum)
+            # Skip the broadcast if the models are already identical. It is costly on a slow link.
+            if compare_fingerprints([*model.parameters(), *model.buffers()], frog_group, check=False):
+                _broadcast_model(model, frog_group)
+            self._stream = _Stream(OuterState(model, self._settings), frog_group, self.report)
 
-    def _initialize(self, group: dist.ProcessGroup, streaming: bool) -> None:
-        """Give all ranks the first rank's model, and initialize the outer optimizer's state."""
-        tensors = [*self.model.parameters(), *self.model.buffers()]
-        frog_group = _streaming_group(group, self._settings.quorum) if streaming else None
-        # When streaming, skip the broadcast if the models are already identical. It is costly on a slow link.
-        if frog_group is None or compare_fingerprints(tensors, frog_group, check=False):
-            with torch.no_grad():
-                for tensor in tensors:
-                    dist.broadcast(tensor, group=group, group_src=0)
-        if frog_group is not None:
-            self._stream = _Stream(OuterState(self.model, self._settings), frog_group, self.report)
-        else:
-            self._anchor = self._flat_parameters()
-            self._velocity = torch.zeros_like(self._anchor)
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Also load pickles of earlier releases, which kept the state of blocking DiLoCo in this object."""
+        vars(self).update(state)
+        if "_anchor" in state:
+            self._blocking = BlockingDiLoCo.take_from(vars(self))
 
     def for_team(self, model: torch.nn.Module) -> OuterSettings:
         """Return the settings that a `Team` trains with. `Team` calls this, and user code does not need to.
@@ -195,7 +231,7 @@ class DiLoCo:
         Further inner steps on this rank are discarded, so leave the loop and call `finish` too.
         """
         member = self._stream.member if self._stream else None
-        return member is not None and member.learner.ended
+        return member is not None and member.exchange.streaming.has_ended
 
     @property
     def over(self) -> bool:
@@ -214,16 +250,11 @@ class DiLoCo:
             DeadlineExceeded: If waiting for other ranks exceeds the group's timeout.
             FrogError: If this rank's parameters are not finite when streaming.
         """
-        self._check_group()
+        if self._blocking is not None:
+            return self._blocking.step()
+        stream = self._require_stream()
         self.inner_steps += 1
-        if self._stream is not None:
-            return self._stream.step()
-        self._unsent += 1
-        if self.inner_steps % self.every:
-            return False
-        moved = self._apply_exchange()
-        self._start_exchange()
-        return moved if self.overlap else self._apply_exchange()
+        return stream.step()
 
     def finish(self) -> None:
         """Complete the current round, so that all ranks end with identical parameters.
@@ -236,82 +267,22 @@ class DiLoCo:
             RankLost: If a rank failed and, with `quorum`, too few ranks remain.
             DeadlineExceeded: If waiting for other ranks exceeds the group's timeout.
         """
-        self._check_group()
-        if self._stream is not None:
-            self._stream.finish()
-            return
-        self._apply_exchange()
-        # If no rank has trained since the last exchange, another one would move parameters by momentum alone.
-        unsent_steps = torch.tensor([self._unsent], device=self._anchor.device)
-        dist.all_reduce(unsent_steps, dist.ReduceOp.MAX, group=self.group)
-        if unsent_steps.item():
-            self._start_exchange()
-            self._apply_exchange()
+        (self._blocking or self._require_stream()).finish()
 
-    def _check_group(self) -> None:
-        if not self.size:
+    def _require_stream(self) -> _Stream:
+        if self._stream is None:
             raise ValueError(
                 "DiLoCo.step() and finish() need a process group. Call init_process_group() before creating "
                 "DiLoCo. In a Team, do not call step() or finish()."
             )
-
-    # ------------------------------------------------------------------- rounds without streaming
-    def _start_exchange(self) -> None:
-        """Start the all-reduce of the pseudo-gradient."""
-        self._unsent = 0
-        local_parameters = self._flat_parameters()
-        pseudo_gradient = self._anchor - local_parameters
-        work = dist.all_reduce(pseudo_gradient, group=self.group, async_op=True)
-        assert work is not None
-        self._pending = (work, pseudo_gradient, local_parameters)
-
-    def _apply_exchange(self) -> bool:
-        """Wait for the exchange in flight and take the outer step. Returns False if there is none."""
-        if self._pending is None:
-            return False
-        work, pseudo_gradient, parameters_at_start = self._pending
-        self._pending = None
-        work.wait()
-        pseudo_gradient.div_(self.size)
-        self._velocity.mul_(self.momentum).add_(pseudo_gradient)
-        update = pseudo_gradient.add(self._velocity, alpha=self.momentum) if self.nesterov else self._velocity
-        self._anchor.add_(update, alpha=-self.lr)
-        # Keep the local progress made since the exchange began. It is zero without `overlap`.
-        new_parameters = self._anchor + (self._flat_parameters() - parameters_at_start)
-        parts = torch.split(new_parameters, [parameter.numel() for parameter in self._parameters])
-        with torch.no_grad():
-            for parameter, part in zip(self._parameters, parts, strict=True):
-                parameter.copy_(part.view_as(parameter))
-        self.report.add(self.size, 0)
-        return True
-
-    def _flat_parameters(self) -> torch.Tensor:
-        """Return a flat copy of the trainable parameters, in float32 or wider."""
-        flattened = [parameter.detach().reshape(-1) for parameter in self._parameters]
-        return torch.cat([part.to(torch.promote_types(part.dtype, torch.float32)) for part in flattened])
+        return self._stream
 
 
-def _validate_streaming(settings: OuterSettings) -> None:
-    """Raise ``ValueError`` if a streaming setting is invalid."""
-    for name, allowed, expected in (
-        ("fragments", range(1, int(settings.every) + 1), "an integer from 1 to the value of `every`"),
-        ("bits", (32, 8, 4), "32, 8 or 4"),
-        ("quorum", range(1, TEAM_MEMBERS + 1), f"a number of ranks from 1 to {TEAM_MEMBERS}"),
-        ("delay", range(int(settings.every) + 1), "an integer from 0 to the value of `every`"),
-    ):
-        value = getattr(settings, name)
-        omitted = value is None and name in ("quorum", "delay")
-        if not omitted and not (isinstance(value, int) and value in allowed):
-            raise ValueError(f"DiLoCo: {name}={value!r} is not allowed. It must be {expected}.")
-    if not 0 <= settings.mixing < 1:
-        raise ValueError(
-            f"DiLoCo: mixing={settings.mixing!r} is not allowed. It must be at least 0 and less than 1."
-        )
-    if settings.quorum is not None and settings.delay is not None:
-        raise ValueError(
-            "DiLoCo: delay and quorum cannot be combined, because delay waits for every exchange and quorum "
-            "never waits. Pass only one of them."
-        )
+def _broadcast_model(model: torch.nn.Module, group: dist.ProcessGroup | None) -> None:
+    """Give all ranks the first rank's parameters and buffers."""
+    with torch.no_grad():
+        for tensor in [*model.parameters(), *model.buffers()]:
+            dist.broadcast(tensor, group=group or dist.distributed_c10d._get_default_group(), group_src=0)
 
 
 def _streaming_group(group: dist.ProcessGroup, quorum: int | None) -> FrogProcessGroup:
@@ -330,7 +301,7 @@ def _streaming_group(group: dist.ProcessGroup, quorum: int | None) -> FrogProces
 
 
 class _Stream:
-    """Runs Streaming DiLoCo (``frogzmq.team.outer``) on the ranks of a process group.
+    """Runs Streaming DiLoCo (``frogzmq.team.diloco``) on the ranks of a process group.
 
     The ranks form a private team, which keeps working if a failed rank breaks the process group. A step after
     ``finish`` starts a new team.
@@ -346,19 +317,19 @@ class _Stream:
         dist.broadcast(team_id, group=group, group_src=0)
         self._team_id = int(team_id)
         self._timeout_s = group._group.timeout_s
-        self.member: OuterMember | None = None
+        self.member: DiLoCoMember | None = None
         member = self._ensure_member()
-        member.learner.wait(lambda: member.position.step > 0, STARTUP_TIMEOUT_S)
+        member.exchange.streaming.wait_until(lambda: member.position.step > 0, STARTUP_TIMEOUT_S)
 
-    def _ensure_member(self) -> OuterMember:
+    def _ensure_member(self) -> DiLoCoMember:
         """Return this rank's team member, starting a new team if there is none."""
         if self.member is None:
             ranks = self._state.settings.quorum or self._size, self._size
             job = f"DiLoCo {self._team_id:012x}"
             self._team_id = self._team_id + 1
             settings = TeamSettings(job, (1, TEAM_MEMBERS), None, False, self._timeout_s, ranks)
-            self._state.turn = self._state.closed = 0
-            self.member = OuterMember(self._state, settings, self._report, place=self._rank)
+            self._state.exchanges = self._state.final_exchanges = 0
+            self.member = DiLoCoMember(self._state, settings, self._report, rank=self._rank)
             self.member.start()
         return self.member
 
@@ -381,12 +352,12 @@ class _Stream:
             return
         member = self._ensure_member()
         try:
-            dropped = member.learner.finish()
+            dropped = member.exchange.streaming.finish()
         finally:
             member.stop()
         self.member = None
         if dropped > self._state.settings.every:
-            logging.getLogger("frogzmq").warning(
+            logger.warning(
                 "DiLoCo: The last %d inner steps of rank %d were discarded because a quorum had already "
                 "finished. Add `if outer.finished: break` to the training loop.",
                 dropped,

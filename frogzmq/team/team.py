@@ -6,21 +6,23 @@ import os
 import sys
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Protocol, runtime_checkable
 from weakref import WeakSet
 
 from torch import nn
 
+from frogzmq.algorithms.diloco.non_finite import clear_non_finite_state
+from frogzmq.algorithms.diloco.settings import OuterSettings
+from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.client.jobs import derive_job_name
 from frogzmq.config import as_range, environment
 from frogzmq.errors import ConfigError
 from frogzmq.hooks import QuantizedState, Report
 from frogzmq.team.data import source_of
+from frogzmq.team.diloco.batches import LeasedBatches
 from frogzmq.team.member import TeamSettings
-from frogzmq.team.outer.batches import LeasedBatches
-from frogzmq.team.outer.rules import OuterSettings
-from frogzmq.team.outer.state import OuterState
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.shared import SharedState
 from frogzmq.team.steps import GradientSteps
@@ -232,7 +234,8 @@ class Team:
         plan = (source, batch_size, epochs or steps or 1, steps, self._settings)
         if isinstance(exchange, OuterExchange):
             state = OuterState(self.model, exchange.for_team(self.model))
-            self._member = LeasedBatches(state, *plan, exchange.report)
+            reset_optimizer = partial(clear_non_finite_state, self._state.parts["optimizer"])
+            self._member = LeasedBatches(state, *plan, exchange.report, reset_optimizer)
         else:
             self._member = GradientSteps(self._state, *plan, exchange.bits if exchange else None)
         loop = self._member.run()

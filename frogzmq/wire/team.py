@@ -184,3 +184,4 @@ class OuterReport(WireModel):
     done: SampleSpans  #: Batches that the member has trained on since its previous report.
     held: SampleSpans  #: Leased batches that the member continues to train on during the exchange.
     wants: U63  #: Number of batches that the member would like to have leased.
+    stopped: bool = False  #: Whether the member was asked to stop and has completed its last inner step.

@@ -18,9 +18,9 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 import frogzmq
+from frogzmq.algorithms.diloco.fragment import partition
 from frogzmq.diloco import DiLoCo
-from frogzmq.team.outer import rules
-from frogzmq.team.outer.state import cut
+from frogzmq.team.diloco import rules
 from frogzmq.wire.team import LEASE_SPANS, REPORT_BYTES, UNBOUNDED_END, OuterReport, Readiness
 
 pytestmark = pytest.mark.torch
@@ -196,7 +196,9 @@ def test_step_without_a_process_group_explains_what_is_missing() -> None:
 def test_fragments_cover_every_element_once_and_in_order(shapes: list[list[int]], fragments: int) -> None:
     parameters = [torch.rand(shape) for shape in shapes]
     parts = [
-        torch.atleast_1d(p)[start:stop] for each in cut(parameters, fragments) for p, start, stop in each
+        torch.atleast_1d(p)[start:stop]
+        for each in partition(parameters, fragments)
+        for p, start, stop in each
     ]
     assert torch.equal(parameters_to_vector(parts), parameters_to_vector(parameters))
 
@@ -213,7 +215,7 @@ def _report(held: Any, wants: int) -> OuterReport:
     )
 
 
-SPANS = st.sets(st.integers(0, 60)).map(lambda numbers: rules.joined([(n, n + 1) for n in numbers]))
+SPANS = st.sets(st.integers(0, 60)).map(lambda numbers: rules.merged([(n, n + 1) for n in numbers]))
 
 
 @given(SPANS, st.lists(st.builds(_report, SPANS, st.integers(1, 30)), min_size=1, max_size=4))

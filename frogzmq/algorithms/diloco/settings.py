@@ -1,0 +1,54 @@
+"""DiLoCo's hyperparameters."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from frogzmq.wire.limits import TEAM_MEMBERS
+
+
+# Instances are pickled in users' checkpoints, so the names of the module, class and fields must not change.
+@dataclass(frozen=True)
+class OuterSettings:
+    """The arguments of ``frogzmq.diloco.DiLoCo``, which documents them."""
+
+    every: int
+    fragments: int
+    bits: int
+    quorum: int | None
+    delay: int | None
+    mixing: float
+    outer_lr: float
+    outer_momentum: float
+    nesterov: bool
+
+    @property
+    def steps_per_exchange(self) -> float:
+        """The number of inner steps between the exchanges of two consecutive fragments."""
+        return self.every / self.fragments
+
+    def due_step(self, exchange: int) -> int:
+        """Return the inner step after which an exchange, counted from 0, is due if there is no quorum."""
+        return -(-(exchange + 1) * self.every // self.fragments)
+
+    def validate_streaming(self) -> None:
+        """Raise ``ValueError`` if a streaming setting is invalid."""
+        for name, allowed, expected in (
+            ("fragments", range(1, int(self.every) + 1), "an integer from 1 to the value of `every`"),
+            ("bits", (32, 8, 4), "32, 8 or 4"),
+            ("quorum", range(1, TEAM_MEMBERS + 1), f"a number of ranks from 1 to {TEAM_MEMBERS}"),
+            ("delay", range(int(self.every) + 1), "an integer from 0 to the value of `every`"),
+        ):
+            value = getattr(self, name)
+            omitted = value is None and name in ("quorum", "delay")
+            if not omitted and not (isinstance(value, int) and value in allowed):
+                raise ValueError(f"DiLoCo: {name}={value!r} is not allowed. It must be {expected}.")
+        if not 0 <= self.mixing < 1:
+            raise ValueError(
+                f"DiLoCo: mixing={self.mixing!r} is not allowed. It must be at least 0 and less than 1."
+            )
+        if self.quorum is not None and self.delay is not None:
+            raise ValueError(
+                "DiLoCo: delay and quorum cannot be combined, because delay waits for every exchange and "
+                "quorum never waits. Pass only one of them."
+            )

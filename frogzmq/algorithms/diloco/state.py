@@ -1,0 +1,148 @@
+"""The state of streaming DiLoCo that is identical on all members: the anchor, its momentum, and buffers."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import asdict
+from typing import Any
+
+import torch
+from blake3 import blake3
+from torch import Tensor, nn
+
+from frogzmq.algorithms.diloco.fragment import Fragment, Update, partition
+from frogzmq.algorithms.diloco.settings import OuterSettings
+from frogzmq.backend.tensors import host_copy
+from frogzmq.errors import ConfigError
+
+
+class OuterState:
+    """The replicated state, which is kept in host memory. The anchor and its momentum are float32.
+
+    Attributes:
+        lock: Guards everything that the training thread and the exchange thread share. It is reentrant.
+        exchanges: The number of exchanges so far, which selects the next fragment.
+        final_exchanges: How many of the most recent exchanges were final. Training ends with one final
+            exchange of each fragment.
+        buffers: One member's buffers, as of the last exchange of the first fragment.
+        restore_pending: Whether the training thread has yet to call ``restore_untrained``.
+
+    Raises:
+        ConfigError: If the model has complex parameters, or is too small for the number of fragments.
+    """
+
+    def __init__(self, model: nn.Module, settings: OuterSettings) -> None:
+        self.model: nn.Module = getattr(model, "_orig_mod", model)
+        self.settings = settings
+        self.lock = threading.Condition()
+        self.exchanges = 0
+        self.final_exchanges = 0
+        self._trained = trained = self._trainable()
+        if any(parameter.is_complex() for parameter in trained):
+            raise ConfigError(
+                "DiLoCo: Streaming does not support complex parameters. Use DiLoCo without a Team and "
+                "without fragments, bits, quorum, delay and mixing."
+            )
+        anchor = torch.cat([parameter.detach().to("cpu", torch.float32).reshape(-1) for parameter in trained])
+        self._velocity = torch.zeros_like(anchor)
+        parts = anchor.split_with_sizes([parameter.numel() for parameter in trained])
+        anchors = {tensor: part.view(tensor.shape) for tensor, part in zip(trained, parts, strict=True)}
+        tensors = self._model_tensors()
+        self._anchors = {name: anchors[tensor] for name, tensor in tensors.items() if tensor in anchors}
+        self._untrained = {name: tensor.detach() for name, tensor in tensors.items() if tensor not in anchors}
+        self.buffers = self.copy_buffers()
+        self.restore_pending = False
+        ranges = partition(trained, settings.fragments)
+        if len(ranges) < settings.fragments:
+            raise ConfigError(
+                f"DiLoCo: The model is too small for {settings.fragments} fragments. Use fewer fragments."
+            )
+        sizes = [sum(row_range.view().numel() for row_range in part) for part in ranges]
+        slices = zip(
+            ranges, anchor.split_with_sizes(sizes), self._velocity.split_with_sizes(sizes), strict=True
+        )
+        self.fragments = [Fragment(*parts, settings) for parts in slices]
+
+    def _trainable(self) -> list[Tensor]:
+        return [tensor for tensor in self.model.parameters() if tensor.requires_grad and tensor.numel()]
+
+    def _model_tensors(self) -> dict[str, Tensor]:
+        return {name: t for name, t in self.model.state_dict(keep_vars=True).items() if torch.is_tensor(t)}
+
+    @property
+    def next_fragment(self) -> Fragment:
+        """The fragment of the next exchange."""
+        return self.fragments[self.exchanges % len(self.fragments)]
+
+    def discard_local_progress(self) -> None:
+        """Make the training thread overwrite the model with this state."""
+        with self.lock:
+            self.restore_pending = True
+            for fragment in self.fragments:
+                fragment.complete(Update.REPLACE)
+
+    # ------------------------------------------------------------------------- training thread
+    def copy_buffers(self) -> dict[str, Tensor]:
+        """Return host copies of the model's buffers. This runs once per round.
+
+        Raises:
+            ConfigError: If a parameter was unfrozen.
+        """
+        if set(self._trainable()) - set(self._trained):
+            raise ConfigError(
+                "DiLoCo: A parameter that was frozen at the start now requires gradients, but it would not "
+                "be exchanged. Freeze it only after the first step, or give it a learning rate of 0 instead."
+            )
+        tensors = self._model_tensors().items()
+        return {name: host_copy(tensor) for name, tensor in tensors if not isinstance(tensor, nn.Parameter)}
+
+    def restore_untrained(self) -> None:
+        """Overwrite the model's frozen parameters and buffers with those of this state."""
+        self.restore_pending = False
+        self.write_to_model(self._untrained | self.buffers)
+
+    def write_to_model(self, values: dict[str, Tensor]) -> None:
+        """Overwrite the named tensors of the model."""
+        tensors = self._model_tensors()
+        for name, value in values.items():
+            tensors[name].detach().copy_(value)
+
+    # ------------------------------------------------------------- state transfer and checkpoints
+    def describe(self) -> str:
+        """Return a description that is equal on two members only if they can load each other's state."""
+        shapes = [(name, list(tensor.shape)) for name, tensor in self.read()["model"].items()]
+        # Members compare this text, so the digest must stay the same across releases.
+        layout = blake3(ascii((shapes,)).encode(), derive_key_context="frogzmq 2026 v1 team").hexdigest(4)
+        settings = ", ".join(str(value) for value in asdict(self.settings).values())
+        return f"{len(self._velocity)} parameters (layout {layout}) with DiLoCo({settings})"
+
+    def read(self) -> dict[str, Any]:
+        """Return the state without copying it. Checkpoints store this layout."""
+        outer = {"velocity": self._velocity, "turn": self.exchanges, "closed": self.final_exchanges}
+        return {"model": self._anchors | self._untrained | self.buffers, "outer": outer}
+
+    def load(self, state: dict[str, Any], source: str) -> None:
+        """Adopt a state in the layout of ``read``. Without an ``outer`` entry, the momentum is kept.
+
+        Raises:
+            ConfigError: If the state does not fit the model. The message names ``source``.
+        """
+        current = self.read()
+        model = state.get("model", {})
+        outer = state.get("outer", current["outer"])
+        loaded = model | {"momentum": outer["velocity"]}
+        for name, tensor in (current["model"] | {"momentum": self._velocity}).items():
+            if getattr(loaded.get(name), "shape", None) != tensor.shape:
+                raise ConfigError(
+                    f"Cannot load {source}: it is from a different training run and has no {name} of shape "
+                    f"{list(tensor.shape)}."
+                )
+        with self.lock:
+            for name, anchor in self._anchors.items():
+                anchor.copy_(model[name])
+            self._velocity.copy_(outer["velocity"])
+            self._untrained = {name: model[name] for name in self._untrained}
+            self.buffers = {name: model[name] for name in self.buffers}
+            self.exchanges = outer["turn"]
+            self.final_exchanges = outer["closed"]
+            self.discard_local_progress()
