@@ -82,7 +82,8 @@ class DiLoCo:
         outer_momentum: The momentum of the outer step, at least 0 and less than 1.
         nesterov: Whether the outer step uses Nesterov momentum.
         overlap: Run each exchange in the background during the next round and apply it one round late,
-            keeping the local progress made in the meantime. It has no effect with streaming.
+            keeping the local progress made in the meantime. Streaming always overlaps, so it ignores this
+            argument and logs a warning.
         group: The process group to synchronize. Defaults to all ranks.
         fragments: The number of equally sized parts of the model, from 1 to `every`. They are exchanged in
             turn within each round.
@@ -172,6 +173,12 @@ class DiLoCo:
         )
         if streaming:
             self._settings.validate_streaming()
+        if streaming and overlap:
+            logger.warning(
+                "DiLoCo: overlap=True is ignored, because streaming always overlaps exchanges with training. "
+                "Streaming is used in a Team, or if fragments, bits, quorum, delay or mixing is set. Remove "
+                "overlap=True. Outside of a Team, use delay= to control when results are applied."
+            )
         self.model = model
         parameters: list[torch.Tensor] = [p for p in model.parameters() if p.requires_grad]
         if not parameters:

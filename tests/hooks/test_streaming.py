@@ -187,6 +187,16 @@ def test_invalid_settings_are_rejected_by_name(invalid: dict[str, Any]) -> None:
         DiLoCo(_model(), every=6, **invalid)
 
 
+@pytest.mark.parametrize("options", [{"bits": 8}, {}], ids=["streaming", "for a team"])
+def test_overlap_with_streaming_logs_a_warning(
+    options: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    DiLoCo(_model(), every=6, **options)
+    assert not caplog.text
+    DiLoCo(_model(), every=6, overlap=True, **options)
+    assert "overlap=True is ignored" in caplog.text
+
+
 def test_step_without_a_process_group_explains_what_is_missing() -> None:
     with pytest.raises(ValueError, match="init_process_group"):
         DiLoCo(_model(), every=6).step()
