@@ -111,12 +111,21 @@ dist.destroy_process_group()
 """
 
 
-def test_checkpointed_hook_and_diloco_resume_with_the_same_results() -> None:
-    """``variants.pt`` holds a model with the ``quantized`` hook and one with ``DiLoCo``, after 3 steps."""
-    command = [sys.executable, "-c", RESUME_SCRIPT, str(STORED / "variants.pt")]
+@pytest.mark.parametrize(
+    ("name", "quantized", "diloco"),
+    [
+        ("variants.pt", [-0.5007207, -0.125, 2.0493445], [-1.81715, -0.7896726, 2.9720044, 3]),
+        ("variants-fedf5f8.pt", [-1.4834893, -0.8152842, 0.5734258], [-3.2420442, -2.0120416, 2.1268256, 3]),
+    ],
+)
+def test_checkpointed_hook_and_diloco_resume_with_the_same_results(
+    name: str, quantized: list[float], diloco: list[float]
+) -> None:
+    """Each file holds a model with the ``quantized`` hook and one with ``DiLoCo``, after 3 steps."""
+    command = [sys.executable, "-c", RESUME_SCRIPT, str(STORED / name)]
     result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert result.returncode == 0, result.stderr
     assert json.loads(result.stdout) == {
-        "quantized": pytest.approx([-0.5007207, -0.125, 2.0493445], abs=1e-6),
-        "diloco": pytest.approx([-1.81715, -0.7896726, 2.9720044, 3], abs=1e-6),
+        "quantized": pytest.approx(quantized, abs=1e-6),
+        "diloco": pytest.approx(diloco, abs=1e-6),
     }

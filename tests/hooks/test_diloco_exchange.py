@@ -27,8 +27,9 @@ from frogzmq.wire.team import Position
 
 pytestmark = pytest.mark.torch
 BATCHES = 40
-# With these settings, the anchor is a weighted mean of the members' parameters.
-SETTINGS = OuterSettings(4, 2, 32, None, None, 0.0, outer_lr=1.0, outer_momentum=0.0, nesterov=False)
+# The anchor is a weighted mean of the members' parameters. With mixing, they keep a part of the progress that
+# they make during an exchange, so every trained batch leaves a trace.
+SETTINGS = OuterSettings(4, 2, 32, None, None, 0.5, outer_lr=1.0, outer_momentum=0.0, nesterov=False)
 
 
 def _model() -> nn.Module:
@@ -86,7 +87,7 @@ class Member:
             dist.destroy_process_group(process_group)
 
     def merged_batches(self) -> list[int]:
-        return self.model.weight.gt(0).all(0).nonzero().view(-1).tolist()
+        return self.model.weight.ne(0).all(0).nonzero().view(-1).tolist()
 
 
 def stop_and_resume(rank: int, size: int) -> tuple[Any, ...]:
@@ -109,7 +110,7 @@ def test_stop_merges_all_trained_batches_and_leaves_the_rest_for_a_resume(pool: 
     assert remaining == (untrained,) * len(placement)
     assert sorted(number for batches in after for number in batches) == untrained
     assert weights[0] == weights[-1]
-    assert torch.tensor(weights[0]).gt(0).all()
+    assert torch.tensor(weights[0]).ne(0).all()
 
 
 def stop_before_the_first_batch(rank: int, size: int) -> tuple[list[int], bool]:

@@ -259,6 +259,25 @@ def test_diloco_with_one_inner_step_and_no_momentum_equals_gradient_averaging(po
         assert same
 
 
+def diloco_with_assigned_lr(rank: int, size: int) -> list[float]:
+    from frogzmq.diloco import DiLoCo
+
+    outer = DiLoCo(nn.ParameterList([torch.zeros(())]), every=1, outer_momentum=0.0)
+    values = []
+    for lr in (1.0, 0.25):
+        outer.lr = lr
+        outer = pickle.loads(pickle.dumps(outer))
+        outer.model[0].data += 1
+        outer.step()
+        values.append(outer.model[0].item())
+    assert (outer.lr, outer.inner_steps, outer.report.count) == (0.25, 2, 2)
+    return values
+
+
+def test_diloco_uses_an_assigned_lr_and_continues_from_a_pickle(pool: Pool):
+    assert pool.run(diloco_with_assigned_lr, [0, 0]) == [[1.0, 1.25]] * 2
+
+
 def test_overlapped_diloco_converges_and_ends_with_equal_parameters(pool: Pool):
     start = sum(float(_loss(_model(), r, 99).detach()) for r in range(2))
     for values, rounds, same in pool.run(diloco_run, [0, 1], {"every": 4, "overlap": True}, 40):
