@@ -18,12 +18,12 @@ def share_buffers(
     root: int,
     post: Callable[[Descriptor, Bytes | None, list[Bytes]], None],
 ) -> dict[str, Tensor]:
-    """Copies that are those of ``root`` once the posted operation is done."""
+    """Return host copies of ``buffers``, which hold the values of ``root`` once the operation completes."""
     copies = {name: host_copy(buffer) for name, buffer in buffers.items()}
     parts = [as_bytes(copy) for copy in copies.values()]
     size = sum(map(len, parts))
-    gives = root == group.rank
+    is_root = root == group.rank
     if size and group.size > 1:
         descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "uint8", (size,), root)
-        post(descriptor, np.concatenate(parts) if gives else None, [] if gives else parts)
+        post(descriptor, np.concatenate(parts) if is_root else None, [] if is_root else parts)
     return copies

@@ -38,7 +38,7 @@ NOTICE_TAG = 2
 POLL_INTERVAL_S = 0.1
 KEEPALIVE_S = 10.0  # A member requests reports after this long without any, so that no group times out.
 LEASE_MARGIN_S = 30.0  # A lease outlasts the next exchanges by this long, in case a member stops responding.
-BATCH_HISTORY = 4096  # the largest number of batches that `Recovery.on_non_finite` is told about
+BATCH_HISTORY = 4096  # the largest number of batches that are passed to `Recovery.on_non_finite`
 
 
 class Recovery(NamedTuple):
