@@ -149,12 +149,15 @@ def type_text(annotation: Any, metadata: list[Any]) -> str:
     bounds = f" ({bounds})" if bounds else ""
     if origin is list:
         return f"list{bounds} of {type_text(args[0], [])}"
-    if origin is tuple:
-        return "[" + ", ".join(type_text(arg, []) for arg in args) + "]"
+    if origin in (tuple, typing.Union):
+        parts = [type_text(arg, []) for arg in args]
+        return f"[{', '.join(parts)}]" if origin is tuple else " or ".join(parts)
     if origin is dict:
         return "object"
-    if issubclass(annotation, Enum):
-        return "one of " + ", ".join(f"`{member.value}`" for member in annotation)
+    if origin is typing.Literal or issubclass(annotation, Enum):
+        return "one of " + ", ".join(
+            f"`{value}`" for value in args or [member.value for member in annotation]
+        )
     return (f"`{annotation.__name__}`" if issubclass(annotation, BaseModel) else annotation.__name__) + bounds
 
 
@@ -236,6 +239,7 @@ def peer_part() -> Iterator[str]:
         messages.StoreCall,
         messages.StoreOutcome,
         local.RoundParticipant,
+        local.MetricUpdate,
         messages.HostRecord,
         messages.Heartbeat,
     )

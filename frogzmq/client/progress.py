@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import math
+import os
 import time
 from collections import deque
+from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any
 
+from frogzmq import forks
 from frogzmq.client.connection import PeerSession, PendingReply
 from frogzmq.errors import FrogError
-from frogzmq.wire import local
+from frogzmq.wire import limits, local
+from frogzmq.wire.metrics import LOSS, MAX_METRICS, Curve, encode_value
+from frogzmq.wire.reports import printable
 
 # minimum time between two progress reports to the peer, and between two requests for a snapshot of its status
 REPORT_INTERVAL_S = 1.0
@@ -27,8 +34,29 @@ PEER_STAT_NAMES = (
 )
 
 
+@dataclass(slots=True)
+class _Metric:
+    """The latest value of a metric, and the part of its history that the peer has not received yet."""
+
+    step: int = 0
+    value: float = 0.0
+    unsent: Curve = field(default_factory=lambda: Curve(limits.PROGRESS_POINTS))
+    sent_at: float = -math.inf  # when a report last carried a new value
+
+    def take_update(self, name: str, now: float) -> local.MetricUpdate:
+        """Return this metric's entry in a report, and mark its history as sent."""
+        points = self.unsent.points
+        if points:
+            self.unsent = Curve(limits.PROGRESS_POINTS)
+            self.sent_at = now
+        name = printable(name)[: limits.METRIC_NAME_CHARS]
+        return local.MetricUpdate(name=name, step=self.step, value=encode_value(self.value), points=points)
+
+
 class TrainingProgress:
-    """Counts this process's training steps and waiting time, and caches statistics from the peer.
+    """Tracks this process's training steps, metrics and waiting time, and caches statistics from the peer.
+
+    One thread records the steps. Any thread may call the other methods.
 
     Attributes:
         client: The connection used to query the peer. None until the process has joined a group.
@@ -38,45 +66,138 @@ class TrainingProgress:
     def __init__(self) -> None:
         self.client: PeerSession | None = None
         self.waited_s = 0.0
-        self._job: str | None = None
-        self._steps = 0
-        self._fraction_done = 0.0
-        self._started_at = 0.0
-        # One sample per report: (time, steps, fraction done, waited_s).
-        self._samples: deque[tuple[float, int, float, float]] = deque(maxlen=RATE_WINDOW_SAMPLES)
+        self._lock = forks.lock()  # guards the metrics, and keeps the reports in order
+        self._report_client: PeerSession | None = None  # the connection of the latest step
         self._peer_stats = dict.fromkeys(PEER_STAT_NAMES, 0.0)
         self._pending_request: tuple[PeerSession, PendingReply] | None = None
         self._next_request_at = 0.0
+        self._reset(None)
+
+    def _reset(self, job: str | None) -> None:
+        self._job = job
+        self._run_id = os.urandom(8).hex()
+        self._serial = 0
+        self._is_counting = False  # if not, the next step restarts the step count and the clock
+        self._steps = 0
+        self._fraction_done = 0.0
+        self._epoch: int | None = None
+        self._total_steps = 0
+        self._started_at = 0.0
+        # One sample per second: (time, steps, fraction done, waited_s).
+        self._samples: deque[tuple[float, int, float, float]] = deque(maxlen=RATE_WINDOW_SAMPLES)
+        self._metrics: dict[str, _Metric] = {}
+        self._checkpoint_error = ""
+
+    def start_run(self, job: str) -> None:
+        """Start a training run. This discards the steps, metrics and checkpoint error of the previous one."""
+        with self._lock:
+            self._reset(job)
+            self._send(self._report_client)
 
     def record_join(self, client: PeerSession) -> None:
         """Record that ``client`` joined a group. Keep the current ``self.client`` if it is still usable."""
         if self.client is None or self.client.forked or self.client.connection.lost is not None:
-            # A new connection also starts a new training run, so the next step resets the counters.
+            # With a new connection, the next step restarts the step count.
             self.client = client
-            self._job = None
+            self._is_counting = False
 
     def record_step(
-        self, client: PeerSession, job: str, steps: int | None = None, fraction_done: float = 0.0
+        self,
+        client: PeerSession,
+        job: str,
+        steps: int | None = None,
+        fraction_done: float = 0.0,
+        *,
+        epoch: int | None = None,
+        total_steps: int = 0,
     ) -> None:
         """Record a training step, and report the progress to the peer at most once a second.
 
         Args:
             client: The connection over which the report is sent.
-            job: The name of the job. The counters restart when it changes.
+            job: The name of the job. A new run starts when it changes.
             steps: The total number of steps so far, or None to add one.
-            fraction_done: The completed fraction of the training run, or 0 if it is unknown.
+            fraction_done: The completed fraction of the training run. If 0, it follows from ``total_steps``.
+            epoch: The current epoch, counted from 0, or None if it is unknown.
+            total_steps: The number of steps in the whole run, or 0 if it is unknown.
         """
         now = time.monotonic()
-        if job != self._job:
-            self._job = job
-            self._steps = 0
-            self._started_at = now
-            self._samples.clear()
+        if job != self._job or not self._is_counting:
+            with self._lock:
+                self._select_job(job)
+                self._is_counting = True
+                self._steps = 0
+                self._started_at = now
+                self._samples.clear()
+        self._report_client = client
         self._steps = self._steps + 1 if steps is None else steps
-        self._fraction_done = fraction_done
+        self._fraction_done = fraction_done or (self._steps / total_steps if total_steps else 0.0)
+        self._epoch = epoch
+        self._total_steps = total_steps
         if not self._samples or now >= self._samples[-1][0] + REPORT_INTERVAL_S:
-            self._samples.append((now, self._steps, fraction_done, self.waited_s))
-            client.say(local.ProgressReport(steps=self._steps, **self._rates(now)))
+            self._samples.append((now, self._steps, self._fraction_done, self.waited_s))
+            self.flush()
+
+    def record_metrics(self, step: int, values: Mapping[str, float]) -> None:
+        """Record the values of some metrics at a step. The other metrics keep their latest values.
+
+        Each metric is throttled on its own, so one that is rarely recorded is reported immediately.
+
+        Args:
+            step: The step that the values belong to.
+            values: The values by name, already averaged over the members. They need not be finite.
+        """
+        now = time.monotonic()
+        is_due = False
+        with self._lock:
+            for name, value in values.items():
+                metric = self._metrics.get(name)
+                if metric is None:
+                    if len(self._metrics) >= MAX_METRICS:
+                        continue
+                    metric = self._metrics[name] = _Metric()
+                metric.step = step
+                metric.value = float(value)
+                metric.unsent.add_value(step, metric.value)
+                is_due |= now >= metric.sent_at + REPORT_INTERVAL_S
+            if is_due:
+                self._send(self._report_client)
+
+    def flush(self) -> None:
+        """Report the current values to the peer now, over the connection of the latest step."""
+        with self._lock:
+            self._send(self._report_client)
+
+    def report_checkpoint_error(self, client: PeerSession, job: str, text: str) -> None:
+        """Report immediately why a checkpoint could not be written. An empty ``text`` clears the error."""
+        with self._lock:
+            self._select_job(job)
+            self._checkpoint_error = printable(limits.clip(text))
+            self._send(client)
+
+    def _select_job(self, job: str) -> None:
+        """Start a new run if the current one belongs to another job. The caller holds the lock."""
+        if self._job not in (None, job):
+            self._reset(job)
+        self._job = job
+
+    def _send(self, client: PeerSession | None) -> None:
+        """Send a report if ``client`` is still connected. The caller holds the lock."""
+        if client is None or client.departed or client.connection.lost is not None:
+            return
+        now = time.monotonic()
+        self._serial += 1
+        report = local.ProgressReport(
+            steps=self._steps,
+            run=self._run_id,
+            serial=self._serial,
+            epoch=-1 if self._epoch is None else self._epoch,
+            total_steps=self._total_steps,
+            metrics=[metric.take_update(name, now) for name, metric in self._metrics.items()],
+            checkpoint_error=self._checkpoint_error,
+            **self._rates(now),
+        )
+        client.say(report)
 
     def _rates(self, now: float) -> dict[str, float]:
         if not self._samples:
@@ -100,7 +221,18 @@ class TrainingProgress:
         if client is not None and not client.forked and not client.departed:
             with suppress(FrogError):  # the next operation will raise the same error
                 self._poll_peer(client, now)
-        return {"steps": self._steps, **self._rates(now), "waited_s": self.waited_s, **self._peer_stats}
+        with self._lock:
+            metrics = {name: metric.value for name, metric in self._metrics.items()}
+        return {
+            "steps": self._steps,
+            "epoch": self._epoch or 0,
+            "total_steps": self._total_steps,
+            "loss": metrics.pop(LOSS, 0.0),
+            **{f"metrics/{name}": value for name, value in metrics.items()},
+            **self._rates(now),
+            "waited_s": self.waited_s,
+            **self._peer_stats,
+        }
 
     def _poll_peer(self, client: PeerSession, now: float) -> None:
         """Collect the reply to a pending snapshot request, and send a new request if one is due."""
@@ -142,12 +274,16 @@ def stats() -> dict[str, float]:
     this machine's peer at most once a second and waits at most 20 ms for the reply. In between, it returns
     the peer's most recent values.
 
-    The result always has the same keys, and a value that is not known is 0. These keys describe the calling
-    process:
+    A value that is not known is 0. The result always has the same keys, except that a logged metric appears
+    with its first value. These keys describe the calling process:
 
     | Key | Meaning |
     |---|---|
     | `frogzmq/steps` | Steps so far: backward passes that ran a collective, or a `Team`'s step count. |
+    | `frogzmq/total_steps` | Steps in the whole run, if a `Team` knows its length. |
+    | `frogzmq/epoch` | A `Team`'s current epoch, counted from 0. |
+    | `frogzmq/loss` | A `Team`'s latest loss on the global batch. |
+    | `frogzmq/metrics/<name>` | The latest value of `team.log(name=value)`, averaged over the members. |
     | `frogzmq/steps_per_s` | Steps per second, averaged over recent steps (about 5 s, or 5 slow steps). |
     | `frogzmq/elapsed_s` | Seconds since this process's first step. |
     | `frogzmq/left_s` | Estimated seconds until training ends, if a `Team` knows the length of the run. |

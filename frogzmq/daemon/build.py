@@ -190,6 +190,7 @@ class Peer:
         self._event_file.write("began", f"peer process {os.getpid()} (frogzmq {__version__})")
         event_log = EventLog(self.driver, self._event_file)
         self.ranks.on_lost = event_log.process_lost
+        self.ranks.on_checkpoint_error = event_log.checkpoint_failed
         reporter = Reporter(self.network, self.ranks, event_log, self._snapshot)
         self._publisher = publisher = Publisher(self.network, runtime_dir, self._snapshot, reporter)
         self._cleanups.append(publisher.close)

@@ -97,6 +97,10 @@ TEAM_VIEWS = 64
 sides of a network partition diverged.
 """
 TEAM_OFFER_BYTES = 64 << 20  #: Total size of the manifests in one reply from a donor.
+TEAM_METRICS = 32  #: Metrics that a team logs in addition to its loss.
+METRIC_NAME_CHARS = 64  #: Length of a metric's name.
+PROGRESS_POINTS = 32  #: New points of one metric's history in a ``ProgressReport``.
+CURVE_POINTS = 256  #: Points in the downsampled history of one metric.
 MONITORED_MACHINES = 64  #: Other machines that a peer polls for reports while it is being monitored.
 MACHINE_UPDATE_BYTES = 128 << 10  #: Compressed size of one machine's report and events.
 MACHINE_UPDATE_JSON_BYTES = 1 << 20  #: Uncompressed size of one machine's report and events.

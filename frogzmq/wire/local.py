@@ -49,6 +49,7 @@ from frogzmq.wire.messages import (
     Text,
     WireModel,
 )
+from frogzmq.wire.metrics import MAX_METRICS, CurvePoint, MetricName, MetricValue
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 LongText = Annotated[str, Field(max_length=limits.EXPLAIN_CHARS)]
@@ -225,14 +226,31 @@ class StopAnswer(QueryAnswer):
     stopping: bool
 
 
+class MetricUpdate(WireModel):
+    """The latest value of a training metric, and its history since the previous report."""
+
+    name: MetricName
+    step: U63  #: The step at which ``value`` was recorded.
+    value: MetricValue  #: A value that is not finite is sent as a string.
+    points: Annotated[list[CurvePoint], Field(max_length=limits.PROGRESS_POINTS)]
+    """``(last step, mean, count)`` of the finite values in each range of steps."""
+
+
 class ProgressReport(RankJson):
-    """The training progress of a process, for monitoring. Sent at most once per second."""
+    """The training progress of a process, for monitoring. Sent about once per second."""
 
     steps: U63
     steps_per_s: PerSecond
     elapsed_s: Seconds
     left_s: Seconds  #: Estimated time remaining; 0 if unknown.
     waiting_share: Seconds  #: Fraction of recent time spent waiting for other ranks.
+    run: Name = ""  #: Random ID of this process's training run. A new ID discards the metrics' history.
+    serial: U63 = 0  #: Sequence number of the report in its run. The highest one wins.
+    epoch: Annotated[int, Field(ge=-1, lt=1 << 63)] = -1  #: The current epoch, from 0; -1 if unknown.
+    total_steps: U63 = 0  #: Length of the run; 0 if unknown.
+    metrics: Annotated[list[MetricUpdate], Field(max_length=MAX_METRICS)] = Field(default=[])
+    """Every metric of the run, including ``loss``."""
+    checkpoint_error: Text = ""  #: Why the latest checkpoint could not be written; empty if it was.
 
 
 class PathCheckRequest(RankJson):

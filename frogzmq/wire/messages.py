@@ -544,6 +544,7 @@ class ReportRequest(Control, kind=45):
     """Requests the receiver's status report and recent events. Sent while the sender is being monitored."""
 
     after: float  #: Request only events after this Unix time on the receiver's clock.
+    curves: bool = False  #: Whether to include the history of the training metrics.
 
 
 class ReportReply(Control, kind=46):

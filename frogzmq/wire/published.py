@@ -125,6 +125,17 @@ class MachineReported(Published):
     """The `load`, `counters`, `links`, `processes` and `groups` defined in `frogzmq/wire/reports.py`."""
 
 
+class CurvesReported(Published):
+    """The history of the training metrics on one machine, published every 3 s for each monitored machine."""
+
+    TOPIC = "curves"
+    peer: str  #: Peer ID of the machine.
+    curves: list[dict[str, Any]]
+    """The `job`, `name` and `points` of each metric. A point is `[last step, mean]` for a range of steps, and
+    the mean is `null` if no value in the range was finite.
+    """
+
+
 class EventLogged(Published):
     """An entry in the event log of a monitored machine.
 

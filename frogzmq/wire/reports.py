@@ -13,6 +13,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 from frogzmq.errors import WireError
 from frogzmq.wire import limits
 from frogzmq.wire.messages import U63, Rank
+from frogzmq.wire.metrics import MAX_METRICS, MetricValue
 
 
 def printable(text: str) -> str:
@@ -71,6 +72,23 @@ class LinkReport(ReportModel):
     sent_bytes_per_s: NonNegativeFloat = 0.0
 
 
+class MetricReport(ReportModel):
+    """The latest value of a training metric, and the step at which it was recorded."""
+
+    name: PrintableText
+    step: U63
+    value: MetricValue
+
+
+class CurveReport(ReportModel):
+    """The downsampled history of one metric of a job."""
+
+    job: PrintableText
+    name: PrintableText
+    points: Annotated[list[tuple[U63, float | None]], Field(max_length=limits.CURVE_POINTS)]
+    """``(last step, mean)`` of each range of steps. The mean is None if no value in the range was finite."""
+
+
 class ProcessReport(ReportModel):
     """The training progress of one local process. See ``local.ProgressReport`` for the rate fields."""
 
@@ -83,6 +101,14 @@ class ProcessReport(ReportModel):
     left_s: NonNegativeFloat = 0.0
     waiting_share: NonNegativeFloat = 0.0
     told_s_ago: NonNegativeFloat = 0.0  #: Seconds since the process last reported its progress.
+    member: bool = False  #: Whether the process is a member of a team.
+    reason: PrintableText = ""  #: Why a member is in its state, such as on standby or stalled.
+    share: U63 = 0  #: Samples that a member processed in its last step.
+    speed: NonNegativeFloat = 0.0  #: A member's samples per second; 0 if unknown.
+    epoch: U63 | None = None
+    total_steps: U63 = 0
+    metrics: Annotated[list[MetricReport], Field(max_length=MAX_METRICS)] = []
+    checkpoint_error: PrintableText = ""
 
 
 class RankReport(ReportModel):
@@ -160,9 +186,13 @@ class MachineUpdate(ReportModel):
 
     report: MachineReport
     events: Annotated[list[LogEntry], Field(max_length=limits.REPORTED_EVENTS)]
+    curves: list[CurveReport] | None = None  #: None unless the request asked for them.
 
     def to_bytes(self) -> bytes:
-        """Serialize and compress. To fit in one message, groups are dropped first, then the older events."""
+        """Serialize and compress.
+
+        To fit in one message, curves are dropped first, then groups, the older events, and processes.
+        """
         serialized = self.model_dump_json().encode()
         compressed = zlib.compress(serialized, 1)
         groups = self.report.groups
@@ -171,8 +201,12 @@ class MachineUpdate(ReportModel):
             and len(serialized) <= limits.MACHINE_UPDATE_JSON_BYTES
         ):
             return compressed
+        if self.curves:
+            return self.model_copy(update={"curves": self.curves[: len(self.curves) * 3 // 4]}).to_bytes()
         report = self.report.model_copy(update={"groups": groups[: len(groups) // 2]})
         events = self.events if groups else self.events[len(self.events) // 2 + 1 :]
+        if not groups and not self.events:
+            report = report.model_copy(update={"processes": report.processes[: len(report.processes) // 2]})
         return MachineUpdate(report=report, events=events).to_bytes()
 
     @classmethod

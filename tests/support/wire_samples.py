@@ -110,7 +110,7 @@ CONTROLS: tuple[messages.Message, ...] = (
     messages.JobRecordMessage(
         job="digits", who=IDENTITY, version=9, lifetime_s=42.5, parties=[PARTICIPANT], denies=["ab" * 8]
     ),
-    messages.ReportRequest(after=1.5),
+    messages.ReportRequest(after=1.5, curves=True),
     messages.ReportReply(after=1.5, news=b"packed"),
     messages.TeamHeartbeat(job="team digits", instance=IDENTITY.instance, beat=HEARTBEAT),
     messages.RoundPropose(job="digits", round=GID, peers=[IDENTITY.peer], seats=[(0, 5, 2)]),
@@ -203,7 +203,22 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
     local.ProcessAnswer(req=4, groups=2),
     local.RoundQuery(req=5, round=GID),
     local.RoundAnswer(req=5, waiting=1),
-    local.ProgressReport(steps=7, steps_per_s=2.0, elapsed_s=3.0, left_s=0.0, waiting_share=0.25),
+    local.ProgressReport(
+        steps=7,
+        steps_per_s=2.0,
+        elapsed_s=3.0,
+        left_s=0.0,
+        waiting_share=0.25,
+        run="5f3a",
+        serial=2,
+        epoch=1,
+        total_steps=100,
+        metrics=[
+            local.MetricUpdate(name="loss", step=7, value=0.5, points=[(6, 0.75, 2), (7, 0.5, 1)]),
+            local.MetricUpdate(name="val/acc", step=7, value="NaN", points=[(7, 0.0, 0)]),
+        ],
+        checkpoint_error="The disk is full.",
+    ),
     local.SendHeartbeat(beat=HEARTBEAT),
     local.LoadingSamples(ranges=[(2, 64, 96)], testing=17),
     local.HeartbeatReceived(who=IDENTITY, beat=HEARTBEAT),

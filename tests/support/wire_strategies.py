@@ -58,9 +58,11 @@ def _annotation(kind: Any, metadata: list[Any]) -> st.SearchStrategy[Any]:
         )
     if origin is tuple:
         return st.tuples(*(_annotation(arg, []) for arg in args))
+    if origin is typing.Union:
+        return st.one_of(*(_annotation(arg, []) for arg in args))
     if origin is dict and args == (str, JsonValue):
         return st.dictionaries(st.text(TEXT, max_size=8), JSON_VALUES, max_size=LIST_LIMIT)
-    return _scalar(kind, metadata)
+    return st.sampled_from(args) if origin is typing.Literal else _scalar(kind, metadata)
 
 
 def _scalar(kind: Any, metadata: list[Any]) -> st.SearchStrategy[Any]:

@@ -108,6 +108,9 @@ class EventLog:
     def process_lost(self, pid: int, reason: str) -> None:
         self._write_if_changed(pid, "lost", reason if str(pid) in reason else f"process {pid}: {reason}")
 
+    def checkpoint_failed(self, pid: int, text: str) -> None:
+        self.file.write("failed", f"checkpoint of process {pid}: {text}")
+
     def _on_process_message(self, effect: effects.SendToProcess) -> None:
         message = effect.message
         participant = self._core.jobs.participants.get(effect.conn)
@@ -123,6 +126,10 @@ class EventLog:
                 self._write_if_changed(
                     heartbeat.id, kind, f"{text}: {heartbeat.text}" if heartbeat.text else text
                 )
+            elif kind == "stalled":
+                member = f"{message.who.name} (pid {heartbeat.pid}) in {participant.join.job}"
+                text = f"{member} is stalled at step {heartbeat.step}: {heartbeat.text}"
+                self._write_if_changed(heartbeat.id, "warning", text)
 
     def _on_internal_error(self, effect: effects.Fault) -> None:
         self._write_if_changed(

@@ -36,6 +36,7 @@ log = logging.getLogger("frogzmq.peer")
 STATE_POLL_INTERVAL_S = 0.5  # how often the state is polled for changes; an idle event loop adds up to 0.5 s
 OPS_POLL_INTERVAL_S = 0.05  # how often operations are polled; a group remembers only its last eight
 REPORT_INTERVAL_S = 1.0  # how often reports are requested from the machines
+CURVES_INTERVAL_S = 3.0  # how often those reports include the history of the training metrics
 MAX_EVENTS_PER_POLL = 500  # operation and contribution events per poll; the rest are published by later polls
 SUBSCRIBER_HWM = 2000  # messages queued per subscriber; further ones are dropped
 # Topic -> field values that are published when a row (one group, machine or job) disappears from the status.
@@ -63,7 +64,7 @@ class Publisher:
         self._driver = network.driver
         self._transport = network.transport
         self._read_state = read_state
-        self._next_state_poll_at = self._next_report_at = 0.0
+        self._next_state_poll_at = self._next_report_at = self._next_curves_at = 0.0
         self._subscribers: Counter[str] = Counter()  # topic -> how many subscriptions it matches
         self._sequence_numbers: Counter[str] = Counter()  # topic -> sequence number of its last event
         self._rows: dict[str, dict[Hashable, dict[str, Any]]] = {}  # topic -> key -> last published row
@@ -112,6 +113,8 @@ class Publisher:
                 if change > 0 and topic in ("machine", "event"):
                     self._next_report_at = 0.0
                     self._reporter.last_event_at.clear()
+                if change > 0 and topic == "curves":
+                    self._next_report_at = self._next_curves_at = 0.0
         self.deadline = self._next_state_poll_at = 0.0
         self._driver.deadline_dirty = True  # makes the event loop recompute its deadlines
 
@@ -122,14 +125,17 @@ class Publisher:
             self._publish_ops(now)
         else:
             self._published_parts = None
-        report_topics = topics & {"machine", "event"}
+        report_topics = topics & {"machine", "event", "curves"}
         if report_topics and now >= self._next_report_at - OPS_POLL_INTERVAL_S:
             self._next_report_at = (
                 max(self._next_report_at + REPORT_INTERVAL_S, now + STATE_POLL_INTERVAL_S)
                 if self._next_report_at
                 else now + REPORT_INTERVAL_S
             )
-            self._reporter.request_reports(now)
+            curves = "curves" in topics and now >= self._next_curves_at
+            if curves:
+                self._next_curves_at = now + CURVES_INTERVAL_S - STATE_POLL_INTERVAL_S
+            self._reporter.request_reports(now, curves=curves)
         if topics - op_topics - report_topics and now >= self._next_state_poll_at:
             self._next_state_poll_at = now + STATE_POLL_INTERVAL_S
             self._publish_state(self._read_state())
@@ -156,6 +162,9 @@ class Publisher:
             self._send("event", entry.at, entry.model_dump() | {"peer": peer, "machine": name})
         source = {"peer": peer, "name": name, "local": peer == self._driver.core.id}
         self._send("machine", time.time(), source | {"report": update.report.model_dump()})
+        if update.curves is not None:
+            curves = [curve.model_dump() for curve in update.curves]
+            self._send("curves", time.time(), {"peer": peer, "curves": curves})
 
     def _publish_ops(self, now: float) -> None:
         previous = self._published_parts

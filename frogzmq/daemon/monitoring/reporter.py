@@ -14,13 +14,14 @@ from frogzmq.core.effects import Effect
 from frogzmq.core.events import Received
 from frogzmq.daemon.monitoring.event_log import EventLog
 from frogzmq.daemon.monitoring.status import CACHE_TTL_S, ComputeLoad, is_stopped
+from frogzmq.daemon.ranks.progress import RunProgress
 from frogzmq.daemon.ranks.server import RankServer
 from frogzmq.daemon.transport.transport import PeerNetwork
 from frogzmq.errors import WireError
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.messages import ReportReply, ReportRequest
-from frogzmq.wire.reports import MachineReport, MachineUpdate, printable
+from frogzmq.wire.reports import CurveReport, MachineReport, MachineUpdate, printable
 
 MAX_GROUPS = 16
 MAX_PROCESSES = 128
@@ -51,7 +52,8 @@ class Reporter:
         self._cached_at = -math.inf
         self._driver.message_handlers |= {ReportRequest: self._on_request, ReportReply: self._on_answer}
 
-    def request_reports(self, now: float) -> None:
+    def request_reports(self, now: float, *, curves: bool) -> None:
+        """Poll all machines. With ``curves``, their answers include the history of the training metrics."""
         core = self._core
         out = list[Effect]()
         peers = sorted(core.peers.reachable(), key=lambda peer: core.peers.contacts[peer].idle)
@@ -59,16 +61,15 @@ class Reporter:
         core.membership.keep_links(limits.MONITORED_MACHINES, now, out)
         self._driver.execute(core.apply_flow_control(out) + core.peers.ping_idle(peers, now))
         self.last_event_at = {peer: self.last_event_at.get(peer, 0.0) for peer in (core.id, *peers)}
-        self._deliver(core.id, self._local_update(self.last_event_at[core.id]))
+        self._deliver(core.id, self._local_update(self.last_event_at[core.id], curves))
         for peer in peers:
-            self._network.transport.send(peer, ReportRequest(after=self.last_event_at[peer]))
+            self._network.transport.send(peer, ReportRequest(after=self.last_event_at[peer], curves=curves))
 
     def _on_request(self, event: Received) -> None:
         assert isinstance(event.message, ReportRequest)
         after = event.message.after
-        self._network.transport.send(
-            event.peer, ReportReply(after=after, news=self._local_update(after).to_bytes())
-        )
+        update = self._local_update(after, event.message.curves)
+        self._network.transport.send(event.peer, ReportReply(after=after, news=update.to_bytes()))
 
     def _on_answer(self, event: Received) -> None:
         assert isinstance(event.message, ReportReply)
@@ -86,25 +87,60 @@ class Reporter:
         self.on_report(peer, printable(identity.name) if identity else peer, update)
 
     # ------------------------------------------------------------------------- this machine's report
-    def _local_update(self, after: float) -> MachineUpdate:
+    def _local_update(self, after: float, with_curves: bool) -> MachineUpdate:
         now = self._driver.clock()
         if now >= self._cached_at + CACHE_TTL_S:
             self._cached_report = MachineReport.model_validate(self._build_report(now))
             self._cached_at = now
-        return MachineUpdate(report=self._cached_report, events=self._log.file.entries_after(after))
+        return MachineUpdate(
+            report=self._cached_report,
+            events=self._log.file.entries_after(after),
+            curves=self._curves() if with_curves else None,
+        )
+
+    def _runs(self) -> dict[int, RunProgress]:
+        """Return the current training run of each local process, by pid."""
+        runs = [(conn.reported_pid, conn.progress) for conn in self._ranks.conns.values() if conn.progress]
+        return dict(sorted(runs, key=lambda entry: entry[1].received_at))
+
+    def _curves(self) -> list[CurveReport]:
+        """Return one curve per job and metric: that of the process whose history covers the most steps."""
+        runs = self._runs()
+        candidates = [
+            (process.job, name, curve.points)
+            for process in self._cached_report.processes
+            if process.pid in runs
+            for name, curve in runs[process.pid].curves.items()
+            if curve.points
+        ]
+        candidates.sort(key=lambda candidate: candidate[2][-1][0] - candidate[2][0][0])
+        longest = {(job, name): points for job, name, points in candidates}
+        return [
+            CurveReport(
+                job=job,
+                name=name,
+                points=[(step, _round(mean) if count else None) for step, mean, count in points],
+            )
+            for (job, name), points in longest.items()
+        ]
 
     def _build_report(self, now: float) -> Row:
         state = self._read_state()
         me = self._core.me
         uplink = me.uplink or (self._core.measured_uplink if self._core.measured_uplink < AMPLE_BPS else 0.0)
         processes = self._processes(state, now)
+        listed = list(processes.values())[:MAX_PROCESSES]
+        for pid, run in self._runs().items():
+            if pid in processes:
+                processes[pid] |= _progress_fields(run, now)
+        _deduplicate_metrics(listed)
         groups = sorted(state["groups"], key=lambda group: not group["ops"])[:MAX_GROUPS]
         teams = {row["job"] for row in state["teams"]}
         return {
             "load": self._load.read(now) | state["traffic"] | {"uplink": uplink, "downlink": me.downlink},
             "counters": {name: count for name, count in state["counters"].items() if isinstance(count, int)},
             "links": [row | self._log.departure(row["peer"]) for row in _links(state)],
-            "processes": list(processes.values())[:MAX_PROCESSES],
+            "processes": listed,
             "groups": [_group_report(group, processes, group["job"] in teams, now) for group in groups],
         }
 
@@ -123,17 +159,44 @@ class Reporter:
                 processes.setdefault(
                     participant.pid, {"pid": participant.pid, "job": participant.join.job, "state": "waiting"}
                 )
+                processes[participant.pid]["member"] = participant.join.member
         for row in state["teams"]:
             if row["machine"] == state["me"]["name"] and row["pid"] in processes:
-                processes[row["pid"]]["state"] = row["phase"]
+                processes[row["pid"]] |= {"state": row["phase"], "reason": row["text"]}
+                processes[row["pid"]] |= {"share": row["share"], "speed": row["speed"]}
         for conn in self._ranks.conns.values():
             process = processes.get(conn.reported_pid)
-            if process is not None and conn.last_progress is not None:
-                # ``told_s_ago`` is the age of the process's latest progress report.
-                process |= conn.last_progress[0].model_dump() | {"told_s_ago": now - conn.last_progress[1]}
             if process is not None and is_stopped(conn.pid):
                 process["state"] = "stopped"
         return processes
+
+
+def _round(value: float) -> float:
+    """Round to five significant digits, which is enough for a chart and halves the size of a message."""
+    rounded = float(f"{value:.5g}")
+    return rounded if math.isfinite(rounded) else value
+
+
+def _progress_fields(run: RunProgress, now: float) -> Row:
+    """Return the fields of a ``ProcessReport`` that come from the process's latest progress report."""
+    fields = run.report.model_dump(exclude={"metrics": {"__all__": {"points"}}})
+    epoch = run.report.epoch if run.report.epoch >= 0 else None
+    return fields | {"epoch": epoch, "told_s_ago": now - run.received_at}
+
+
+def _deduplicate_metrics(processes: list[Row]) -> None:
+    """Keep only the latest value of each job's metrics, because all its members record the same values."""
+    latest: dict[tuple[str, str], Row] = {}
+    for process in processes:
+        for metric in process.get("metrics", ()):
+            key = process["job"], metric["name"]
+            if key not in latest or metric["step"] > latest[key]["step"]:
+                latest[key] = metric
+    for process in processes:
+        metrics = process.get("metrics", ())
+        process["metrics"] = [
+            metric for metric in metrics if latest[process["job"], metric["name"]] is metric
+        ]
 
 
 def _links(state: Row) -> list[Row]:

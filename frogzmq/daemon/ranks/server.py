@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any
 from frogzmq.core import effects, events
 from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.ranks.intranode import SharedBuffers
+from frogzmq.daemon.ranks.progress import RunProgress
 from frogzmq.digests import digest_chunk
 from frogzmq.errors import ConfigError, FrogError, InternalError, StoreFull, VersionMismatch, WireError
 from frogzmq.memory.allocator import Extent
@@ -108,8 +109,7 @@ class RankConnection:
         self.owner = f"connection {conn_id} of process {self.pid}"
         self.handshake_done = self.is_rank = self.open = False
         self.versions: dict[str, str] = {}  # the process's versions of frogzmq, torch and Python
-        # (latest progress report, arrival time)
-        self.last_progress: tuple[local.ProgressReport, float] | None = None
+        self.progress: RunProgress | None = None
         self.reported_pid = 0  # differs from `pid` if the process is in another pid namespace
         self.members: dict[int, GroupMembership] = {}  # by handle
         self.leases: dict[tuple[int, int], Extent] = {}  # by (number of the arena file, offset in that file)
@@ -298,6 +298,7 @@ class RankServer:
         # Called with the endpoints at which a process expects other machines of its job.
         self.on_job_endpoints: Callable[[list[str]], None]
         self.on_lost: Callable[[int, str], None] = lambda pid, reason: None  # called when a rank has died
+        self.on_checkpoint_error: Callable[[int, str], None] = lambda pid, text: None
         self.conns: dict[int, RankConnection] = {}  # by socket file descriptor
         self._conns_by_pidfd: dict[int, RankConnection] = {}
         # connections that joined a job or used its key-value store
@@ -624,7 +625,14 @@ class RankServer:
             self.driver.feed(events.RankLeft(gid, rank, False, limits.clip(reason)))
 
     def _on_progress(self, conn: RankConnection, message: local.ProgressReport) -> None:
-        conn.last_progress = message, self.driver.clock()
+        now = self.driver.clock()
+        runs = (other.progress for other in self.conns.values() if other.pid == conn.pid)
+        known = next((run for run in runs if run is not None and run.report.run == message.run), None)
+        previous_error = known.report.checkpoint_error if known else ""
+        conn.progress = known or RunProgress(message, now)
+        conn.progress.update(message, now)
+        if conn.progress.report.checkpoint_error not in ("", previous_error):
+            self.on_checkpoint_error(conn.reported_pid, message.checkpoint_error)
 
     def _on_job_request(self, conn: RankConnection, message: Any) -> None:
         if conn.id not in self._job_conns:

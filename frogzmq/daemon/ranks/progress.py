@@ -1,0 +1,31 @@
+"""The training progress that the local processes have reported to their peer."""
+
+from __future__ import annotations
+
+from frogzmq.wire import limits, local
+from frogzmq.wire.metrics import MAX_METRICS, Curve
+
+
+class RunProgress:
+    """The latest report of one process's training run, and the history of its metrics.
+
+    A process may report over several connections, which then share this object.
+    """
+
+    def __init__(self, report: local.ProgressReport, now: float) -> None:
+        self.report = report
+        self.received_at = now
+        self.curves: dict[str, Curve] = {}
+
+    def update(self, report: local.ProgressReport, now: float) -> None:
+        """Apply a report, unless a later one has overtaken it on another connection."""
+        if report.serial < self.report.serial:
+            return
+        self.report = report
+        self.received_at = now
+        for metric in report.metrics:
+            if metric.name not in self.curves and len(self.curves) >= MAX_METRICS:
+                continue
+            curve = self.curves.setdefault(metric.name, Curve(limits.CURVE_POINTS))
+            for point in metric.points:
+                curve.add_point(point)
