@@ -227,7 +227,7 @@ def peek(  # noqa: PLR0913  one parameter per option
         ),
     ] = None,
 ) -> None:
-    """Monitor all machines live: jobs, stragglers, bandwidth and operations in flight.
+    """Monitor all machines live: training progress, metrics, stragglers and bandwidth.
 
     This machine's peer must be running. In a terminal, press ? for an explanation of the keys and columns,
     and q to quit. If the output is not a terminal, the state is printed once.

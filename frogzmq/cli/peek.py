@@ -14,7 +14,7 @@ from typing import Any
 
 from rich.text import Text
 
-from frogzmq.cli.monitor.text import ViewChoice, draw
+from frogzmq.cli.monitor.text import ViewChoice, draw, draw_details
 from frogzmq.cli.query import PeerQuery
 from frogzmq.cli.view import Columns, Row, render, table
 from frogzmq.commands import console
@@ -165,7 +165,8 @@ def peek(directory: Path, *, once: bool, as_json: bool, interval_s: float) -> No
         overview = feed.read_until_complete().overview()
         if not as_json:
             out = console()
-            out.print(draw(overview, ViewChoice(), out.width), "", render(snapshot))
+            choice = ViewChoice()
+            out.print(draw(overview, choice, out.width), draw_details(overview, choice), "", render(snapshot))
         elif once:
             print(json.dumps(snapshot | {"overview": overview}, indent=2))
         else:

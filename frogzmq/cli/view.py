@@ -65,6 +65,7 @@ _STYLES = {
     "left": "dim",
     "training": "green",
     "silent": "yellow",
+    "stalled": "yellow",
     "stopped": "red",
 }
 
@@ -169,6 +170,8 @@ def _team(job: str, members: list[Row]) -> Iterator[Text]:
             status = f"no heartbeat for {row['heard_s_ago']:.0f} s"
         elif row["phase"] == "training":
             status = f"{row['share']} samples per step, {row['speed']:.0f} samples/s"
+        elif row["text"]:
+            status += f": {row['text']}"
         yield Text(f"  {row['machine']} (pid {row['pid']}) {status}", "dim" if row in departed else "")
 
 

@@ -23,10 +23,10 @@ from urllib.parse import urlencode
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
-from playwright.sync_api import Page, expect, sync_playwright
+from playwright.sync_api import expect
 from support.commands import frogzmq
 from support.labs import lab_name
-from support.screens import Terminal, web_dashboard
+from support.screens import Terminal, browser_page, web_dashboard
 from support.torchrun import free_port
 
 from frogzmq.memory.arena import SHARED_MEMORY, arena_directory, remove_stale_arena
@@ -84,17 +84,6 @@ def job() -> Iterator[Job]:
         with closing(Terminal(job.runtime_dirs[0])) as terminal:
             terminal.wait_for(r"step \d\d", 150)
         yield job
-
-
-@contextmanager
-def browser_page() -> Iterator[Page]:
-    chromium = shutil.which("chromium") or shutil.which("google-chrome") or pytest.skip("needs chromium")
-    with sync_playwright() as playwright:
-        loopback_only = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
-        browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu", loopback_only])
-        expect.set_options(timeout=40_000)
-        yield browser.new_page(viewport={"width": 1060, "height": 800}, locale="en-GB")
-        browser.close()
 
 
 def screenshot_terminal(terminal: Terminal) -> None:
@@ -207,8 +196,9 @@ def test_dashboard_shows_a_late_contribution_and_a_machine_failure(job: Job, rew
         page.on("pageerror", lambda error: page_errors.append(error))  # noqa: PLW0108
         page.on("console", lambda message: page_errors.append(message.text))
         page.goto(address)
-        names = page.locator("tbody td:first-child")
+        names = page.locator("#machines td:first-child")
         expect(names).to_have_text(["home-1", "home-2", "home-3", "home-4"])
+        page.locator("summary").click()
         page.get_by_label("Arrival time of each rank's contribution at").select_option(label="home-4")
         page.wait_for_timeout(20_000 * rewrite)
         with job.stopped(1):

@@ -6,6 +6,7 @@ import os
 import pty
 import re
 import select
+import shutil
 import subprocess
 import sys
 import termios
@@ -15,6 +16,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pyte
+import pytest
+from playwright.sync_api import Page, expect, sync_playwright
 
 PEEK = [sys.executable, "-m", "frogzmq", "peek", "--runtime-dir"]
 
@@ -80,3 +83,14 @@ def web_dashboard(runtime_dir: Path, *arguments: str) -> Iterator[str]:
             yield server.stdout.readline().split()[0]
         finally:
             server.kill()
+
+
+@contextmanager
+def browser_page() -> Iterator[Page]:
+    chromium = shutil.which("chromium") or shutil.which("google-chrome") or pytest.skip("needs chromium")
+    with sync_playwright() as playwright:
+        loopback_only = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
+        browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu", loopback_only])
+        expect.set_options(timeout=40_000)
+        yield browser.new_page(viewport={"width": 1060, "height": 800}, locale="en-GB")
+        browser.close()

@@ -6,6 +6,7 @@ does no I/O.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict, deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -13,7 +14,16 @@ from statistics import median
 from typing import Any
 
 from frogzmq.wire import limits
-from frogzmq.wire.reports import GroupReport, LinkReport, LogEntry, MachineReport, OpReport, ProcessReport
+from frogzmq.wire.metrics import LOSS
+from frogzmq.wire.reports import (
+    CurveReport,
+    GroupReport,
+    LinkReport,
+    LogEntry,
+    MachineReport,
+    OpReport,
+    ProcessReport,
+)
 
 Row = dict[str, Any]
 
@@ -25,6 +35,7 @@ KEPT_EVENTS = limits.REPORTED_EVENTS * (limits.MONITORED_MACHINES + 1)  # beyond
 # "lost" (just closed) and "down" are states of a connection, like "up". "dead" and "left" (shut down cleanly)
 # come from the membership protocol, like "alive", and apply to machines without a connection.
 UNREACHABLE_STATES = ("lost", "down", "dead", "left")
+_STATE_WORDS = {"spare": "on standby", "left": "gone"}  # how a warning describes a member's state
 
 
 @dataclass
@@ -38,6 +49,7 @@ class MachineState:
     report: MachineReport
     received_at: float
     rates: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=HISTORY_LENGTH))
+    curves: list[CurveReport] = field(default_factory=list)
 
 
 class FabricState:
@@ -53,18 +65,24 @@ class FabricState:
         self._machines: dict[str, MachineState] = {}
 
     def apply(self, topic: str, message: Row) -> None:
-        """Apply an ``event`` or ``machine`` message, using ``now`` as its time of arrival."""
+        """Apply an ``event``, ``machine`` or ``curves`` message, using ``now`` as its time of arrival."""
         if topic == "event":
             self.events[LogEntry.model_validate(message)] = message["peer"]
             if len(self.events) > KEPT_EVENTS:
                 del self.events[next(iter(self.events))]
             return
         peer = message["peer"]
+        if topic == "curves":
+            if peer in self._machines:
+                self._machines[peer].curves = list(map(CurveReport.model_validate, message["curves"]))
+            return
         report = MachineReport.model_validate(message["report"])
         machine = self._machines.setdefault(peer, MachineState(message["name"], report, self.now))
         machine.name = message["name"]
         machine.report = report
         machine.received_at = self.now
+        reported = {(process.job, metric.name) for process in report.processes for metric in process.metrics}
+        machine.curves = [curve for curve in machine.curves if (curve.job, curve.name) in reported]
         machine.rates.append((round(report.load.sent_bytes_per_s), round(report.load.received_bytes_per_s)))
         if message["local"]:
             self.local_peer = peer
@@ -126,6 +144,20 @@ class FabricState:
             "ops": [row for reports in groups.values() for row in self._op_rows(reports)],
             "events": [event.model_dump() | {"peer": self.events[event]} for event in latest],
         }
+
+    def curves(self) -> list[Row]:
+        """Return the ``job``, ``name`` and ``points`` of each metric's history, once per job.
+
+        A machine has the history only from when it joined. The curve that starts first is therefore used, and
+        it is extended with any later points from the other machines.
+        """
+        reports = [curve for machine in self._responding.values() for curve in machine.curves if curve.points]
+        merged: dict[tuple[str, str], list[tuple[int, float | None]]] = {}
+        for curve in sorted(reports, key=lambda curve: curve.points[0][0]):
+            points = merged.setdefault((curve.job, curve.name), [])
+            last_step = points[-1][0] if points else -1
+            points += [point for point in curve.points if point[0] > last_step]
+        return [{"job": job, "name": name, "points": points} for (job, name), points in merged.items()]
 
     def _machine_row(
         self, peer: str, responding_machines: dict[str, MachineState], link: LinkReport | None
@@ -191,7 +223,7 @@ class FabricState:
                 ),
                 "processes": sorted(rows, key=lambda row: (row["rank"] or 0, row["machine"], row["pid"])),
             }
-            jobs.append(job)
+            jobs.append(job | _training_fields(job["processes"]))
         return jobs
 
     def _waiting_rows(self, reports: dict[str, GroupReport]) -> Iterator[Row]:
@@ -268,6 +300,35 @@ class FabricState:
                         part.model_dump() | {"machine": names.get(part.peer, "?")} for part in arrivals
                     ],
                 }
+
+
+def _training_fields(processes: list[Row]) -> Row:
+    """Return the fields of a job's row that describe its training, and remove the processes' own metrics."""
+    reported = [metric for row in processes for metric in row.pop("metrics")]
+    latest = {metric["name"]: metric["value"] for metric in sorted(reported, key=lambda row: row["step"])}
+    furthest = max(processes, key=lambda row: (row["steps"], row["epoch"] is not None))
+    warnings = [
+        f"{_process_name(row)} is {_STATE_WORDS.get(row['state'], row['state'])}: {row['reason']}"
+        for row in processes
+        if row["member"] and row["reason"]
+    ]
+    if not math.isfinite(float(latest.get(LOSS, 0.0))):
+        warnings.insert(0, f"The loss is {latest[LOSS]}.")
+    return {
+        "epoch": furthest["epoch"],
+        "total_steps": furthest["total_steps"],
+        "loss": latest.pop(LOSS, None),
+        "metrics": dict(sorted(latest.items())),
+        "members": sum(row["member"] for row in processes),
+        "checkpoint_errors": [
+            f"{_process_name(row)}: {row['checkpoint_error']}" for row in processes if row["checkpoint_error"]
+        ],
+        "warnings": warnings,
+    }
+
+
+def _process_name(row: Row) -> str:
+    return f"{row['machine']} (pid {row['pid']})"
 
 
 def _process_row(

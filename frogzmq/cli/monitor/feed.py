@@ -22,6 +22,14 @@ class FabricFeed:
         self.state = FabricState()
         self._directory = directory
         self._subscriber = Subscriber(directory, ("event", "machine"))
+        self._has_curves = False
+
+    def follow_curves(self, enabled: bool) -> None:
+        """Start or stop receiving the history of the training metrics, which costs additional traffic."""
+        if enabled != self._has_curves:
+            socket = self._subscriber.socket
+            (socket.subscribe if enabled else socket.unsubscribe)("curves")
+            self._has_curves = enabled
 
     def read(self, seconds: float = 0.0) -> FabricState:
         """Apply all pending messages, and those that arrive within ``seconds``."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from rich.console import RenderableType
+from rich.console import Group, RenderableType
 from rich.text import Text
 from textual.app import App, ComposeResult
 from textual.binding import Binding, BindingType
@@ -12,7 +12,7 @@ from textual.containers import VerticalScroll
 from textual.widgets import Footer, Static
 
 from frogzmq.cli.monitor.feed import FabricFeed
-from frogzmq.cli.monitor.text import SORT_KEYS, ViewChoice, draw
+from frogzmq.cli.monitor.text import SORT_KEYS, ViewChoice, draw, draw_details
 from frogzmq.cli.query import PeerQuery
 from frogzmq.cli.view import render
 from frogzmq.errors import FrogError
@@ -23,7 +23,7 @@ Keys
   s     Sort the machines by the next column
   j     Cycle through the jobs one at a time, then show all jobs
   m     Select the next machine: its links, GPUs, events and operations
-  d     Show details of the local peer: addresses, cluster, memory, counters
+  d     Show details: operations, processes, and the local peer's state
   Esc   Return to the overview of all jobs and machines
   q     Quit
 
@@ -35,7 +35,11 @@ Machine columns
   RTT              Round-trip time from this machine
   history          Send rate, one bar per second
 
-Process columns
+Member columns
+  samples/step     The member's share of the last global batch
+  samples/s        The speed at which it computes gradients
+
+Process columns (in the details)
   time waiting     Share of its time that the process waits for other ranks
   delayed others   Total time that other ranks waited for its contributions
 """
@@ -85,7 +89,8 @@ class PeekApp(App[FrogError]):
     def _content(self) -> RenderableType:
         # If the peer has exited, `snapshot()` raises the error that ends the application.
         if self._page == "details" or self._peer.wait_for_exit(0):
-            return render(self._peer.snapshot())
+            local_peer = render(self._peer.snapshot())
+            return Group(draw_details(self._feed.read().overview(), self._choice), "", local_peer)
         if self._page == "help":
             return Text(HELP)
         return draw(self._feed.read().overview(), self._choice, self.size.width - 1)

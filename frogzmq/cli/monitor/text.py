@@ -35,7 +35,7 @@ EVENT_STYLES = {"lost": "red", "failed": "red", "slow": "yellow", "joined": "gre
 class ViewChoice:
     """The user's choice of sort column, job and machine.
 
-    An empty ``job`` means all jobs. With an empty ``peer``, ``draw`` selects a machine.
+    An empty ``job`` means all jobs. With an empty ``peer``, ``draw_details`` selects a machine.
     """
 
     sort: str = "name"
@@ -44,57 +44,110 @@ class ViewChoice:
 
 
 def draw(overview: Row, choice: ViewChoice, width: int) -> RenderableType:
-    """Render jobs, machines, operations, processes and events for a terminal of ``width`` columns.
+    """Render the first screen for a terminal of ``width`` columns: jobs, members, machines and events.
 
-    Operations are shown as one machine observed them. If the user has not selected a machine, this is a
-    machine that has observed any operations, preferably the local one.
+    If the user has selected a machine, its links and the operations that it has observed are included.
     """
     if not overview["machines"]:
         return Text("Waiting for the first report from this machine's peer.", "dim")
-    jobs = [job for job in overview["jobs"] if job["name"] == choice.job] or overview["jobs"]
+    jobs = _selected_jobs(overview, choice)
     machines = sorted(overview["machines"], key=SORT_KEYS[choice.sort])
-    ops = [op for op in overview["ops"] if any(op["job"] == job["name"] for job in jobs)]
-    observers = {op["seen_by"] for op in ops}
-    selected = max(
-        machines, key=lambda row: (row["peer"] == choice.peer, row["peer"] in observers, row["here"])
-    )
+    selected = next((row for row in machines if row["peer"] == choice.peer), None)
     if jobs and jobs[0]["name"] == choice.job:
         machines = [row for row in machines if row["peer"] in jobs[0]["peers"]]
-    blocks: list[RenderableType] = [line for job in jobs for line in _job(job, overview["waiting"])]
+    blocks: list[RenderableType] = [line for job in jobs for line in _job(job, overview["waiting"], width)]
     blocks = blocks or [Text("No job is running on any reachable machine.", "dim")]
+    for job in jobs:
+        if job["members"] and selected is None:
+            members = [row for row in job["processes"] if row["member"]]
+            members.sort(key=lambda row: (row["machine"], row["pid"]))
+            blocks += [_title(f"Members of {job['name']}"), _table(MEMBER_COLUMNS, members)]
     blocks += [
         _title(f"Machines (sorted by {choice.sort}, rates in Mbit/s, * = this machine)"),
         *_machines(machines, width),
     ]
-    if choice.peer == selected["peer"]:
-        blocks += [_title(f"Links of {selected['name']}"), *_links(selected)]
-    if jobs:
-        blocks.append(_title(f"Operations (ranks in order of arrival at {selected['name']})"))
-        blocks += _ops([op for op in ops if op["seen_by"] == selected["peer"]])
+    if selected is not None:
+        blocks += [_title(f"Links of {selected['name']}"), *_links(selected), draw_details(overview, choice)]
+    events = [event for event in overview["events"] if selected is None or event["peer"] == choice.peer]
+    return Group(*blocks, _title("Events (latest first)"), *map(event_line, events[: -MAX_EVENTS - 1 : -1]))
+
+
+def draw_details(overview: Row, choice: ViewChoice) -> RenderableType:
+    """Render the operations and processes of the jobs.
+
+    Operations are shown as one machine observed them. If the user has not selected a machine, this is a
+    machine that has observed any operations, preferably the local one.
+    """
+    jobs = _selected_jobs(overview, choice)
+    if not jobs:
+        return Group()
+    ops = [op for op in overview["ops"] if any(op["job"] == job["name"] for job in jobs)]
+    observers = {op["seen_by"] for op in ops}
+    observer = max(
+        overview["machines"],
+        key=lambda row: (row["peer"] == choice.peer, row["peer"] in observers, row["here"]),
+    )
+    blocks: list[RenderableType] = [_title(f"Operations (ranks in order of arrival at {observer['name']})")]
+    blocks += _ops([op for op in ops if op["seen_by"] == observer["peer"]])
     for job in jobs:
         blocks += [_title(f"Processes of {job['name']}"), _table(PROCESS_COLUMNS, job["processes"])]
-    events = [event for event in overview["events"] if not choice.peer or event["peer"] == selected["peer"]]
-    return Group(*blocks, _title("Events (latest first)"), *map(event_line, events[: -MAX_EVENTS - 1 : -1]))
+    return Group(*blocks)
+
+
+def _selected_jobs(overview: Row, choice: ViewChoice) -> list[Row]:
+    return [job for job in overview["jobs"] if job["name"] == choice.job] or list(overview["jobs"])
 
 
 def _title(text: str) -> Text:
     return Text(f"\n{text}", "bold cyan")
 
 
-def _job(job: Row, waiting: list[Row]) -> Iterator[Text]:
-    """Yield a job's summary line, then its error and the ranks that block or delay it."""
+def _training(job: Row, width: int) -> Iterator[Text]:
+    """Yield a job's progress, its latest metrics, and its checkpoint errors and warnings."""
     rate = job["steps_per_s"]
-    machine_count = len(job["peers"])
+    size, unit = (job["members"], "member") if job["members"] else (len(job["peers"]), "machine")
+    size_text = f"{size} {unit}{'s' * (size != 1)}"
+    step = f"step {job['steps']}" + (f"/{job['total_steps']}" if job["total_steps"] else "")
+    epoch = [] if job["epoch"] is None else [f"epoch {job['epoch']}"]
     pace = f"{format_duration(1 / rate)} per step" if 0 < rate < 0.1 else f"{rate:.2f} steps/s"
-    facts = [f"step {job['steps']}", pace] if job["steps"] else [f"{job['ops_done']} ops done"]
-    facts += [
-        f"{machine_count} machine{'s' * (machine_count != 1)}",
-        f"{format_duration(job['elapsed_s'])} elapsed",
-    ]
+    facts = [step, *epoch, pace] if job["steps"] or job["members"] else [f"{job['ops_done']} ops done"]
+    facts += [size_text, f"{format_duration(job['elapsed_s'])} elapsed"]
     if all(row["state"] == "waiting" for row in job["processes"]):
-        facts = [f"waiting for more machines ({facts[-2]} so far)"]
-    remaining = f" · {format_duration(job['left_s'])} left" if job["left_s"] else ""
-    yield Text.assemble((f"job {job['name']}", "bold"), f": {' · '.join(facts)}{remaining}")
+        facts = [f"waiting for more machines ({size_text} so far)"]
+    if job["left_s"]:
+        facts.append(f"{format_duration(job['left_s'])} left")
+    heading = Text.assemble((f"job {job['name']}", "bold"), f": {facts[0]}")
+    yield from _wrap([heading, *map(Text, facts[1:])], width)
+    for error in job["checkpoint_errors"]:
+        yield Text.assemble("  ", ("CHECKPOINT FAILED", "bold reverse"), f" on {error}", style="red")
+    metrics = ({} if job["loss"] is None else {"loss": job["loss"]}) | job["metrics"]
+    values = [Text.assemble(f"{name} ", (_metric_text(value), "bold")) for name, value in metrics.items()]
+    if values:
+        yield from _wrap([Text("  ") + values[0], *values[1:]], width)
+    for warning in job["warnings"]:
+        yield Text(f"  {warning}", "yellow")
+
+
+def _metric_text(value: float | str) -> str:
+    """Format a metric's value. One that is not finite is already a string."""
+    return value if isinstance(value, str) else f"{value:.5g}"
+
+
+def _wrap(items: list[Text], width: int) -> Iterator[Text]:
+    """Join the items with dots, and continue on an indented line instead of splitting an item."""
+    line = items[0]
+    for item in items[1:]:
+        if line.cell_len + len(" · ") + item.cell_len > width:
+            yield line
+            line = Text("  ") + item
+        else:
+            line = line + Text(" · ") + item
+    yield line
+
+
+def _job(job: Row, waiting: list[Row], width: int) -> Iterator[Text]:
+    """Yield a job's summary, then its error and the ranks that block or delay it."""
+    yield from _training(job, width)
     if job["error"]:
         yield Text(f"  {job['error']}", "red")
     blockers = [row for row in waiting if row["job"] == job["name"]]
@@ -190,6 +243,14 @@ def _ops(ops: list[Row]) -> Iterator[Text]:
         yield Text("No operations to show. Those within one machine usually bypass the peer.", "dim")
 
 
+MEMBER_COLUMNS: Columns = {
+    "machine": lambda row: _shorten(row["machine"], 20),
+    "state": state_text,
+    "pid": lambda row: row["pid"],
+    "step": lambda row: row["steps"],
+    "samples/step": lambda row: row["share"] or "-",
+    "samples/s": lambda row: f"{row['speed']:.{0 if row['speed'] >= 10 else 2}f}" if row["speed"] else "-",
+}
 PROCESS_COLUMNS: Columns = {
     "machine": lambda row: _shorten(row["machine"], 20),
     "state": state_text,

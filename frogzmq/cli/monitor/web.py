@@ -51,14 +51,18 @@ class LatestOverview:
         self._changed = threading.Condition()
         self._overview: Row | None = None
         self._wanted_until = -math.inf
+        self._curves_wanted_until = -math.inf
 
-    def wait_for_next(self, last: Row | None) -> Row:
+    def wait_for_next(self, last: Row | None, *, curves: bool = False) -> Row:
         """Wait for an overview other than ``last``, and keep ``follow`` updating for another ``LINGER_S``.
 
-        On timeout, return the current overview, or an empty one if there is none.
+        On timeout, return the current overview, or an empty one if there is none. With ``curves``, the key
+        ``curves`` of the following overviews has the history of the training metrics.
         """
         with self._changed:
             self._wanted_until = time.monotonic() + LINGER_S
+            if curves:
+                self._curves_wanted_until = self._wanted_until
             self._changed.notify_all()
             self._changed.wait_for(
                 lambda: self._overview and self._overview is not last, 2 * FIRST_REPORTS_TIMEOUT_S
@@ -72,11 +76,13 @@ class LatestOverview:
                 self._overview = None
                 self._changed.wait_for(lambda: time.monotonic() < self._wanted_until)
             with closing(FabricFeed(directory)) as feed:
+                feed.follow_curves(time.monotonic() < self._curves_wanted_until)
                 feed.read_until_complete()
                 while time.monotonic() < self._wanted_until:
                     with self._changed:
-                        self._overview = feed.state.overview()
+                        self._overview = feed.state.overview() | {"curves": feed.state.curves()}
                         self._changed.notify_all()
+                    feed.follow_curves(time.monotonic() < self._curves_wanted_until)
                     feed.read(UPDATE_INTERVAL_S)
 
 
@@ -128,7 +134,7 @@ class PageRequest(BaseHTTPRequestHandler):
         elif path == "/live":
             self._respond("text/event-stream", b"retry: 1000\n\n")
             overview = None
-            while overview := self.server.latest.wait_for_next(overview):
+            while overview := self.server.latest.wait_for_next(overview, curves=True):
                 self.wfile.write(f"data: {json.dumps(overview)}\n\n".encode())
         else:
             self._respond("text/plain", b"Not found. Use /, /live or /metrics.\n", HTTPStatus.NOT_FOUND)
@@ -229,6 +235,14 @@ JOB_METRICS: MetricTable = {
     "training_elapsed_seconds": ("elapsed_s", "Time since the job's first operation."),
     "training_remaining_seconds": ("left_s", "Estimated time remaining at the current speed (Team only)."),
     "training_blocked_seconds": ("blocked_s", "How long an operation has been blocked by a missing rank."),
+    "training_planned_steps": ("total_steps", "Steps in the whole run, if known (Team only)."),
+    "training_epoch": ("epoch", "The current epoch, counted from 0 (Team only)."),
+    "training_loss": ("loss", "The latest loss on the global batch (Team only)."),
+    "training_members": ("members", "Processes in the team, including joining ones (Team only)."),
+    "training_checkpoint_failing": ("checkpoint_failing", "1 if a member cannot write checkpoints, else 0."),
+}
+LOGGED_METRICS: MetricTable = {
+    "training_metric": ("value", "The latest value that the team logged under this name.")
 }
 RANK_METRICS: MetricTable = {
     "rank_waiting_ratio": ("waiting_share", "Fraction of its time that the rank waits for other ranks."),
@@ -247,6 +261,7 @@ class FabricMetrics(Collector):
         gpus = []
         links = []
         jobs = []
+        logged = []
         ranks = []
         for row in self._overview["machines"]:
             labels = {"machine": row["name"], "peer": row["peer"]}
@@ -262,14 +277,17 @@ class FabricMetrics(Collector):
                 if row["job"] == job["name"] and row["absent"]
             ]
             name = {"training": job["name"]}
-            jobs.append(
-                job | name | {"blocked_s": max(blocked_times, default=0), "left_s": job["left_s"] or None}
-            )
+            derived = {key: job[key] or None for key in ("left_s", "total_steps", "members")}
+            derived["blocked_s"] = max(blocked_times, default=0)
+            derived["checkpoint_failing"] = bool(job["checkpoint_errors"])
+            jobs.append(job | name | derived)
+            logged += [name | {"name": key, "value": value} for key, value in job["metrics"].items()]
             ranks += [row | name for row in job["processes"] if row["rank"] is not None]
         yield from _families(MACHINE_METRICS, machines, "machine", "peer")
         yield from _families(GPU_METRICS, gpus, "machine", "peer", "gpu")
         yield from _families(LINK_METRICS, links, "machine", "peer", "to", "to_peer")
         yield from _families(JOB_METRICS, jobs, "training")
+        yield from _families(LOGGED_METRICS, logged, "training", "name")
         yield from _families(RANK_METRICS, ranks, "training", "machine", "rank")
 
 

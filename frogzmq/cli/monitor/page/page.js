@@ -3,8 +3,9 @@
 const MAX_OPS = 3;
 const MAX_FULL_MAP_MACHINES = 6; // with more machines, the map shows only the selected machine's links
 const HISTORY = 60; // samples in the throughput chart, one per second
-const SVG = new Set(["svg", "g", "line", "circle", "text", "rect", "polyline"]);
+const SVG = new Set(["svg", "g", "line", "circle", "text", "rect", "polyline", "path"]);
 const TONES = new Map([["up", "good"], ["joined", "good"], ["slow", "warn"], ["silent", "warn"],
+  ["training", "good"], ["stalled", "warn"], ["stopped", "bad"],
   ["lost", "bad"], ["down", "bad"], ["dead", "bad"], ["failed", "bad"]]);
 
 const find = (selector) => document.querySelector(selector);
@@ -39,6 +40,12 @@ function create(tag) {
 // ------------------------------------------------------------------------------------- formatting
 const formatNumber = (value) => value.toFixed(value >= 100 ? 0 : value >= 1 ? 1 : 2);
 const mbit = (bytes) => formatNumber(bytes * 8e-6);
+// A metric that is not finite arrives as a string: "NaN", "Infinity" or "-Infinity".
+function formatMetric(value, digits = 5) {
+  if (typeof value === "string") return value;
+  const isPlain = value === 0 || (Math.abs(value) >= 1e-3 && Math.abs(value) < 1e6);
+  return isPlain ? `${Number(value.toPrecision(digits))}` : value.toExponential(digits - 2);
+}
 const percent = (fraction) => `${Math.round(100 * fraction)} %`;
 const note = (text) => h("p", { class: "note" }, text);
 const coloredLabel = (word) => h("span", { class: TONES.get(word) ?? "" }, word);
@@ -69,28 +76,69 @@ const COLUMNS = [
   ["GPU", (m) => m.gpus?.[0]?.busy, (_, m) => m.gpus.map((gpu) => percent(gpu.busy)).join(", ")],
 ];
 
+// Draws a metric's history over the steps. Red ticks mark the ranges of steps in which no value was finite.
+function chart(job, name, value) {
+  const points = overview.curves?.find((curve) => curve.job === job.name && curve.name === name)?.points ?? [];
+  const finite = points.filter(([, mean]) => mean !== null);
+  const [low, high] = [Math.min, Math.max].map((extreme) => extreme(...finite.map(([, mean]) => mean)));
+  const [first, last] = [points[0]?.[0], points.at(-1)?.[0]];
+  const x = (step) => (last > first ? 62 + (272 * (step - first)) / (last - first) : 198).toFixed(1);
+  // The values are halved so that their difference cannot overflow.
+  const y = (mean) => (high / 2 > low / 2 ? 118 - 108 * ((mean / 2 - low / 2) / (high / 2 - low / 2)) : 64).toFixed(1);
+  const path = points.map(([step, mean], index) =>
+    (mean === null ? "" : `${points[index - 1]?.[1] == null ? "M" : "L"}${x(step)},${y(mean)}h0`)).join("");
+  const levels = finite.length ? new Set([low, low / 2 + high / 2, high]) : [];
+  return h("figure", {},
+    h("figcaption", {}, h("span", {}, name), h("b", { class: typeof value === "string" ? "bad" : "" }, formatMetric(value))),
+    h("svg", { viewBox: "0 0 340 142", role: "img", "aria-label": `${name} over the steps` },
+      [...levels].map((level) => h("g", {}, h("line", { x1: 62, x2: 334, y1: y(level), y2: y(level) }),
+        h("text", { x: 57, y: y(level), dy: 4, "text-anchor": "end" }, formatMetric(level, 3)))),
+      points.length ? [h("text", { x: 62, y: 138 }, `step ${first}`), h("text", { x: 334, y: 138, "text-anchor": "end" }, last)] : [],
+      h("path", { class: "curve c0", d: path }),
+      h("path", { class: "bad", d: points.map(([step, mean]) => (mean === null ? `M${x(step)},114v8` : "")).join("") }),
+      finite.length > 20 ? [] : finite.map(([step, mean]) => h("circle", { class: "c0", cx: x(step), cy: y(mean), r: 3 }))));
+}
+
+function memberTable(job) {
+  const members = job.processes.filter((row) => row.member)
+    .toSorted((a, b) => a.machine.localeCompare(b.machine) || a.pid - b.pid);
+  const cells = (row) => [h("b", { class: color(row.peer) }, row.machine), coloredLabel(row.state), row.pid, row.steps,
+    row.share || "–", row.speed ? formatNumber(row.speed) : "–"];
+  return h("div", { class: "members" }, h("table", { "aria-label": `Members of ${job.name}` },
+    h("thead", {}, h("tr", {}, ["Member", "State", "Process", "Step", "Samples/step", "Samples/s"].map((title) => h("th", {}, title)))),
+    h("tbody", {}, members.map((row) => h("tr", {}, cells(row).map((cell) => h("td", {}, cell)))))));
+}
+
 function jobCard(job) {
   const rate = job.steps_per_s;
   const pace = rate > 0 && rate < 0.1 ? ["time per step", duration(1 / rate)] : ["steps/s", formatNumber(rate)];
-  const facts = [...(job.steps ? [["step", job.steps], pace] : []), ["operations", job.ops_done],
-    ["machines", job.peers.length], ["elapsed", duration(job.elapsed_s)],
+  const step = ["step", job.total_steps ? `${job.steps} / ${job.total_steps}` : job.steps];
+  const epoch = job.epoch === null ? [] : [["epoch", job.epoch]];
+  const facts = [...(job.steps || job.members ? [step, ...epoch, pace] : [["operations", job.ops_done]]),
+    job.members ? ["members", job.members] : ["machines", job.peers.length], ["elapsed", duration(job.elapsed_s)],
     ...(job.left_s ? [["remaining", duration(job.left_s)]] : [])];
+  const metrics = [...(job.loss === null ? [] : [["loss", job.loss]]), ...Object.entries(job.metrics)];
   const waits = overview.waiting.filter((row) => row.job === job.name && row.absent);
   const notStarted = job.processes.every((process) => process.state === "waiting");
-  return h("div", {}, h("h2", {}, `Job ${job.name}${notStarted ? " is waiting for more machines" : ""}`),
+  return h("div", { class: "job" }, h("h2", {}, `Job ${job.name}${notStarted ? " is waiting for more machines" : ""}`),
+    job.checkpoint_errors.map((error) => h("p", { class: "alert", role: "alert" }, h("b", {}, "Checkpoint failed"), ` on ${error}`)),
     h("dl", {}, facts.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
+    job.total_steps ? h("progress", { max: job.total_steps, value: job.steps, "aria-label": "Completed steps" }) : [],
     job.error ? h("p", { class: "bad" }, job.error) : [],
+    job.warnings.map((warning) => h("p", { class: "warn" }, warning)),
     waits.map((row) => h("p", { class: "warn" },
-      `Waiting ${duration(row.for_s)} for rank ${row.rank} on ${row.machine} in ${opName(row.op, row.what)}: ${row.why}`)));
+      `Waiting ${duration(row.for_s)} for rank ${row.rank} on ${row.machine} in ${opName(row.op, row.what)}: ${row.why}`)),
+    h("div", { class: "charts" }, metrics.map(([name, value]) => chart(job, name, value))),
+    job.members ? memberTable(job) : []);
 }
 
 function table(machines) {
   const order = { "aria-sort": choice.ascending ? "ascending" : "descending" };
-  patch(find("thead tr"), COLUMNS.map(([title], index) =>
+  patch(find("#machines thead tr"), COLUMNS.map(([title], index) =>
     h("th", index === choice.column ? order : {}, h("button", { value: index }, title))));
   const key = (machine) => COLUMNS[choice.column][1](machine) ?? -1;
   const sorted = machines.toSorted((a, b) => ((key(a) > key(b)) - (key(a) < key(b))) * (choice.ascending ? 1 : -1));
-  patch(find("tbody"), sorted.map((machine) => h("tr", {}, COLUMNS.map(([, value, show]) =>
+  patch(find("#machines tbody"), sorted.map((machine) => h("tr", {}, COLUMNS.map(([, value, show]) =>
     h("td", {}, value(machine) == null ? "–" : show(value(machine), machine))))));
 }
 
@@ -210,7 +258,7 @@ function choose(changes) {
   draw();
 }
 
-find("thead").onclick = ({ target }) => {
+find("#machines thead").onclick = ({ target }) => {
   const column = Number(target.value);
   if (target.value) choose({ column, ascending: column === choice.column ? !choice.ascending : column < 2 });
 };

@@ -1,0 +1,146 @@
+"""A team's metrics, as a machine without members shows them: in a terminal, as JSON, and in a browser."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+from playwright.sync_api import expect
+from prometheus_client.parser import text_string_to_metric_families
+from support.commands import frogzmq
+from support.fake_members import FakeMember, connected_peers, wait_until
+from support.fleet import Fleet
+from support.screens import Terminal, browser_page, web_dashboard
+
+from frogzmq.cli.monitor.feed import FabricFeed
+from frogzmq.client.progress import TrainingProgress
+from frogzmq.wire import limits
+from frogzmq.wire.messages import TeamPhase
+
+JOB = "team train.py"
+ODD_NAME = '<b>"a"\\[red]'
+
+
+class Team(NamedTuple):
+    monitor: Path  # the runtime directory of the machine without members
+    members: list[FakeMember]
+    progress: list[TrainingProgress]
+
+    def job_row(self) -> dict[str, Any]:
+        text = frogzmq(self.monitor, "peek", "--once", "--json")
+        (job,) = json.loads(text, parse_constant=pytest.fail)["overview"]["jobs"]
+        return job
+
+
+@pytest.fixture
+def team(tmp_path: Path) -> Iterator[Team]:
+    """Two members at step 2,000. The second joined at step 1,500."""
+    with Fleet(tmp_path) as fleet, ExitStack() as stack:
+        monitor, *peers = connected_peers(fleet, "laptop", "alpha", "beta")
+        members = [stack.enter_context(closing(FakeMember(peer, JOB))) for peer in peers]
+        team = Team(monitor.runtime_dir, members, [TrainingProgress(), TrainingProgress()])
+        for member, progress, first_step in zip(members, team.progress, (1, 1500), strict=True):
+            progress.start_run(JOB)
+            for step in range(first_step, 2001):
+                progress.record_step(member.client, JOB, step, epoch=(step - 1) // 500, total_steps=5000)
+                loss = math.nan if 800 < step < 1000 else 0.25 + 2 * (1 - step / 2000) ** 4
+                progress.record_metrics(step, {"loss": loss, ODD_NAME: math.inf})
+                if step % 500 == 0:
+                    progress.record_metrics(step, {"val/acc": step / 2500})
+            progress.flush()
+            member.announce(step=2000, share=32, speed=410.0)
+        yield team
+
+
+def test_json_has_the_metrics_once_per_job_and_forgets_the_previous_run(team: Team) -> None:
+    job = team.job_row()
+    assert (job["steps"], job["total_steps"], job["epoch"], job["members"]) == (2000, 5000, 3, 2)
+    assert (job["loss"], job["metrics"]) == (0.25, {"val/acc": 0.8, ODD_NAME: "Infinity"})
+    assert job["left_s"] > 0
+    with closing(FabricFeed(team.monitor)) as feed:
+        feed.follow_curves(True)
+        wait_until(lambda: [curve for curve in feed.read().curves() if curve["points"][0][0] < 100])
+        curves = {curve["name"]: curve["points"] for curve in feed.state.curves()}
+        assert curves["val/acc"] == [(500, 0.2), (1000, 0.4), (1500, 0.6), (2000, 0.8)]
+        assert curves["loss"][-1][0] == 2000
+        assert len(curves["loss"]) <= limits.CURVE_POINTS
+        for progress in team.progress:
+            progress.start_run(JOB)
+        wait_until(lambda: not feed.read().curves())
+    job = team.job_row()
+    assert (job["steps"], job["epoch"], job["loss"], job["metrics"]) == (0, None, None, {})
+
+
+def test_terminal_shows_the_training_first_and_operations_in_the_details(team: Team) -> None:
+    team.progress[1].report_checkpoint_error(team.members[1].client, JOB, "The disk is full.")
+    team.members[0].announce(phase=TeamPhase.SPARE, text="the team is full")
+    with closing(Terminal(team.monitor)) as terminal:
+        terminal.wait_for(
+            r"^job team train.py: step 2000/5000 · epoch 3 · .*2 members"
+            r".*CHECKPOINT FAILED on beta \(pid \d+\): The disk is full\."
+            r'.*loss 0.25 · <b>"a"\\\[red\] Infinity · val/acc 0.8'
+            r".*alpha \(pid \d+\) is on standby: the team is full"
+            r".*^beta +training +\d+ +2000 +32 +410"
+        )
+        assert "Operations" not in terminal.text()
+        terminal.press("d").wait_for("Operations.*Processes of team train.py")
+    assert "failed: checkpoint of process" in frogzmq(team.monitor, "events", "--all")
+
+
+def test_checkpoint_error_needs_no_step_and_can_be_cleared(team: Team) -> None:
+    progress = team.progress[0]
+    progress.start_run(JOB)
+    progress.report_checkpoint_error(team.members[0].client, JOB, "The disk is full.")
+    assert wait_until(lambda: team.job_row()["checkpoint_errors"])[0].endswith("The disk is full.")
+    progress.report_checkpoint_error(team.members[0].client, JOB, "")
+    wait_until(lambda: not team.job_row()["checkpoint_errors"])
+
+
+def test_prometheus_gets_one_series_per_job_and_metric(team: Team) -> None:
+    team.progress[0].report_checkpoint_error(team.members[0].client, JOB, "The disk is full.")
+    fetch = build_opener(ProxyHandler({})).open
+    with web_dashboard(team.monitor) as address, fetch(f"{address}metrics", timeout=30) as response:
+        families = text_string_to_metric_families(response.read().decode())
+    samples = [
+        (sample.name.removeprefix("frogzmq_training_"), sample.labels.get("name"), sample.value)
+        for family in families
+        for sample in family.samples
+        if sample.labels.get("training") == JOB
+    ]
+    assert len(samples) == len({sample[:2] for sample in samples})
+    assert set(samples) >= {
+        ("steps_total", None, 2000),
+        ("planned_steps", None, 5000),
+        ("epoch", None, 3),
+        ("loss", None, 0.25),
+        ("members", None, 2),
+        ("checkpoint_failing", None, 1),
+        ("metric", "val/acc", 0.8),
+        ("metric", ODD_NAME, math.inf),
+    }
+
+
+def test_page_opened_late_draws_the_whole_curves(team: Team) -> None:
+    team.progress[1].report_checkpoint_error(team.members[1].client, JOB, "The disk is full.")
+    with web_dashboard(team.monitor) as address, browser_page() as page:
+        errors = []
+        page.on("pageerror", lambda error: errors.append(error))  # noqa: PLW0108
+        page.on("console", lambda message: errors.append(message.text))
+        page.goto(address)
+        expect(page.locator("figcaption")).to_have_text(["loss0.25", f"{ODD_NAME}Infinity", "val/acc0.8"])
+        expect(page.get_by_role("img", name="val/acc over the steps").locator("circle")).to_have_count(4)
+        assert page.locator(".curve").first.get_attribute("d").count("M") == 2  # a gap where the loss was NaN
+        expect(page.get_by_role("alert")).to_contain_text("Checkpoint failed on beta")
+        expect(page.locator("#jobs")).to_contain_text("2000 / 5000")
+        expect(page.locator("#timeline")).to_be_hidden()
+        page.locator("summary").click()
+        expect(page.locator("#timeline")).to_be_visible()
+        page.set_viewport_size({"width": 375, "height": 860})
+        assert page.locator("html").evaluate("root => root.scrollWidth") == 375
+        assert not errors

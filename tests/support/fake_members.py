@@ -1,0 +1,58 @@
+"""Team members without torch: clients that join a job as members and do only what a test asks."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import time
+from collections.abc import Callable
+from typing import Any
+
+from support.fleet import Fleet, PeerProcess
+
+from frogzmq.client.client import Client
+from frogzmq.wire import local
+from frogzmq.wire.messages import Heartbeat, TeamPhase
+
+
+def connected_peers(fleet: Fleet, *names: str) -> list[PeerProcess]:
+    """Start peers that form one cluster. They connect over loopback, without encryption."""
+    config = 'encryption = "off"\nbind = "127.0.0.1"\n'
+    first = fleet.start(name=names[0], config=config)
+    config += f'peers = ["{first.peek()["me"]["local_endpoint"]}"]'
+    peers = [first, *(fleet.start(name=name, config=config) for name in names[1:])]
+    for peer in peers:
+        peer.wait_for(
+            lambda snapshot: sum(row["state"] == "up" for row in snapshot["peers"]) == len(names) - 1
+        )
+    return peers
+
+
+class FakeMember:
+    """A member of ``job`` on the machine of ``peer``. With ``member=False``, it awaits a round."""
+
+    def __init__(self, peer: PeerProcess, job: str, *, member: bool = True) -> None:
+        self.client = Client(peer.runtime_dir)
+        self._heartbeat = Heartbeat(id=secrets.token_hex(8), pid=os.getpid(), setup="")
+        self.client.say(
+            local.JobJoin(
+                job=job, slots=1, place=-1, low=9, high=9, last_call_s=0.0, timeout_s=600.0, member=member
+            )
+        )
+        self.announce(phase=TeamPhase.TRAINING)
+
+    def announce(self, **changes: Any) -> None:
+        self._heartbeat = self._heartbeat.model_copy(update=changes)
+        self.client.say(local.SendHeartbeat(beat=self._heartbeat))
+
+    def close(self) -> None:
+        self.client.close()
+
+
+def wait_until(read: Callable[[], Any], seconds: float = 30.0) -> Any:
+    """Call ``read`` until it returns a true value, and return that value."""
+    deadline = time.monotonic() + seconds
+    while not (value := read()):
+        assert time.monotonic() < deadline, "timed out"
+        time.sleep(0.05)
+    return value
