@@ -240,6 +240,7 @@ def peer_part() -> Iterator[str]:
         messages.StoreOutcome,
         local.RoundParticipant,
         local.MetricUpdate,
+        local.StoppingMember,
         messages.HostRecord,
         messages.Heartbeat,
     )

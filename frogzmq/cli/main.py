@@ -173,6 +173,35 @@ def run(
     raise typer.Exit(Launcher(spec, runtime).run())
 
 
+@app.command("stop")
+def stop_job(
+    job: Annotated[
+        str,
+        typer.Argument(
+            metavar="JOB",
+            help="The script's file name, the name given with --job, or the name that 'frogzmq peek' shows.",
+        ),
+    ],
+    timeout: Annotated[
+        float, typer.Option(min=1, help="Seconds to wait until all members have left the job.")
+    ] = 600,
+    runtime: RuntimeDir = None,
+) -> None:
+    """Checkpoint and stop all members of a Team, so that the run can be resumed later.
+
+    Run it on any paired machine. The members finish their current step, write a checkpoint if the Team has a
+    checkpoint directory, and leave their training loops. If no peer is running on this machine, a temporary
+    one is started.
+
+    The exit code is 0 if all members have left, 1 if a member failed or its machine was lost, and 2 if the
+    job was not found or did not stop in time.
+    """
+    from frogzmq.cli.stop import stop_team
+
+    _warn_about_unknown_variables()
+    raise typer.Exit(0 if stop_team(runtime, job, timeout) else EXIT_CHECK_FAILED)
+
+
 @app.command()
 def peek(  # noqa: PLR0913  one parameter per option
     *,

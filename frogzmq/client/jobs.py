@@ -103,6 +103,9 @@ class JobCalls:
         on_note: Called with status text for the user, such as which machines are still missing.
         on_participant_left: Called when another participant leaves the round or fails.
         on_heartbeat: Called with the heartbeat of a team member.
+        on_stop: Called on a team member with the name of the machine on which ``frogzmq stop`` runs. It is
+            called repeatedly until the member leaves.
+        on_member_left: Called when a member that ``stop_team`` has reached leaves its job or fails.
         has_team: Whether a ``num_waiting`` call has found that the workers started by this process (a
             launcher) train as a ``Team``. Once True, it stays True.
     """
@@ -117,6 +120,8 @@ class JobCalls:
         self.on_note: Callable[[str], None] = lambda text: None
         self.on_participant_left: Callable[[local.ParticipantGone], None] = lambda event: None
         self.on_heartbeat: Callable[[local.HeartbeatReceived], None] = lambda heartbeat: None
+        self.on_stop: Callable[[str], None] = lambda requester_name: None
+        self.on_member_left: Callable[[local.MemberLeftNotice], None] = lambda notice: None
         self.has_team = False
         kinds = [kind for kind in local.KINDS if issubclass(kind, local.JobJson)]
         self.handlers: dict[type, Callable[[Any], None]] = dict.fromkeys(kinds, self._on_message)
@@ -177,6 +182,19 @@ class JobCalls:
         self.has_team |= reply.value.team
         return reply.value.waiting
 
+    def stop_team(self, job: str) -> local.TeamStopReply:
+        """Ask the members of a team to write a checkpoint and stop, and return the members that remain.
+
+        Delivery is not guaranteed, so repeat the call until they have left.
+        """
+        req, reply = self._send(local.TeamStopRequest(req=self._allocate_req(), job=job))
+        try:
+            self._wait(reply, QUERY_TIMEOUT_S)
+        finally:
+            self._replies.pop(req, None)
+        assert isinstance(reply.value, local.TeamStopReply)
+        return reply.value
+
     # ------------------------------------------------------------------------- store
     def store(self, round_id: str, call: StoreCall) -> StoreOutcome:
         """Run one operation on a round's key-value store and return its outcome."""
@@ -219,7 +237,9 @@ class JobCalls:
             self._next_req = req % 0xFFFFFFFF + 1
         return req
 
-    def _send(self, message: local.JobStatusRequest | local.StoreRequest) -> tuple[int, PendingReply]:
+    def _send(
+        self, message: local.JobStatusRequest | local.StoreRequest | local.TeamStopRequest
+    ) -> tuple[int, PendingReply]:
         reply = self._replies[message.req] = PendingReply()
         self._client.connection.send_json(message)
         return message.req, reply
@@ -246,10 +266,12 @@ class JobCalls:
                 self.on_participant_left(message)
             case local.HeartbeatReceived():
                 self.on_heartbeat(message)
-            case local.JobStatusReply() | local.StoreReply():
-                reply = self._replies.get(message.req)
-                if reply is not None:
-                    reply.resolve(message)
+            case local.TeamStopNotice():
+                self.on_stop(message.requester)
+            case local.MemberLeftNotice():
+                self.on_member_left(message)
+            case local.JobStatusReply() | local.StoreReply() | local.TeamStopReply():
+                self._replies.get(message.req, PendingReply()).resolve(message)  # absent after a timeout
 
     def fail_pending(self, error: FrogError) -> None:
         """Fail all pending calls, because the connection to the peer has ended."""

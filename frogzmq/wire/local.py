@@ -663,6 +663,48 @@ class HeartbeatReceived(JobJson):
     beat: Heartbeat
 
 
+class TeamStopRequest(JobJson):
+    """A command asks all members of a team to write a checkpoint and stop. Repeated until they leave."""
+
+    req: U32
+    job: JobName
+
+
+class StoppingMember(WireModel):
+    """A member that a ``TeamStopRequest`` is addressed to."""
+
+    peer: HexId
+    name: Name  #: Name of its machine.
+    id: U32  #: Its number as a ``Participant`` on that machine.
+    pid: U32
+    reachable: bool  #: Whether the request was sent. If not, the peer is connecting to that machine.
+
+
+class TeamStopReply(JobJson):
+    """Reply to ``TeamStopRequest``."""
+
+    req: U32
+    members: Annotated[list[StoppingMember], Field(max_length=limits.GROUP_RANKS)]
+    machines: Annotated[list[HexId], Field(max_length=limits.JOB_ROWS)]
+    """The machines whose job records the peer has, including records that list no member."""
+    refusal: LongText  #: Why this machine may stop only its own members; empty if it may stop all.
+
+
+class TeamStopNotice(JobJson):
+    """Asks a member to write a checkpoint and stop. It may be delivered repeatedly."""
+
+    requester: Name  #: Name of the machine on which the command runs.
+
+
+class MemberLeftNotice(JobJson):
+    """Notifies a command that a member that it asked to stop has left its job or failed."""
+
+    peer: HexId
+    id: U32  #: As in ``StoppingMember``.
+    clean: bool  #: Whether the member finished normally.
+    text: Text
+
+
 class StoreRequest(JobJson):
     """Requests an operation on the key-value store of ``round``."""
 
@@ -711,6 +753,7 @@ DATAGRAMS: dict[int, type] = {
     44: JobClose,
     45: SendHeartbeat,
     50: LoadingSamples,
+    46: TeamStopRequest,
     64: LocalWelcome,
     65: LocalJoined,
     66: LeaseReply,
@@ -740,6 +783,9 @@ DATAGRAMS: dict[int, type] = {
     115: StoreReply,
     116: JobCloseNotice,
     117: HeartbeatReceived,
+    118: TeamStopReply,
+    119: TeamStopNotice,
+    120: MemberLeftNotice,
 }
 """Datagram classes by kind byte. Ranks send kinds 1 to 63, and the peer sends 64 and above. Append-only."""
 KINDS = {cls: kind for kind, cls in DATAGRAMS.items()}

@@ -810,6 +810,21 @@ class TeamHeartbeat(Control, kind=55):
     beat: Heartbeat
 
 
+class TeamStop(Control, kind=56):
+    """Asks the team's members on the receiver to write a checkpoint and stop. Repeated until they leave."""
+
+    job: JobName
+
+
+class TeamMemberLeft(Control, kind=57):
+    """A member that received the receiver's ``TeamStop`` has left its job or failed."""
+
+    job: JobName
+    id: U32  #: The member's number as a ``Participant`` on the sender's machine.
+    clean: bool  #: Whether it finished normally.
+    text: Text
+
+
 # ----------------------------------------------------------- cluster membership
 # In this section, a *member* is a peer in the cluster, not a process of a team. A membership update is (peer,
 # incarnation, status, reporting peer, reason). The incarnation is SWIM's version number of a peer's status.

@@ -11,6 +11,7 @@ from typing import Any
 from support.fleet import Fleet, PeerProcess
 
 from frogzmq.client.client import Client
+from frogzmq.client.connection import PendingReply
 from frogzmq.wire import local
 from frogzmq.wire.messages import Heartbeat, TeamPhase
 
@@ -44,6 +45,13 @@ class FakeMember:
     def announce(self, **changes: Any) -> None:
         self._heartbeat = self._heartbeat.model_copy(update=changes)
         self.client.say(local.SendHeartbeat(beat=self._heartbeat))
+
+    def wait_for_stop(self) -> str:
+        """Wait for a stop request, and return the name of the machine that sent it."""
+        request = PendingReply()
+        self.client.jobs.on_stop = request.resolve
+        assert self.client.connection.wait_for(request, time.monotonic() + 60)
+        return request.value
 
     def close(self) -> None:
         self.client.close()

@@ -130,6 +130,9 @@ def longest_message(cls: type[messages.Control]) -> messages.Control:
     values = {
         "arrived": True,
         "after": number,
+        "curves": False,
+        "job": '"' * 64,
+        "id": u32,
         "news": b"x" * limits.MACHINE_UPDATE_BYTES,
         "who": messages.Identity(**identity),
         "code": name,

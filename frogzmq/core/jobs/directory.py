@@ -156,6 +156,14 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
                 excluded = {denied: row.who for denied in row.denies if denied in records} | excluded
         return excluded
 
+    def denied_by(self, job: str, peer: PeerId) -> Identity | None:
+        """Return the machine whose denial bars ``peer`` from a job, whether or not ``peer`` is in the job."""
+        if peer in self._peers.denied:
+            return self.me
+        excluded = self.excluded(job)
+        rows = (row for owner, row in self.all_records(job).items() if owner not in excluded)
+        return next((row.who for row in rows if peer in row.denies and is_active(row)), None)
+
     def age_s(self, job: str, peer: PeerId, now: float) -> float:
         """Return the seconds since a record was received. Add this to ``waited_s`` for the current wait."""
         return now - self.records[job, peer].received_at

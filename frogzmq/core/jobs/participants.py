@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from frogzmq.core.connections.contact import Contact
 from frogzmq.core.connections.table import PeerTable
@@ -43,6 +43,7 @@ class LocalParticipant:
     deadline: float = math.inf  # when waiting for a round times out
     # (highest number of waiting participants so far, status text at the time)
     peak_status: tuple[int, str] = (0, "")
+    stop_requesters: set[PeerId] = field(default_factory=set)  # machines that have asked this member to stop
 
     def requests_same_job_size(self, other: Participant) -> bool:
         """Return whether ``other`` requests the same minimum and maximum number of participants."""

@@ -37,6 +37,7 @@ from frogzmq.core.jobs.directory import ACTIVE_STATES, JobDirectory, MergeResult
 from frogzmq.core.jobs.heartbeats import HeartbeatRelay
 from frogzmq.core.jobs.kv_store import RoundStore
 from frogzmq.core.jobs.participants import LocalParticipant, closed_participant_ids, waiting_status_text
+from frogzmq.core.jobs.stopping import StopRelay
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire import limits, local
 from frogzmq.wire.messages import (
@@ -52,6 +53,8 @@ from frogzmq.wire.messages import (
     RoundVote,
     StoreOutcome,
     TeamHeartbeat,
+    TeamMemberLeft,
+    TeamStop,
 )
 
 RETRANSMIT_INTERVAL_S = 1.0  # for proposals and votes
@@ -200,6 +203,7 @@ class Jobs:
         )
         self.participants: dict[ConnId, LocalParticipant] = {}
         self.teams = HeartbeatRelay(self.directory, self.peers, self.participants, measured_identity)
+        self.stops = StopRelay(self.directory, self.peers, self.participants, add_peer)
         # By job: the local processes that have left a round that is still running or being decided.
         self.departed: dict[str, list[Participant]] = {}
         self.proposals: dict[str, Proposal] = {}
@@ -231,6 +235,7 @@ class Jobs:
             local.StoreRequest: self._on_local_store_request,
             local.SendHeartbeat: self._on_local_heartbeat,
             local.LoadingSamples: self._on_loading_samples,
+            local.TeamStopRequest: self.stops.on_command,
         }
         self._handlers: dict[type[Control], Callable[[PeerId, Any, float, list[Effect]], None]] = {
             JobRecordMessage: self._on_row,
@@ -240,6 +245,8 @@ class Jobs:
             RemoteStoreRequest: self._on_remote_store_request,
             RemoteStoreReply: self._on_store_reply,
             TeamHeartbeat: self.teams.on_remote_heartbeat,
+            TeamStop: self.stops.on_remote_request,
+            TeamMemberLeft: self.stops.on_member_left,
         }
         self.messages = dict.fromkeys(self._handlers, self._on_message)
 
@@ -311,6 +318,7 @@ class Jobs:
     def _on_disconnect(self, event: JobClosed, now: float, out: list[Effect]) -> None:
         for round_ in self.rounds.values():
             round_.store.on_disconnect(event.conn)
+        self.stops.on_disconnect(event.conn)
         self._depart(event.conn, event.clean, event.reason, now, out)
         self._update_deadline()
 
@@ -326,6 +334,7 @@ class Jobs:
         if participant is None:
             return ""
         self.teams.on_local_departure(participant, clean, reason, now, out)
+        self.stops.on_local_departure(participant, clean, reason, now, out)
         if participant.round or participant.promised_round:
             self.departed.setdefault(participant.join.job, []).append(
                 participant.to_departed_record(clean, reason, now)

@@ -129,7 +129,7 @@ class PublisherHarness:
             network,
             directory,
             self.read_state,
-            SimpleNamespace(request_reports=lambda now: None, last_event_at={}),
+            SimpleNamespace(request_reports=lambda now, curves: None, last_event_at={}),
         )
         self.directory = directory
 

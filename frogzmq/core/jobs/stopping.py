@@ -1,0 +1,116 @@
+"""The peer's role in ``frogzmq stop``: it delivers the request to a team's members and reports their exits.
+
+Nothing is retransmitted or acked here, because the command repeats its request until the members have left.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from frogzmq.core.connections.table import PeerTable
+from frogzmq.core.effects import Effect, Send, SendToProcess, Warn
+from frogzmq.core.events import JobRequestReceived
+from frogzmq.core.jobs.directory import JobDirectory
+from frogzmq.core.jobs.participants import LocalParticipant, denial_text
+from frogzmq.types import ConnId, PeerId
+from frogzmq.wire import limits, local
+from frogzmq.wire.messages import Identity, ParticipantState, TeamMemberLeft, TeamStop
+
+
+class StopRelay:
+    """Relays stop requests from commands to team members, and the members' departures back.
+
+    Args:
+        directory: The table of job records.
+        peers: The table of connected machines.
+        participants: This machine's processes in all jobs. The caller keeps this mapping up to date.
+        add_peer: Connects to a machine.
+    """
+
+    def __init__(
+        self,
+        directory: JobDirectory,
+        peers: PeerTable,
+        participants: Mapping[ConnId, LocalParticipant],
+        add_peer: Callable[[Identity, float, list[Effect]], None],
+    ) -> None:
+        self._directory = directory
+        self._peers = peers
+        self._participants = participants
+        self._add_peer = add_peer
+        self._commands: dict[ConnId, str] = {}  # the job that each local command is stopping
+
+    def on_command(
+        self, event: JobRequestReceived, request: local.TeamStopRequest, now: float, out: list[Effect]
+    ) -> None:
+        """Pass a local command's request to every machine with members, and reply with those members."""
+        job = request.job
+        me = self._directory.me
+        self._commands[event.conn] = job
+        denied_by = self._directory.denied_by(job, me.peer)
+        members = []
+        records = self._directory.all_records(job)
+        for peer, row in records.items():
+            listed = [party for party in row.parties if party.state == ParticipantState.MEMBER]
+            is_local = peer == me.peer
+            if not listed or (not is_local and (denied_by is not None or peer in self._peers.denied)):
+                continue
+            reachable = is_local or self._peers.is_up(peer)
+            if is_local:
+                self._deliver(job, me, out)
+            elif reachable:
+                out.append(Send(peer, TeamStop(job=job)))
+            else:
+                self._add_peer(row.who, now, out)
+            members += [
+                local.StoppingMember(
+                    peer=peer, name=row.who.name, id=party.id, pid=party.pid, reachable=reachable
+                )
+                for party in listed
+            ]
+        refusal = "" if denied_by is None else denial_text(me, denied_by)
+        reply = local.TeamStopReply(
+            req=request.req,
+            members=members[: limits.GROUP_RANKS],
+            machines=list(records)[: limits.JOB_ROWS],
+            refusal=refusal,
+        )
+        out.append(SendToProcess(event.conn, reply))
+
+    def on_remote_request(self, peer: PeerId, message: TeamStop, now: float, out: list[Effect]) -> None:
+        """Deliver another machine's request, unless a machine of the job has denied that machine."""
+        requester = self._peers.identity_of(peer)
+        if requester is not None and self._directory.denied_by(message.job, peer) is None:
+            self._deliver(message.job, requester, out)
+
+    def _deliver(self, job: str, requester: Identity, out: list[Effect]) -> None:
+        members = [
+            participant
+            for participant in self._participants.values()
+            if participant.join.member and participant.join.job == job
+        ]
+        if any(requester.peer not in member.stop_requesters for member in members):
+            out.append(Warn(f"{job}: `frogzmq stop` was run on {requester.name}."))
+        for member in members:
+            member.stop_requesters.add(requester.peer)
+            out.append(SendToProcess(member.conn, local.TeamStopNotice(requester=requester.name)))
+
+    def on_local_departure(
+        self, participant: LocalParticipant, clean: bool, reason: str, now: float, out: list[Effect]
+    ) -> None:
+        """Report a member's departure to the machines that asked it to stop."""
+        for peer in sorted(participant.stop_requesters):
+            text = limits.clip(reason)
+            message = TeamMemberLeft(job=participant.join.job, id=participant.id, clean=clean, text=text)
+            if peer == self._directory.me.peer:
+                self.on_member_left(peer, message, now, out)
+            elif self._peers.is_up(peer):
+                out.append(Send(peer, message))
+
+    def on_member_left(self, peer: PeerId, message: TeamMemberLeft, now: float, out: list[Effect]) -> None:
+        """Pass a member's departure to the local commands that are stopping its team."""
+        notice = local.MemberLeftNotice(peer=peer, id=message.id, clean=message.clean, text=message.text)
+        out.extend(SendToProcess(conn, notice) for conn, job in self._commands.items() if job == message.job)
+
+    def on_disconnect(self, conn: ConnId) -> None:
+        self._commands.pop(conn, None)
