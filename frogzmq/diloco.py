@@ -24,9 +24,13 @@ from frogzmq.algorithms.report import Report
 from frogzmq.backend.errors import untraced
 from frogzmq.backend.process_group import FrogProcessGroup
 from frogzmq.backend.receipts import compare_fingerprints
+from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError
+from frogzmq.team.diloco.exchange import DiLoCoExchange
 from frogzmq.team.diloco.member import DiLoCoMember
-from frogzmq.team.member import TeamSettings
+from frogzmq.team.member import MemberOptions, RunPlan
+from frogzmq.team.protocol.agreement import Quorum
+from frogzmq.team.protocol.setups import make_setup
 from frogzmq.wire.limits import TEAM_MEMBERS
 
 OUTER_LR = 0.7
@@ -334,10 +338,11 @@ class _Stream:
             ranks = self._state.settings.quorum or self._size, self._size
             job = f"DiLoCo {self._team_id:012x}"
             self._team_id = self._team_id + 1
-            settings = TeamSettings(job, (1, TEAM_MEMBERS), None, False, self._timeout_s, ranks)
             self._state.exchanges = self._state.final_exchanges = 0
-            self.member = DiLoCoMember(self._state, settings, self._report, rank=self._rank)
-            self.member.start()
+            exchange = DiLoCoExchange(self._state, self._report, timeout_s=self._timeout_s, rank=self._rank)
+            plan = RunPlan(make_setup(self._state.describe(), {}, 0), "its own data")
+            options = MemberOptions(job, self._timeout_s, Quorum(ranks=ranks))
+            self.member = DiLoCoMember(exchange, plan, options)
         return self.member
 
     def _any_rank_stepped(self, stepped: bool) -> bool:
@@ -352,7 +357,11 @@ class _Stream:
     def step(self) -> bool:
         if self.member is None:
             self._any_rank_stepped(stepped=True)
-        return self._ensure_member().step()
+        member = self._ensure_member()
+        changed = member.exchange.step()
+        session = member.member.session
+        progress.record_step(session.control, session.job, member.exchange.streaming.steps)
+        return changed
 
     def finish(self) -> None:
         if self.member is None and not self._any_rank_stepped(stepped=False):
@@ -361,7 +370,7 @@ class _Stream:
         try:
             dropped = member.exchange.streaming.finish()
         finally:
-            member.stop()
+            member.close()
         self.member = None
         if dropped > self._state.settings.every:
             logger.warning(

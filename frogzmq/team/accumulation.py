@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from torch import Tensor, nn
 
 from frogzmq.errors import ConfigError
@@ -17,13 +19,14 @@ def scale_gradients(model: nn.Module, factor: float) -> None:
 class Accumulator:
     """Sums the gradients of a batch's parts (its micro-batches), each weighted by its samples or tokens.
 
-    The total weight is known only after the last part. Until then, ``.grad`` holds the weighted sum divided by
-    ``unit``. For a batch with one backward pass, ``unit`` is its weight, so ``.grad`` is not rescaled.
+    The total weight is known only after the last part. Until then, ``.grad`` holds the weighted sum divided
+    by ``unit``. For a batch with one backward pass, ``unit`` is its weight, so ``.grad`` is not rescaled.
 
     Attributes:
         weight: The total weight so far.
         skipped: The samples of the parts that had no backward pass.
         passes: The number of backward passes so far.
+        is_complete: Whether the gradient has been handed to the optimizer.
     """
 
     def __init__(self, model: nn.Module, samples: int, weight_per_sample: float) -> None:
@@ -35,6 +38,8 @@ class Accumulator:
         self.skipped: Spans = []
         self.passes = 0
         self.in_pass = False
+        self.in_part = False
+        self.is_complete = False
         self.part: Spans = []
         self._part_passes = 0
         self._pass_weight = 0.0
@@ -44,6 +49,7 @@ class Accumulator:
 
     def start_part(self, spans: Spans) -> None:
         self.part = spans
+        self.in_part = True
         self._part_passes = 0
         if self.passes and self._first_gradient is None:
             pairs = ((each, each.grad) for each in self._model.parameters() if each.grad is not None)
@@ -54,6 +60,7 @@ class Accumulator:
             self.unit = count(spans)
 
     def end_part(self) -> None:
+        self.in_part = False
         if not self._part_passes:
             self.skipped = union(self.skipped + self.part)
 
@@ -98,6 +105,12 @@ class Accumulator:
     def loss_sum(self) -> float | None:
         """Return the weighted sum of the losses, or None if they were not recorded."""
         return None if self._loss_sum is None else float(self._loss_sum)
+
+    def mean_loss(self) -> float | None:
+        total = self.loss_sum()
+        if total is None:
+            return None
+        return total / self.weight if self.weight else math.nan
 
 
 def _widened(loss: Tensor) -> Tensor:

@@ -20,7 +20,9 @@ class BackwardHooks:
     Autograd may run hooks in one thread per device, so the calls of ``on_gradient`` are serialized.
     """
 
-    def __init__(self, model: nn.Module, on_gradient: Callable[[str], None], on_end: Callable[[], None]) -> None:
+    def __init__(
+        self, model: nn.Module, on_gradient: Callable[[str], None], on_end: Callable[[], None]
+    ) -> None:
         self._parameters = dict(model.named_parameters())
         self._on_gradient = on_gradient
         self._on_end = on_end

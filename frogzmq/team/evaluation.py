@@ -42,7 +42,12 @@ class Evaluation:
     """One call of ``Team.evaluate``. It keeps its partial results if the view changes."""
 
     def __init__(
-        self, model: nn.Module, dataset: Any, function: Callable[[Any], Any], batch_size: int, options: dict[str, Any]
+        self,
+        model: nn.Module,
+        dataset: Any,
+        function: Callable[[Any], Any],
+        batch_size: int,
+        options: dict[str, Any],
     ) -> None:
         is_indexed = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
         if not is_indexed or isinstance(dataset, IterableDataset) or not len(dataset):
@@ -55,7 +60,9 @@ class Evaluation:
         if not isinstance(batch_size, int) or batch_size < 1:
             raise ConfigError(f"evaluate(): batch_size={batch_size!r} is not allowed. It must be at least 1.")
         for name in options.keys() & _RESERVED_OPTIONS:
-            raise ConfigError(f"evaluate() does not accept {name}, because it uses every sample exactly once.")
+            raise ConfigError(
+                f"evaluate() does not accept {name}, because it uses every sample exactly once."
+            )
         self._model = model
         self._dataset = dataset
         self._function = function
@@ -71,10 +78,14 @@ class Evaluation:
         """Evaluate in rounds: gather what all members have, and divide the samples that are missing."""
         gatherer = ReportGatherer(group)
         while True:
-            reports = gatherer.gather(EvaluationReport(samples=len(self._dataset), speed=speed, parts=self._parts))
+            reports = gatherer.gather(
+                EvaluationReport(samples=len(self._dataset), speed=speed, parts=self._parts)
+            )
             if any(report.samples != len(self._dataset) for report in reports):
                 sizes = ", ".join(str(report.samples) for report in reports)
-                raise Mismatch(f"The members' evaluation datasets have {sizes} samples. Use the same one on all.")
+                raise Mismatch(
+                    f"The members' evaluation datasets have {sizes} samples. Use the same one on all."
+                )
             missing = self._samples
             accepted = []
             for rank, report in enumerate(reports):
@@ -82,7 +93,9 @@ class Evaluation:
                     if not schedule.without(part[0], missing):
                         missing = schedule.without(missing, part[0])
                         accepted.append(part[1])
-                    elif rank == group.rank:  # it overlaps a part that another member computed in another view
+                    elif (
+                        rank == group.rank
+                    ):  # it overlaps a part that another member computed in another view
                         self._parts = [each for each in self._parts if each[0] != part[0]]
             if not missing:
                 return means(accepted)

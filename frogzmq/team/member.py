@@ -5,7 +5,6 @@ What a step computes is defined elsewhere: in ``gradients/`` for averaged gradie
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, cast
@@ -81,10 +80,10 @@ class TeamMember:
         self._state = state
         self._plan = plan
         self._checkpoint = checkpoint = options.checkpoint
-        self._pid = os.getpid()
+        progress.start_run(options.job)
         self._start = start = find_start(state, plan.data, checkpoint, plan.interrupted)
         stopped_with = start.position.stopped_with
-        self.stays_finished = stopped_with is not None and all(
+        self._stays_finished = stopped_with is not None and all(
             limit <= previous for limit, previous in zip(plan.limits, stopped_with, strict=True)
         )
         rules = Rules(options.job, is_complete, options.quorum, background)
@@ -104,7 +103,7 @@ class TeamMember:
         self.exchange_s = 0.0  # the duration of the last step's transfers
         self.finishers: list[Member] = []
         self.on_publish: Callable[[], None] = lambda: None
-        if self.stays_finished:
+        if self._stays_finished:
             self.notify(events.StopRequested(StopRequest.FINISH, at_once=True))
         session.start(self._donor.start_requested_transfers)
         self._report_start()
@@ -113,9 +112,8 @@ class TeamMember:
         session = self.session
         for text in self._start.messages:
             session.log(text)
-        if self.stays_finished:
+        if self._stays_finished:
             session.log("This run was ended by team.stop(). To continue it, raise epochs or steps.")
-        progress.start_run(session.job)
         if self._checkpoint is not None:
             self._checkpoint.on_error = self._report_checkpoint_error
             if self._checkpoint.error:
@@ -217,7 +215,9 @@ class TeamMember:
                 return events.ResultsFetched(results, self._fetcher.connected_donors)
             case events.FetchState():
                 sources = [self._checkpoint.chunk] if self._checkpoint else []
-                state = self._fetcher.fetch_state(self.position.step, self._donor.snapshot_if_stable(), *sources)
+                state = self._fetcher.fetch_state(
+                    self.position.step, self._donor.snapshot_if_stable(), *sources
+                )
                 return events.StateObtained(state, self._fetcher.connected_donors)
             case events.CopyState():
                 return events.StateObtained(Content.copy_of(self.position, self._state.read()))
@@ -237,7 +237,11 @@ class TeamMember:
             raise self._start.damage
         try:
             self._group = session.join_group(
-                session.steps, view.id, f"steps {step} and later", view.members, lambda: self.machine.view_problem(view)
+                session.steps,
+                view.id,
+                f"steps {step} and later",
+                view.members,
+                lambda: self.machine.view_problem(view),
             )
         except FrogError as error:
             if not (is_recoverable(error) or isinstance(error, DeadlineExceeded)):
@@ -252,7 +256,7 @@ class TeamMember:
             if isinstance(error, InternalError) and not self._retried_internal_error:
                 self._retried_internal_error = True
                 self.session.log(f"Retrying the step after an internal error: {error}")
-            elif error is self.group.error() and isinstance(error, Mismatch):
+            elif self.group.error() and isinstance(error, Mismatch):
                 raise Mismatch(
                     f"The members are not running the same step. {EVALUATION_ADVICE} Freeze the same "
                     f"parameters on all members. Details: {error}"
@@ -281,7 +285,9 @@ class TeamMember:
         beat = self.machine.roster.me.beat
         changes: dict[str, Any] = {"bad_samples": beat.bad_samples} if beat.bad_samples else {}
         if beat.done and beat.stop == StopRequest.FINISH:
-            changes["stopped_with"] = self._start.position.stopped_with if self.stays_finished else self._plan.limits
+            changes["stopped_with"] = (
+                self._start.position.stopped_with if self._stays_finished else self._plan.limits
+            )
         if changes:
             snapshot = Content(snapshot.position.model_copy(update=changes), snapshot.value)
         self._saved = snapshot.position
@@ -305,14 +311,28 @@ class TeamMember:
         return position if self._donor.is_stable else schedule.diverged(position, self.session.id)
 
     def close(self, clean: bool, reason: str) -> None:
-        """Leave the team. If the run is over, save the final checkpoint."""
-        if os.getpid() != self._pid:  # a forked child, such as a DataLoader worker, is not a member
-            return
+        """Leave the team, and wait for the checkpoint. If the run is over, save the final one."""
         try:
-            if self.finishers and self._checkpoint is not None:
-                self._save(self._donor.snapshot())
+            if self.finishers:
+                clean, reason = self._save_final_state()
             progress.flush()
         finally:
             self.session.close(clean, reason)
             self._donor.close()
         self.wait_for_checkpoint()
+
+    def _save_final_state(self) -> tuple[bool, str]:
+        """Return whether this member ends successfully, and the reason to give for leaving."""
+        checkpoint = self._checkpoint
+        step = self.position.step
+        if checkpoint is not None:
+            self._save(self._donor.snapshot())
+        if self.machine.stop_request != StopRequest.PAUSE:
+            return True, "done"
+        if checkpoint is None:
+            reason = f"it stopped at step {step} without a checkpoint, because its Team has no checkpoint="
+        else:
+            checkpoint.wait()  # `frogzmq stop` reports the outcome
+            reason = checkpoint.error or f"it saved a checkpoint for step {step}"
+        self.session.log(f"This member has stopped: {reason}")
+        return not (checkpoint and checkpoint.error), reason

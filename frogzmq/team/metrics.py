@@ -25,7 +25,9 @@ def as_number(value: Any, description: str) -> float:
     if not isinstance(value, str | bytes):
         with suppress(TypeError, ValueError):
             return float(value)
-    raise ConfigError(f"{description} must be a number or a one-element tensor, not a {type(value).__name__}.")
+    raise ConfigError(
+        f"{description} must be a number or a one-element tensor, not a {type(value).__name__}."
+    )
 
 
 def as_weight(value: Any, description: str) -> float:
@@ -40,7 +42,9 @@ def weigh(values: Mapping[str, Any], weight: float, caller: str) -> MetricTotals
     totals = {}
     for name, value in values.items():
         if not isinstance(name, str) or len(name) > METRIC_NAME_CHARS:
-            raise ConfigError(f"{caller}: The name {name!r} must be a string of at most {METRIC_NAME_CHARS} characters.")
+            raise ConfigError(
+                f"{caller}: The name {name!r} must be a string of at most {METRIC_NAME_CHARS} characters."
+            )
         number = as_number(value, f"{caller}: {name or 'The value'}")
         totals[name] = (number * weight if weight else 0.0), weight
     return totals
@@ -80,10 +84,15 @@ class MetricLog:
     def check(self, values: Mapping[str, Any], weight: float) -> MetricTotals:
         """Validate the arguments of ``Team.log``, and return their totals."""
         totals = weigh(values, weight, "team.log()")
-        if len(self._names | totals.keys() | {"loss"}) > TEAM_METRICS:
+        if "loss" in totals:
             raise ConfigError(
-                f"team.log() supports at most {TEAM_METRICS} different names, including loss. Do not put a "
-                "step or an epoch into a name."
+                "team.log(): The name loss is reserved for the loss that is passed to team.backward(). Use "
+                "another name, such as val_loss."
+            )
+        if len(self._names | totals.keys()) > TEAM_METRICS:
+            raise ConfigError(
+                f"team.log() supports at most {TEAM_METRICS} different names. Do not put a step or an epoch "
+                "into a name."
             )
         self._names |= totals.keys()
         return totals

@@ -24,7 +24,9 @@ def scaled_and_unscaled(loss: Tensor, scaler: GradScaler | None) -> tuple[Tensor
     """Return the loss with and without the scaler's factor, whether or not the script has applied it."""
     if scaler is None:
         return loss, loss
-    factor = getattr(loss.grad_fn, "_saved_other", None) if type(loss.grad_fn).__name__ == "MulBackward0" else None
+    factor = (
+        getattr(loss.grad_fn, "_saved_other", None) if type(loss.grad_fn).__name__ == "MulBackward0" else None
+    )
     if isinstance(factor, Tensor) and factor.numel() == 1 and factor.item() == scaler.get_scale():
         return loss, loss.detach() / scaler.get_scale()
     return scaler.scale(loss), loss

@@ -179,7 +179,10 @@ class TeamSession:
         slowest = min(filter(None, uplinks), default=0.0)
         ranks = [
             messages.Member(
-                rank=rank, pid=beat.pid, host=who.name, who=who.model_copy(update={"uplink": uplink or slowest})
+                rank=rank,
+                pid=beat.pid,
+                host=who.name,
+                who=who.model_copy(update={"uplink": uplink or slowest}),
             )
             for rank, ((who, beat), uplink) in enumerate(zip(members, uplinks, strict=True))
         ]

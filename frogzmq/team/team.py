@@ -4,29 +4,35 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Generator, Iterator
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Protocol, runtime_checkable
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
-from torch import nn
+from torch import Tensor, nn
 
-from frogzmq.algorithms.diloco.non_finite import clear_non_finite_state
 from frogzmq.algorithms.diloco.settings import OuterSettings
-from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.client.jobs import derive_job_name
 from frogzmq.config import as_range, environment
 from frogzmq.errors import ConfigError
 from frogzmq.hooks import QuantizedState, Report
-from frogzmq.team.data import source_of
-from frogzmq.team.diloco.batches import LeasedBatches
-from frogzmq.team.member import TeamSettings
+from frogzmq.team.batches import Batches
+from frogzmq.team.data.sources import make_source
+from frogzmq.team.diloco.loop import DiLoCoLoop
+from frogzmq.team.evaluation import UNNAMED, Evaluation
+from frogzmq.team.gradients.loop import GradientLoop
+from frogzmq.team.loop import NOT_JOINED, LoopPlan, TrainingLoop
+from frogzmq.team.member import MemberOptions
+from frogzmq.team.metrics import as_weight
+from frogzmq.team.protocol.agreement import Quorum
 from frogzmq.team.state.checkpoint import Checkpoint
+from frogzmq.team.state.fields import config_settings
 from frogzmq.team.state.shared import SharedState
-from frogzmq.team.steps import GradientSteps
-from frogzmq.wire.limits import TEAM_MEMBERS
+
+# The (thread, job) of every iterator that is still referenced. A notebook can keep an abandoned one alive.
+_iterators: WeakKeyDictionary[Batches, tuple[int, str]] = WeakKeyDictionary()
 
 
 @runtime_checkable
@@ -54,6 +60,28 @@ def _batch_size_argument(global_batch_size: int | None, batch: int | None) -> tu
     )
 
 
+def _check_options(alone: object, timeout: object, checkpoint: object, exchange: object) -> None:
+    if alone not in ("continue", "wait"):
+        raise ConfigError(f"Team: alone={alone!r} is not allowed. It must be 'continue' or 'wait'.")
+    if not (isinstance(timeout, int | float) and 0 < timeout <= 1e9):
+        raise ConfigError(
+            f"Team: timeout={timeout!r} is not allowed. It must be a number of seconds, greater than 0 "
+            "and at most 1e9."
+        )
+    if not isinstance(checkpoint, Checkpoint | str | os.PathLike | None):
+        raise ConfigError(
+            f"Team: checkpoint={checkpoint!r} is not allowed. Pass a directory or a frogzmq.Checkpoint."
+        )
+    if not isinstance(exchange, QuantizedState | OuterExchange | None):
+        raise ConfigError(
+            f"Team: exchange={exchange!r} is not allowed. Pass an instance of QuantizedState or DiLoCo."
+        )
+
+
+def _has_state(value: object) -> bool:
+    return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+
+
 class Team:
     """Elastic, fault-tolerant data-parallel training on machines of different speeds.
 
@@ -74,16 +102,21 @@ class Team:
         job: The name by which members find each other. Defaults to the launcher's `--job` or `--rdzv-id`, and
             otherwise to the script's file name.
         nnodes: The number of machines, or a range such as `"2:8"`. With fewer, the team waits. Machines
-            beyond the maximum wait on standby. Defaults to the launcher's `--nnodes`, and otherwise to any
-            number.
+            beyond the maximum wait on standby. Defaults to the launcher's `--nnodes`, then to that of the
+            other members, and otherwise to any number.
         checkpoint: A directory on this machine, or a `Checkpoint` to choose the interval. A directory is
             written every 60 seconds. Training resumes from it automatically.
         alone: What to do after losing half of the members or more, as in a network partition. With
             `"continue"`, each side keeps training, and the side with fewer steps rolls back when they
             reconnect. With `"wait"`, such a side waits. Members that left their loop do not count as lost.
-        timeout: The number of seconds without a completed step after which `DeadlineExceeded` is raised.
+        timeout: The number of seconds without a completed step after which `DeadlineExceeded` is raised. A
+            member that keeps the others waiting for this long is dropped until it recovers.
         exchange: How to reduce traffic on slow links: a `QuantizedState` to quantize gradients, or a `DiLoCo`
             to synchronize only occasionally. By default, exact gradients are averaged in every step.
+        config: Settings that identify the experiment, such as a dict, a dataclass or an `argparse.Namespace`.
+            A member with a different `config` is refused. Leave out values that depend on the machine.
+        resume_settings: Whose learning rate, other hyperparameters and schedule apply if the script's differ
+            from the checkpoint's. With `"checkpoint"`, a warning lists the differences.
         **named: Like `more`, with the keyword as the checkpoint key.
 
     Attributes:
@@ -97,14 +130,14 @@ class Team:
         ```python
         team = frogzmq.Team(model, optimizer, scheduler, checkpoint="~/runs/digits")
         for x, y in team.batches(dataset, global_batch_size=256, epochs=10):
-            loss_fn(team.model(x), y).backward()
+            team.backward(loss_fn(model(x), y))
             optimizer.step()
             scheduler.step()
             optimizer.zero_grad()
         ```
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  the options are independent keywords
         self,
         model: nn.Module,
         optimizer: Any,
@@ -115,22 +148,20 @@ class Team:
         alone: Literal["continue", "wait"] = "continue",
         timeout: float = 1800.0,
         exchange: QuantizedState | OuterExchange | None = None,
+        config: Any = None,
+        resume_settings: Literal["checkpoint", "script"] = "checkpoint",
         **named: Any,
     ) -> None:
-        if alone not in ("continue", "wait"):
-            raise ConfigError(f"Team: alone={alone!r} is not allowed. It must be 'continue' or 'wait'.")
-        if not (isinstance(timeout, int | float) and 0 < timeout <= 1e9):
+        _check_options(alone, timeout, checkpoint, exchange)
+        # Earlier releases had no such options, so a script may use their names for objects with a state.
+        if _has_state(config):
+            named["config"], config = config, None
+        if _has_state(resume_settings):
+            named["resume_settings"], resume_settings = resume_settings, "checkpoint"
+        if resume_settings not in ("checkpoint", "script"):
             raise ConfigError(
-                f"Team: timeout={timeout!r} is not allowed. It must be a number of seconds, greater than 0 "
-                "and at most 1e9."
-            )
-        if not isinstance(checkpoint, Checkpoint | str | os.PathLike | None):
-            raise ConfigError(
-                f"Team: checkpoint={checkpoint!r} is not allowed. Pass a directory or a frogzmq.Checkpoint."
-            )
-        if not isinstance(exchange, QuantizedState | OuterExchange | None):
-            raise ConfigError(
-                f"Team: exchange={exchange!r} is not allowed. Pass an instance of QuantizedState or DiLoCo."
+                f"Team: resume_settings={resume_settings!r} is not allowed. It must be 'checkpoint' or "
+                "'script'."
             )
         if isinstance(exchange, OuterExchange) and (more or named):
             raise ConfigError(
@@ -142,16 +173,23 @@ class Team:
         self.model = model
         others = {"optimizer": optimizer} | {f"part{index}": part for index, part in enumerate(more, 3)}
         self._state = SharedState(model, others | named)
-        machines = env.get("FROGZMQ_NNODES") or f"1:{TEAM_MEMBERS}" if nnodes is None else str(nnodes)
-        self._settings = TeamSettings(
+        machines = env.get("FROGZMQ_NNODES") if nnodes is None else str(nnodes)
+        machine_range = None
+        if machines or nnodes is not None:
+            machine_range = as_range(machines or "", "FROGZMQ_NNODES" if nnodes is None else "Team: nnodes")
+        self._options = MemberOptions(
             job=derive_job_name("team", str(job or env.get("TORCHELASTIC_RUN_ID") or Path(sys.argv[0]).name)),
-            machines=as_range(machines, "FROGZMQ_NNODES" if nnodes is None else "Team: nnodes"),
-            checkpoint=Checkpoint(checkpoint) if isinstance(checkpoint, str | os.PathLike) else checkpoint,
-            majority=alone == "wait",
             timeout_s=float(timeout),
+            quorum=Quorum(majority=alone == "wait"),
+            machines=machine_range,
+            checkpoint=Checkpoint(checkpoint) if isinstance(checkpoint, str | os.PathLike) else checkpoint,
         )
-        self._member: GradientSteps | LeasedBatches | None = None
-        self._loops: WeakSet[Generator[Any, None, None]] = WeakSet()
+        self._use_script_settings = resume_settings == "script"
+        self._settings = config_settings(config) | self._state.settings | {"resume_settings": resume_settings}
+        if machine_range is not None:
+            self._settings["nnodes"] = "{}:{}".format(*machine_range)
+        self._loop: TrainingLoop | None = None
+        self._iterators: WeakSet[Batches] = WeakSet()
 
     def batches(
         self,
@@ -162,18 +200,25 @@ class Team:
         steps: int | None = None,
         shuffle: bool = True,
         seed: int = 0,
+        micro_batch_size: int | None = None,
         batch: int | None = None,
         **loader: Any,
-    ) -> Iterator[Any]:
+    ) -> Batches:
         """Join the team and iterate over this member's part of each batch.
 
         Call this once, for all epochs. Iteration starts at the team's current step and stops after `epochs`
         or `steps`, whichever comes first, or after one epoch if neither is given. All members then leave the
         loop with identical state.
 
-        For each batch, call `backward()` once on the mean loss, and `zero_grad()` once. When `backward()`
-        returns, the gradients are the mean over all members' samples. Change the training state only after
-        that, and in the same way on all members.
+        For each batch, call `team.backward(loss)` or `loss.backward()` once on the mean loss, and
+        `zero_grad()` once. When the backward pass returns, the gradients are the mean over all members'
+        samples. Change the training state only after that, and in the same way on all members. To skip a
+        batch, use `continue` before the backward pass.
+
+        The global random number generators of torch, NumPy and `random` are reseeded in every step: for each
+        member separately before the backward pass, and equally on all members after it.
+
+        If the loop was interrupted, for example in a notebook, calling this again continues it.
 
         A local batch can have any size up to `global_batch_size`. A member that is catching up, or has no
         samples in a small step, gets a placeholder batch of one or two samples that do not count.
@@ -190,57 +235,202 @@ class Team:
             shuffle: Whether to reshuffle a map-style dataset in every epoch. An iterable dataset must shuffle
                 itself. Its `set_epoch` method is called if it has one.
             seed: The seed for shuffling.
+            micro_batch_size: The most samples that this member computes at once. It can differ between
+                members. Each item is then an iterable of micro-batches, whose gradients are accumulated.
             batch: Alias of `global_batch_size`. Pass only one of the two.
-            **loader: Options for the `DataLoader`, such as `num_workers`. The team does the batching, so
-                `batch_size`, `sampler`, `batch_sampler`, `drop_last` and `in_order` are not allowed. An
-                iterable dataset supports only `collate_fn`.
+            **loader: Options for the `DataLoader`, such as `num_workers`. A `sampler` replaces `shuffle`,
+                and draws its order from `seed`. The team does the batching, so `batch_size`,
+                `batch_sampler`, `drop_last` and `in_order` are not allowed. An iterable dataset supports
+                only `collate_fn`.
 
         Returns:
-            An iterator over this member's batches.
+            An iterator over this member's batches. Its `len()` is the number of steps in the whole run.
+            Each failure can add a step.
 
         Raises:
-            ConfigError: If an argument is invalid or this method was already called. Also raised in the loop
-                if a batch gets no `backward()` or more than one.
-            Mismatch: In the loop, if this member's model, optimizer, dataset size or arguments differ from
-                the team's.
+            ConfigError: If an argument is invalid or the loop has already finished. Also raised in the loop
+                if a batch gets more than one backward pass, or an optimizer step without one.
+            Mismatch: In the loop, if this member's model, optimizer, dataset, `config` or arguments differ
+                from the team's, or if its checkpoint is from another run.
+            RankLost: In the loop, if the team finished while this member was stalled or unreachable.
             DeadlineExceeded: In the loop, if no step completes within the team's `timeout`.
             IntegrityError: In the loop, if all local checkpoints are damaged and no other member has the
                 state.
 
         Example:
             ```python
-            for x, y in team.batches(dataset, global_batch_size=256, epochs=10, num_workers=2):
-                loss_fn(model(x), y).backward()
+            for step in team.batches(dataset, global_batch_size=1024, epochs=10, micro_batch_size=64):
+                for x, y in step:
+                    team.backward(loss_fn(model(x), y))
                 optimizer.step()
                 optimizer.zero_grad()
                 if team.is_epoch_end and team.is_leader:
-                    print(f"Finished epoch {team.epoch}.")
+                    print(f"Finished epoch {team.epoch} with a loss of {team.loss:.4f}.")
             ```
         """
         size_name, batch_size = _batch_size_argument(global_batch_size, batch)
-        ends = [(name, end, 1) for name, end in (("epochs", epochs), ("steps", steps)) if end is not None]
-        for name, value, least in ((size_name, batch_size, 1), ("seed", seed, 0), *ends):
-            if not isinstance(value, int) or value < least:
+        optional = (("epochs", epochs), ("steps", steps), ("micro_batch_size", micro_batch_size))
+        given = [(name, value, 1) for name, value in optional if value is not None]
+        for name, value, minimum in ((size_name, batch_size, 1), ("seed", seed, 0), *given):
+            if not isinstance(value, int) or value < minimum:
                 raise ConfigError(
-                    f"batches(): {name}={value!r} is not allowed. It must be an integer of at least {least}."
+                    f"batches(): {name}={value!r} is not allowed. It must be an integer of at least "
+                    f"{minimum}."
                 )
-        if self._member is not None:
+        if self._loop is not None and self._loop.is_finished:
             raise ConfigError(
                 "batches() can be called only once, because a joining member must be able to start in any "
-                "epoch. Pass epochs=N, and put end-of-epoch work under `if team.is_epoch_end:` in the loop."
+                "epoch. Pass epochs=N, and put end-of-epoch work under `if team.is_epoch_end:` in the loop. "
+                "To train again, create a new Team."
             )
-        source = source_of(dataset, seed, shuffle, loader)
+        source = make_source(dataset, seed, shuffle, loader)
+        owner = threading.get_ident(), self._options.job
+        self.leave()
+        for abandoned in [each for each, other_owner in list(_iterators.items()) if other_owner == owner]:
+            abandoned.close()
+        arguments = {
+            "dataset": source.description,
+            "global_batch_size": batch_size,
+            "epochs": epochs,
+            "steps": steps,
+        }
+        plan = LoopPlan(
+            state=self._state,
+            source=source,
+            batch_size=batch_size,
+            micro_batch_size=micro_batch_size,
+            epochs=epochs or steps or 1,
+            steps=steps,
+            settings={name: str(value) for name, value in arguments.items()}
+            | self._exchange_settings()
+            | self._settings,
+            options=self._options,
+            interrupted=self._loop.resumable_position() if self._loop else None,
+        )
+        loop = self._loop = self._create_loop(plan)
+        iterator = Batches(loop.run(), plan.total_steps, lambda: loop.was_interrupted)
+        self._iterators.add(iterator)
+        _iterators[iterator] = owner
+        return iterator
+
+    def _exchange_settings(self) -> dict[str, str]:
         exchange = self._exchange
-        plan = (source, batch_size, epochs or steps or 1, steps, self._settings)
         if isinstance(exchange, OuterExchange):
-            state = OuterState(self.model, exchange.for_team(self.model))
-            reset_optimizer = partial(clear_non_finite_state, self._state.parts["optimizer"])
-            self._member = LeasedBatches(state, *plan, exchange.report, reset_optimizer)
-        else:
-            self._member = GradientSteps(self._state, *plan, exchange.bits if exchange else None)
-        loop = self._member.run()
-        self._loops.add(loop)
-        return loop
+            return {"exchange": "DiLoCo"} | exchange.for_team(self.model).describe()
+        return {"exchange": f"QuantizedState(bits={exchange.bits})" if exchange else "None"}
+
+    def _create_loop(self, plan: LoopPlan) -> TrainingLoop:
+        exchange = self._exchange
+        if isinstance(exchange, OuterExchange):
+            return DiLoCoLoop(plan, exchange.for_team(self.model), exchange.report, self._loop)
+        return GradientLoop(plan, exchange.bits if exchange else None, self._use_script_settings)
+
+    def backward(self, loss: Tensor, weight: float | Tensor | None = None) -> None:
+        """Run the backward pass, and average the gradients and the loss over the team.
+
+        Unlike `loss.backward()`, this sets `team.loss`, and it can weight members by tokens instead of
+        samples. If the team has a `GradScaler`, the loss is scaled, unless you have already done so.
+
+        A gradient that contains NaN or infinity is left out of the step, and its member and samples are
+        logged. With a `GradScaler`, all members skip the step and lower the scale instead.
+
+        Args:
+            loss: The mean loss of this member's batch or micro-batch.
+            weight: The number of terms that `loss` is the mean of, such as the tokens that are not padding.
+                Defaults to the number of samples. Pass it on all members or on none.
+
+        Raises:
+            ConfigError: If an argument is invalid, or if the current step has already had its backward pass.
+
+        Example:
+            ```python
+            for batch in team.batches(dataset, global_batch_size=64, collate_fn=collator):
+                loss = model(**batch).loss
+                team.backward(loss, weight=(batch["labels"][:, 1:] != -100).sum())
+                optimizer.step()
+                optimizer.zero_grad()
+            ```
+        """
+        if not isinstance(loss, Tensor) or loss.numel() != 1:
+            found = (
+                f"has the shape {list(loss.shape)}"
+                if isinstance(loss, Tensor)
+                else f"is a {type(loss).__name__}"
+            )
+            raise ConfigError(f"team.backward(): The loss must be a tensor with one element, but {found}.")
+        self._running.backward(loss, None if weight is None else as_weight(weight, "team.backward(): weight"))
+
+    def log(self, **metrics: float | Tensor) -> None:
+        """Average metrics over the members, and show them in `frogzmq peek`, `/metrics` and `stats()`.
+
+        Each member's value is weighted by its number of samples. This does not wait for the other members:
+        the values travel with the next gradient exchange. Any subset of the members can log a name.
+
+        Args:
+            **metrics: Numbers or one-element tensors, by name. The name `loss` is reserved.
+
+        Raises:
+            ConfigError: If a value is not a number, or if there are more than 32 names.
+
+        Example:
+            ```python
+            team.log(accuracy=(logits.argmax(1) == y).float().mean())
+            ```
+        """
+        self._running.log(metrics)
+
+    def evaluate(
+        self, dataset: Any, function: Callable[[Any], Any], batch_size: int = 32, **loader: Any
+    ) -> Any:
+        """Compute a mean over a validation set, dividing the work among the members.
+
+        Call this after the backward pass, at the same steps on all members. It survives failures, counts each
+        sample once, and returns the same value on all members, so it can drive `ReduceLROnPlateau` and early
+        stopping. Before the backward pass, outside the loop, and with DiLoCo, each member evaluates the whole
+        dataset by itself.
+
+        Args:
+            dataset: A map-style dataset that is identical on all members.
+            function: Takes a batch, and returns its mean as a number, a tensor, or a dict of those. To weight
+                batches by tokens instead of samples, return a tuple `(mean, weight)`. It runs under
+                `torch.no_grad()`, with the model in evaluation mode.
+            batch_size: The most samples that this member evaluates at once. It can differ between members.
+            **loader: Options for the `DataLoader`, such as `collate_fn`.
+
+        Returns:
+            The mean over the dataset: a float, or a dict of floats if `function` returns a dict.
+
+        Raises:
+            ConfigError: If an argument or the result of `function` is invalid.
+            Mismatch: If the members evaluate at different steps or have datasets of different sizes.
+
+        Example:
+            ```python
+            if team.is_epoch_end:
+                val_loss = team.evaluate(val_set, lambda batch: loss_fn(model(batch[0]), batch[1]))
+                plateau_scheduler.step(val_loss)
+            ```
+        """
+        evaluation = Evaluation(self.model, dataset, function, batch_size, loader)
+        values = self._loop.evaluate(evaluation) if self._loop else evaluation.run_alone()
+        return values[UNNAMED] if values.keys() == {UNNAMED} else values
+
+    def stop(self) -> None:
+        """End the run on all members after the current step, and write a final checkpoint.
+
+        Any member can call this. Let the loop end by itself afterward, without `break`. When the script is
+        started again, the run stays finished unless `epochs` or `steps` was raised.
+
+        Raises:
+            ConfigError: If the loop has not started.
+
+        Example:
+            ```python
+            if team.is_epoch_end and team.evaluate(val_set, val_loss) < 0.01:
+                team.stop()
+            ```
+        """
+        self._running.stop()
 
     def leave(self) -> None:
         """Leave the team, so that the other members continue without this one.
@@ -248,15 +438,15 @@ class Team:
         A `break` out of the loop does this automatically, unless something still references the iterator, as
         a progress bar does. No final checkpoint is written.
         """
-        for loop in self._loops:
-            loop.close()
+        for iterator in self._iterators:
+            iterator.close()
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
         """Accumulate gradients locally, without exchanging them, as in `DistributedDataParallel.no_sync`.
 
-        To split a batch into micro-batches, run every backward pass but the last in this context, and weight
-        each loss by its fraction of the batch.
+        Prefer the `micro_batch_size` argument of `batches`. To split a batch yourself, run every backward
+        pass but the last in this context, and weight each loss by its fraction of the batch.
 
         Raises:
             ConfigError: If `batches` has not been called.
@@ -272,21 +462,18 @@ class Team:
                 optimizer.zero_grad()
             ```
         """
-        member = self._running
-        before, member.syncs = member.syncs, False
+        loop = self._running
+        before, loop.syncs = loop.syncs, False
         try:
             yield
         finally:
-            member.syncs = before
+            loop.syncs = before
 
     @property
-    def _running(self) -> GradientSteps | LeasedBatches:
-        if self._member is None:
-            raise ConfigError(
-                "This process has not joined the team yet. Use this attribute inside or after the "
-                "`team.batches()` loop."
-            )
-        return self._member
+    def _running(self) -> TrainingLoop:
+        if self._loop is None:
+            raise ConfigError(NOT_JOINED)
+        return self._loop
 
     @property
     def step(self) -> int:
@@ -295,12 +482,12 @@ class Team:
         Use this instead of your own counter, because a member that joins late has not seen the earlier steps.
         With DiLoCo, it counts the batches of all members.
         """
-        return self._member.finished if self._member else 0
+        return self._loop.step if self._loop else 0
 
     @property
     def epoch(self) -> int:
         """The epoch that the current batch belongs to, starting at 0."""
-        return self._member.epoch if self._member else 0
+        return self._loop.epoch if self._loop else 0
 
     @property
     def is_epoch_end(self) -> bool:
@@ -309,12 +496,15 @@ class Team:
         With DiLoCo, it is true only on the member that has the epoch's last batch, and other members may
         still be training on that epoch.
         """
-        return self._running.epoch_ends
+        return self._running.is_epoch_end
 
     @property
     def indices(self) -> list[int]:
         """The dataset indices of this member's current batch."""
-        return self._running.source.indices(self.epoch, self._running.loaded)
+        loop = self._running
+        return loop.source.indices(
+            self.epoch, loop.loaded if loop.plan.micro_batch_size else loop.padded(loop.loaded)
+        )
 
     @property
     def global_indices(self) -> list[int]:
@@ -323,10 +513,42 @@ class Team:
         Valid after `backward()`. Empty if the step was discarded. With DiLoCo, these are the indices of this
         member's batch.
         """
-        member = self._running
-        return [
-            index for spans in member.counted.values() for index in member.source.indices(self.epoch, spans)
-        ]
+        loop = self._running
+        return [index for spans in loop.counted.values() for index in loop.source.indices(self.epoch, spans)]
+
+    @property
+    def skipped_indices(self) -> list[int]:
+        """The dataset indices that the current step consumed without training on them, across all members.
+
+        These are the samples of skipped batches and of non-finite gradients, and those that crash when they
+        are loaded. Valid after `backward()`.
+        """
+        return self._running.source.indices(self.epoch, self._running.skipped)
+
+    @property
+    def loss(self) -> float:
+        """The mean loss of the latest global batch. It is equal on all members. Valid after `team.backward()`.
+
+        It is NaN if no sample contributed. With DiLoCo, it is the loss of this member's batch.
+        """
+        loss = self._running.loss
+        if loss is None:
+            raise ConfigError(
+                "team.loss is known only after all members have called team.backward(loss). Use that instead "
+                "of loss.backward()."
+            )
+        return loss
+
+    @property
+    def rank(self) -> int:
+        """This member's number, from 0 to `size - 1`. It can change whenever a member joins or leaves."""
+        return self._running.rank_and_size()[0]
+
+    @property
+    def size(self) -> int:
+        """The current number of members. A member that is catching up counts itself, but the others do "
+        "not."""
+        return self._running.rank_and_size()[1]
 
     @property
     def lineage(self) -> str:
@@ -351,9 +573,9 @@ class Team:
         """Whether this member is the leader, which is the member that has been in the team longest.
 
         Use it for work that only one member should do, such as logging. The leader can change during
-        training.
+        training. After the last step, exactly one member is the leader.
         """
-        return self._running.leads
+        return self._running.is_leader
 
     @property
     def epoch_ends(self) -> bool:

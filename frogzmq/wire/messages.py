@@ -789,7 +789,9 @@ class Heartbeat(WireModel):
     """
     missing_setups: Annotated[list[Name], Field(max_length=limits.TEAM_DONORS)] = []
     """Digests of other members' setups that it needs."""
-    setups: Annotated[list[Annotated[bytes, Field(max_length=limits.TEAM_SETUP_BYTES)]], Field(max_length=2)] = []
+    setups: Annotated[
+        list[Annotated[bytes, Field(max_length=limits.TEAM_SETUP_BYTES)]], Field(max_length=2)
+    ] = []
     """The JSON of ``setup`` or ``run_setup``, if another member has listed it in ``missing_setups``."""
     loading: SampleRanges = []
     """Only in the final heartbeat, which the peer sends: the ranges of its last ``LoadingSamples``."""

@@ -147,7 +147,7 @@ class StepReport(MetricsModel):
     speed: PerSecond  #: Samples per second; 0 if unknown.
     weight: float = 0.0  #: The weight of the member's gradient, such as its number of samples or tokens.
     loss: float | None = None  #: Its loss times ``weight``; None if it did not call ``Team.backward``.
-    skipped: SampleSpans = []  #: The samples of its share that did not contribute.
+    skipped: SampleSpans = Field(default=[])  #: The samples of its share that did not contribute.
     updates: bool = True  #: False if its loop skipped the batch, and so does not run the optimizer.
     finite: bool = True  #: Whether its gradient is finite. Always true with a ``GradScaler``.
     resend: bool = False  #: Whether the gradient that it has sent is incomplete or has overflowed.

@@ -25,7 +25,8 @@ from torch.utils.checkpoint import checkpoint
 import frogzmq
 from frogzmq.diloco import DiLoCo
 from frogzmq.hooks import QuantizedState
-from frogzmq.team import gradients, membership
+from frogzmq.team.gradients import exchange, replica
+from frogzmq.team.protocol import agreement
 
 MEMBER = "import torch, support.teams; support.teams.main()"
 SAMPLES = 101
@@ -121,7 +122,7 @@ def single_process_result(steps: list[list[int]]) -> list[float]:
 
 def _train(script: Script, pipe: Connection) -> None:
     learner = Learner(script)
-    finish = gradients.StepExchange.finish
+    finish = exchange.GradientExchange.finish
     team = frogzmq.Team(
         learner.model,
         learner.optimizer,
@@ -132,15 +133,15 @@ def _train(script: Script, pipe: Connection) -> None:
         **script.team,
     )
 
-    def finish_or_miss_result(exchange: Any, report: Any) -> Any:
-        outcome = finish(exchange, report)
+    def finish_or_miss_result(*args: Any) -> Any:
+        outcome = finish(*args)
         if team.step == script.miss_result_at:
             script.miss_result_at = -1
             time.sleep(0.3)
             raise frogzmq.RankLost("the last chunk did not arrive")
         return outcome
 
-    gradients.StepExchange.finish = finish_or_miss_result
+    exchange.GradientExchange.finish = finish_or_miss_result
     learner.model.first.weight.register_hook(
         lambda _: os.kill(os.getpid(), signal.SIGKILL) if team.step == script.kill_at else None
     )
@@ -180,7 +181,7 @@ def _train_diloco(script: Script, pipe: Connection) -> None:
         learner.update()
         row = {"epoch": team.epoch, "indices": team.global_indices, "batch_sizes": team.local_batch_sizes}
         pipe.send(
-            (team._member.number, row | {"step": team.step, "waited_s": frogzmq.stats()["frogzmq/waited_s"]})
+            (team._loop.number, row | {"step": team.step, "waited_s": frogzmq.stats()["frogzmq/waited_s"]})
         )
     pipe.send(("end", learner.flat_state()))
 
@@ -193,17 +194,17 @@ def main() -> None:
     multiprocessing.set_start_method("fork", force=True)  # for DataLoader workers, as in a normal script
     logging.getLogger("frogzmq").addHandler(logging.FileHandler(runtime / f"{os.getpid()}.member.log"))
     torch.set_num_threads(1)
-    gradients.BUCKET_BYTES = 64
-    decide = membership.TeamMembership.decide
+    replica.BUCKET_BYTES = 64
+    decide = agreement.Agreement.decide
 
-    def decide_once_all_are_present(self: Any, now: float) -> Any:
+    def decide_once_all_are_present(self: Any, now: float, **options: Any) -> Any:
         """Make members that were started together form one team, however busy this machine is."""
-        if len(self.others) < num_others:
-            return membership.KeepWaiting("Waiting for the test's other members.")
-        return decide(self, now)
+        if len(self._roster.others) < num_others:
+            return agreement.KeepWaiting("Waiting for the test's other members.")
+        return decide(self, now, **options)
 
-    membership.TeamMembership.decide = decide_once_all_are_present
-    membership.LISTEN_S = 0.1
+    agreement.Agreement.decide = decide_once_all_are_present
+    agreement.DISCOVERY_S = 0.1
     try:
         (_train_diloco if script.diloco else _train)(script, pipe)
     except frogzmq.FrogError as error:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 
 from frogzmq.wire.limits import TEAM_MEMBERS
 
@@ -30,6 +30,13 @@ class OuterSettings:
     def due_step(self, exchange: int) -> int:
         """Return the inner step after which an exchange, counted from 0, is due if there is no quorum."""
         return -(-(exchange + 1) * self.every // self.fragments)
+
+    def describe(self) -> dict[str, str]:
+        """Return the settings as text by field name, for comparison between members."""
+        return {
+            f"DiLoCo's {name}": f"{value:.12g}" if isinstance(value, float) else str(value)
+            for name, value in asdict(self).items()
+        }
 
     def validate_streaming(self) -> None:
         """Raise ``ValueError`` if a streaming setting is invalid."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from dataclasses import asdict
 from typing import Any
 
 import torch
@@ -108,13 +107,14 @@ class OuterState:
             tensors[name].detach().copy_(value)
 
     # ------------------------------------------------------------- state transfer and checkpoints
-    def describe(self) -> str:
-        """Return a description that is equal on two members only if they can load each other's state."""
+    def describe(self) -> dict[str, str]:
+        """Return fields that are equal on two members only if they can load each other's state."""
         shapes = [(name, list(tensor.shape)) for name, tensor in self.read()["model"].items()]
-        # Members compare this text, so the digest must stay the same across releases.
-        layout = blake3(ascii((shapes,)).encode(), derive_key_context="frogzmq 2026 v1 team").hexdigest(4)
-        settings = ", ".join(str(value) for value in asdict(self.settings).values())
-        return f"{len(self._velocity)} parameters (layout {layout}) with DiLoCo({settings})"
+        return {
+            "the number of trained parameters": str(len(self._velocity)),
+            "the digest of the model's shapes": blake3(ascii(shapes).encode()).hexdigest(4),
+            **self.settings.describe(),
+        }
 
     def read(self) -> dict[str, Any]:
         """Return the state without copying it. Checkpoints store this layout."""

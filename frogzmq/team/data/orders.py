@@ -15,7 +15,6 @@ import numpy.typing as npt
 import torch
 
 from frogzmq.errors import ConfigError
-
 from frogzmq.team.data.seeding import derive_seed, isolated_generators
 from frogzmq.team.schedule import Spans, positions
 

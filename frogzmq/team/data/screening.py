@@ -41,7 +41,9 @@ class ScreenedLoader:
             self._tested = recent | {epoch: schedule.union(tested + untested)}
         bad = set(roster.me.beat.bad_samples)
         pairs = zip(schedule.positions(spans), self._source.indices(epoch, spans), strict=True)
-        return schedule.without(spans, [(position, position + 1) for position, index in pairs if index in bad])
+        return schedule.without(
+            spans, [(position, position + 1) for position, index in pairs if index in bad]
+        )
 
     def _test(self, epoch: int, spans: Spans) -> None:
         source = self._source

@@ -111,13 +111,14 @@ class DiLoCoExchange:
             self._leases.stop()
         self.streaming.wakeup.set()
 
-    def is_over(self, position: Position) -> bool:
+    def is_over(self, position: Position, *, stopping: bool = False) -> bool:
         """Return whether the run has ended at ``position``, which must be that of the current state.
 
-        The state does not record a stop, so a run that resumes from it continues.
+        The state does not record a stop, so a run that resumes from it continues. ``stopping`` has the effect
+        of ``request_stop`` without taking the lock.
         """
         merged_all = self._state.final_exchanges >= len(self._state.fragments)
-        return merged_all and (self._leases.stopping or not self._leases.remaining(position.pool))
+        return merged_all and (stopping or self._leases.stopping or not self._leases.remaining(position.pool))
 
     def finished_batches(self, get_position: Callable[[], Position]) -> int:
         """Return how many batches all members have trained on, as far as this member knows."""
@@ -286,7 +287,7 @@ class DiLoCoExchange:
                 steps=steps,
                 speed=self.streaming.speed,
                 done=leases.trained[:LEASE_SPANS],
-                held=rules.merged(leases.current + leases.queued),
+                held=schedule.union(leases.current + leases.queued),
                 wants=wanted,
                 stopped=leases.stopping and self.streaming.is_idle and len(leases.trained) <= LEASE_SPANS,
             )
@@ -361,23 +362,8 @@ class DiLoCoExchange:
             self._report.add(len(reports) - len(missing), len(missing), tuple(sorted(missing)))
 
 
-def outcome_bytes(outcome: Content) -> int:
-    """Return the size of an outcome's pseudo-gradient."""
-    rows = outcome.value["rows"]
-    return 0 if rows is None else int(rows.nbytes)
-
-
-def heartbeat_fields(outcome: Content, member_id: str) -> dict[str, Any]:
-    """Return the fields of this member's heartbeat that an outcome changes, apart from its position."""
-    fields = {"last_view": outcome.position.views[-1][0], "size": len(outcome.value["leases"])}
-    if outcome.value["rows"] is not None:
-        fields["share"] = outcome.value["steps"].get(member_id, 0)
-    return fields
-
-
 def _all_gather_reports(group: GroupHandle, report: OuterReport) -> list[OuterReport]:
-    # Defaults are left out, because earlier releases reject fields that they do not know.
-    own = np.frombuffer(report.model_dump_json(exclude_defaults=True).encode().ljust(REPORT_BYTES), np.uint8)
+    own = np.frombuffer(report.model_dump_json().encode().ljust(REPORT_BYTES), np.uint8)
     rows = np.empty((group.size, REPORT_BYTES), np.uint8)
     group.post(Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", own.shape), own, [rows.ravel()]).wait()
     return [OuterReport.model_validate_json(row.tobytes()) for row in rows]

@@ -6,8 +6,7 @@ reported as trained.
 
 from __future__ import annotations
 
-from frogzmq.team.diloco.rules import intersection, merged
-from frogzmq.team.schedule import Spans, count, first, without
+from frogzmq.team.schedule import Spans, count, first, intersection, union, without
 from frogzmq.wire.team import UNBOUNDED_END
 
 
@@ -47,7 +46,7 @@ class BatchLeases:
 
     def finish_batch(self) -> None:
         """Mark the current batch as trained."""
-        self.trained = merged(self.trained + self.current)
+        self.trained = union(self.trained + self.current)
         self.current = []
 
     def renew(self, lease: Spans, pool: Spans) -> None:

@@ -4,109 +4,103 @@ from __future__ import annotations
 
 import atexit
 import threading
+from typing import Any
 
 from frogzmq.algorithms.diloco.state import OuterState
-from frogzmq.algorithms.report import Report
-from frogzmq.client.progress import progress
-from frogzmq.errors import FrogError
-from frogzmq.team.diloco.exchange import DiLoCoExchange, Recovery, heartbeat_fields, outcome_bytes
-from frogzmq.team.member import Crew, TeamMember, TeamSettings
-from frogzmq.team.session import FORMING_S
+from frogzmq.client.group import GroupHandle
+from frogzmq.client.lifecycle import summarize_error
+from frogzmq.team.diloco.exchange import DiLoCoExchange
+from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
+from frogzmq.team.protocol import events
+from frogzmq.team.protocol.events import View
+from frogzmq.team.session import GROUP_FORMATION_TIMEOUT_S
 from frogzmq.team.state.content import Content
+from frogzmq.wire.team import Position
 
 
-class DiLoCoMember(TeamMember):
-    """Connects a ``DiLoCoExchange``, which documents the arguments, to the team's membership protocol."""
+class _ReplicatedAnchor:
+    """The outer state as a ``ReplicatedState``. It contains no settings of the script."""
 
-    def __init__(
-        self,
-        state: OuterState,
-        settings: TeamSettings,
-        report: Report,
-        *,
-        data: str = "its own data",
-        batches: int | None = None,
-        rank: int | None = None,
-        recovery: Recovery | None = None,
-    ) -> None:
-        super().__init__(state, data, f"{batches} batches", settings)
-        self._batches = batches
-        self.exchange = DiLoCoExchange(
-            state, report, timeout_s=settings.timeout_s, batches=batches, rank=rank, recovery=recovery
-        )
+    def __init__(self, state: OuterState) -> None:
+        self.read = state.read
+        self.load = state.load
+
+    def resume(self, state: dict[str, Any], source: str) -> list[str]:
+        self.load(state, source)
+        return []
+
+
+class DiLoCoMember:
+    """Connects a ``DiLoCoExchange`` to a ``TeamMember``. Creating it joins the team.
+
+    Attributes:
+        position: The position that matches the exchange's leases. The member's own runs slightly ahead.
+    """
+
+    def __init__(self, exchange: DiLoCoExchange, plan: RunPlan, options: MemberOptions) -> None:
+        self.exchange = exchange
+        state = _ReplicatedAnchor(exchange.streaming.state)
+        self.member = TeamMember(state, plan, options, self._is_complete, background=True)
+        self.position = self.member.position
+        self._last_view: View | None = None  # the view of the last exchange that this member completed
         self._thread = threading.Thread(target=self._run, name="frogzmq-diloco", daemon=True)
-
-    def start(self) -> None:
-        """Join the team and start the exchange thread."""
-        self._enter()
         self._thread.start()
-        atexit.register(self.stop)  # No thread may be inside torch when the interpreter shuts down.
+        atexit.register(self.close)  # No thread may be inside torch when the interpreter shuts down.
 
-    def stop(self) -> None:
+    def close(self, clean: bool = True, reason: str = "it exited its training loop") -> None:
         """Leave the team, and wait for the exchange thread."""
-        atexit.unregister(self.stop)
-        if self._thread.is_alive():
-            if not self.exchange.streaming.has_ended:
-                self._session.close(True, "it exited its training loop")
-            self._thread.join(FORMING_S)
+        atexit.unregister(self.close)
+        if not self.exchange.streaming.has_ended:
+            self.member.session.close(clean, reason)
+        self._thread.join(GROUP_FORMATION_TIMEOUT_S)
+        self.member.close(clean, reason)
 
-    def step(self) -> bool:
-        """Count one inner step, and return whether this call changed the model's parameters."""
-        changed = self.exchange.step()
-        total = self._batches
-        done = self.finished if total else self.exchange.streaming.steps
-        progress.record_step(self._session.control, self._session.job, done, done / total if total else 0.0)
-        return changed
+    def forward_stop_request(self) -> None:
+        """Make the exchange take no further batches if the team is stopping."""
+        if self.member.machine.stop_request:
+            self.exchange.request_stop()
 
-    @property
-    def finished(self) -> int:
-        """The number of batches that all members have trained on, as far as this member knows."""
-        return self.exchange.finished_batches(lambda: self.position)
-
-    @property
-    def _over(self) -> bool:
-        return self.exchange.is_over(self.position)
+    def _is_complete(self, position: Position) -> bool:
+        return self.exchange.is_over(position, stopping=bool(self.member.machine.stop_request))
 
     def _run(self) -> None:
+        member = self.member
         failure = None
         try:
-            with self._taking_part():
-                while self._settle():
-                    if self._replay:
-                        self._commit(self._replay.popleft())
-                    elif self._crew is not None and not self._try_exchange(self._crew):
-                        self._leave_view()
-        except BaseException as error:  # The training thread raises it.
+            while member.next_step() is not None:
+                self.position = member.position
+                result = member.step_result(events.ResultRequested([]), self._run_exchange)
+                if result is not None:
+                    self._apply(result)
+            self.position = member.position
+        except BaseException as error:  # The training thread raises it, but perhaps only much later.
             failure = error
+            member.session.close(False, summarize_error(error))
         self.exchange.streaming.end(failure)
 
-    def _try_exchange(self, crew: Crew) -> bool:
-        """Run one exchange in the current view. Returns False if the view must be left."""
-        try:
-            outcome = self.exchange.run(
-                crew.group,
-                crew.view.id,
-                [member.beat.id for member in crew.view.mates],
-                [str(member) for member in crew.view.mates],
-                self.position,
-                first_in_view=bool(crew.held),
-                keep_waiting=self._view_holds,
-            )
-        except FrogError as error:
-            self._survive(error)
-            return False
-        if outcome is None:
-            return False
-        crew.held = []
-        self.leads = crew.group.rank == 0
-        self.shares = self.exchange.shares
-        self._exchange_s = self.exchange.duration_s
-        self._commit(outcome)
-        return True
+    def _run_exchange(self, view: View, group: GroupHandle) -> Content | None:
+        result = self.exchange.run(
+            group,
+            view.id,
+            [member.beat.id for member in view.members],
+            [str(member) for member in view.members],
+            self.member.position,
+            first_in_view=view is not self._last_view,
+            keep_waiting=self._keep_waiting,
+        )
+        self._last_view = view
+        self.member.exchange_s = self.exchange.duration_s
+        return result
 
-    def _commit(self, outcome: Content) -> None:
-        member_id = self._session.id
-        fields = heartbeat_fields(outcome, member_id) | {"speed": self.exchange.streaming.speed}
-        self._donor.changes(outcome, outcome_bytes(outcome))
-        self._trouble = ""
-        self.exchange.apply(outcome, member_id, lambda: self._move(outcome.position, **fields))
+    def _keep_waiting(self) -> bool:
+        self.forward_stop_request()
+        return self.member.view_holds()
+
+    def _apply(self, result: Content) -> None:
+        def publish_position() -> None:
+            self.position = result.position
+
+        member_id = self.member.session.id
+        self.exchange.apply(result, member_id, publish_position)
+        share = None if result.value["rows"] is None else result.value["steps"].get(member_id, 0)
+        self.member.notify(events.StatusChanged(speed=self.exchange.streaming.speed, share=share))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from frogzmq.team.schedule import Spans, count, first, without
+from frogzmq.team.schedule import Spans, count, first, intersection, union, without
 from frogzmq.wire.team import LEASE_SPANS, OuterReport, Readiness
 
 
@@ -15,20 +15,6 @@ def has_quorum(readiness: Sequence[Readiness], quorum: int) -> bool:
     """Return whether an exchange can start. Idle members count, but at least one member must be due."""
     due = readiness.count(Readiness.DUE)
     return due > 0 and due + readiness.count(Readiness.IDLE) >= quorum
-
-
-def intersection(spans: Spans, others: Spans) -> Spans:
-    """Return the parts of ``spans`` that are also in ``others``."""
-    return without(spans, without(spans, others))
-
-
-def merged(spans: Spans) -> Spans:
-    """Sort disjoint spans, and merge those that are adjacent."""
-    result: Spans = []
-    for start, stop in sorted(spans):
-        adjacent = result and result[-1][1] == start
-        result.append((result.pop()[0] if adjacent else start, stop))
-    return result
 
 
 def lease(pool: Spans, reports: Sequence[OuterReport]) -> list[Spans]:
@@ -43,6 +29,6 @@ def lease(pool: Spans, reports: Sequence[OuterReport]) -> list[Spans]:
     for member in sorted(range(len(reports)), key=lambda member: -reports[member].speed):
         held = leases[member]
         additional = first(pool, reports[member].wants - count(held))[: LEASE_SPANS - len(held)]
-        leases[member] = merged(held + additional)
+        leases[member] = union(held + additional)
         pool = without(pool, additional)
     return leases

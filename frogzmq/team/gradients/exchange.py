@@ -49,7 +49,9 @@ class Quantizer:
         weights = dict.fromkeys(range(group.size), 1.0)
         for flat, all_reduce in zip(buckets.values(), self._all_reduces.values(), strict=True):
             all_reduce.input.add_(flat)
-            decode_into(flat, all_reduce.run(GroupTransport(group), all_reduce.quantize(), weights), self._bits)
+            decode_into(
+                flat, all_reduce.run(GroupTransport(group), all_reduce.quantize(), weights), self._bits
+            )
 
 
 class Exchanged(NamedTuple):
@@ -60,7 +62,8 @@ class Exchanged(NamedTuple):
 
 
 def _is_finite(tensor: Tensor) -> bool:
-    """A sum is several times faster than ``isfinite``. It overflows only for values that would ruin a model."""
+    """A sum is several times faster than ``isfinite``. It overflows only for values that would ruin a "
+    "model."""
     return math.isfinite(tensor.sum(dtype=torch.float32 if tensor.dtype == torch.float16 else None).item())
 
 
@@ -172,7 +175,9 @@ class GradientExchange:
             target = self._gradients[name] = part.view(parameter.shape)
             gradient = parameter.grad
             if gradient is not None and gradient.is_sparse:
-                raise ConfigError(f"{name} has a sparse gradient, which a Team cannot average. Use sparse=False.")
+                raise ConfigError(
+                    f"{name} has a sparse gradient, which a Team cannot average. Use sparse=False."
+                )
             if gradient is None or not self._factor:
                 target.zero_()
             elif gradient.is_cpu:

@@ -136,7 +136,9 @@ class Replica:
             for index in range(PROBED_PARAMETERS)
         ]
         flattened = [self.parameters[name].detach().reshape(-1) for name in names]
-        return [value for flat in flattened for value in flat[:: len(flat) // PROBED_VALUES + 1].real.tolist()]
+        return [
+            value for flat in flattened for value in flat[:: len(flat) // PROBED_VALUES + 1].real.tolist()
+        ]
 
 
 def diverged_ranks(probes: Sequence[Sequence[float]]) -> list[int]:
@@ -144,7 +146,8 @@ def diverged_ranks(probes: Sequence[Sequence[float]]) -> list[int]:
     values = np.array(probes)
     rows = np.nan_to_num(values, posinf=0.0, neginf=0.0)
     agreeing = [
-        np.abs(rows - row).max(axis=1, initial=0) <= DRIFT_TOLERANCE * np.abs(row).max(initial=0) for row in rows
+        np.abs(rows - row).max(axis=1, initial=0) <= DRIFT_TOLERANCE * np.abs(row).max(initial=0)
+        for row in rows
     ]
     best = max(range(len(rows)), key=lambda rank: (np.isfinite(values[rank]).all(), agreeing[rank].sum()))
     return [int(rank) for rank in np.flatnonzero(~agreeing[best])]

@@ -107,7 +107,11 @@ class Agreement:
         me = self._roster.me
         for agreed in view.members:
             member = me if agreed.beat.id == me.beat.id else self._roster.others.get(agreed.beat.id)
-            if member is None or member.beat.phase == TeamPhase.LOST or member.who.instance != agreed.who.instance:
+            if (
+                member is None
+                or member.beat.phase == TeamPhase.LOST
+                or member.who.instance != agreed.who.instance
+            ):
                 return f"{agreed} was lost"
             contributed = member.beat.last_view == view.id and member.beat.step > me.beat.step
             if not contributed and (member.beat.view != view.id or member.beat.phase == TeamPhase.LEFT):
@@ -195,7 +199,13 @@ class Agreement:
         """Keep a joining member from interrupting a team whose members it cannot all reach."""
         me = self._roster.me
         best = max((member.beat for member in active), key=lambda beat: beat.step, default=None)
-        if best is None or me.beat.since >= 0 or me.beat.fetch or not best.view or best.view != best.last_view:
+        if (
+            best is None
+            or me.beat.since >= 0
+            or me.beat.fetch
+            or not best.view
+            or best.view != best.last_view
+        ):
             return ""
         reached = [member for member in [*active, me] if member.beat.last_view == best.last_view]
         if len(reached) >= best.size:
@@ -249,11 +259,15 @@ class Agreement:
             return None
 
         def has_best_state(beat: Heartbeat) -> bool:  # the heartbeats of training members lag by some steps
-            return beat.lineage == best.lineage or (beat.phase == TeamPhase.TRAINING and beat.view == best.view)
+            return beat.lineage == best.lineage or (
+                beat.phase == TeamPhase.TRAINING and beat.view == best.view
+            )
 
         donors = [member for member in active if has_best_state(member.beat)]
         ahead = {member.beat.id for member in donors if standing(member) > standing(me)}
-        donors.sort(key=lambda each: (each.beat.id != best.id, each.who.peer != me.who.peer, -each.beat.uplink))
+        donors.sort(
+            key=lambda each: (each.beat.id != best.id, each.who.peer != me.who.peer, -each.beat.uplink)
+        )
         return CatchUp(donors[:TEAM_DONORS], ahead)
 
     def _propose(self, members: list[Member], needs_quorum: bool) -> View | KeepWaiting | Finish:
@@ -272,7 +286,9 @@ class Agreement:
         shortage = self._shortage(members) if needs_quorum else ""
         if shortage:
             return KeepWaiting(shortage)
-        rows = [(who.instance, beat.id, beat.attempt, beat.held, beat.speed, beat.uplink) for who, beat in members]
+        rows = [
+            (who.instance, beat.id, beat.attempt, beat.held, beat.speed, beat.uplink) for who, beat in members
+        ]
         view_id = name_of(mine.lineage, rows)
         roster.update(view=view_id)
         late = [member for member in members if member.beat.id != mine.id and member.beat.view != view_id]
@@ -287,7 +303,8 @@ class Agreement:
         """Elect the most senior member that has the final state, unless one has already claimed the role."""
         roster = self._roster
         mine = roster.me.beat
-        exited = [each for each in roster.teammates(TeamPhase.LEFT) if each.beat.lineage == mine.lineage]
+        gone = [each for each in roster.teammates(*GONE_PHASES) if each.beat.lineage == mine.lineage]
+        exited = [each for each in gone if each.beat.phase == TeamPhase.LEFT or each.beat.leader]
         finished = sorted([*members, *exited], key=lambda each: (not each.beat.leader, seniority(each)))
         roster.update(leader=finished[0].beat.id == mine.id)
         return Finish(finished)

@@ -64,7 +64,9 @@ class Backlog:
         """Return the transfer to use. The current one is preferred, because its donors keep their results."""
         if self.transfer is None or not decision.ahead & self._connected:
             self._transfers_started += 1
-            self.transfer = Transfer(name_of(self._roster.me.beat.id, self._transfers_started), decision.donors)
+            self.transfer = Transfer(
+                name_of(self._roster.me.beat.id, self._transfers_started), decision.donors
+            )
             self._roster.update(fetch=self.transfer.id, donors=[donor.beat.id for donor in decision.donors])
         return self.transfer
 

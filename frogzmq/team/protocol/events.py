@@ -312,11 +312,30 @@ class RecordResult:
 
 Request: TypeAlias = NextStepRequested | ResultRequested | EvaluationRequested
 Completion: TypeAlias = (
-    WaitEnded | GroupFormed | GroupFailed | Exchanged | ResultsFetched | StateObtained | StateLoaded | StateSealed
+    WaitEnded
+    | GroupFormed
+    | GroupFailed
+    | Exchanged
+    | ResultsFetched
+    | StateObtained
+    | StateLoaded
+    | StateSealed
 )
 Event: TypeAlias = (
-    Request | Completion | HeartbeatReceived | Tick | StopRequested | LoadingChanged | BusyChanged | SampleFailed | StatusChanged | Exiting | StateDiverged
+    Request
+    | Completion
+    | HeartbeatReceived
+    | Tick
+    | StopRequested
+    | LoadingChanged
+    | BusyChanged
+    | SampleFailed
+    | StatusChanged
+    | Exiting
+    | StateDiverged
 )
 Task: TypeAlias = Wait | FormGroup | Exchange | FetchResults | FetchState | CopyState | LoadState | SealState
 Reply: TypeAlias = RunStep | ReplayStep | Finish | ApplyResult | NoResult
-Effect: TypeAlias = Task | Reply | SendHeartbeat | Log | LeaveGroup | EndTransfer | PublishState | RecordResult
+Effect: TypeAlias = (
+    Task | Reply | SendHeartbeat | Log | LeaveGroup | EndTransfer | PublishState | RecordResult
+)

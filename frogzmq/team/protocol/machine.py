@@ -41,8 +41,8 @@ class Rules:
 
     Attributes:
         is_complete: Whether the run has had its last step at a position.
-        background: Whether steps run in a thread of their own, as with DiLoCo. Such a member reports its inner
-            steps, and after a stop request it keeps taking steps until ``is_complete``.
+        background: Whether steps run in a thread of their own, as with DiLoCo. Such a member reports its
+            inner steps, and after a stop request it keeps taking steps until ``is_complete``.
     """
 
     job: str
@@ -109,7 +109,9 @@ class MemberMachine:
             self.roster.send_if_due(now, out, waiting=self._is_waiting)
             return out
         if not isinstance(event, ACCEPTED_EVENTS[self.state]):
-            raise RuntimeError(f"A team member cannot handle {type(event).__name__} in the state {self.state.name}.")
+            raise RuntimeError(
+                f"A team member cannot handle {type(event).__name__} in the state {self.state.name}."
+            )
         action = self._TRANSITIONS[type(event)](self, event, now, out) or self._advance(now, out)
         previous, self.state = self.state, NEXT_STATE[type(action)]
         if (previous in USER_STATES) != (self.state in USER_STATES) and not self._rules.background:
@@ -193,7 +195,9 @@ class MemberMachine:
         if not self.backlog.results and not (self.backlog.can_replay and self.view_holds()):
             self._leave_view(out)
 
-    def _on_result_request(self, event: events.ResultRequested, now: float, out: list[Effect]) -> Action | None:
+    def _on_result_request(
+        self, event: events.ResultRequested, now: float, out: list[Effect]
+    ) -> Action | None:
         self._begin(Goal.STEP_RESULT, now)
         self._request = event
         if event.skipped and self.backlog.results:
@@ -216,13 +220,17 @@ class MemberMachine:
         if self.roster.me.beat.since < 0:
             self.roster.update(since=step)
         for member in self.view.members:
-            is_new = member.beat.since < 0 or (self._previous_members and member.beat.id not in self._previous_members)
+            is_new = member.beat.since < 0 or (
+                self._previous_members and member.beat.id not in self._previous_members
+            )
             if is_new and (step or not self._rules.quorum.ranks):
                 out.append(Log(f"{member} joined at step {step}."))
         self._previous_members = {member.beat.id for member in self.view.members}
         # All members take the run's identity from rank 0. Before the first step, that is its own setup.
         leader = self.view.members[0].beat
-        setup = self.roster.setups.get(leader.run_setup if leader.origin and leader.run_setup else leader.setup)
+        setup = self.roster.setups.get(
+            leader.run_setup if leader.origin and leader.run_setup else leader.setup
+        )
         self._move_to(self.position.model_copy(update={"setup": setup, "resumed": leader.resumed}))
 
     def _on_group_failed(self, event: events.GroupFailed, now: float, out: list[Effect]) -> Action | None:
@@ -234,7 +242,9 @@ class MemberMachine:
         self._view_is_new &= self._goal != Goal.STEP_RESULT
         self.backlog.results.append(event.result)
 
-    def _on_results_fetched(self, event: events.ResultsFetched, now: float, out: list[Effect]) -> Action | None:
+    def _on_results_fetched(
+        self, event: events.ResultsFetched, now: float, out: list[Effect]
+    ) -> Action | None:
         if event.results is not None and not self.backlog.can_replay:
             self.roster.update(phase=TeamPhase.READY)  # the team waits, so that there is nothing to replay
             return events.FetchState()
@@ -267,10 +277,12 @@ class MemberMachine:
             self.roster.update(dropped=self.roster.me.beat.dropped + dropped)
             out.append(Log(describe_rollback("This member", dropped)))
         if not previous.step and previous.lineage != (position.origin or position.lineage):
-            out.append(Log(
-                "This member's initial weights or optimizer state differed from the team's, and were replaced. "
-                "The team uses those of the member that started first."
-            ))
+            out.append(
+                Log(
+                    "This member's initial weights or optimizer state differed from the team's, and were "
+                    "replaced. The team uses those of the member that started first."
+                )
+            )
         self._move_to(position)
 
     def _on_state_sealed(self, event: events.StateSealed, now: float, out: list[Effect]) -> None:
@@ -280,10 +292,7 @@ class MemberMachine:
     # ------------------------------------------------------------------------ choosing the next action
     def _advance(self, now: float, out: list[Effect]) -> Action:
         """Return the reply to the current request, or the next task that leads to it."""
-        if self._goal == Goal.NEXT_STEP:
-            action = self._start_step(out)
-        else:
-            action = self._complete_step(out)
+        action = self._start_step(out) if self._goal == Goal.NEXT_STEP else self._complete_step(out)
         return action or self._regroup(now, out)
 
     def _start_step(self, out: list[Effect]) -> Action | None:
@@ -304,7 +313,10 @@ class MemberMachine:
             out.append(events.PublishState(self.position))
         if backlog.results:
             if backlog.results[0].position.step == self.position.step:
-                raise ConfigError(f"The team evaluated after step {self.position.step - 1}, but this member did not. {EVALUATION_ADVICE}")
+                raise ConfigError(
+                    f"The team evaluated after step {self.position.step - 1}, but this member did not. "
+                    f"{EVALUATION_ADVICE}"
+                )
             return events.ReplayStep(backlog.results[0], backlog.skipped_replays)
         return None if self.view is None else events.RunStep(self.view)
 
@@ -318,7 +330,9 @@ class MemberMachine:
             if is_step and self._request.skipped:
                 return events.NoResult()
             if is_step != (backlog.results[0].position.step > self.position.step):
-                raise ConfigError(f"This member and the team evaluate after different steps. {EVALUATION_ADVICE}")
+                raise ConfigError(
+                    f"This member and the team evaluate after different steps. {EVALUATION_ADVICE}"
+                )
             result = backlog.pop_result()
             self._unpublish(result, out)
             self._last_failure = ""
@@ -347,7 +361,9 @@ class MemberMachine:
             roster.update(phase=TeamPhase.JOINING, attempt=roster.me.beat.attempt + 1)
         roster.update(held=self._request.held if self._goal == Goal.STEP_RESULT else [])
         # An evaluation needs no quorum, because no member can get the state and join until it has ended.
-        needs_quorum = self._goal != Goal.EVALUATION_RESULT and not (self._rules.background and self.stop_request)
+        needs_quorum = self._goal != Goal.EVALUATION_RESULT and not (
+            self._rules.background and self.stop_request
+        )
         decision = self._agreement.decide(now, needs_quorum=needs_quorum)
         self._check_deadline(decision.reason if isinstance(decision, KeepWaiting) else "", now)
         if isinstance(decision, KeepWaiting):
@@ -372,7 +388,8 @@ class MemberMachine:
         busy = any(not member.beat.waiting for member in self.roster.teammates(*ACTIVE_PHASES))
         if now > self._deadline + busy * WITHDRAWAL_MARGIN_S:
             raise DeadlineExceeded(
-                f"{self._rules.job}: No step completed within the timeout of {self.roster.me.beat.timeout_s:g} s. "
+                f"{self._rules.job}: No step completed within the timeout of "
+                f"{self.roster.me.beat.timeout_s:g} s. "
                 f"{reason or f'Retries keep failing: {self._last_failure}'}"
             )
 

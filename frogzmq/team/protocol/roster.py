@@ -186,7 +186,9 @@ class Roster:
             "serial": self._serial,
             "age_s": now - self._created_at,
             "waiting": waiting,
-            "setups": [self.setups.encoded(each) for each in sorted(requested & {beat.setup, beat.run_setup})],
+            "setups": [
+                self.setups.encoded(each) for each in sorted(requested & {beat.setup, beat.run_setup})
+            ],
         }
         out.append(SendHeartbeat(beat.model_copy(update=extras)))
 

@@ -32,7 +32,9 @@ MAX_KEPT_STEPS = 8
 MAX_KEPT_BYTES = 128 << 20
 RESULT_OVERHEAD_BYTES = 64 << 10  # the memory that a result takes besides its tensors
 MAX_OFFERED_RESULTS = 64
-REQUEST_LATENCY_S = 0.3  # time for a request to reach all donors, so that they copy the state of the same step
+REQUEST_LATENCY_S = (
+    0.3  # time for a request to reach all donors, so that they copy the state of the same step
+)
 SNAPSHOT_WAIT_S = 2.0  # how long a donor waits to reach that step
 # After each step, a donor leaves its link to a joining member for this fraction of the exchange's duration.
 YIELDED_FRACTION = 0.3
@@ -106,7 +108,9 @@ class Donor:
                 kept_bytes = sum(entry.nbytes for entry in self._log)
                 is_full = len(self._log) > MAX_KEPT_STEPS and kept_bytes > MAX_KEPT_BYTES
                 pause_s = started_at + YIELDED_FRACTION * exchange_s - time.monotonic()
-                if not (is_full or pause_s > 0) or not any(m.beat.fetch in self._needed_after for m in joining):
+                if not (is_full or pause_s > 0) or not any(
+                    m.beat.fetch in self._needed_after for m in joining
+                ):
                     return
                 self._changed.wait(POLL_INTERVAL_S if is_full else min(pause_s, POLL_INTERVAL_S))
 
@@ -139,10 +143,14 @@ class Donor:
         """Serve every member whose heartbeat names this one as a donor. Hold the session's lock."""
         machine = self._session.machine
         requests = machine.backlog.requests()
-        self._threads = {key: each for key, each in self._threads.items() if key in requests or each.is_alive()}
+        self._threads = {
+            key: each for key, each in self._threads.items() if key in requests or each.is_alive()
+        }
         for transfer_id in requests.keys() - self._threads.keys():
             pair = [requests[transfer_id], machine.roster.me]
-            thread = threading.Thread(target=self._run, args=[transfer_id, pair], name="frogzmq-donor", daemon=True)
+            thread = threading.Thread(
+                target=self._run, args=[transfer_id, pair], name="frogzmq-donor", daemon=True
+            )
             thread.start()
             self._threads[transfer_id] = thread
 
@@ -202,7 +210,9 @@ class Donor:
         with self._changed:
             self._awaited_step[transfer_id] = step
             try:
-                self._changed.wait_for(lambda: self.is_stable and self._position.step >= step, SNAPSHOT_WAIT_S)
+                self._changed.wait_for(
+                    lambda: self.is_stable and self._position.step >= step, SNAPSHOT_WAIT_S
+                )
                 self._awaited_step[transfer_id] = 0
                 while not self._changed.wait_for(lambda: self.is_stable, POLL_INTERVAL_S):
                     if group.left or group.error():  # the fetching member enforces the deadline

@@ -37,7 +37,9 @@ class Fetcher:
         self._groups: dict[str, GroupHandle] = {}  # by donor ID
         self._names: dict[str, str] = {}
         self._upcoming_step = 0
-        self._salvaged: dict[str, Bytes] = {}  # chunks of a state whose donors were lost before it was complete
+        self._salvaged: dict[
+            str, Bytes
+        ] = {}  # chunks of a state whose donors were lost before it was complete
 
     @property
     def connected_donors(self) -> frozenset[str]:
@@ -93,11 +95,14 @@ class Fetcher:
         if not manifests:
             return None
         holders = Counter(digest for each in manifests for entry in each.tensors for digest in entry.chunks)
-        best = max(manifests, key=lambda each: sum(holders[d] for entry in each.tensors for d in entry.chunks))
+        best = max(
+            manifests, key=lambda each: sum(holders[d] for entry in each.tensors for d in entry.chunks)
+        )
         assembly = Assembly([best])
         total_bytes = assembly.missing_bytes
         own_chunks = {digest: chunk.data for digest, chunk in own.chunks.items()} if own else {}
-        for source in (own_chunks.get, self._salvaged.get, *local_sources):
+        assembly.fill((own_chunks | self._salvaged).get)
+        for source in local_sources:
             assembly.fill(source)
         downloaded_bytes = assembly.missing_bytes
         senders = self._download(assembly, offers)
@@ -120,7 +125,9 @@ class Fetcher:
                     results[donor_id] = future.result()
                 except FrogError as error:
                     if not is_recoverable(error):
-                        self._session.log(f"Cannot fetch the training state from {self._names[donor_id]}: {error}")
+                        self._session.log(
+                            f"Cannot fetch the training state from {self._names[donor_id]}: {error}"
+                        )
                     if donor_id in self._groups:
                         self._groups.pop(donor_id).leave(True, str(error))
                 except BaseException:  # after Ctrl-C, the other threads end when their groups are closed

@@ -14,7 +14,6 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
 from frogzmq.errors import ConfigError
-from frogzmq.team.schedule import name_of
 from frogzmq.team.state import settings
 from frogzmq.team.state.content import METADATA_KEY, encode
 from frogzmq.team.state.fields import config_settings, shorten

@@ -1,0 +1,58 @@
+"""The iterators that ``Team.batches`` hands to the training script."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator
+from typing import Any
+
+
+class Batches(Generator[Any, None, None]):
+    """A member's batches for the whole run. Its length is the run's number of steps without failures."""
+
+    def __init__(
+        self, batches: Generator[Any, None, None], steps: int, was_interrupted: Callable[[], bool]
+    ) -> None:
+        self._batches = batches
+        self._steps = steps
+        self._was_interrupted = was_interrupted
+
+    def __len__(self) -> int:
+        if not self._steps:
+            raise TypeError("The number of steps is unknown. Pass steps=, or give the dataset a __len__.")
+        return self._steps
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __iter__(self) -> Generator[Any, None, None]:
+        # A notebook keeps this object alive after Ctrl-C, in a variable or in the last traceback. Only the
+        # `for` statement refers to this generator, so it is closed at once and can leave the team.
+        try:
+            for batch in self._batches:  # noqa: UP028  `yield from` would also close it after a `break`
+                yield batch
+        finally:
+            if self._was_interrupted():
+                self.close()
+
+    def send(self, value: None) -> Any:
+        return self._batches.send(value)
+
+    def throw(self, *args: Any) -> Any:
+        return self._batches.throw(*args)
+
+    def close(self) -> None:
+        self._batches.close()
+
+
+class MicroBatches:
+    """The micro-batches of one step. They are loaded on demand, and can be iterated over once."""
+
+    def __init__(self, batches: Iterator[Any], length: int) -> None:
+        self._batches = batches
+        self._length = length
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._batches

@@ -1,0 +1,165 @@
+"""The training loop of a ``Team`` with DiLoCo. Batches are numbered through all epochs, and leased."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+from frogzmq.algorithms.diloco.non_finite import clear_non_finite_state
+from frogzmq.algorithms.diloco.settings import OuterSettings
+from frogzmq.algorithms.diloco.state import OuterState
+from frogzmq.algorithms.report import Report
+from frogzmq.client.progress import progress
+from frogzmq.errors import ConfigError
+from frogzmq.team import schedule
+from frogzmq.team.accumulation import scale_gradients
+from frogzmq.team.backward_hooks import BackwardHooks
+from frogzmq.team.data.screening import Batch
+from frogzmq.team.diloco.exchange import DiLoCoExchange, Recovery
+from frogzmq.team.diloco.member import DiLoCoMember
+from frogzmq.team.loop import LoopPlan, TrainingLoop, format_indices
+from frogzmq.team.member import TeamMember
+from frogzmq.team.metrics import heartbeat_means, weigh
+from frogzmq.team.protocol import events
+from frogzmq.team.protocol.roster import ACTIVE_PHASES, HEARTBEAT_INTERVAL_S
+from frogzmq.team.protocol.stalls import WITHDRAWAL_MARGIN_S
+from frogzmq.team.schedule import Spans
+from frogzmq.wire.team import MetricTotals
+
+
+class DiLoCoLoop(TrainingLoop):
+    """Each member trains on whole batches at its own pace. An epoch's batches differ by at most one sample.
+
+    ``previous`` is the team's interrupted loop, if there is one.
+
+    Attributes:
+        number: The number of the current batch.
+    """
+
+    def __init__(
+        self, plan: LoopPlan, settings: OuterSettings, report: Report, previous: TrainingLoop | None
+    ) -> None:
+        if not plan.source.length:
+            raise ConfigError("batches(): DiLoCo needs a non-empty dataset with __getitem__ and __len__.")
+        super().__init__(plan)
+        self._min_batch_size = 1
+        self._warns_about_padding = plan.micro_batch_size is not None  # otherwise no gradients are combined
+        self._per_epoch = -(-plan.source.length // plan.batch_size)
+        self._state = OuterState(self._model, settings)
+        if isinstance(previous, DiLoCoLoop) and plan.interrupted is not None and plan.interrupted.step:
+            self._state.load(previous._state.read(), "the interrupted loop")
+        reset_optimizer = partial(clear_non_finite_state, plan.state.parts["optimizer"])
+        self._exchange = DiLoCoExchange(
+            self._state,
+            report,
+            timeout_s=plan.options.timeout_s + WITHDRAWAL_MARGIN_S,
+            batches=plan.total_steps,
+            recovery=Recovery(self._log_non_finite, reset_optimizer),
+        )
+        self._hooks: BackwardHooks | None = None
+        self._metrics_due_at = 0.0
+        self.number = 0
+
+    @property
+    def step(self) -> int:
+        return self._exchange.finished_batches(lambda: self._background.position) if self.has_joined else 0
+
+    @property
+    def epoch(self) -> int:
+        return self.number // self._per_epoch
+
+    @property
+    def is_epoch_end(self) -> bool:
+        return (self.number + 1) % self._per_epoch == 0
+
+    def _join(self) -> TeamMember:
+        data = f"{self.source.description}, {self.plan.batch_size} at a time"
+        self._background = DiLoCoMember(self._exchange, self._run_plan(data), self.plan.options)
+        return self._background.member
+
+    def _leave(self, clean: bool, reason: str) -> None:
+        if self._hooks is not None:
+            self._hooks.close()
+        self._background.close(clean, reason)
+
+    def stop(self) -> None:
+        super().stop()
+        self._background.forward_stop_request()
+
+    def _iterate(self) -> Iterator[Any]:
+        member = self.member
+        if self.plan.micro_batch_size:  # hooks are needed only to see which micro-batches are skipped
+            self._hooks = BackwardHooks(self._model, self._on_gradient, self._end_pass)
+        while (number := self._exchange.next_batch()) is not None:
+            self.number = number
+            member.notify(events.BusyChanged(True))
+            epoch, spans = self._positions(number)
+            usable = self._loader.usable(epoch, spans)
+            self.counted = {member.session.id: usable}
+            self.skipped = schedule.without(spans, usable)
+            self.shares = self._exchange.shares
+            self._seed("batch", number)
+            if usable:
+                yield self._start_batch(epoch, usable, self._forecast(self._exchange.queued_batches), 1.0)
+            member.notify(events.BusyChanged(False))
+            self._exchange.step()
+            self._report_progress()
+            self._deliver_signal()
+        self._exchange.streaming.finish()
+        self.number = self.step
+        self.shares = self._exchange.shares
+        self._report_progress()
+
+    def _positions(self, number: int) -> Batch:
+        epoch, index = divmod(number, self._per_epoch)
+        samples = self.source.length
+        return epoch, [(samples * index // self._per_epoch, samples * (index + 1) // self._per_epoch)]
+
+    def _forecast(self, numbers: Spans) -> Iterator[Batch]:
+        for span in numbers:
+            for epoch, spans in map(self._positions, range(*span)):
+                if usable := self._loader.usable(epoch, spans):
+                    yield epoch, usable
+
+    def _complete_gradient(self) -> None:
+        """Turn the accumulated gradient into the mean over this member's batch."""
+        accumulator = self._accumulator
+        accumulator.is_complete = True
+        if accumulator.weight and accumulator.unit != accumulator.weight:
+            scale_gradients(self._model, accumulator.unit / accumulator.weight)
+            accumulator.unit = accumulator.weight
+        self.counted = {self.member.session.id: schedule.without(self.loaded, accumulator.skipped)}
+        self.skipped = schedule.union(self.skipped + accumulator.skipped)
+        self.loss = accumulator.mean_loss()
+        if self.loss is not None and accumulator.weight:
+            self._add_metrics(weigh({"loss": self.loss}, accumulator.weight, "team.backward()"))
+
+    def _add_metrics(self, totals: MetricTotals) -> None:
+        # Members are at different steps, so their heartbeats carry the latest value of each metric.
+        self._metrics.pending = self._metrics.pending | totals
+        self.member.notify(events.StatusChanged(metrics=self._metrics.encoded()))
+
+    def _report_progress(self) -> None:
+        session = self.member.session
+        step = self.step
+        epoch = min(self.epoch, self.plan.epochs - 1)
+        progress.record_step(
+            session.control, session.job, step, epoch=epoch, total_steps=self.plan.total_steps
+        )
+        now = time.monotonic()
+        if self._metrics.pending and now >= self._metrics_due_at:
+            self._metrics_due_at = now + HEARTBEAT_INTERVAL_S
+            with session.lock:
+                roster = self.member.machine.roster
+                members = [roster.me, *roster.teammates(*ACTIVE_PHASES)]
+            progress.record_metrics(step, heartbeat_means(members))
+
+    def _log_non_finite(self, numbers: list[int]) -> None:
+        indices = [index for number in numbers for index in self.source.indices(*self._positions(number))]
+        self.member.session.log(
+            f"The parameters of this member, {self.member.machine.roster.me}, contained NaN or infinity. Its "
+            "progress was left out, and its model was reset to the team's. Since its last contribution, it "
+            f"had trained on the samples with the dataset indices {format_indices(indices)}."
+        )

@@ -1,0 +1,353 @@
+"""The training loop of a team that averages gradients.
+
+A step is one iteration of the script's loop, and it has its result when ``backward()`` returns. A step that
+the team has already taken is *replayed*: the loop runs on a placeholder batch and gets the team's gradients.
+Clipping, schedulers and scalers therefore do what they did on the other members, although the team knows
+nothing about them.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from statistics import median_high
+from typing import Any, cast
+
+from frogzmq.client.group import GroupHandle
+from frogzmq.client.progress import progress
+from frogzmq.errors import ConfigError, Mismatch
+from frogzmq.team import schedule
+from frogzmq.team.backward_hooks import BackwardHooks
+from frogzmq.team.evaluation import Evaluation
+from frogzmq.team.gradients.exchange import GradientExchange, Quantizer
+from frogzmq.team.gradients.messages import StepLogger
+from frogzmq.team.gradients.replica import Replica, diverged_ranks
+from frogzmq.team.gradients.selection import SampleSelector
+from frogzmq.team.gradients.view import StepResult, ViewSteps
+from frogzmq.team.loop import LoopPlan, TrainingLoop
+from frogzmq.team.member import TeamMember
+from frogzmq.team.metrics import add_totals
+from frogzmq.team.protocol import events
+from frogzmq.team.protocol.events import View
+from frogzmq.team.protocol.states import State
+from frogzmq.team.scaler import script_uses_a_scaler
+from frogzmq.team.schedule import Spans, count
+from frogzmq.team.state.content import Content
+from frogzmq.wire.messages import StopRequest
+from frogzmq.wire.team import UNBOUNDED_END, MetricTotals, Position, StepReport
+
+TIMED_STEPS = 3  # the speed is the median of this many steps, so a single slow step changes no share
+PROBE_INTERVAL_STEPS = 10  # how often members compare a few values of their parameters
+ACCUMULATION_ADVICE = (
+    "To accumulate gradients, use a larger global_batch_size and pass micro_batch_size to batches()."
+)
+
+
+class GradientLoop(TrainingLoop):
+    """``bits`` is the precision in which gradients are sent, or None to send them exactly."""
+
+    def __init__(self, plan: LoopPlan, bits: int | None, use_script_settings: bool) -> None:
+        super().__init__(plan)
+        self._replica = Replica(plan.state, use_script_settings)
+        self._quantizer = Quantizer(bits) if bits else None
+        self._began = Position()  # the position before the current step
+        self._view_steps: ViewSteps | None = None
+        self._exchange: GradientExchange | None = None
+        self._held: Spans = []  # the samples that this member answers for in the current step
+        self._diverged = False
+        self._speeds: deque[float] = deque(maxlen=TIMED_STEPS)
+        self._started_at = 0.0
+        self._skipped_samples = 0
+        self._cleanup = ExitStack()
+
+    @property
+    def step(self) -> int:
+        return self._began.step
+
+    @property
+    def epoch(self) -> int:
+        return self._began.epoch
+
+    @property
+    def is_epoch_end(self) -> bool:
+        return self.position.epoch > self._began.epoch
+
+    @property
+    def _awaits_backward(self) -> bool:
+        return self.is_running and self.member.machine.state == State.COMPUTING
+
+    @property
+    def _speed(self) -> float:
+        return median_high(self._speeds) if self._speeds else 0.0
+
+    def _is_complete(self, position: Position) -> bool:
+        return position.epoch >= self.plan.epochs or position.step >= (self.plan.steps or UNBOUNDED_END)
+
+    # -------------------------------------------------------------------------------------- lifecycle
+    def _join(self) -> TeamMember:
+        if self.plan.interrupted is not None:
+            self._model.zero_grad()
+        return TeamMember(
+            self._replica, self._run_plan(self.source.description), self.plan.options, self._is_complete
+        )
+
+    def _install_hooks(self) -> BackwardHooks:
+        hooks = self._cleanup.enter_context(
+            closing(BackwardHooks(self._model, self._on_gradient, self._end_pass))
+        )
+        self._cleanup.enter_context(closing(self._replica)).reject_leftover_gradients()
+        register = getattr(self.plan.state.parts["optimizer"], "register_step_post_hook", None)
+        if register is not None:
+            self._cleanup.enter_context(register(self._after_optimizer_step))
+        return hooks
+
+    def _leave(self, clean: bool, reason: str) -> None:
+        self._cleanup.close()
+        self._exchange = None
+        if self._skipped_samples:
+            self.member.session.log(
+                f"{self._skipped_samples} samples were skipped or left out of their steps."
+            )
+        super()._leave(clean, reason)
+
+    def _iterate(self) -> Iterator[Any]:
+        member = self.member
+        member.on_publish = self._deliver_signal
+        self._selector = SampleSelector(self.source, self._loader, self.plan.batch_size, self._min_batch_size)
+        self._logger = StepLogger(member.session.log, self.plan.batch_size)
+        hooks = self._install_hooks()
+        while (step := self._next_step()) is not None:
+            if isinstance(step, events.ReplayStep) and not cast(Content, step.result).value["updates"]:
+                self._obtain_result(skipped=False)
+                continue
+            hooks.refresh()
+            yield self._start_step(step) if isinstance(step, events.RunStep) else self._start_replay(step)
+            if self._awaits_backward:
+                self._skip_step()
+
+    # ------------------------------------------------------------------------------ before the backward
+    def _next_step(self) -> events.RunStep | events.ReplayStep | None:
+        self.loaded = []
+        self.counted = {}
+        self.skipped = []
+        self.plan.state.extend_schedules()
+        self._replica.save_buffers()
+        step = self.member.next_step()
+        self._began = self.position
+        self._started_at = time.monotonic()
+        return step
+
+    def _start_step(self, step: events.RunStep) -> Any:
+        position = self.position
+        steps = self._plan_step(step.view, self.member.group)
+        self._seed("member", position.step, step.view.rank)
+        self._held, loaded = self._selector.for_step(position, steps.assigned[step.view.rank])
+        upcoming = self._selector.forecast_steps(position, steps, steps.assigned, self._is_complete)
+        return self._start_batch(position.epoch, loaded, upcoming, steps.weight_per_sample)
+
+    def _plan_step(self, view: View, group: GroupHandle) -> ViewSteps:
+        """Divide the current step among the members of ``view``."""
+        steps = self._view_steps
+        if steps is None or steps.view is not view:
+            steps = self._view_steps = ViewSteps(view, group, self.plan.batch_size, self._min_batch_size)
+        steps.assigned = steps.planner.assign(self._selector.pool(self.position))
+        self.shares = dict(zip(steps.names, map(count, steps.assigned), strict=True))
+        self._exchange = None
+        return steps
+
+    def _start_replay(self, step: events.ReplayStep) -> Any:
+        position = self.position
+        self._held = []
+        if self.member.machine.view is None:
+            self.shares = {}
+        self._seed("replay", position.step, step.attempt, self.member.session.id)
+        loaded = self._selector.for_replay(position, cast(Content, step.result), step.attempt)
+        upcoming = self._selector.forecast_replays(
+            cast(list[Content], list(self.member.machine.backlog.results))
+        )
+        return self._start_batch(position.epoch, loaded, upcoming, 1.0)
+
+    # ---------------------------------------------------------------------------------- in the backward
+    def _check_backward_allowed(self) -> None:
+        if self.is_running and not self._awaits_backward:
+            raise ConfigError(
+                f"backward() was called a second time in step {self.step}. Sum the losses and call it once, "
+                "or run all calls but the last under `with team.no_sync():`."
+            )
+        super()._check_backward_allowed()
+
+    def _on_gradient(self, name: str) -> None:
+        super()._on_gradient(name)
+        if self._held and self._is_final_pass:
+            self._start_exchange(skipped=False).on_gradient(name)
+
+    def _after_optimizer_step(self, *_: object) -> None:
+        if self._awaits_backward:
+            raise ConfigError(
+                f"optimizer.step() was called in step {self.step} before the last backward() call, so it did "
+                "not use the team's gradients. To skip a batch, use `continue`. With micro-batches, call "
+                "optimizer.step() after the loop over them."
+            )
+
+    def _skip_step(self) -> None:
+        if self._accumulator.passes and not self.plan.micro_batch_size:
+            raise ConfigError(
+                f"Step {self.step} had no backward() call outside no_sync(), but a Team needs one for each "
+                f"batch. {ACCUMULATION_ADVICE}"
+            )
+        self._model.zero_grad()
+        self._obtain_result(skipped=True)
+
+    def _complete_gradient(self) -> None:
+        self._accumulator.is_complete = True
+        if self._held:
+            self._replica.synchronize()
+            self._speeds.append(count(self.loaded) / max(time.monotonic() - self._started_at, 1e-6))
+        result = self._obtain_result(skipped=False)
+        if result is None:  # the state will be replaced, so this iteration has no effect
+            self.loss = self._accumulator.mean_loss()
+        elif not result["updates"]:  # the team skipped this step, but this loop will run the optimizer
+            self._diverged = True
+        if result is not None and not result["gradients"] and (self._scaler or script_uses_a_scaler()):
+            self._replica.fill_gradients_with_nan()  # a scaler needs gradients, and skips the step for these
+        if self._diverged:
+            self._diverged = False
+            self.member.notify(events.StateDiverged())
+        self._seed("team", self.position.step)
+
+    # --------------------------------------------------------------------------------------- the result
+    def _obtain_result(self, skipped: bool) -> StepResult | None:
+        """Exchange or fetch the result of the current step, and apply it if this iteration can."""
+
+        def exchange(view: View, group: GroupHandle) -> Content:
+            if self._view_steps is None or self._view_steps.view is not view:
+                self._plan_step(view, group)
+            return self._run_exchange(skipped)
+
+        member = self.member
+        content = member.step_result(events.ResultRequested(self._held, skipped), exchange)
+        self._exchange = None
+        self._metrics.pending = {}
+        if content is None:
+            return None
+        result = cast(StepResult, content.value)
+        self._replica.apply(result["gradients"], result["buffers"])
+        self.counted = result["counted"]
+        self.skipped = result["skipped"]
+        self.loss = result["loss"]
+        self._skipped_samples += count(self.skipped)
+        share = count(self.counted.get(member.session.id, []))
+        member.notify(events.StatusChanged(speed=self._speed, share=share, metrics=b""))
+        if result["stop"]:
+            member.notify(events.StopRequested(StopRequest(result["stop"]), at_once=True))
+        self._report_progress(result)
+        return result
+
+    def _contributed(self, skipped: bool) -> Spans:
+        """Return the samples of this member's share that its gradient covers."""
+        assert self._view_steps is not None
+        share = self._view_steps.assigned[self._view_steps.view.rank]
+        if skipped or not share:
+            return []
+        if share == self.loaded and not self._accumulator.skipped:
+            return share
+        return schedule.without(schedule.intersection(share, self.loaded), self._accumulator.skipped)
+
+    def _start_exchange(self, skipped: bool) -> GradientExchange:
+        steps = self._view_steps
+        assert steps is not None
+        if self._exchange is None:
+            shares = [count(spans) for spans in steps.assigned]
+            unit = self._accumulator.unit if self._contributed(skipped) and self._accumulator.weight else 0.0
+            estimate = sum(shares) * steps.weight_per_sample
+            self._exchange = GradientExchange(
+                self._replica, steps.group, self._quantizer, shares, unit, estimate, self._scaler is None
+            )
+        return self._exchange
+
+    def _run_exchange(self, skipped: bool) -> Content:
+        steps = self._view_steps
+        assert steps is not None
+        started_at = time.monotonic()
+        position = self.position
+        after = schedule.advance(position, steps.view.id, steps.assigned, self._selector.epoch_size(position))
+        check = int(after.lineage[:10], 16) + after.epoch + self.source.order_digest(position.epoch)
+        contributed = self._contributed(skipped)
+        has_probe = after.step % PROBE_INTERVAL_STEPS == 0
+        fields = {
+            "check": check,
+            "speed": self._speed,
+            "weight": float(self._accumulator.weight) if contributed else 0.0,
+            "loss": self._accumulator.loss_sum() if contributed else None,
+            "skipped": schedule.without(steps.assigned[steps.view.rank], contributed),
+            "updates": not skipped,
+            "stop": self.member.machine.stop_request,
+            "metrics": self._metrics.pending,
+            "probe": self._replica.probe() if has_probe else [],
+        }
+        exchanged = self._start_exchange(skipped).finish(steps.gatherer(has_probe), fields)
+        if any(report.check != check for report in exchanged.reports):
+            raise Mismatch(
+                f"The members' datasets have different lengths or sample orders in epoch {self.epoch}. Use "
+                "the same dataset on all members, and a sampler whose order depends only on its seed."
+            )
+        self.member.exchange_s = time.monotonic() - started_at
+        result = steps.conclude(exchanged)
+        self._inspect_reports(steps, exchanged.reports, after.step)
+        return Content(after, result)
+
+    def _inspect_reports(self, steps: ViewSteps, reports: list[StepReport], next_step: int) -> None:
+        self._logger.log_shares(steps, next_step)
+        self._logger.log_skipped(
+            steps, reports, self.step, lambda spans: self.source.indices(self.epoch, spans)
+        )
+        if reports[0].probe and len(reports) > 1:
+            for rank in diverged_ranks([report.probe for report in reports]):
+                self._logger.log_diverged(steps.names[rank], next_step)
+                self._diverged |= rank == steps.view.rank
+
+    # ------------------------------------------------------------------------------------------ metrics
+    def _report_progress(self, result: StepResult) -> None:
+        position = self.position
+        plan = self.plan
+        length = self.source.expected_length
+        epochs = position.epoch + min(position.pool[-1][0] / length, 1.0) if length else 0.0
+        fraction_done = max(epochs / plan.epochs, position.step / plan.steps if plan.steps else 0.0)
+        session = self.member.session
+        total_steps = max(plan.total_steps, position.step) if plan.total_steps else 0  # failures add steps
+        progress.record_step(
+            session.steps,
+            session.job,
+            position.step,
+            fraction_done,
+            epoch=self.epoch,
+            total_steps=total_steps,
+        )
+        has_loss = result["loss"] is not None and bool(result["gradients"])
+        metrics = result["metrics"] | ({"loss": result["loss"] or 0.0} if has_loss else {})
+        if metrics:
+            progress.record_metrics(position.step, metrics)
+
+    def _metric_weight(self) -> int:
+        return super()._metric_weight() if self._held else 0
+
+    def _add_metrics(self, totals: MetricTotals) -> None:
+        # The next step's reports carry the values. After the last step, the final heartbeats do.
+        self._metrics.pending = add_totals([self._metrics.pending, totals])
+        self.member.notify(events.StatusChanged(metrics=self._metrics.encoded()))
+
+    def evaluate(self, evaluation: Evaluation) -> dict[str, float]:
+        if not self.is_running or self._awaits_backward:
+            return evaluation.run_alone()
+        member = self.member
+
+        def exchange(view: View, group: GroupHandle) -> Content:
+            values = evaluation.run_shared(group, self._speed, member.notify)
+            return Content(schedule.after_evaluation(self.position, view.id), values)
+
+        result = member.evaluation_result(exchange)
+        values = evaluation.run_alone() if result is None else dict(result.value)
+        self._seed("team", self.position.step, self.position.evaluations)
+        return values

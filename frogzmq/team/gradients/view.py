@@ -1,0 +1,83 @@
+"""The steps that members take together in one view, and their results."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, TypedDict
+
+from torch import Tensor
+
+from frogzmq.client.group import GroupHandle
+from frogzmq.team import schedule
+from frogzmq.team.gather import ReportGatherer
+from frogzmq.team.gradients.exchange import Exchanged
+from frogzmq.team.metrics import means
+from frogzmq.team.protocol.events import View
+from frogzmq.team.protocol.planner import BatchPlanner
+from frogzmq.team.schedule import Spans
+
+
+class StepResult(TypedDict):
+    """Everything that a member needs to apply or replay a step. It is equal on all members."""
+
+    gradients: dict[str, Tensor]
+    buffers: dict[str, Tensor]
+    counted: dict[str, Spans]  # by member ID
+    skipped: Spans
+    updates: bool  # False if all loops skipped their batches, so that none ran the optimizer
+    loss: float | None  # None if a member called loss.backward() instead of team.backward()
+    metrics: dict[str, float]
+    stop: int  # a StopRequest
+
+
+class ViewSteps:
+    """What the members of a view have learned from its steps. It is equal on all of them.
+
+    Attributes:
+        assigned: Each rank's samples in the current step.
+        weight_per_sample: The ratio in the last step, which estimates the next step's total weight.
+    """
+
+    def __init__(self, view: View, group: GroupHandle, batch_size: int, min_share: int) -> None:
+        self.view = view
+        self.group = group
+        self.names = [str(member) for member in view.members]
+        self.planner = BatchPlanner(view, batch_size, min_share)
+        self.assigned: list[Spans] = []
+        self.weight_per_sample = 1.0
+        # Reports with a probe are larger, and would make all reports as large if they shared a capacity.
+        self._gatherers = {has_probe: ReportGatherer(group) for has_probe in (False, True)}
+
+    def gatherer(self, has_probe: bool) -> ReportGatherer:
+        return self._gatherers[has_probe]
+
+    def conclude(self, exchanged: Exchanged) -> dict[str, Any]:
+        """Return the ``StepResult`` of the current step, and prepare for the next one."""
+        reports = exchanged.reports
+        counted = {
+            member.beat.id: schedule.without(spans, report.skipped) if report.finite else []
+            for member, spans, report in zip(self.view.members, self.assigned, reports, strict=True)
+        }
+        skipped = [
+            span
+            for spans, used in zip(self.assigned, counted.values(), strict=True)
+            for span in schedule.without(spans, used)
+        ]
+        losses = [report.loss for report in reports if report.weight and report.finite]
+        loss = None
+        if None not in losses:
+            loss = sum(each or 0.0 for each in losses) / exchanged.weight if exchanged.weight else math.nan
+        if exchanged.weight:
+            self.weight_per_sample = exchanged.weight / sum(map(schedule.count, counted.values()))
+        self.planner.complete_step([report.speed for report in reports])
+        result = StepResult(
+            gradients=exchanged.gradients,
+            buffers=exchanged.buffers,
+            counted=counted,
+            skipped=schedule.union(skipped),
+            updates=any(report.updates for report in reports),
+            loss=loss,
+            metrics=means(report.metrics for report in reports),
+            stop=int(max(report.stop for report in reports)),
+        )
+        return dict(result)
