@@ -527,7 +527,7 @@ class Team:
 
     @property
     def loss(self) -> float:
-        """The mean loss of the latest global batch. It is equal on all members. Valid after `team.backward()`.
+        """The latest global batch's mean loss. Valid after `team.backward()`, and equal on all members.
 
         It is NaN if no sample contributed. With DiLoCo, it is the loss of this member's batch.
         """
