@@ -10,6 +10,7 @@ import ast
 import inspect
 import struct
 import sys
+import types
 import typing
 from collections.abc import Iterator
 from enum import Enum
@@ -149,7 +150,7 @@ def type_text(annotation: Any, metadata: list[Any]) -> str:
     bounds = f" ({bounds})" if bounds else ""
     if origin is list:
         return f"list{bounds} of {type_text(args[0], [])}"
-    if origin in (tuple, typing.Union):
+    if origin in (tuple, typing.Union, types.UnionType):
         parts = [type_text(arg, []) for arg in args]
         return f"[{', '.join(parts)}]" if origin is tuple else " or ".join(parts)
     if origin is dict:

@@ -128,8 +128,13 @@ class Agreement:
         return any(_progress(member.beat) > mine for member in self._roster.teammates(*ACTIVE_PHASES))
 
     # ----------------------------------------------------------------------------------- between views
-    def decide(self, now: float, *, needs_quorum: bool) -> Decision:
-        """Decide what to do next. Without ``needs_quorum``, any set of members may form a view.
+    def decide(self, now: float, *, needs_quorum: bool, can_donate: bool) -> Decision:
+        """Decide what to do next.
+
+        Args:
+            needs_quorum: If false, any set of members may form a view.
+            can_donate: Whether this member can send its state. If not, it waits neither for members that
+                are catching up nor for a quorum, because they may need that state first.
 
         Raises:
             Mismatch: If this process does not belong to the team.
@@ -146,7 +151,8 @@ class Agreement:
             self._check_not_left_behind()
         clique = sorted(self._clique(), key=seniority)
         excluded = self._unreached(active) or self._outscored(clique, active, now) or self._no_slot(active)
-        if excluded:
+        has_best_state = all(member.beat.step < roster.me.beat.step for member in active)
+        if excluded and not has_best_state:  # otherwise the others must fetch this member's state first
             roster.update(phase=TeamPhase.SPARE, since=-1, text=clip(excluded, NAME_CHARS))
             return KeepWaiting(excluded)
         catch_up = self._catch_up(active)
@@ -155,7 +161,10 @@ class Agreement:
                 roster.update(phase=TeamPhase.JOINING)
             return catch_up
         roster.update(phase=TeamPhase.READY)
-        return self._propose(clique, needs_quorum)
+        if not can_donate:
+            lineage = roster.me.beat.lineage
+            clique = [each for each in clique if each.beat.lineage == lineage or not each.beat.fetch]
+        return self._propose(clique, needs_quorum and can_donate)
 
     def _is_discovering(self, active: list[Member], now: float) -> bool:
         if not all(map(self._roster.is_identified, self._roster.present())):
@@ -236,8 +245,7 @@ class Agreement:
         maximum = self._machine_range()[1]
         members = sorted([me, *active], key=seniority)
         admitted = list(dict.fromkeys(member.who.peer for member in members))[:maximum]
-        has_best_state = all(member.beat.step < me.beat.step for member in active)  # the others need it first
-        if me.who.peer in admitted or has_best_state or any(member.beat.done for member in members):
+        if me.who.peer in admitted or any(member.beat.done for member in members):
             return ""
         return f"Waiting for a free slot. The team already has its maximum of {maximum} machines."
 
@@ -279,10 +287,19 @@ class Agreement:
             late += roster.teammates(TeamPhase.JOINING, TeamPhase.SPARE)
         elif needs_quorum and all(member.beat.since < 0 for member in members):  # and they start together
             late += roster.teammates(TeamPhase.JOINING)
+            # Members that leave standby at the same moment would otherwise each start a team.
+            spares = roster.teammates(TeamPhase.SPARE)
+            late += [member for member in spares if seniority(member) < seniority(members[0])]
         if late:
             return KeepWaiting(f"Waiting for {_names(late)} to reach step {mine.step}.")
         if mine.done:
             return self._finish(members)
+        inactive = roster.teammates(TeamPhase.JOINING, TeamPhase.SPARE)
+        if ahead := [member for member in inactive if member.beat.step > mine.step]:
+            return KeepWaiting(
+                f"Waiting for the more advanced state of {_names(ahead)}. If this persists, check the "
+                "connections to the other members with `frogzmq doctor`."
+            )
         shortage = self._shortage(members) if needs_quorum else ""
         if shortage:
             return KeepWaiting(shortage)

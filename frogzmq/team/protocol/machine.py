@@ -360,11 +360,11 @@ class MemberMachine:
         if roster.me.beat.phase == TeamPhase.STALLED:
             roster.update(phase=TeamPhase.JOINING, attempt=roster.me.beat.attempt + 1)
         roster.update(held=self._request.held if self._goal == Goal.STEP_RESULT else [])
-        # An evaluation needs no quorum, because no member can get the state and join until it has ended.
-        needs_quorum = self._goal != Goal.EVALUATION_RESULT and not (
-            self._rules.background and self.stop_request
+        decision = self._agreement.decide(
+            now,
+            needs_quorum=not (self._rules.background and self.stop_request),
+            can_donate=self._goal != Goal.EVALUATION_RESULT,  # the state is stable only after the iteration
         )
-        decision = self._agreement.decide(now, needs_quorum=needs_quorum)
         self._check_deadline(decision.reason if isinstance(decision, KeepWaiting) else "", now)
         if isinstance(decision, KeepWaiting):
             if now >= self._notice_at:

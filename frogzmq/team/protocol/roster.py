@@ -68,7 +68,11 @@ class Roster:
         return self.setups.conflict(self.me.beat, member.beat) if self.is_identified(member) else None
 
     def is_teammate(self, member: Member) -> bool:
-        return self.is_identified(member) and self.setups.conflict(self.me.beat, member.beat) is None
+        mine = self.me.beat
+        beat = member.beat
+        if (beat.setup, beat.origin, beat.run_setup) == (mine.setup, mine.origin, mine.run_setup):
+            return True  # the usual case, which every step checks
+        return self.is_identified(member) and self.setups.conflict(mine, beat) is None
 
     def teammates(self, *phases: TeamPhase) -> list[Member]:
         return [each for each in self.others.values() if each.beat.phase in phases and self.is_teammate(each)]

@@ -1,0 +1,368 @@
+"""A simulated member: it drives a ``MemberMachine`` as ``team/member.py`` and a training loop would."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Generator
+from typing import Any, Protocol, TypeAlias, TypeVar, cast
+
+from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, Mismatch, RankLost
+from frogzmq.team import schedule
+from frogzmq.team.protocol import events
+from frogzmq.team.protocol.agreement import Quorum
+from frogzmq.team.protocol.events import Member, Transfer, View
+from frogzmq.team.protocol.machine import MemberMachine, Rules
+from frogzmq.team.protocol.planner import BatchPlanner
+from frogzmq.team.protocol.stalls import WITHDRAWAL_MARGIN_S
+from frogzmq.team.schedule import Spans, name_of
+from frogzmq.wire.messages import Heartbeat, Identity, StopRequest
+from frogzmq.wire.team import UNBOUNDED_END, Position, Setup
+from frogzmq.workbench.simulator.team.records import Contribution, History, Snapshot, require
+from frogzmq.workbench.simulator.team.scenario import TeamScenario
+from frogzmq.workbench.simulator.world import World
+
+TICK_INTERVAL_S = 0.25
+FORMATION_TIMEOUT_S = 30.0
+KEPT_RESULTS = 4
+
+T = TypeVar("T")
+Activity: TypeAlias = Generator[Callable[[], object] | float, None, T]
+"""A coroutine. It yields a number of seconds to sleep, or a condition to wait for."""
+
+
+class Surroundings(Protocol):
+    """What a member needs from its ``SimTeam``."""
+
+    world: World
+    scenario: TeamScenario
+    members: dict[str, SimMember]
+    checkpoints: dict[str, Snapshot]
+
+    def broadcast(self, sender: SimMember, beat: Heartbeat) -> None: ...
+    def send(self, sender: SimMember, receiver_id: str, key: tuple[str, int], value: Any) -> None: ...
+    def can_talk(self, one: SimMember, other: SimMember) -> bool: ...
+    def record_step(self, view: View, position: Position, step: History) -> History: ...
+    def check_state(self, snapshot: Snapshot) -> None: ...
+    def on_exit(self, member: SimMember, clean: bool) -> None: ...
+
+
+class SimMember:
+    """One process on the machine ``host``.
+
+    Attributes:
+        inbox: The values that have arrived for each (view, operation number), by sender.
+        stall_s: How long the next batch takes to load.
+        outcome: The final reply or error, once the member has exited.
+    """
+
+    def __init__(self, team: Surroundings, host: str, number: int, start: Snapshot) -> None:
+        self._team = team
+        self._world = team.world
+        self._scenario = scenario = team.scenario
+        self._rng = team.world.rng(f"member {number}")
+        self.host = host
+        self.id = f"{number:016x}"
+        self.who = Identity(peer=name_of(host)[:16], instance=str(number), name=host, endpoints=[])
+        beat = Heartbeat(
+            id=self.id,
+            pid=number,
+            setup="",
+            started_at=team.world.now,
+            timeout_s=scenario.timeout_s,
+            machines=scenario.machines,
+        )
+        rules = Rules("sim", scenario.is_complete, Quorum(majority=scenario.majority))
+        setup = Setup(settings={"lr": "0.1"}, seed=number % 2)
+        self.machine = MemberMachine(Member(self.who, beat), setup, start.position, rules, team.world.now)
+        self.history = start.history
+        self.inbox: dict[tuple[str, int], dict[str, Any]] = {}
+        self.last_beat: Heartbeat | None = None
+        self.log: list[str] = []
+        self.alive = True
+        self.stall_s = 0.0
+        self.stalled_until = -math.inf
+        self.calls_stop = False
+        self.view_formed_at = 0.0
+        self.outcome: events.Finish | FrogError | None = None
+        self.stable: Snapshot | None = None
+        self._results: deque[tuple[str, Snapshot]] = deque(maxlen=KEPT_RESULTS)  # with the parent's lineage
+        self._published = start.position
+        self._speed = self._rng.choice([10.0, 20.0, 40.0])
+        self._operations = 0  # in the current view
+        self._planner: BatchPlanner | None = None
+        self._transfer: Transfer | None = None
+        self._deferred: list[Callable[[], None]] | None = None  # a list while the process is suspended
+        self._heartbeats = 0
+        self._condition: Callable[[], object] | None = None
+        self._activity = self._train()
+        self._world.after(0.0, lambda: self.run(self._tick))
+        self._world.after(0.0, lambda: self.run(self._resume))
+
+    # ------------------------------------------------------------------------------------- the process
+    @property
+    def is_paused(self) -> bool:
+        return self._deferred is not None
+
+    def pause(self) -> None:
+        self._deferred = self._deferred or []
+
+    def unpause(self) -> None:
+        deferred, self._deferred = self._deferred or [], None
+        for action in deferred:
+            self.run(action)
+
+    def run(self, action: Callable[[], None]) -> None:
+        """Run an action in this process, and continue its training thread if that can proceed."""
+        if self._deferred is not None:
+            self._deferred.append(action)
+        elif self.alive:
+            action()
+            if self.alive and self._condition is not None and self._condition():
+                self._resume()
+
+    def receive_heartbeat(self, member: Member) -> None:
+        self._heartbeats += 1
+        self.dispatch(events.HeartbeatReceived(member))
+
+    def notify(self, event: events.Event) -> None:
+        self.dispatch(event)
+
+    def dispatch(self, event: events.Event) -> events.Effect | None:
+        """Carry out the machine's effects, and return the last one."""
+        effect = None
+        for effect in self.machine.handle(event, self._world.now):
+            match effect:
+                case events.SendHeartbeat(beat):
+                    self.last_beat = beat
+                    self._team.broadcast(self, beat)
+                case events.Log(text):
+                    self.log.append(f"{self._world.now:.2f} {text}")
+                case events.PublishState(position):
+                    self._publish(Snapshot(position, self.history))
+                case events.RecordResult(result):
+                    self._record(cast(Snapshot | None, result))
+        return effect
+
+    def _publish(self, snapshot: Snapshot) -> None:
+        self.stable = snapshot
+        self._published = snapshot.position
+        self._team.check_state(snapshot)
+        interval = self._scenario.checkpoint_steps
+        if interval and snapshot.position.step and snapshot.position.step % interval == 0:
+            self._team.checkpoints[self.host] = snapshot
+
+    def _record(self, result: Snapshot | None) -> None:
+        self.stable = None
+        if result is None:
+            self._results.clear()
+        else:
+            self._results.append((self._published.lineage, result))
+            self._published = result.position
+
+    def results_after(self, lineage: str) -> list[Snapshot] | None:
+        lineages = [*(parent for parent, _ in self._results), self._published.lineage]
+        return (
+            [result for _, result in self._results][lineages.index(lineage) :]
+            if lineage in lineages
+            else None
+        )
+
+    def _tick(self) -> None:
+        self.dispatch(events.Tick(self.who, 0.0))
+        self._world.after(TICK_INTERVAL_S, lambda: self.run(self._tick))
+
+    def _resume(self) -> None:
+        self._condition = None
+        try:
+            awaited = next(self._activity)
+            while callable(awaited) and awaited():
+                awaited = next(self._activity)
+        except StopIteration as stop:
+            self._exit(stop.value)
+        except (DeadlineExceeded, RankLost, Mismatch, ConfigError) as error:
+            self._exit(error)
+        else:
+            if callable(awaited):
+                self._condition = awaited
+            else:
+                self._world.after(awaited, lambda: self.run(self._resume))
+
+    def _exit(self, outcome: events.Finish | FrogError) -> None:
+        self.outcome = outcome
+        self.dispatch(events.Exiting())
+        self._team.on_exit(self, isinstance(outcome, events.Finish))
+
+    # ------------------------------------------------------------------------------- the training loop
+    def _train(self) -> Activity[events.Finish]:
+        scenario = self._scenario
+        while True:
+            step = yield from self._request(events.NextStepRequested())
+            if isinstance(step, events.Finish):
+                return step
+            epoch = self.machine.position.epoch
+            held: Spans = []
+            runs_loop = isinstance(step, events.RunStep) or step.result.updates
+            if isinstance(step, events.RunStep):
+                held = self._assign(step.view)[step.view.rank] or schedule.first(self._pool(), 1)
+            if runs_loop:
+                yield from self._compute(schedule.count(held) or 1)
+            skipped = runs_loop and self._rng.random() < scenario.skip_probability
+            reply = yield from self._request(events.ResultRequested(held, skipped))
+            if isinstance(reply, events.ApplyResult):
+                self._apply(cast(Snapshot, reply.result))
+            if skipped or not runs_loop:
+                continue
+            if self.machine.position.epoch > epoch and scenario.evaluates and cast(Any, reply).result.updates:
+                yield from self._request(events.EvaluationRequested())
+            if self.calls_stop:
+                self.dispatch(events.StopRequested(StopRequest.FINISH, at_once=True))
+            yield self._rng.uniform(0.0, 0.05)
+
+    def _compute(self, samples: int) -> Activity[None]:
+        self.dispatch(events.LoadingChanged(True))
+        while self.stall_s:
+            stall_s, self.stall_s = self.stall_s, 0.0
+            self.stalled_until = self._world.now + stall_s
+            yield stall_s
+        self.dispatch(events.LoadingChanged(False))
+        yield samples / self._speed * self._rng.uniform(0.8, 1.2)
+
+    def _apply(self, result: Snapshot) -> None:
+        require(result.history.parent is self.history, f"{self.host} applied a step to the wrong state.")
+        self.history = result.history
+        self.dispatch(events.StatusChanged(speed=self._speed))
+        if result.stop:
+            self.dispatch(events.StopRequested(StopRequest(result.stop), at_once=True))
+
+    def _pool(self) -> Spans:
+        return schedule.without(self.machine.position.pool, [(self._scenario.samples, UNBOUNDED_END)])
+
+    def _assign(self, view: View) -> list[Spans]:
+        if self._planner is None or self._planner.view is not view:
+            self._planner = BatchPlanner(view, self._scenario.batch_size, 1)
+        return self._planner.assign(self._pool())
+
+    # ---------------------------------------------------------------------------------------- the tasks
+    def _request(self, request: events.Request) -> Activity[Any]:
+        event: events.Event = request
+        while not isinstance(action := self.dispatch(event), events.Reply):
+            if isinstance(action, events.Exchange):
+                event = yield from self._exchange(action.view, request)
+            else:
+                event = yield from self._run_task(action)
+        return action
+
+    def _run_task(self, task: events.Effect | None) -> Activity[events.Completion]:
+        position = self.machine.position
+        match task:
+            case events.FormGroup(view):
+                self._operations = 0
+                self.view_formed_at = self._world.now
+                formed = yield from self._all_gather(view, None, FORMATION_TIMEOUT_S)
+                return events.GroupFormed() if formed else events.GroupFailed("the group did not form")
+            case events.FetchResults(transfer, _):
+                self._transfer = transfer
+                donors = yield from self._reach_donors(lambda donor: True)
+                offers = [
+                    each for donor in donors if (each := donor.results_after(position.lineage)) is not None
+                ]
+                results = None if donors and not offers else max(offers, key=len, default=[])
+                return events.ResultsFetched(results, frozenset(donor.id for donor in donors))
+            case events.FetchState():
+                donors = yield from self._reach_donors(lambda donor: donor.stable is not None)
+                states = [
+                    each.stable
+                    for each in donors
+                    if each.stable and each.stable.position.step >= position.step
+                ]
+                yield self._rng.uniform(0.0, 1.5)
+                return events.StateObtained(next(iter(states), None), frozenset(donor.id for donor in donors))
+            case events.CopyState():
+                return events.StateObtained(Snapshot(position, self.history))
+            case events.LoadState(state):
+                self.history = cast(Snapshot, state).history
+                return events.StateLoaded()
+            case events.SealState():
+                lineage = name_of(
+                    position.step, [(step.counted, step.skipped, step.label) for step in self.history]
+                )
+                return events.StateSealed(position.model_copy(update={"lineage": lineage, "sealed": True}))
+        heartbeats, until = self._heartbeats, self._world.now + TICK_INTERVAL_S / 2
+        yield lambda: self._heartbeats > heartbeats or self._world.now >= until
+        return events.WaitEnded()
+
+    def _reach_donors(self, is_ready: Callable[[SimMember], bool]) -> Activity[list[SimMember]]:
+        """Wait until a donor answers or all are lost, and return those that answer."""
+        transfer = self._transfer
+        assert transfer is not None
+        until = self._world.now + FORMATION_TIMEOUT_S
+        yield self._rng.uniform(0.01, 0.2)
+
+        def remaining() -> list[SimMember]:
+            problem = self.machine.backlog.donor_problem
+            return [
+                self._team.members[each.beat.id] for each in transfer.donors if not problem(transfer, each)
+            ]
+
+        def answering() -> list[SimMember]:
+            connected = [donor for donor in remaining() if self._team.can_talk(self, donor)]
+            return [
+                each
+                for each in connected
+                if transfer.id in each.machine.backlog.requests() and is_ready(each)
+            ]
+
+        yield lambda: answering() or not remaining() or self._world.now >= until
+        return answering()
+
+    def _all_gather(self, view: View, value: Any, timeout_s: float) -> Activity[list[Any] | None]:
+        """Return all members' values, or None if the view breaks first. Only some members may get them."""
+        key = view.id, self._operations
+        self._operations += 1
+        ids = [member.beat.id for member in view.members]
+        arrived = self.inbox.setdefault(key, {})
+        arrived[self.id] = value
+        for member_id in ids:
+            if member_id != self.id:
+                self._team.send(self, member_id, key, value)
+        until = self._world.now + timeout_s
+        yield lambda: len(arrived) == len(ids) or self.machine.view_problem(view) or self._world.now >= until
+        del self.inbox[key]
+        if len(arrived) == len(ids):
+            return [arrived[member_id] for member_id in ids]
+        if value is not None and not self.machine.view_problem(view):
+            raise DeadlineExceeded("An exchange timed out.")
+        return None
+
+    def _exchange(self, view: View, request: events.Request) -> Activity[events.Completion]:
+        position = self.machine.position
+        step = request if isinstance(request, events.ResultRequested) else events.ResultRequested([])
+        stop = self.machine.stop_request
+        own = Contribution(self.history, step is not request, step.held, step.skipped, self._speed, stop)
+        gathered = yield from self._all_gather(view, own, self._scenario.timeout_s + WITHDRAWAL_MARGIN_S)
+        if gathered is None:
+            return events.GroupFailed("a member was lost")
+        for each in gathered:
+            require(each.history is self.history, "The members of a view have different states.")
+            require(
+                each.is_evaluation == own.is_evaluation, "The members of a view run different operations."
+            )
+        if own.is_evaluation:
+            return events.Exchanged(Snapshot(schedule.after_evaluation(position, view.id), self.history))
+        assigned = self._assign(view)
+        shares = list(zip(assigned, gathered, strict=True))
+        require(
+            all(spans in ([], each.computed) for spans, each in shares),
+            "A gradient is for the wrong samples.",
+        )
+        after = schedule.advance(position, view.id, assigned, self._scenario.samples)
+        counted = [span for spans, each in shares if not each.skipped for span in spans]
+        skipped = [span for spans, each in shares if each.skipped for span in spans]
+        history = self._team.record_step(
+            view, after, History(self.history, position.epoch, counted, skipped, after.lineage)
+        )
+        assert self._planner is not None
+        self._planner.complete_step([each.speed for each in gathered])
+        updates = not all(each.skipped for each in gathered)
+        return events.Exchanged(Snapshot(after, history, updates, max(each.stop for each in gathered)))

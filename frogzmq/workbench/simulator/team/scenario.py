@@ -1,0 +1,52 @@
+"""The parameters of a simulated team."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+from typing import Self
+
+from frogzmq.wire.team import Position
+
+
+@dataclass(frozen=True)
+class TeamScenario:
+    """A training run and the options of its members.
+
+    Attributes:
+        checkpoint_steps: How often each machine saves a checkpoint; 0 for never.
+        seeded_alike: Whether all members start with the same weights.
+        evaluates: Whether the loop calls ``Team.evaluate`` after each epoch.
+        skip_probability: How often a loop skips its batch.
+    """
+
+    hosts: str = "ABC"
+    samples: int = 60
+    batch_size: int = 16
+    epochs: int = 12
+    timeout_s: float = 90.0
+    machines: tuple[int, int] | None = None
+    majority: bool = False
+    checkpoint_steps: int = 0
+    seeded_alike: bool = True
+    evaluates: bool = False
+    skip_probability: float = 0.0
+
+    @classmethod
+    def draw(cls, rng: random.Random) -> Self:
+        checkpoint_steps = rng.choice([0, 0, 5])
+        return cls(
+            hosts="ABCDE"[: rng.randint(2, 5)],
+            samples=rng.randint(30, 70),
+            batch_size=rng.choice([3, 16, 16, 24]),
+            epochs=rng.randint(8, 16),
+            machines=rng.choice([None, None, (2, 8), (1, 2)]),
+            majority=rng.random() < 0.25,
+            checkpoint_steps=checkpoint_steps,
+            seeded_alike=bool(checkpoint_steps) or rng.random() < 0.5,
+            evaluates=rng.random() < 0.5,
+            skip_probability=rng.choice([0.0, 0.0, 0.05, 0.4]),
+        )
+
+    def is_complete(self, position: Position) -> bool:
+        return position.epoch >= self.epochs
