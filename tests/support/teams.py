@@ -1,24 +1,18 @@
-"""Runs ``Team`` members as processes on one machine, and provides a single-process reference for them."""
+"""A configurable training script for ``support.members``, and a single-process reference for it."""
 
 from __future__ import annotations
 
-import atexit
-import logging
-import multiprocessing
 import os
 import signal
-import subprocess
-import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass, field
-from multiprocessing.connection import Connection, wait
-from pathlib import Path
+from functools import partial
 from typing import Any
 
 import torch
-from support.fleet import ROOT
+from support.members import Member, Members, note
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -26,9 +20,9 @@ import frogzmq
 from frogzmq.diloco import DiLoCo
 from frogzmq.hooks import QuantizedState
 from frogzmq.team.gradients import exchange, replica
-from frogzmq.team.protocol import agreement
 
-MEMBER = "import torch, support.teams; support.teams.main()"
+EXCHANGES = ("exact", "quantized", "diloco")
+ENDLESS = 10**6  # steps or epochs, for a run that ends with team.stop()
 SAMPLES = 101
 BATCH = 16
 _rng = torch.Generator().manual_seed(0)
@@ -120,7 +114,7 @@ def single_process_result(steps: list[list[int]]) -> list[float]:
     return learner.flat_state()
 
 
-def _train(script: Script, pipe: Connection) -> None:
+def _train(script: Script) -> list[float]:
     learner = Learner(script)
     finish = exchange.GradientExchange.finish
     team = frogzmq.Team(
@@ -160,11 +154,11 @@ def _train(script: Script, pipe: Connection) -> None:
             learner.model.last.bias.data += 1
         if team.global_indices:
             row = {"epoch": team.epoch, "indices": team.global_indices, "state": learner.flat_state()}
-            pipe.send((team.step, row | {"members": len(team.local_batch_sizes), "batch_size": len(x)}))
-    pipe.send(("end", learner.flat_state()))
+            note((team.step, row | {"members": len(team.local_batch_sizes), "batch_size": len(x)}))
+    return learner.flat_state()
 
 
-def _train_diloco(script: Script, pipe: Connection) -> None:
+def _train_diloco(script: Script) -> list[float]:
     """Train with DiLoCo. The step numbers in ``script`` count this member's own inner steps."""
     learner = Learner(script)
     outer = DiLoCo(learner.model, **script.diloco)
@@ -180,98 +174,37 @@ def _train_diloco(script: Script, pipe: Connection) -> None:
         learner.backward(0, x, y)
         learner.update()
         row = {"epoch": team.epoch, "indices": team.global_indices, "batch_sizes": team.local_batch_sizes}
-        pipe.send(
-            (team._loop.number, row | {"step": team.step, "waited_s": frogzmq.stats()["frogzmq/waited_s"]})
-        )
-    pipe.send(("end", learner.flat_state()))
+        note((team._loop.number, row | {"step": team.step, "waited_s": frogzmq.stats()["frogzmq/waited_s"]}))
+    return learner.flat_state()
 
 
-def main() -> None:
-    """Run one member. ``sys.argv[1]`` is the file descriptor of its connection to the test."""
-    atexit.register(os._exit, 0)  # Runs after frogzmq's own handler and skips 0.6 s of unloading torch.
-    pipe = Connection(int(sys.argv[1]))
-    script, runtime, num_others = pipe.recv()
-    multiprocessing.set_start_method("fork", force=True)  # for DataLoader workers, as in a normal script
-    logging.getLogger("frogzmq").addHandler(logging.FileHandler(runtime / f"{os.getpid()}.member.log"))
-    torch.set_num_threads(1)
+def train(script: Script) -> list[float]:
+    """Run one member, and return its final state."""
     replica.BUCKET_BYTES = 64
-    decide = agreement.Agreement.decide
-
-    def decide_once_all_are_present(self: Any, now: float, **options: Any) -> Any:
-        """Make members that were started together form one team, however busy this machine is."""
-        if len(self._roster.others) < num_others:
-            return agreement.KeepWaiting("Waiting for the test's other members.")
-        return decide(self, now, **options)
-
-    agreement.Agreement.decide = decide_once_all_are_present
-    agreement.DISCOVERY_S = 0.1
-    try:
-        (_train_diloco if script.diloco else _train)(script, pipe)
-    except frogzmq.FrogError as error:
-        pipe.send(("end", f"{type(error).__name__}: {error}"))
+    return (_train_diloco if script.diloco else _train)(script)
 
 
-@dataclass
-class MemberProcess:
-    """A started member, and what it has reported to the test."""
-
-    process: subprocess.Popen[bytes]
-    pipe: Connection
-    log_path: Path
-    steps: dict[int, dict[str, Any]] = field(default_factory=dict)
-    result: Any = None  # The final state, or the text of the error that ended the training.
-
-    @property
-    def log(self) -> str:
-        return self.log_path.read_text() if self.log_path.exists() else ""
+def start(members: Members, *scripts: Script) -> list[Member]:
+    return members.start(*(partial(train, script) for script in scripts))
 
 
-class Members:
-    """Starts members that share one peer, and collects their reports."""
+def steps_of(member: Member) -> dict[int, Any]:
+    """Return the last row for each step, of a member whose notes are ``(step, row)``."""
+    return dict(member.notes)
 
-    def __init__(self, runtime: Path) -> None:
-        self.runtime = runtime
-        self.all = list[MemberProcess]()
 
-    def start(self, *scripts: Script) -> list[MemberProcess]:
-        num_others = sum(each.process.poll() is None for each in self.all) + len(scripts) - 1
-        env = os.environ | {
-            "FROGZMQ_RUNTIME_DIR": os.fspath(self.runtime),
-            "OMP_NUM_THREADS": "1",
-            "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'tests'}",
-        }
-        for script in scripts:
-            test_end, member_end = multiprocessing.Pipe()
-            with member_end:
-                command = [sys.executable, "-c", MEMBER, str(member_end.fileno())]
-                process = subprocess.Popen(command, pass_fds=[member_end.fileno()], env=env)
-            test_end.send((script, self.runtime, num_others))
-            self.all.append(MemberProcess(process, test_end, self.runtime / f"{process.pid}.member.log"))
-        return self.all[-len(scripts) :]
+def make_exchange(kind: str, model: nn.Module) -> Any:
+    """Return the ``exchange`` argument for one of ``EXCHANGES``."""
+    if kind == "diloco":
+        return DiLoCo(model, every=2)
+    return QuantizedState(bits=8) if kind == "quantized" else None
 
-    def wait_until(self, condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + 90
-        while not condition():
-            assert time.monotonic() < deadline, "\n".join(each.log for each in self.all)
-            ready = wait([each.pipe for each in self.all if not each.pipe.closed], 0.05)
-            for each in [each for each in self.all if each.pipe in ready]:
-                try:
-                    step, value = each.pipe.recv()
-                except (EOFError, ConnectionResetError):
-                    each.pipe.close()
-                    each.process.wait(60)
-                    continue
-                if step == "end":
-                    each.result = value
-                else:
-                    each.steps[step] = value
 
-    def finish(self) -> None:
-        self.wait_until(lambda: all(each.pipe.closed for each in self.all))
-
-    def close(self) -> None:
-        for each in self.all:
-            each.process.kill()
-            each.process.wait(60)
-            each.pipe.close()
-            print(f"--- {each.process.pid}\n{each.log}")
+def stop_once_joined(team: frogzmq.Team, size: int, shared_steps: list[int]) -> None:
+    """Call this after each step, with the same list. It ends the run after a few steps with ``size`` members."""
+    if len(team.local_batch_sizes) < size:
+        time.sleep(0.02)  # leaves the processors to the member that is starting
+        return
+    shared_steps.append(team.step)
+    if len(shared_steps) == 4:
+        team.stop()

@@ -10,6 +10,8 @@ import pytest
 from support.fleet import Fleet, PeerProcess
 from support.members import Members
 
+from frogzmq.team.protocol import agreement
+
 
 @pytest.fixture(scope="module")
 def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
@@ -21,3 +23,10 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
 def members(peer: PeerProcess, tmp_path: Path) -> Iterator[Members]:
     with closing(Members(peer.runtime_dir, tmp_path)) as started:
         yield started
+
+
+@pytest.fixture
+def in_process(peer: PeerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the test's own process be the only member of a team."""
+    monkeypatch.setenv("FROGZMQ_RUNTIME_DIR", str(peer.runtime_dir))
+    monkeypatch.setattr(agreement, "DISCOVERY_S", 0.0)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Iterator
-from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,8 +11,9 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
-from support.fleet import Fleet, PeerProcess
-from support.teams import BATCH, SAMPLES, Learner, MemberProcess, Members, Script, X, single_process_result
+from support.fleet import PeerProcess
+from support.members import Member, Members
+from support.teams import BATCH, SAMPLES, Learner, Script, X, single_process_result, start, steps_of
 
 import frogzmq
 from frogzmq.cli.view import Lenient, _jobs
@@ -22,20 +21,8 @@ from frogzmq.cli.view import Lenient, _jobs
 pytestmark = pytest.mark.torch
 
 
-@pytest.fixture(scope="module")
-def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
-    with Fleet(tmp_path_factory.mktemp("team")) as fleet:
-        yield fleet.start()
-
-
-@pytest.fixture
-def members(peer: PeerProcess) -> Iterator[Members]:
-    with closing(Members(peer.runtime_dir)) as started:
-        yield started
-
-
 def check_training(
-    *finished: MemberProcess, epochs: int = 4, before: dict[int, Any] | None = None, exact: bool = True
+    *finished: Member, epochs: int = 4, before: dict[int, Any] | None = None, exact: bool = True
 ) -> None:
     """Check that the members agree after every step and used each sample once per epoch.
 
@@ -43,16 +30,16 @@ def check_training(
     """
     steps: dict[int, Any] = {}
     for member in finished:
-        for step, row in member.steps.items():
+        for step, row in steps_of(member).items():
             assert row["state"] == steps.setdefault(step, row)["state"], f"step {step}"
     steps = (before or {}) | steps
     rows = [steps[step] for step in range(len(steps))]
     for epoch in range(epochs):
         assert sorted(i for row in rows if row["epoch"] == epoch for i in row["indices"]) == [*range(SAMPLES)]
     assert max(len(row["indices"]) for row in rows) == BATCH
-    assert [member.result for member in finished] == [rows[-1]["state"]] * len(finished)
+    assert [member.value for member in finished] == [rows[-1]["state"]] * len(finished)
     if exact:
-        assert finished[0].result == pytest.approx(
+        assert finished[0].value == pytest.approx(
             single_process_result([row["indices"] for row in rows]), abs=1e-9
         )
 
@@ -70,59 +57,61 @@ KINDS = {
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_member_crashes_in_backward_and_another_joins(members: Members, kind: str) -> None:
     script = replace(KINDS[kind], epochs=10, throttle=(9, 3))
-    a, b, crashed = members.start(script, script, replace(script, kill_at=2))
-    members.wait_until(lambda: 8 in a.steps)
-    (new,) = members.start(replace(script, seed=7))
+    a, b, crashed = start(members, script, script, replace(script, kill_at=2))
+    members.wait_until(lambda: 8 in steps_of(a))
+    (new,) = start(members, replace(script, seed=7))
     members.finish()
     check_training(a, b, new, epochs=10, exact=not script.norm)
-    assert list(a.steps) == list(b.steps) == [*range(len(a.steps))]
-    assert len(a.steps[2]["indices"]) == a.steps[2]["batch_size"] + b.steps[2]["batch_size"] < BATCH
-    assert new.steps[max(new.steps)]["members"] == 3
-    assert f"(pid {crashed.process.pid}) was lost at step" in a.log
-    assert f"(pid {new.process.pid}) joined at step" in a.log
+    assert list(steps_of(a)) == list(steps_of(b)) == [*range(len(steps_of(a)))]
+    assert (
+        len(steps_of(a)[2]["indices"]) == steps_of(a)[2]["batch_size"] + steps_of(b)[2]["batch_size"] < BATCH
+    )
+    assert steps_of(new)[max(steps_of(new))]["members"] == 3
+    assert f"(pid {crashed.pid}) was lost at step" in a.log
+    assert f"(pid {new.pid}) joined at step" in a.log
 
 
 def test_member_that_missed_the_result_of_a_step_fetches_it(members: Members) -> None:
     # Step 27 is the last step.
-    team = members.start(Script(), Script(miss_result_at=4), Script(miss_result_at=27))
+    team = start(members, Script(), Script(miss_result_at=4), Script(miss_result_at=27))
     members.finish()
     check_training(*team)
-    assert [len(member.steps) for member in team] == [28] * 3
+    assert [len(steps_of(member)) for member in team] == [28] * 3
     assert not any("has the state" in member.log for member in team)
 
 
 def test_members_with_different_seeds_start_from_the_same_state(members: Members) -> None:
-    team = members.start(Script(seed=1), Script(seed=2), Script(seed=3))
+    team = start(members, Script(seed=1), Script(seed=2), Script(seed=3))
     members.finish()
     check_training(*team, exact=False)
-    assert [member.steps[0]["members"] for member in team] == [3] * 3
+    assert [steps_of(member)[0]["members"] for member in team] == [3] * 3
 
 
 def test_faster_member_gets_a_larger_batch_and_peek_shows_it(members: Members, peer: PeerProcess) -> None:
-    fast, slow = members.start(Script(epochs=2, sample_s=0.01), Script(epochs=2, sample_s=0.07))
+    fast, slow = start(members, Script(epochs=2, sample_s=0.01), Script(epochs=2, sample_s=0.07))
     snapshot = peer.wait_for(lambda now: sum(row["share"] > 0 for row in now["teams"]) == 2, 60)
     members.finish()
     check_training(fast, slow, epochs=2)
-    assert fast.steps[9]["batch_size"] > 2 * slow.steps[9]["batch_size"]
+    assert steps_of(fast)[9]["batch_size"] > 2 * steps_of(slow)[9]["batch_size"]
     assert sum("samples per step" in line.plain for line in _jobs(Lenient.of(snapshot))) == 2
 
 
 @pytest.mark.parametrize("step", [3, 27])
 def test_diverged_parameters_are_repaired(members: Members, step: int) -> None:
-    a, b, outlier = members.start(Script(), Script(), Script(diverge_at=step))
+    a, b, outlier = start(members, Script(), Script(), Script(diverge_at=step))
     members.finish()
     check_training(a, b, exact=step == 27)
-    assert outlier.result == a.result
-    assert (f"(pid {outlier.process.pid}) differ from the team's at step 10" in a.log) == (step == 3)
+    assert outlier.value == a.value
+    assert (f"(pid {outlier.pid}) differ from the team's at step 10" in a.log) == (step == 3)
 
 
 @pytest.mark.soak
 def test_suspended_member_is_dropped_and_rejoins(members: Members) -> None:
-    a, b = members.start(*[Script(epochs=10, sample_s=0.004, throttle=(0, 2))] * 2)
-    members.wait_until(lambda: 1 in a.steps)
-    os.kill(b.process.pid, signal.SIGSTOP)
-    members.wait_until(lambda: sum(row["members"] == 1 for row in a.steps.values()) > 4)
-    os.kill(b.process.pid, signal.SIGCONT)
+    a, b = start(members, *[Script(epochs=10, sample_s=0.004, throttle=(0, 2))] * 2)
+    members.wait_until(lambda: 1 in steps_of(a))
+    os.kill(b.pid, signal.SIGSTOP)
+    members.wait_until(lambda: sum(row["members"] == 1 for row in steps_of(a).values()) > 4)
+    os.kill(b.pid, signal.SIGCONT)
     members.finish()
     check_training(a, b, epochs=10)
     assert "no heartbeat for 10 s" in a.log
@@ -131,46 +120,46 @@ def test_suspended_member_is_dropped_and_rejoins(members: Members) -> None:
 @pytest.mark.soak
 def test_alone_wait_blocks_after_a_crash_but_not_after_a_clean_exit(members: Members) -> None:
     waits = Script(team={"alone": "wait", "timeout": 5})
-    a, _ = members.start(waits, replace(waits, leave_at=3))
+    a, _ = start(members, waits, replace(waits, leave_at=3))
     members.finish()
     check_training(a)
-    b, _ = members.start(waits, replace(waits, kill_at=3))
+    b, _ = start(members, waits, replace(waits, kill_at=3))
     members.finish()
-    assert len(b.steps) <= 3
+    assert len(steps_of(b)) <= 3
     assert (
-        "No step completed within the timeout of 5 s. Waiting for more than half of the 2 members" in b.result
+        "No step completed within the timeout of 5 s. Waiting for more than half of the 2 members" in b.error
     )
 
 
 def test_member_with_a_different_setup_is_refused_without_affecting_the_team(members: Members) -> None:
-    (a,) = members.start(Script(epochs=10, throttle=(1, 2)))
-    members.wait_until(lambda: 2 in a.steps)
-    (outlier,) = members.start(Script(epochs=5))
-    members.wait_until(lambda: outlier.pipe.closed)
-    members.start(Script(epochs=10))
+    (a,) = start(members, Script(epochs=10, throttle=(1, 2)))
+    members.wait_until(lambda: 2 in steps_of(a))
+    (outlier,) = start(members, Script(epochs=5))
+    members.wait_until(lambda: outlier.has_exited)
+    start(members, Script(epochs=10))
     members.finish()
     check_training(a, epochs=10)
-    assert all(text in outlier.result for text in ("Mismatch", "epochs=10", "epochs=5", "--job"))
+    assert all(text in outlier.error for text in ("Mismatch", "epochs is 5 here, but 10 there", "--job"))
 
 
 def test_team_resumes_from_the_newest_checkpoint_after_all_members_crash(
     members: Members, tmp_path: Path
 ) -> None:
     old, new, bad = (Script(team={"checkpoint": frogzmq.Checkpoint(tmp_path / n, steps=4)}) for n in "abc")
-    _, last, _ = members.start(replace(old, kill_at=9), replace(new, kill_at=19), replace(bad, kill_at=9))
+    _, last, _ = start(members, replace(old, kill_at=9), replace(new, kill_at=19), replace(bad, kill_at=9))
     members.finish()
     for chunk in (tmp_path / "c" / "chunks").iterdir():
         chunk.write_bytes(b"torn")
-    (refused,) = members.start(bad)
+    (refused,) = start(members, bad)
     members.finish()
-    assert refused.result.startswith(f"IntegrityError: All checkpoints in {tmp_path / 'c'} are damaged.")
-    team = members.start(old, new, bad)
+    assert refused.error.startswith(f"IntegrityError: All checkpoints in {tmp_path / 'c'} are damaged.")
+    team = start(members, old, new, bad)
     members.finish()
-    assert {min(member.steps) for member in team} in ({12}, {16})  # 16 may not have reached the disk
-    check_training(*team, before=last.steps)
-    (done,) = members.start(bad)
+    assert {min(steps_of(member)) for member in team} in ({12}, {16})  # 16 may not have reached the disk
+    check_training(*team, before=steps_of(last))
+    (done,) = start(members, bad)
     members.finish()
-    assert (done.steps, done.result) == ({}, team[0].result)
+    assert (steps_of(done), done.value) == ({}, team[0].value)
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
@@ -179,13 +168,13 @@ def test_torch_distributed_checkpoints_can_be_imported_and_exported(members: Mem
     learner = Learner(Script())
     state = {"model": learner.model, "optimizer": learner.optimizer, "part3": learner.schedule}
     dcp.save(state, storage_writer=checkpoint.writer(), no_dist=True)
-    team = members.start(Script(seed=5, team={"checkpoint": checkpoint}), Script(seed=6))
+    team = start(members, Script(seed=5, team={"checkpoint": checkpoint}), Script(seed=6))
     members.finish()
     check_training(*team)
     dcp.load(
         {"model": learner.model, "scaler": learner.scaler}, storage_reader=checkpoint.reader(), no_dist=True
     )
-    assert (learner.flat_state(), learner.scaler.get_scale()) == (team[0].result, 16.0)
+    assert (learner.flat_state(), learner.scaler.get_scale()) == (team[0].value, 16.0)
 
 
 # ------------------------------------------------------------------------------ low-bandwidth training
@@ -199,12 +188,12 @@ def loss_of(flat_state: list[float], script: Script) -> float:
 
 def test_4_bit_gradients_survive_a_crash_and_stay_close_to_exact_training(members: Members) -> None:
     script = Script(bits=4)
-    a, b, _ = members.start(script, script, replace(script, kill_at=2))
+    a, b, _ = start(members, script, script, replace(script, kill_at=2))
     members.finish()
     check_training(a, b, exact=False)
-    exact = single_process_result([row["indices"] for row in a.steps.values()])
-    assert a.result != pytest.approx(exact, abs=1e-6)
-    assert loss_of(a.result, script) == pytest.approx(loss_of(exact, script), rel=0.01)
+    exact = single_process_result([row["indices"] for row in steps_of(a).values()])
+    assert a.value != pytest.approx(exact, abs=1e-6)
+    assert loss_of(a.value, script) == pytest.approx(loss_of(exact, script), rel=0.01)
 
 
 DILOCO = Script(epochs=24, sample_s=0.001, diloco={"every": 6, "fragments": 3, "bits": 4})
@@ -218,27 +207,33 @@ def test_diloco_continues_while_one_member_crashes_and_another_joins(
     members: Members, options: dict[str, Any]
 ) -> None:
     script = replace(DILOCO, throttle=(16, 3), **options)
-    a, b, crashed = members.start(script, script, replace(script, kill_at=15))
-    members.wait_until(lambda: crashed.pipe.closed)
-    (new,) = members.start(replace(script, seed=7))
+    a, b, crashed = start(members, script, script, replace(script, kill_at=15))
+    members.wait_until(lambda: crashed.has_exited)
+    (new,) = start(members, replace(script, seed=7))
     members.finish()
-    assert a.result == b.result == new.result
-    assert loss_of(a.result, script) < loss_of(Learner(script).flat_state(), script)
-    survivor_steps = a.steps | b.steps | new.steps
-    assert len(survivor_steps) == len(a.steps) + len(b.steps) + len(new.steps) > len(a.steps) + len(b.steps)
-    trained = [(row["epoch"], i) for row in (crashed.steps | survivor_steps).values() for i in row["indices"]]
+    assert a.value == b.value == new.value
+    assert loss_of(a.value, script) < loss_of(Learner(script).flat_state(), script)
+    survivor_steps = steps_of(a) | steps_of(b) | steps_of(new)
+    assert (
+        len(survivor_steps)
+        == len(steps_of(a)) + len(steps_of(b)) + len(steps_of(new))
+        > len(steps_of(a)) + len(steps_of(b))
+    )
+    trained = [
+        (row["epoch"], i) for row in (steps_of(crashed) | survivor_steps).values() for i in row["indices"]
+    ]
     assert sorted(trained) == [(epoch, i) for epoch in range(script.epochs) for i in range(SAMPLES)]
 
 
 def test_slow_diloco_member_contributes_without_delaying_the_others(members: Members) -> None:
     script = replace(DILOCO, epochs=20, sample_s=0.002, diloco={"every": 20, "fragments": 4})
-    fast, slow = members.start(script, replace(script, sample_s=0.02))
+    fast, slow = start(members, script, replace(script, sample_s=0.02))
     members.finish()
-    assert fast.result == slow.result
-    assert len(fast.steps) > 3 * len(slow.steps)
-    rows = list(fast.steps.values())
+    assert fast.value == slow.value
+    assert len(steps_of(fast)) > 3 * len(steps_of(slow))
+    rows = list(steps_of(fast).values())
     assert all(
-        inner_step <= row["step"] <= inner_step + len(slow.steps) for inner_step, row in enumerate(rows)
+        inner_step <= row["step"] <= inner_step + len(steps_of(slow)) for inner_step, row in enumerate(rows)
     )
     assert rows[80]["waited_s"] - rows[0]["waited_s"] < 5  # Synchronous training would wait 23 s.
     assert any(
@@ -251,23 +246,23 @@ def test_slow_diloco_member_contributes_without_delaying_the_others(members: Mem
 def test_diloco_resumes_from_its_checkpoint(members: Members, tmp_path: Path) -> None:
     script = replace(DILOCO, epochs=3, norm=True, team={"checkpoint": tmp_path})
     for each in (script, replace(script, seed=1), replace(script, epochs=5)):
-        members.start(each)
+        start(members, each)
         members.finish()
     first, resumed, longer = members.all
-    assert (list(first.steps), list(resumed.steps), list(longer.steps)) == (
+    assert (list(steps_of(first)), list(steps_of(resumed)), list(steps_of(longer))) == (
         [*range(21)],
         [],
         [*range(21, 35)],
     )
-    assert first.result == resumed.result != longer.result
+    assert first.value == resumed.value != longer.value
 
 
 def test_diloco_refuses_different_settings_and_lets_a_member_leave(members: Members) -> None:
     script = replace(DILOCO, epochs=4, throttle=(4, 3))
-    stays, leaves = members.start(script, replace(script, leave_at=3))
-    members.wait_until(lambda: leaves.pipe.closed)
-    (outlier,) = members.start(replace(script, diloco={"every": 7}))
+    stays, leaves = start(members, script, replace(script, leave_at=3))
+    members.wait_until(lambda: leaves.has_exited)
+    (outlier,) = start(members, replace(script, diloco={"every": 7}))
     members.finish()
-    assert outlier.result.startswith("Mismatch")
-    assert len(stays.steps | leaves.steps) == 28
-    assert f"(pid {leaves.process.pid}) left" in stays.log
+    assert outlier.error.startswith("Mismatch")
+    assert len(steps_of(stays) | steps_of(leaves)) == 28
+    assert f"(pid {leaves.pid}) left" in stays.log
