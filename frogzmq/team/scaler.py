@@ -16,8 +16,13 @@ def find_enabled_scaler(objects: Iterable[Any]) -> GradScaler | None:
 
 
 def script_uses_a_scaler() -> bool:
-    """Return whether the process has an enabled scaler, even one that was not passed to the team. Slow."""
-    return find_enabled_scaler(gc.get_objects()) is not None
+    """Return whether any scaler has scaled a loss, even one that was not passed to the team. Slow."""
+    return bool(_scalers_in_use())
+
+
+def _scalers_in_use() -> list[GradScaler]:
+    scalers = (each for each in gc.get_objects() if issubclass(type(each), GradScaler))
+    return [scaler for scaler in scalers if getattr(scaler, "_scale", None) is not None]
 
 
 def scaled_and_unscaled(loss: Tensor, scaler: GradScaler | None) -> tuple[Tensor, Tensor]:
