@@ -29,7 +29,7 @@ from frogzmq.team.metrics import MetricLog, heartbeat_means, means
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, seniority
 from frogzmq.team.protocol.setups import make_setup
-from frogzmq.team.scaler import find_enabled_scaler, scaled_and_unscaled
+from frogzmq.team.scaler import LossScaling, find_enabled_scaler
 from frogzmq.team.schedule import Spans
 from frogzmq.team.signals import SignalGuard
 from frogzmq.team.state.shared import SharedState
@@ -90,6 +90,7 @@ class TrainingLoop(ABC):
         self._model = model = plan.state.model
         self._devices = {each.device for each in model.parameters() if not each.is_cpu}
         self._scaler = find_enabled_scaler(plan.state.parts.values())
+        self._loss_scaling = LossScaling(self._scaler)
         has_batch_norm = any(isinstance(layer, _BatchNorm) for layer in model.modules())
         self._min_batch_size = min(plan.batch_size, 2 if has_batch_norm else 1)
         self._metrics = MetricLog()
@@ -300,7 +301,7 @@ class TrainingLoop(ABC):
         """Implement ``Team.backward``."""
         self._check_backward_allowed()
         accumulator = self._accumulator
-        scaled, unscaled = scaled_and_unscaled(loss, self._scaler)
+        scaled, unscaled = self._loss_scaling.scaled_and_unscaled(loss)
         factor = self._start_pass(weight)
         accumulator.add_loss(unscaled)
         if factor:  # with a weight of 0, the mean loss is usually NaN

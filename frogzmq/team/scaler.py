@@ -6,6 +6,7 @@ import gc
 from collections.abc import Iterable
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
@@ -25,13 +26,30 @@ def _scalers_in_use() -> list[GradScaler]:
     return [scaler for scaler in scalers if getattr(scaler, "_scale", None) is not None]
 
 
-def scaled_and_unscaled(loss: Tensor, scaler: GradScaler | None) -> tuple[Tensor, Tensor]:
-    """Return the loss with and without the scaler's factor, whether or not the script has applied it."""
-    if scaler is None:
-        return loss, loss
-    factor = (
-        getattr(loss.grad_fn, "_saved_other", None) if type(loss.grad_fn).__name__ == "MulBackward0" else None
-    )
-    if isinstance(factor, Tensor) and factor.numel() == 1 and factor.item() == scaler.get_scale():
-        return loss, loss.detach() / scaler.get_scale()
-    return scaler.scale(loss), loss
+class LossScaling:
+    """Recognizes a loss that the script has scaled, and scales any other with the team's scaler.
+
+    The script may use a scaler that the team was not given, as it must with DiLoCo. That scaler is searched
+    for once, and only to report the unscaled loss.
+    """
+
+    def __init__(self, scaler: GradScaler | None) -> None:
+        self._scaler = scaler
+        self._known = None if scaler is None else [scaler]
+
+    def scaled_and_unscaled(self, loss: Tensor) -> tuple[Tensor, Tensor]:
+        factor = _last_factor(loss)
+        if factor is not None:
+            if self._known is None:
+                self._known = _scalers_in_use()
+            if any(factor.item() == scaler.get_scale() for scaler in self._known):
+                return loss, loss.detach() / factor
+        return (loss if self._scaler is None else self._scaler.scale(loss)), loss
+
+
+def _last_factor(loss: Tensor) -> Tensor | None:
+    """Return the last factor of ``loss`` if it is a float32 scalar, which a Python number is not."""
+    node: Any = loss.grad_fn
+    factor = node._saved_other if type(node).__name__ == "MulBackward0" else None
+    is_scale = isinstance(factor, Tensor) and factor.numel() == 1 and factor.dtype == torch.float32
+    return factor if is_scale else None
