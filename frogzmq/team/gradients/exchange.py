@@ -19,8 +19,9 @@ from torch import Tensor
 
 from frogzmq.algorithms.all_reduce import GroupTransport, QuantizedAllReduce
 from frogzmq.algorithms.buffers import share_buffers
+from frogzmq.algorithms.diloco.non_finite import became_non_finite
 from frogzmq.algorithms.quantize import decode_into
-from frogzmq.backend.tensors import Bytes, as_bytes, dtype_name
+from frogzmq.backend.tensors import Bytes, as_bytes, dtype_name, host_copy
 from frogzmq.client.group import GroupHandle, OpHandle, Series
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.team.gather import ReportGatherer
@@ -136,6 +137,8 @@ class GradientExchange:
             own = replica.buffers() if intact else replica.saved_buffers
             buffers = share_buffers(self._group, own, root, self._post)
         self._wait()
+        if not self._excludes_non_finite:
+            buffers = self._keep_finite(buffers)
         if weight and weight != self._estimate:
             for flat in self._buckets.values():
                 flat.mul_(self._estimate / weight)
@@ -146,6 +149,15 @@ class GradientExchange:
             used |= int(report.used, 16)
         gradients = {name: self._gradients[name] for n, name in enumerate(replica.trainable) if used >> n & 1}
         return Exchanged(gradients, buffers, reports, weight)
+
+    def _keep_finite(self, buffers: dict[str, Tensor]) -> dict[str, Tensor]:
+        """A scaler skips a step that overflowed, but would not undo its batch normalization statistics."""
+        saved = self._replica.saved_buffers
+        for name, buffer in buffers.items():
+            is_suspect = buffer.is_floating_point() and not _is_finite(buffer.float())
+            if is_suspect and became_non_finite(buffer, host_copy(saved[name])):
+                return {each: host_copy(value) for each, value in saved.items()}
+        return buffers
 
     def _report(self, fields: dict[str, Any]) -> StepReport:
         gradients = [self._replica.parameters[name].grad for name in self._replica.trainable]
