@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from itertools import islice
 
 from torch import Tensor, nn
 
@@ -41,34 +42,47 @@ class Accumulator:
         self.in_part = False
         self.is_complete = False
         self.part: Spans = []
+        self._ended_parts: Spans = []
         self._part_passes = 0
         self._pass_weight = 0.0
         self._has_explicit_weights = False
         self._loss_sum: Tensor | float | None = None
-        self._first_gradient: tuple[nn.Parameter, Tensor] | None = None
+        self._watched: list[tuple[nn.Parameter, Tensor, int]] = []  # with their gradients and versions
 
     def start_part(self, spans: Spans) -> None:
         self.part = spans
         self.in_part = True
         self._part_passes = 0
-        if self.passes and self._first_gradient is None:
-            pairs = ((each, each.grad) for each in self._model.parameters() if each.grad is not None)
-            self._first_gradient = next(pairs, None) if self.weight else None
+        self._check_not_cleared()
         # A plain backward() cannot be scaled, so the sum so far is converted to the unit of the new part.
         if self.unit and not self._has_explicit_weights and self.unit != count(spans):
             scale_gradients(self._model, self.unit / count(spans))
             self.unit = count(spans)
+            self._watch_gradients()
 
     def end_part(self) -> None:
         self.in_part = False
-        if not self._part_passes:
+        self._ended_parts = union(self._ended_parts + self.part)
+        if self.in_pass:
+            self._discard()
+        elif not self._part_passes:
             self.skipped = union(self.skipped + self.part)
+
+    def _discard(self) -> None:
+        """Skip all parts so far. A backward pass that raised has added to only some of the gradients."""
+        self._model.zero_grad()
+        self.skipped = self._ended_parts
+        self.in_pass = False
+        self.weight = 0.0
+        self._loss_sum = None if self._loss_sum is None else 0.0
+        self._watched = []
 
     def start_pass(self, weight: float | None) -> float:
         """Record a backward pass, and return the factor for its loss. The default weight is the samples."""
         if self.passes and self._has_explicit_weights != (weight is not None):
             raise ConfigError("Pass weight= to team.backward() for all micro-batches of a step, or for none.")
-        self._check_not_cleared()
+        if not self._part_passes:
+            self._check_not_cleared()
         samples = count(self.part)
         self._has_explicit_weights = weight is not None
         self.passes += 1
@@ -87,13 +101,30 @@ class Accumulator:
         self._pass_weight = weight
         return weight / self.unit if weight else 0.0
 
+    def end_pass(self) -> None:
+        self.in_pass = False
+        if count(self.part) < self._samples:
+            self._watch_gradients()
+
+    def _watch_gradients(self) -> None:
+        """Remember two gradients that one autograd thread computes."""
+        pairs = list(
+            islice(((each, each.grad) for each in self._model.parameters() if each.grad is not None), 2)
+        )
+        self._watched = [
+            (each, grad, grad._version) for each, grad in pairs if each.device == pairs[0][0].device
+        ]
+
     def _check_not_cleared(self) -> None:
-        if self._first_gradient is None:
-            return
-        parameter, gradient = self._first_gradient
-        if parameter.grad is not gradient and not gradient.requires_grad:
+        # A plain backward() is noticed only after it has added to one gradient, so both must have changed.
+        changed = [
+            parameter.grad is not gradient or gradient._version != version
+            for parameter, gradient, version in self._watched
+        ]
+        was_removed = any(parameter.grad is None for parameter, _, _ in self._watched)
+        if was_removed or changed == [True, True]:
             raise ConfigError(
-                "The gradients were cleared between two micro-batches. Call optimizer.zero_grad() once per "
+                "The gradients were changed or cleared between two micro-batches. Call optimizer.zero_grad() once per "
                 "step, outside the loop over micro-batches."
             )
 

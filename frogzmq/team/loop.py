@@ -341,7 +341,7 @@ class TrainingLoop(ABC):
 
     def _end_pass(self) -> None:
         if self._accumulator.in_pass:
-            self._accumulator.in_pass = False
+            self._accumulator.end_pass()
             if self._is_final_pass:
                 self._complete_gradient()
 

@@ -117,6 +117,9 @@ class GradientExchange:
     def finish(self, gatherer: ReportGatherer, fields: dict[str, Any]) -> Exchanged:
         """Send the remaining buckets and a ``StepReport`` with these fields, and wait for the result."""
         replica = self._replica
+        if self._unit and not fields["weight"]:  # the backward pass failed after the exchange had begun
+            self._unit = self._factor = 0.0
+            self._must_resend = True
         self._send_remaining_buckets()
         root = self._shares.index(max(self._shares))
         buffers = share_buffers(self._group, replica.buffers(), root, self._post)

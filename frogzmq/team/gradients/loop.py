@@ -192,7 +192,7 @@ class GradientLoop(TrainingLoop):
             )
 
     def _skip_step(self) -> None:
-        if self._accumulator.passes and not self.plan.micro_batch_size:
+        if self._accumulator.passes and not (self._accumulator.in_pass or self.plan.micro_batch_size):
             raise ConfigError(
                 f"Step {self.step} had no backward() call outside no_sync(), but a Team needs one for each "
                 f"batch. {ACCUMULATION_ADVICE}"
