@@ -96,6 +96,7 @@ class TrainingLoop(ABC):
         self._metrics = MetricLog()
         self._accumulator = Accumulator(model, 0, 1.0)
         self._is_last_part = True
+        self._in_team_backward = False
         self._warns_about_padding = True
         self._batch: Any = None  # the current batch, until it has been checked for padding
         self._member: TeamMember | None = None
@@ -305,7 +306,11 @@ class TrainingLoop(ABC):
         factor = self._start_pass(weight)
         accumulator.add_loss(unscaled)
         if factor:  # with a weight of 0, the mean loss is usually NaN
-            torch.autograd.backward(scaled if factor == 1 else scaled * factor)
+            self._in_team_backward = True
+            try:
+                torch.autograd.backward(scaled if factor == 1 else scaled * factor)
+            finally:
+                self._in_team_backward = False
         self._end_pass()
 
     def _check_backward_allowed(self) -> None:
@@ -340,7 +345,8 @@ class TrainingLoop(ABC):
         return self.syncs and self._is_last_part
 
     def _end_pass(self) -> None:
-        if self._accumulator.in_pass:
+        # team.backward() ends its own pass, because Ctrl-C cannot interrupt a wait in a device thread.
+        if self._accumulator.in_pass and not self._in_team_backward:
             self._accumulator.end_pass()
             if self._is_final_pass:
                 self._complete_gradient()
