@@ -79,6 +79,7 @@ class OuterState:
             self.restore_pending = True
             for fragment in self.fragments:
                 fragment.complete(Update.REPLACE)
+            self.lock.notify_all()  # the next exchange waits for an idle training thread to do this
 
     # ------------------------------------------------------------------------- training thread
     def copy_buffers(self) -> dict[str, Tensor]:
