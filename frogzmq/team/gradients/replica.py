@@ -43,6 +43,7 @@ class Replica:
         self._cuda_devices = {each.device for each in self.parameters.values() if each.is_cuda}
         self._has_result = False  # no backward pass has run since the last result was applied
         self._leftover_hook: Any = None
+        self._nan_guards: list[Any] = []
         self.refresh()
         self.save_buffers()
 
@@ -104,6 +105,7 @@ class Replica:
     def close(self) -> None:
         if self._leftover_hook is not None:
             self._leftover_hook.remove()
+        self._remove_nan_guards()
 
     def synchronize(self) -> None:
         """Wait for the GPUs to finish their work, so that it can be timed."""
@@ -113,6 +115,7 @@ class Replica:
     def apply(self, gradients: dict[str, Tensor], buffers: dict[str, Tensor]) -> None:
         """Apply a step's result. A parameter that no member used gets no gradient, as in a single process."""
         self._has_result = True
+        self._remove_nan_guards()
         with torch.no_grad():
             for name, parameter in self.parameters.items():
                 if name not in gradients:
@@ -125,8 +128,18 @@ class Replica:
                 buffer.copy_(buffers[name])
 
     def fill_gradients_with_nan(self) -> None:
+        """Make a scaler skip this step. If an optimizer runs anyway, it finds no gradients."""
         for name in self.trainable:
             self.parameters[name].grad = torch.full_like(self.parameters[name], torch.nan)
+        self._nan_guards += [
+            part.register_step_pre_hook(lambda optimizer, *_: optimizer.zero_grad())
+            for part in self._state.parts.values()
+            if isinstance(part, torch.optim.Optimizer)
+        ]
+
+    def _remove_nan_guards(self) -> None:
+        while self._nan_guards:
+            self._nan_guards.pop().remove()
 
     def probe(self) -> list[float]:
         """Return a few values of the parameters, by which members check that they still agree."""
