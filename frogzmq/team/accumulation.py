@@ -124,8 +124,8 @@ class Accumulator:
         was_removed = any(parameter.grad is None for parameter, _, _ in self._watched)
         if was_removed or changed == [True, True]:
             raise ConfigError(
-                "The gradients were changed or cleared between two micro-batches. Call optimizer.zero_grad() once per "
-                "step, outside the loop over micro-batches."
+                "The gradients were changed or cleared between two micro-batches. Call optimizer.zero_grad() "
+                "once per step, outside the loop over micro-batches."
             )
 
     def add_loss(self, loss: Tensor) -> None:

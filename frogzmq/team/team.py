@@ -546,8 +546,7 @@ class Team:
 
     @property
     def size(self) -> int:
-        """The current number of members. A member that is catching up counts itself, but the others do "
-        "not."""
+        """The current number of members. A member that is catching up is counted only by itself."""
         return self._running.rank_and_size()[1]
 
     @property

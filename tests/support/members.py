@@ -128,7 +128,7 @@ class Members:
     ) -> list[Member]:
         """Start one member for each function or ``partial`` of a function.
 
-        Each waits until it has seen ``others`` processes in its job. By default, these are all that are running.
+        Each waits until it has seen ``others`` processes in its job. The default is all running ones.
         ``prefix`` wraps the command, for example in ``ip netns exec``.
         """
         if others is None:

@@ -201,7 +201,7 @@ def make_exchange(kind: str, model: nn.Module) -> Any:
 
 
 def stop_once_joined(team: frogzmq.Team, size: int, shared_steps: list[int]) -> None:
-    """Call this after each step, with the same list. It ends the run after a few steps with ``size`` members."""
+    """End the run after a few steps with ``size`` members. Call it after each step, with the same list."""
     if len(team.local_batch_sizes) < size:
         time.sleep(0.02)  # leaves the processors to the member that is starting
         return

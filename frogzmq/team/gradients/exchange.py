@@ -63,8 +63,7 @@ class Exchanged(NamedTuple):
 
 
 def _is_finite(tensor: Tensor) -> bool:
-    """A sum is several times faster than ``isfinite``. It overflows only for values that would ruin a "
-    "model."""
+    """A sum is much faster than ``isfinite``, and overflows only for values that would ruin a model."""
     return math.isfinite(tensor.sum(dtype=torch.float32 if tensor.dtype == torch.float16 else None).item())
 
 
