@@ -1,0 +1,154 @@
+"""NaN and infinity from one member, or from all of them, reach neither the model nor its checkpoint."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from support.members import Member, Members, note
+from support.teams import make_exchange
+from torch import nn
+
+from frogzmq import Checkpoint, Team
+from frogzmq.team.gradients.loop import GradientLoop
+from frogzmq.team.gradients.replica import diverged_ranks
+
+pytestmark = pytest.mark.torch
+ROWS = torch.randn(96, 3, generator=torch.Generator().manual_seed(0))
+
+
+def make_model(norm: bool) -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4) if norm else nn.Identity(), nn.Linear(4, 1))
+
+
+def flat(tensors: Any) -> list[float]:
+    return [value for tensor in tensors for value in tensor.flatten().tolist()]
+
+
+def train(
+    kind: str, speed: float, bad_steps: set[int], norm: bool = True, scaled: bool = False
+) -> list[float]:
+    """``bad_steps`` counts this member's own batches."""
+    GradientLoop._speed = property(lambda _: float(speed))
+    model = make_model(norm)
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    scaler = torch.amp.GradScaler("cpu", init_scale=64.0, enabled=scaled)
+    team = Team(model, optimizer, *[scaler] * scaled, exchange=make_exchange(kind, model))
+    for number, x in enumerate(team.batches(ROWS, 12, epochs=4 if kind == "diloco" else 1)):
+        before = flat(model.state_dict().values())
+        team.backward(model(x * math.nan if number in bad_steps else x).square().mean())
+        gradient = flat(each.grad for each in model.parameters() if each.grad is not None)
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+        row = {"before": before, "after": flat(model.state_dict().values()), "gradient": gradient}
+        row |= {"own": team.indices, "used": team.global_indices, "skipped": team.skipped_indices}
+        note(row | {"loss": team.loss, "scale": scaler.get_scale()})
+    return flat(model.state_dict().values())
+
+
+def column(member: Member, name: str) -> list[Any]:
+    return [row[name] for row in member.notes]
+
+
+def is_finite(values: list[float]) -> bool:
+    return all(map(math.isfinite, values))
+
+
+@pytest.mark.parametrize(("kind", "norm"), [("exact", False), ("exact", True), ("quantized", True)])
+def test_a_non_finite_gradient_is_left_out_and_named(members: Members, kind: str, norm: bool) -> None:
+    # The faster member's buffers are those that the team normally uses. In step 5, both members fail.
+    fast, slow = members.start(partial(train, kind, 2, {2, 5}, norm), partial(train, kind, 1, {3, 5}, norm))
+    members.finish()
+    assert column(fast, "after") == column(slow, "after")
+    assert is_finite(fast.value)
+    for step, bad, good in ((2, fast, slow), (3, slow, fast)):
+        row = good.notes[step]
+        assert (row["used"], row["skipped"]) == (row["own"], bad.notes[step]["own"])
+        assert (
+            f"(pid {bad.pid}) in step {step} contained NaN or infinity and was left out. Its samples had the "
+            f"dataset indices {', '.join(map(str, row['skipped']))}."
+        ) in good.log
+        model = make_model(norm)
+        values = iter(row["before"])
+        for tensor in model.state_dict().values():
+            tensor.view(-1).copy_(torch.tensor([next(values) for _ in range(tensor.numel())]))
+        loss = model(ROWS[row["used"]]).square().mean()
+        expected = flat(torch.autograd.grad(loss, list(model.parameters())))
+        assert row["gradient"] == pytest.approx(expected, abs=1e-5 if kind == "exact" else 0.03)
+        assert row["loss"] == pytest.approx(loss.item())
+    row = fast.notes[5]
+    assert (row["used"], len(row["skipped"]), row["after"]) == ([], 12, row["before"])
+    assert math.isnan(row["loss"])
+
+
+@pytest.mark.parametrize("kind", ["exact", "quantized"])
+def test_with_a_scaler_all_members_back_off_together(members: Members, kind: str) -> None:
+    scripts = (partial(train, kind, speed, bad, scaled=True) for speed, bad in ((2, {2, 5}), (1, {3, 5})))
+    fast, slow = members.start(*scripts)
+    members.finish()
+    assert column(fast, "scale") == column(slow, "scale") == [64, 64, 32, 16, 16, 8, 8, 8]
+    assert is_finite(fast.value)
+    assert column(fast, "after") == column(slow, "after")
+
+
+def test_a_diloco_member_with_non_finite_parameters_is_reset(members: Members) -> None:
+    good, bad = members.start(partial(train, "diloco", 1, set()), partial(train, "diloco", 1, {1}))
+    members.finish()
+    assert good.value == bad.value
+    assert is_finite(good.value)
+    assert all(map(is_finite, column(good, "after")))
+    assert f"(pid {bad.pid}), contained NaN or infinity" in bad.log
+    assert ", ".join(map(str, bad.notes[1]["own"])) in bad.log
+
+
+@pytest.mark.usefixtures("in_process")
+@pytest.mark.parametrize("is_used", [False, True])
+def test_a_scaler_that_the_team_was_not_given(is_used: bool) -> None:
+    model = make_model(norm=False)
+    optimizer = torch.optim.SGD(model.parameters())
+    scaler = torch.amp.GradScaler("cpu", init_scale=64.0)
+    scaler.scale(torch.ones(()))  # as in an earlier notebook cell
+    team = Team(model, optimizer)
+    for x in team.batches(ROWS, 48):
+        loss = model(x * math.nan if team.step == 0 else x).mean()
+        if is_used:
+            team.backward(scaler.scale(loss))
+            scaler.step(optimizer)
+            scaler.update()
+        else:
+            team.backward(loss)
+            optimizer.step()
+        optimizer.zero_grad()
+    assert is_finite(flat(model.parameters()))
+    assert (scaler.get_scale(), team.loss) == (32 if is_used else 64, pytest.approx(loss.item()))
+
+
+@pytest.mark.usefixtures("in_process")
+def test_a_diverged_run_keeps_its_finite_checkpoint(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    model = make_model(norm=False)
+    optimizer = torch.optim.SGD(model.parameters())
+    checkpoint = Checkpoint(tmp_path, steps=1)
+    team = Team(model, optimizer, checkpoint=checkpoint)
+    for x in team.batches(ROWS, 12):
+        checkpoint.wait()
+        team.backward(model(x).mean())
+        optimizer.step()
+        optimizer.zero_grad()
+        if team.step == 3:
+            model[0].bias.data.fill_(math.inf)
+    saved = Checkpoint(tmp_path).load()
+    assert saved.position.step == 3
+    assert is_finite(flat(saved.value["model"].values()))
+    assert "no checkpoint of the last steps" in caplog.messages[-1]
+
+
+def test_divergence_is_attributed_to_the_minority_the_newer_member_or_nan() -> None:
+    assert diverged_ranks([[2.0], [1.0], [1.000001]]) == [0]
+    assert diverged_ranks([[2.0], [1.0]]) == [1]
+    assert diverged_ranks([[math.nan], [1.0]]) == [0]
