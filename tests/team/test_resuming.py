@@ -1,0 +1,262 @@
+"""Resuming a team from its checkpoint: changed settings, added groups, old formats, and failing disks."""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import shutil
+import stat
+import subprocess
+import threading
+import time
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from support import commands
+from support.members import Members, note
+from support.teams import ENDLESS, EXCHANGES, make_exchange, steps_of, stop_once_joined
+from torch import nn
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+
+from frogzmq import Checkpoint, Team
+from frogzmq.diloco import DiLoCo
+
+pytestmark = [
+    pytest.mark.torch,
+    pytest.mark.usefixtures("in_process"),
+    pytest.mark.filterwarnings("ignore:torch.distributed is"),
+]
+ROWS = torch.randn(8, 2, generator=torch.Generator().manual_seed(0))
+
+
+def make_model() -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 1))
+
+
+def take_step(team: Team, optimizer: Any, x: torch.Tensor) -> None:
+    team.backward(team.model(x).square().mean())
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def flat(model: nn.Module) -> list[float]:
+    return nn.utils.parameters_to_vector(model.parameters()).tolist()
+
+
+# ------------------------------------------------------------------------------ changed settings
+def scheduled_rates(directory: Path, steps: int, lr: float, length: int, **options: Any) -> dict[int, float]:
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr, momentum=0.9)
+    cosine = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, length)
+    team = Team(model, optimizer, scheduler=cosine, checkpoint=directory, **options)
+    rates = {}
+    for x in team.batches(ROWS, 2, steps=steps):
+        rates[team.step] = optimizer.param_groups[0]["lr"]
+        take_step(team, optimizer, x)
+        cosine.step()
+    return rates
+
+
+def cosine_rates(steps: range, lr: float, length: int) -> Any:
+    return pytest.approx({step: lr * (1 + math.cos(math.pi * step / length)) / 2 for step in steps})
+
+
+def test_changed_settings_cause_a_warning_or_are_applied(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    scheduled_rates(tmp_path, 2, 0.1, 10)
+    origin = Checkpoint(tmp_path).load().position.origin
+    assert scheduled_rates(tmp_path, 4, 0.1, 10) == cosine_rates(range(2, 4), 0.1, 10)
+    assert "in the script" not in caplog.text
+
+    assert scheduled_rates(tmp_path, 6, 0.02, 20) == cosine_rates(range(4, 6), 0.1, 10)
+    assert "lr is 0.02 in the script, but 0.1 in the checkpoint" in caplog.text
+    assert "scheduler.T_max is 20 in the script, but 10 in the checkpoint" in caplog.text
+
+    assert scheduled_rates(tmp_path, 8, 0.02, 20, resume_settings="script") == cosine_rates(
+        range(6, 8), 0.02, 20
+    )
+    caplog.clear()
+    assert scheduled_rates(tmp_path, 10, 0.02, 20) == cosine_rates(range(8, 10), 0.02, 20)
+    assert "in the script" not in caplog.text
+    assert Checkpoint(tmp_path).load().position.origin == origin
+
+
+def test_fixed_length_scheduler_keeps_its_last_rate_for_extra_steps() -> None:
+    model = nn.Linear(2, 1)
+    rates = []
+    optimizer = torch.optim.SGD(model.parameters())
+    cycle = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=5)
+    for x in Team(model, optimizer, cycle).batches(ROWS, 3, steps=8):
+        model(x).mean().backward()
+        rates.append(optimizer.param_groups[0]["lr"])
+        optimizer.step()
+        optimizer.zero_grad()
+        cycle.step()
+    assert rates[4:] == pytest.approx([0.1 / 25 / 1e4] * 4)
+
+
+# ------------------------------------------------------------------------------ added parameter groups
+def unfreeze_in_step_2(steps: int, size: int = 0, **options: Any) -> tuple[list[float], list[float]]:
+    model = make_model()
+    model[0].requires_grad_(False)
+    optimizer = torch.optim.Adam(model[1].parameters(), 0.01)
+    team = Team(model, optimizer, **options)
+    shared_steps: list[int] = []
+    for x in team.batches(ROWS, 4, steps=steps):
+        if team.step == 2:
+            optimizer.add_param_group({"params": model[0].requires_grad_().parameters(), "lr": 0.003})
+        take_step(team, optimizer, x)
+        if size:
+            note((team.step, flat(model)))
+            stop_once_joined(team, size, shared_steps)
+    return flat(model), [group["lr"] for group in optimizer.param_groups]
+
+
+@pytest.mark.parametrize("interrupted_at", [2, 3])
+def test_added_groups_are_restored_on_resume(tmp_path: Path, interrupted_at: int) -> None:
+    unfreeze_in_step_2(interrupted_at, checkpoint=tmp_path)
+    assert unfreeze_in_step_2(6, checkpoint=tmp_path) == unfreeze_in_step_2(6)
+
+
+def test_added_groups_are_restored_for_a_joining_member(members: Members) -> None:
+    script = partial(unfreeze_in_step_2, ENDLESS, 2)
+    (first,) = members.start(script)
+    members.wait_until(lambda: 4 in steps_of(first))
+    (late,) = members.start(script)
+    members.finish()
+    assert late.value == first.value
+    assert late.value[1] == [0.01, 0.003]
+    assert list(steps_of(late).items())[-3:] == list(steps_of(first).items())[-3:]
+
+
+# ------------------------------------------------------------------------------ other formats
+def continue_format_1(directory: Path, diloco: bool, steps: int) -> tuple[list[int], list[float]]:
+    model = nn.Linear(2, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+    team = Team(model, optimizer, checkpoint=directory, exchange=DiLoCo(model, every=2) if diloco else None)
+    seen = []
+    for x in team.batches(ROWS, batch=2, steps=steps):
+        seen.append(team.step)
+        take_step(team, optimizer, x)
+    return seen, flat(model)
+
+
+@pytest.mark.parametrize("name", ["checkpoint-format-1", "checkpoint-format-1-diloco"])
+def test_a_format_1_run_continues_and_keeps_its_identity(tmp_path: Path, members: Members, name: str) -> None:
+    new, old = (shutil.copytree(Path(__file__).parent / name, tmp_path / each) for each in ("new", "old"))
+    diloco = name.endswith("diloco")
+    saved = Checkpoint(old).load()
+    weights = [value for tensor in saved.value["model"].values() for value in tensor.flatten().tolist()]
+    assert continue_format_1(new, diloco, 4) == ([], weights)
+    assert continue_format_1(new, diloco, 8)[0] == [4, 5, 6, 7]
+    a, b = members.start(*(partial(continue_format_1, each, diloco, 12) for each in (old, new)))
+    members.finish()
+    assert a.value[1] == b.value[1]
+    assert min(a.value[0] + b.value[0]) == 8
+    assert Checkpoint(old).load().position.origin == saved.position.origin
+
+
+def test_torchs_get_state_dict_recipe_restores_the_optimizer(tmp_path: Path) -> None:
+    def build() -> tuple[nn.Module, Any]:
+        model = make_model()
+        groups = [{"params": model[1].parameters()}, {"params": model[0].parameters(), "weight_decay": 0.5}]
+        return model, torch.optim.AdamW(groups, 0.01)
+
+    model, optimizer = build()
+    team = Team(model, optimizer, checkpoint=tmp_path)
+    for x in team.batches(ROWS, 2):
+        take_step(team, optimizer, x)
+    new_model, new_optimizer = build()
+    model_state, optimizer_state = get_state_dict(new_model, new_optimizer)
+    state = {"model": model_state, "optimizer": optimizer_state}
+    dcp.load(state, storage_reader=Checkpoint(tmp_path).reader(), no_dist=True)
+    set_state_dict(new_model, new_optimizer, model_state_dict=model_state, optim_state_dict=optimizer_state)
+    assert flat(new_model) == flat(model)
+    torch.testing.assert_close(new_optimizer.state_dict(), optimizer.state_dict(), rtol=0, atol=0)
+
+
+# ------------------------------------------------------------------------------ failing disks
+def train(directory: Path, kind: str, steps: int, stop_file: Path | None = None) -> list[int]:
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    team = Team(
+        model, optimizer, checkpoint=Checkpoint(directory, steps=1), exchange=make_exchange(kind, model)
+    )
+    seen = []
+    for x in team.batches(ROWS, 2, steps=steps):
+        seen.append(team.step)
+        take_step(team, optimizer, x)
+        if stop_file and stop_file.exists():
+            team.stop()
+        elif stop_file:
+            time.sleep(0.02)
+    return seen
+
+
+def train_on_a_full_disk(*args: Any) -> list[int]:
+    def fail(_: int) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    os.fsync = fail
+    return train(*args)
+
+
+@pytest.mark.parametrize("kind", ["exact", "diloco"])
+def test_a_failed_save_is_reported_at_once_in_peek_and_at_the_end(
+    members: Members, tmp_path: Path, kind: str
+) -> None:
+    (member,) = members.start(
+        partial(train_on_a_full_disk, tmp_path / "run", kind, ENDLESS, tmp_path / "stop")
+    )
+    members.wait_until(lambda: "No space left on device" in member.log)
+    members.wait_until(lambda: "CHECKPOINT FAILED" in commands.frogzmq(members.runtime, "peek"))
+    (tmp_path / "stop").touch()
+    members.finish()
+    assert member.error is None
+    assert "no checkpoint of the last steps" in member.log.splitlines()[-1]
+    assert "No space left on device" in member.log.splitlines()[-1]
+
+
+@pytest.mark.parametrize("kind", EXCHANGES)
+def test_training_never_waits_for_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    last_step_reached = threading.Event()
+
+    def fsync(fd: int) -> None:
+        assert last_step_reached.wait(60)
+        if stat.S_ISDIR(os.fstat(fd).st_mode):
+            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    checkpoint = Checkpoint(tmp_path, steps=1)
+    team = Team(model, optimizer, checkpoint=checkpoint, exchange=make_exchange(kind, model))
+    for number, x in enumerate(team.batches(ROWS, 2, steps=12)):
+        take_step(team, optimizer, x)
+        assert not checkpoint.error
+        if number == 11:
+            last_step_reached.set()
+    assert not checkpoint.error
+    assert train(tmp_path, kind, 13) == [12]
+
+
+def test_a_run_resumes_from_a_read_only_directory(members: Members, tmp_path: Path) -> None:
+    directory = tmp_path / "run"
+    train(directory, "exact", 2)
+    prefix = ["unshare", "-m", "sh", "-c", 'mount --bind -o ro "$0" "$0" && exec "$@"', str(directory)]
+    if not shutil.which("unshare") or subprocess.run([*prefix, "true"], timeout=60, check=False).returncode:
+        pytest.skip("needs a mount namespace")
+    (member,) = members.start(partial(train, directory, "exact", 4), prefix=prefix)
+    members.finish()
+    assert member.value == [2, 3]
+    assert "will not be saved" in member.log
+    assert "no checkpoint of the last steps" in member.log
