@@ -64,6 +64,8 @@ nav:
       - guides/launching.md
       - guides/networking.md
       - guides/fault-tolerance.md
+      - guides/training-loop.md
+      - guides/checkpoints.md
       - guides/low-bandwidth.md
       - guides/frameworks.md
       - guides/hardware.md
