@@ -15,7 +15,7 @@ import argparse
 import time
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 from train_ddp import load_data, make_model, parameter_hash
 
@@ -33,18 +33,24 @@ def main() -> None:
     model = make_model(hidden=256, seed=0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     checkpoint = frogzmq.Checkpoint(args.checkpoint, seconds=5) if args.checkpoint else None
+    held_out = TensorDataset(test_x, test_y)
+
+    def batch_accuracy(batch: list[Tensor]) -> Tensor:
+        x, y = batch
+        return (model(x).argmax(1) == y).float().mean()
 
     team = frogzmq.Team(model, optimizer, checkpoint=checkpoint)
     for x, y in team.batches(TensorDataset(train_x, train_y), global_batch_size=128, epochs=args.epochs):
         time.sleep(len(x) * args.slow * 2e-4)
-        nn.functional.cross_entropy(team.model(x), y).backward()
+        team.backward(nn.functional.cross_entropy(model(x), y))
         optimizer.step()
         optimizer.zero_grad()
         if team.local_batch_sizes:  # empty while this member is catching up, which should be fast
             time.sleep(0.1)
         if team.is_epoch_end and (team.epoch + 1) % 5 == 0:
-            accuracy = (model(test_x).argmax(1) == test_y).float().mean()
-            print(f"epoch {team.epoch + 1}/{args.epochs}  held-out accuracy {accuracy:.4f}", flush=True)
+            accuracy = team.evaluate(held_out, batch_accuracy)  # all members share this work
+            team.log(held_out_accuracy=accuracy)
+            print(f"epoch {team.epoch}  loss {team.loss:.4f}  held-out accuracy {accuracy:.4f}", flush=True)
     print(f"parameters {parameter_hash(model)}")
 
 
