@@ -1,1 +1,1 @@
-"""Training that goes on while machines come, go and differ in speed. Begin with ``team.py``."""
+"""Elastic, fault-tolerant training. ``team.py`` is the public interface, and ``protocol/`` the logic."""

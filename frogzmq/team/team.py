@@ -216,12 +216,12 @@ class Team:
         batch, use `continue` before the backward pass.
 
         The global random number generators of torch, NumPy and `random` are reseeded in every step: for each
-        member separately before the backward pass, and equally on all members after it.
+        member separately before the backward pass, and, except with DiLoCo, equally on all members after it.
 
         If the loop was interrupted, for example in a notebook, calling this again continues it.
 
         A local batch can have any size up to `global_batch_size`. A member that is catching up, or has no
-        samples in a small step, gets a placeholder batch of one or two samples that do not count.
+        samples in a small step, gets a placeholder batch, usually of one or two samples, that does not count.
 
         Args:
             dataset: A map-style dataset or an `IterableDataset`, identical on all members. Every member reads
@@ -234,7 +234,7 @@ class Team:
                 members.
             shuffle: Whether to reshuffle a map-style dataset in every epoch. An iterable dataset must shuffle
                 itself. Its `set_epoch` method is called if it has one.
-            seed: The seed for shuffling.
+            seed: The seed of the sample order. The seeds of the steps derive from `torch.initial_seed()`.
             micro_batch_size: The most samples that this member computes at once. It can differ between
                 members. Each item is then an iterable of micro-batches, whose gradients are accumulated.
             batch: Alias of `global_batch_size`. Pass only one of the two.
@@ -534,8 +534,8 @@ class Team:
         loss = self._running.loss
         if loss is None:
             raise ConfigError(
-                "team.loss is known only after all members have called team.backward(loss). Use that instead "
-                "of loss.backward()."
+                "team.loss is unknown. Either this process has not run a step, or a member has called "
+                "loss.backward() instead of team.backward(loss)."
             )
         return loss
 

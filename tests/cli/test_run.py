@@ -211,18 +211,25 @@ for x in team.batches(torch.ones(4, 1), global_batch_size=2, epochs=1):
     optimizer.zero_grad()
 """
 MEMBER_WITHOUT_TORCH = """
-import functools, time
-from frogzmq.team.membership import TeamMembership
+import time
+from frogzmq.team.protocol import events
+from frogzmq.team.protocol.agreement import Quorum
+from frogzmq.team.protocol.machine import MemberMachine, Rules
 from frogzmq.team.session import TeamSession
+from frogzmq.wire.team import Position, Setup
 scale = SCALE
-rules = functools.partial(TeamMembership, machines=(2, 8), majority=False)
-session = TeamSession("team", "setup", rules, 60.0)
+rules = Rules("team", lambda position: False, Quorum())
+session = TeamSession("team", lambda me, now: MemberMachine(me, Setup(), Position(), rules, now))
 session.start(lambda: None)
-with session.changed:
-    assert session.changed.wait_for(lambda: session.membership.others, 120)
-    session.announce(step=1)
-    (other,) = session.membership.others
-    assert session.changed.wait_for(lambda: session.membership.others[other].beat.step, 120)
+others = session.machine.roster.others
+def wait_until(condition):
+    deadline = time.monotonic() + 120
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+wait_until(lambda: others)
+session.dispatch(events.StatusChanged(share=1))
+wait_until(lambda: next(iter(others.values())).beat.share)
 session.close(True, "done")
 """
 

@@ -135,7 +135,7 @@ class MemberMachine:
         merge_crash_reports(roster, beat, self.position.epoch, out)
         if beat.stop > self.stop_request and beat.phase not in GONE_PHASES:
             roster.update(stop=beat.stop)
-            out.append(Log(f"Stopping after the current step, as requested through {event.member}."))
+            out.append(Log(f"{event.member} reports a request to stop after the current step."))
         if beat.phase == TeamPhase.STALLED and previous and previous.beat.phase != TeamPhase.STALLED:
             self._extend_deadline(now)
 
