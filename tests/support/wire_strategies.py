@@ -6,6 +6,7 @@ The strategies for JSON messages are derived from their models, so new ones are 
 from __future__ import annotations
 
 import enum
+import types
 import typing
 from typing import Any
 
@@ -58,7 +59,9 @@ def _annotation(kind: Any, metadata: list[Any]) -> st.SearchStrategy[Any]:
         )
     if origin is tuple:
         return st.tuples(*(_annotation(arg, []) for arg in args))
-    if origin is typing.Union:
+    if kind is types.NoneType:
+        return st.none()
+    if origin in (typing.Union, types.UnionType):
         return st.one_of(*(_annotation(arg, []) for arg in args))
     if origin is dict and args == (str, JsonValue):
         return st.dictionaries(st.text(TEXT, max_size=8), JSON_VALUES, max_size=LIST_LIMIT)
