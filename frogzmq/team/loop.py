@@ -175,6 +175,7 @@ class TrainingLoop(ABC):
     def run(self) -> Generator[Any, None, None]:
         """Join the team, yield this member's batches, and leave."""
         pid = os.getpid()
+        self._model.zero_grad()  # an interrupted loop, even of another Team, can leave gradients behind
         try:
             self._member = member = self._join()
         except BaseException:

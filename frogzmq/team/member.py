@@ -128,6 +128,11 @@ class TeamMember:
         return self._checkpoint is not None
 
     @property
+    def is_stable(self) -> bool:
+        """Whether the state is that of ``position``, and not partly updated."""
+        return self._donor.is_stable
+
+    @property
     def group(self) -> GroupHandle:
         """The process group of the current view."""
         assert self._group is not None
@@ -308,7 +313,7 @@ class TeamMember:
     def resumable_position(self) -> Position:
         """Return the position from which another loop can continue with the state in memory."""
         position = self.position.model_copy(update={"bad_samples": self.machine.roster.me.beat.bad_samples})
-        return position if self._donor.is_stable else schedule.diverged(position, self.session.id)
+        return position if self.is_stable else schedule.diverged(position, self.session.id)
 
     def close(self, clean: bool, reason: str) -> None:
         """Leave the team, and wait for the checkpoint. If the run is over, save the final one."""

@@ -87,8 +87,6 @@ class GradientLoop(TrainingLoop):
 
     # -------------------------------------------------------------------------------------- lifecycle
     def _join(self) -> TeamMember:
-        if self.plan.interrupted is not None:
-            self._model.zero_grad()
         return TeamMember(
             self._replica, self._run_plan(self.source.description), self.plan.options, self._is_complete
         )
@@ -105,6 +103,8 @@ class GradientLoop(TrainingLoop):
 
     def _leave(self, clean: bool, reason: str) -> None:
         self._cleanup.close()
+        if self.member.is_stable:  # the loop ended in a step that has no result
+            self._restore_buffers()
         self._exchange = None
         if self._skipped_samples:
             self.member.session.log(
@@ -198,7 +198,13 @@ class GradientLoop(TrainingLoop):
                 f"batch. {ACCUMULATION_ADVICE}"
             )
         self._model.zero_grad()
+        self._restore_buffers()
         self._obtain_result(skipped=True)
+
+    def _restore_buffers(self) -> None:
+        """Undo the forward passes of a step that gets no result. They may have put NaN into the buffers."""
+        for name, buffer in self._replica.buffers().items():
+            buffer.detach().copy_(self._replica.saved_buffers[name])
 
     def _complete_gradient(self) -> None:
         self._accumulator.is_complete = True
