@@ -13,6 +13,7 @@ from frogzmq.team.protocol import events
 from frogzmq.team.schedule import Spans
 from frogzmq.wire import local
 from frogzmq.wire.limits import TEAM_SUSPECT_RANGES
+from frogzmq.wire.team import Position
 
 CONTROL_SAMPLES = 3  # other samples to try, to tell a bad sample from storage that is broken altogether
 
@@ -26,6 +27,15 @@ class ScreenedLoader:
         self._source = source
         self._member = member
         self._tested: dict[int, Spans] = {}  # by epoch
+
+    def epoch_size(self, position: Position, limit: int) -> int:
+        """Call ``Source.epoch_size``. A stream is read by this call, so it counts as loading."""
+        if self._source.length:
+            return self._source.epoch_size(position, limit)
+        self._member.notify(events.LoadingChanged(True))
+        size = self._source.epoch_size(position, limit)
+        self._member.notify(events.LoadingChanged(False))
+        return size
 
     def usable(self, epoch: int, spans: Spans) -> Spans:
         """Return ``spans`` without the bad samples. Suspects among them are tested first."""

@@ -26,7 +26,7 @@ class SampleSelector:
 
     def epoch_size(self, position: Position) -> int:
         """Return the epoch's number of samples, counting only as far as the next step needs."""
-        return self._source.epoch_size(position, position.pool[-1][0] + self._batch_size + self._min_size)
+        return self._loader.epoch_size(position, position.pool[-1][0] + self._batch_size + self._min_size)
 
     def pool(self, position: Position) -> Spans:
         """Return the samples that the next step can use."""
