@@ -64,6 +64,9 @@ class DiLoCoLoop(TrainingLoop):
 
     @property
     def step(self) -> int:
+        if self.is_finished:  # batches that came too late for the last exchange do not count
+            total = self.plan.total_steps
+            return total - schedule.count(schedule.intersection(self.position.pool, [(0, total)]))
         return self._exchange.finished_batches(lambda: self._background.position) if self.has_joined else 0
 
     @property
