@@ -17,6 +17,7 @@ from frogzmq.team.gather import ReportGatherer
 from frogzmq.team.metrics import add_totals, as_weight, means, weigh
 from frogzmq.team.protocol import events
 from frogzmq.team.schedule import Spans
+from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire.team import EvaluationReport, MetricTotals
 
 UNNAMED = ""  # the name of the metric if the user's function returns a single number
@@ -76,6 +77,9 @@ class Evaluation:
 
     def run_shared(self, group: GroupHandle, speed: float, notify: Notify) -> dict[str, float]:
         """Evaluate in rounds: gather what all members have, and divide the samples that are missing."""
+        if group.size > 1:
+            # No step begins with a barrier, so a member that trains instead of evaluating causes a Mismatch.
+            group.post(Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,)), None, []).wait()
         gatherer = ReportGatherer(group)
         while True:
             reports = gatherer.gather(
