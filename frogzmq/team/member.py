@@ -276,8 +276,10 @@ class TeamMember:
 
     # ------------------------------------------------------------------------------------ checkpoints
     def save_now(self) -> bool:
-        """Start saving a checkpoint. Return False if that is impossible because the state is changing."""
-        if self._checkpoint is None or not self.position.step or self.position.lineage == self._saved.lineage:
+        """Start saving a checkpoint, if the team has one. Return False if the state is changing."""
+        if self._checkpoint is None:
+            return self.is_stable or not self.position.step
+        if not self.position.step or self.position.lineage == self._saved.lineage:
             return True
         snapshot = self._donor.snapshot_if_stable()
         if snapshot is not None:

@@ -12,6 +12,8 @@ from typing import Any
 from frogzmq.team.member import TeamMember
 
 DEFERRAL_S = 20.0  # how long a signal waits for the current step to be applied
+# Without a checkpoint, Ctrl-C waits only this long, so that a notebook can continue the loop exactly.
+SHORT_DEFERRAL_S = 2.0
 REPEAT_S = 1.0  # an earlier second Ctrl-C is the same one, forwarded by a launcher
 
 
@@ -31,6 +33,8 @@ class SignalGuard:
         self._previous: dict[int, Any] = {}
         self._deferred: int | None = None
         self._deferred_at = 0.0
+        self._deferral_s = DEFERRAL_S if member.has_checkpoint else SHORT_DEFERRAL_S
+        self._child_handler: Any = None  # the handler of SIGCHLD, while it is suspended
         self._timer: threading.Timer | None = None
         self._is_saving = False
         self.interrupted = False
@@ -70,25 +74,36 @@ class SignalGuard:
     def _handle(self, signum: int, frame: FrameType | None) -> None:
         if os.getpid() != self._pid:
             self._deliver(signum, frame)
-        elif self._is_saving:
             return
-        elif self._deferred is not None:
+        self._suspend_child_handler()
+        if self._is_saving:
+            return
+        if self._deferred is not None:
             waited_s = time.monotonic() - self._deferred_at
-            if waited_s >= (REPEAT_S if signum == signal.SIGINT else DEFERRAL_S):
-                self._member.session.log("Exiting without a checkpoint, because the step has not ended.")
+            if waited_s >= (REPEAT_S if signum == signal.SIGINT else self._deferral_s):
+                self._log("Exiting without a checkpoint, because the step has not ended.")
                 self._deliver(signum, frame)
         elif self._save():
             self._deliver(signum, frame)
         else:
             self._defer(signum)
 
+    def _suspend_child_handler(self) -> None:
+        """SIGTERM often kills the DataLoader's workers too, and torch's handler would then abort the save."""
+        if self._child_handler is None and callable(signal.getsignal(signal.SIGCHLD)):
+            self._child_handler = signal.signal(signal.SIGCHLD, lambda *_: None)
+
+    def _log(self, text: str) -> None:
+        if self._member.has_checkpoint:
+            self._member.session.log(text)
+
     def _defer(self, signum: int) -> None:
         self._deferred = signum
         self._deferred_at = time.monotonic()
-        self._timer = threading.Timer(DEFERRAL_S, signal.pthread_kill, [threading.get_ident(), signum])
+        self._timer = threading.Timer(self._deferral_s, signal.pthread_kill, [threading.get_ident(), signum])
         self._timer.daemon = True
         self._timer.start()
-        self._member.session.log("Finishing the current step to save a checkpoint. Press Ctrl-C to exit now.")
+        self._log("Finishing the current step to save a checkpoint. Press Ctrl-C to exit now.")
 
     def _deliver(self, signum: int, frame: FrameType | None) -> None:
         self._deferred = None
@@ -97,6 +112,9 @@ class SignalGuard:
         self.interrupted = True
         previous = self._previous[signum]
         if callable(previous):
+            if self._child_handler is not None:
+                signal.signal(signal.SIGCHLD, self._child_handler)
+                self._child_handler = None
             previous(signum, frame)
             return
         if os.getpid() == self._pid:
