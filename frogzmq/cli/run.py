@@ -6,6 +6,7 @@ The same command is run on every machine, in any order. The job starts when all 
 from __future__ import annotations
 
 import ctypes
+import functools
 import itertools
 import json
 import math
@@ -242,12 +243,15 @@ class RankProcesses:
 # after a failure or interrupt, ranks get this long to report their own error before SIGTERM
 EXIT_GRACE_S = 2.0
 TERMINATE_GRACE_S = 2.0  # between SIGTERM and SIGKILL
+# A Team's members get this long to finish their step and write a checkpoint, before SIGKILL.
+CHECKPOINT_GRACE_S = 120.0
+MEMBER_QUERY_TIMEOUT_S = 2.0
 POLL_INTERVAL_S = 0.1
 PROGRESS_INTERVAL_S = 30.0  # between messages that another machine is still running
 # timeout for storing the local outcomes; also the delay before the first "still running" message
 OUTCOME_STORE_TIMEOUT_S = 10.0
-# After a failure, how long to wait for the other machines' outcomes (their ranks are stopped within 5 s).
-# Also how long Team members get to exit after a signal.
+# After a failure, how long to wait for the other machines' outcomes (their ranks are stopped within 5 s,
+# unless they are writing a Team's checkpoint).
 OUTCOME_WAIT_TIMEOUT_S = 15.0
 # how long to wait for the other launchers' script digests before starting the job without comparing them
 SCRIPT_TIMEOUT_S = 10.0
@@ -299,6 +303,73 @@ def _handle_signals(handler: Callable[[int, FrameType | None], None]) -> Iterato
             signal.signal(signum, previous)
 
 
+class Shutdown:
+    """Escalates to SIGTERM and SIGKILL if the ranks do not exit by themselves after a signal or a failure.
+
+    Args:
+        is_team: Returns whether the ranks are members of a Team, which need time for a checkpoint.
+
+    Attributes:
+        was_signaled: Whether a terminating signal has been forwarded.
+    """
+
+    def __init__(self, ranks: RankProcesses, is_team: Callable[[], bool]) -> None:
+        self._ranks = ranks
+        self._is_team = functools.cache(is_team)
+        self._terminate_at = math.inf
+        self._kill_at = math.inf
+        self.was_signaled = False
+
+    def forward(self, signum: int) -> None:
+        """Send the ranks a signal that the launcher has received."""
+        if signum in _TERMINATING_SIGNALS:
+            self.begin()  # first, because members leave their team before their checkpoint is complete
+            if self._is_team():
+                self._terminate_at = math.inf  # after Ctrl-C, SIGTERM could cut off the checkpoint
+                if self.was_signaled and signum == signal.SIGINT:
+                    self._kill_at = min(self._kill_at, time.monotonic() + EXIT_GRACE_S)
+                elif not self.was_signaled:
+                    print_status(
+                        f"Waiting up to {CHECKPOINT_GRACE_S:g} s for the team's members to save a checkpoint "
+                        "and exit. Press Ctrl-C to end them now."
+                    )
+            self.was_signaled = True
+        self._ranks.signal(signum)
+
+    def begin(self) -> None:
+        """Set the deadlines. Only the first call has an effect."""
+        if self._kill_at == math.inf:
+            grace_s = CHECKPOINT_GRACE_S if self._is_team() else EXIT_GRACE_S + TERMINATE_GRACE_S
+            self._terminate_at = time.monotonic() + EXIT_GRACE_S
+            self._kill_at = time.monotonic() + grace_s
+
+    def escalate(self) -> None:
+        """Send the signal whose deadline has passed, if any."""
+        now = time.monotonic()
+        if now >= self._terminate_at:
+            self._ranks.signal(signal.SIGTERM, by_launcher=True)
+            self._terminate_at = math.inf
+            self._kill_at = max(self._kill_at, now + TERMINATE_GRACE_S)  # the launcher may have been paused
+        elif now >= self._kill_at:
+            self._ranks.signal(signal.SIGKILL, by_launcher=True)
+
+
+def _has_team_member(ranks: RankProcesses, runtime: Path | None) -> bool:
+    """Ask this machine's peer whether a rank, or a process that it has started, is a member of a Team."""
+    try:
+        with PeerQuery(locate_runtime_dir(explicit=runtime)[0], MEMBER_QUERY_TIMEOUT_S) as peer:
+            snapshot = peer.snapshot()
+    except FrogError:
+        return False
+    process_groups = set()
+    for row in snapshot["jobs"]:
+        for participant in row["parties"]:
+            if row["machine"] == snapshot["me"]["name"] and participant["state"] == "member":
+                with suppress(OSError):
+                    process_groups.add(os.getpgid(participant["pid"]))
+    return any(rank_process.process.pid in process_groups for rank_process in ranks.all)
+
+
 def run_members(spec: LaunchSpec, max_nodes: int, runtime: Path | None) -> int:
     """Run this machine's members of a Team, and return the exit code.
 
@@ -306,17 +377,16 @@ def run_members(spec: LaunchSpec, max_nodes: int, runtime: Path | None) -> int:
     """
     env = _rank_environment(spec, runtime) | {"FROGZMQ_NNODES": f"{spec.nnodes}:{max_nodes}"}
     ranks = RankProcesses(prefix_width=len(str(spec.nproc - 1)))
-    kill_at = math.inf
+    shutdown = Shutdown(ranks, lambda: True)
     signals: deque[int] = deque()
     with _handle_signals(lambda signum, _: signals.append(signum)), closing(ranks):
         for local_rank in range(spec.nproc):
             ranks.start(local_rank, spec.command, env | {"LOCAL_RANK": str(local_rank)})
-        while ranks.running and time.monotonic() < kill_at:
+        while ranks.running:
             ranks.forward_output(POLL_INTERVAL_S)
             if signals:
-                ranks.signal(signals[0])
-                if signals.popleft() in _TERMINATING_SIGNALS:
-                    kill_at = min(kill_at, time.monotonic() + OUTCOME_WAIT_TIMEOUT_S)
+                shutdown.forward(signals.popleft())
+            shutdown.escalate()
         ranks.drain(1.0)
     for rank_process in ranks.all:
         print_status(f"Process {rank_process.process.pid} of team {spec.job!r}: {rank_process.describe()}.")
@@ -324,7 +394,7 @@ def run_members(spec: LaunchSpec, max_nodes: int, runtime: Path | None) -> int:
         (rank_process.process.returncode for rank_process in ranks.all if rank_process.process.returncode), 0
     )
     # As in a shell, a process that was killed by signal N (code -N) gives the exit code 128 + N.
-    return INTERRUPTED if kill_at < math.inf else code if code >= 0 else 128 - code
+    return INTERRUPTED if shutdown.was_signaled else code if code >= 0 else 128 - code
 
 
 class Interrupted(BaseException):
@@ -467,36 +537,25 @@ class Launcher:
 
     def _watch(self, ranks: RankProcesses) -> None:
         """Forward signals until all local ranks have exited. Stop them if a rank fails on any machine."""
-        terminate_at = kill_at = math.inf
+        shutdown = Shutdown(ranks, lambda: _has_team_member(ranks, self.runtime))
         wait = StoreCall(op=StoreOp.GET, key=FAILURE_KEY, wait_s=1e9)
         self._poll_failure = self.client.jobs.store_async(self._formed.round, wait)
         while ranks.running:
             ranks.forward_output(POLL_INTERVAL_S)
-            now = time.monotonic()
-            if self._forward_signals(ranks) or (not self._cause and self._check_local_failure(ranks)):
-                terminate_at = min(terminate_at, now + EXIT_GRACE_S)
-            elif not self._cause and self._check_remote_failure():
-                terminate_at = now + EXIT_GRACE_S
-            if now >= terminate_at:
-                ranks.signal(signal.SIGTERM, by_launcher=True)
-                terminate_at = math.inf
-                kill_at = now + TERMINATE_GRACE_S
-            if now >= kill_at:
-                ranks.signal(signal.SIGKILL, by_launcher=True)
+            self._forward_signals(shutdown)
+            if not self._cause and (self._check_local_failure(ranks) or self._check_remote_failure()):
+                shutdown.begin()
+            shutdown.escalate()
         ranks.drain(1.0)
         if not self._cause:
             self._check_local_failure(ranks)
 
-    def _forward_signals(self, ranks: RankProcesses) -> bool:
-        """Forward the pending signals to the ranks, and return whether any was a terminating signal."""
-        terminating = False
+    def _forward_signals(self, shutdown: Shutdown) -> None:
         while self._signals:
             signum = self._signals.popleft()
-            ranks.signal(signum)
+            shutdown.forward(signum)
             if signum in _TERMINATING_SIGNALS:
-                terminating = True
                 self._on_interrupt(signum)
-        return terminating
 
     def _on_interrupt(self, signum: int) -> None:
         self._exit_code = INTERRUPTED

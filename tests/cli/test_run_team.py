@@ -1,0 +1,110 @@
+"""``frogzmq run`` gives the members of a Team time for their checkpoint."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from contextlib import contextmanager
+
+import pytest
+from support.fake_members import wait_until
+from support.fleet import ROOT, Fleet
+
+import frogzmq
+from frogzmq.cli import run
+
+pytestmark = pytest.mark.torch
+
+# Writing a checkpoint takes until the file "written" exists. Rank 1 fails once rank 0 is training.
+SCRIPT = """
+import os, sys, time
+import torch, frogzmq
+from frogzmq.team.protocol import agreement
+
+def wait_for(name):
+    while not os.path.exists(name):
+        time.sleep(0.01)
+
+class SlowCheckpoint(frogzmq.Checkpoint):
+    def save(self, content):
+        open("writing", "w").close()
+        wait_for("written")
+        super().save(content)
+
+if os.environ["LOCAL_RANK"] == "1":
+    wait_for("training")
+    sys.exit(3)
+agreement.DISCOVERY_S = 0.1
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+team = frogzmq.Team(model, optimizer, checkpoint=SlowCheckpoint("run", seconds=3600))
+for x in team.batches(torch.ones(8, 1), 2, epochs=10):
+    if team.step == 3:
+        open("training", "w").close()
+        time.sleep(600)
+    team.backward(model(x).mean())
+    optimizer.step()
+    optimizer.zero_grad()
+"""
+
+
+@pytest.fixture(scope="module")
+def runtime(tmp_path_factory):
+    with Fleet(tmp_path_factory.mktemp("run")) as fleet:
+        yield fleet.start().runtime_dir
+
+
+@contextmanager
+def launch(runtime, directory, *options, grace_s=600.0):
+    """Start a launcher that would kill any other job's ranks after 0.2 s, and wait until the team trains."""
+    (directory / "train.py").write_text(SCRIPT)
+    code = (
+        "from frogzmq.cli import main, run; run.EXIT_GRACE_S = run.TERMINATE_GRACE_S = 0.1; "
+        f"run.CHECKPOINT_GRACE_S = {grace_s}; main.app()"
+    )
+    env = os.environ | {"FROGZMQ_RUNTIME_DIR": os.fspath(runtime), "PYTHONPATH": os.fspath(ROOT)}
+    command = [sys.executable, "-c", code, "run", *options, "train.py"]
+    with subprocess.Popen(command, cwd=directory, env=env) as launcher:
+        try:
+            deadline = time.monotonic() + 90
+            while not (directory / "training").exists():
+                assert time.monotonic() < deadline
+                time.sleep(0.05)
+            yield launcher
+        finally:
+            (directory / "written").touch()
+            launcher.kill()
+
+
+@pytest.mark.parametrize(
+    ("options", "signum", "code"),
+    [
+        ([], signal.SIGINT, run.INTERRUPTED),
+        (["--nnodes", "1:4"], signal.SIGTERM, run.INTERRUPTED),
+        (["--nproc-per-node", "2"], None, 3),
+    ],
+    ids=["Ctrl-C", "SIGTERM", "another rank fails"],
+)
+def test_a_slow_checkpoint_is_completed(runtime, tmp_path, options, signum, code):
+    with launch(runtime, tmp_path, *options) as launcher:
+        if signum:
+            launcher.send_signal(signum)
+        wait_until((tmp_path / "writing").exists)
+        with pytest.raises(subprocess.TimeoutExpired):
+            launcher.wait(1)
+        (tmp_path / "written").touch()
+        assert launcher.wait(60) == code
+    assert frogzmq.Checkpoint(tmp_path / "run").load().position.step == 3
+
+
+@pytest.mark.parametrize("ending", ["second Ctrl-C", "time limit"])
+def test_a_checkpoint_that_never_ends_does_not_block_the_launcher(runtime, tmp_path, ending):
+    with launch(runtime, tmp_path, grace_s=1.0 if ending == "time limit" else 600.0) as launcher:
+        launcher.send_signal(signal.SIGINT)
+        if ending == "second Ctrl-C":
+            wait_until((tmp_path / "writing").exists)
+            launcher.send_signal(signal.SIGINT)
+        assert launcher.wait(60) == run.INTERRUPTED
