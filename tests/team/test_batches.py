@@ -1,0 +1,83 @@
+"""The length of ``Team.batches``, samplers, ``set_epoch`` in workers, and the leader after the loop."""
+
+from __future__ import annotations
+
+import os
+import signal
+from functools import partial
+
+import pytest
+import torch
+from support.loops import (
+    BATCH,
+    EXCHANGES,
+    ROWS,
+    SAMPLES,
+    Trainer,
+    check_equals_single_process,
+    check_finished,
+    global_batches,
+    steps_of,
+)
+from torch.utils.data import WeightedRandomSampler
+
+pytestmark = pytest.mark.torch
+
+
+class WithEpoch:
+    epoch = -1
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __len__(self):
+        return SAMPLES
+
+    def __getitem__(self, index):
+        return *ROWS[index], self.epoch
+
+
+def train_on_even_samples(exchange, seed):
+    trainer = Trainer(exchange)
+    team = trainer.team
+    torch.manual_seed(seed)
+    sampler = WeightedRandomSampler([1, 0] * (SAMPLES // 2), 30)
+    batches = team.batches(WithEpoch(), BATCH, 3, sampler=sampler, num_workers=1, persistent_workers=True)
+    assert len(batches) == 9
+    for batch in batches:
+        assert batch[2].tolist() == team.indices
+        assert set(batch[3].tolist()) == {team.epoch}
+        trainer.train_on(batch)
+    return trainer.result()
+
+
+@pytest.mark.parametrize("exchange", EXCHANGES)
+def test_length_sampler_and_set_epoch(members, exchange):
+    team = members.start(*(partial(train_on_even_samples, exchange, seed) for seed in (1, 2)))
+    members.finish()
+    result = check_finished(*team)
+    steps = steps_of(*team) if exchange == "diloco" else global_batches(*team)
+    assert result.step == len(steps) == 9
+    epochs = [sorted(i for step in steps if step.epoch == epoch for i in step.counted) for epoch in range(3)]
+    assert all(len(indices) == 30 and not any(index % 2 for index in indices) for indices in epochs)
+    assert epochs[0] != epochs[1]
+    if exchange != "diloco":
+        check_equals_single_process(result, steps, exchange)
+
+
+def lose_the_leader():
+    trainer = Trainer()
+    team = trainer.team
+    for batch in team.batches(ROWS, BATCH):
+        trainer.train_on(batch)
+        if team.is_epoch_end and team.is_leader and len(team.local_batch_sizes) == 3:
+            os.kill(os.getpid(), signal.SIGKILL)
+    return trainer.result()
+
+
+def test_there_is_one_leader_even_if_it_is_lost_in_the_last_step(members):
+    team = members.start(*[lose_the_leader] * 3)
+    members.finish()
+    survivors = [member for member in team if member.value]
+    assert len(survivors) == 2
+    check_finished(*survivors)

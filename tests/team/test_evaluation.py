@@ -1,0 +1,155 @@
+"""``Team.evaluate``."""
+
+from __future__ import annotations
+
+import os
+import signal
+from functools import partial
+
+import pytest
+import torch
+from support.loops import (
+    BATCH,
+    GRADIENT_EXCHANGES,
+    ROWS,
+    Flags,
+    Learner,
+    Trainer,
+    check_finished,
+)
+from support.members import note
+from torch.utils.data import default_collate
+
+import frogzmq
+
+pytestmark = pytest.mark.torch
+
+VALIDATION = ROWS[:37]
+
+
+def evaluate(trainer, die=False):
+    """Evaluate, check the result against the whole dataset's, and note it with the indices seen here."""
+    seen = []
+
+    def measure(batch):
+        assert not trainer.model.training
+        assert not torch.is_grad_enabled()
+        if die and seen:
+            os.kill(os.getpid(), signal.SIGKILL)
+        seen.extend(batch[2].tolist())
+        return {"loss": trainer.loss(batch), "index": batch[2].double().mean()}
+
+    values = trainer.team.evaluate(VALIDATION, measure, batch_size=1 if die else 5)
+    assert trainer.model.training
+    expected = {"loss": trainer.loss(default_collate(VALIDATION)).item(), "index": 18}
+    assert values == pytest.approx(expected, abs=1e-12)
+    note({"step": trainer.team.step, "values": values, "seen": seen})
+    return values
+
+
+def evaluations(member, key="values"):
+    return {each["step"]: each[key] for each in member.notes if isinstance(each, dict)}
+
+
+def train(exchange="exact", die_at=None, skips=0, **options):
+    """Evaluate after each epoch. This member skips the first ``skips`` iterations of step 3."""
+    trainer = Trainer(exchange, **options)
+    team = trainer.team
+    for batch in team.batches(ROWS, BATCH, 2):
+        if team.step == 3 and skips:
+            skips -= 1
+            continue
+        trainer.train_on(batch)
+        if team.is_epoch_end:
+            evaluate(trainer, die=team.step == die_at)
+    evaluate(trainer)
+    return trainer.result()
+
+
+@pytest.mark.parametrize("exchange", GRADIENT_EXCHANGES)
+def test_members_share_the_samples_and_survive_a_failure(members, exchange):
+    *survivors, killed = members.start(*(partial(train, exchange, die_at) for die_at in (None, None, 7)))
+    members.finish()
+    check_finished(*survivors)
+    assert killed.process.returncode == -signal.SIGKILL
+    assert evaluations(survivors[0]) == evaluations(survivors[1])
+    for step, team in ((3, members.all), (7, survivors)):
+        parts = [evaluations(member, "seen")[step] for member in team]
+        assert all(parts)
+        assert sorted(index for part in parts for index in part) == list(range(len(VALIDATION)))
+
+
+def test_with_diloco_each_member_evaluates_alone(members):
+    team = members.start(*[partial(train, "diloco")] * 2)
+    members.finish()
+    check_finished(*team)
+    assert evaluations(team[0])[8] == evaluations(team[1])[8]
+
+
+@pytest.mark.parametrize("skips", [1, 100], ids=["replays", "never replays"])
+def test_a_member_may_skip_the_step_before_an_evaluation(members, skips):
+    steady, skipping = members.start(train, partial(train, skips=skips))
+    members.finish()
+    check_finished(steady, skipping)
+    assert evaluations(skipping).items() <= evaluations(steady).items()
+    assert (3 in evaluations(skipping)) == (skips == 1)
+
+
+def train_with_plateau(flags, joins):
+    learner = Learner()
+    plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(learner.optimizer, patience=0, threshold=0.1)
+    team = frogzmq.Team(learner.model, learner.optimizer, plateau)
+    if joins:
+        Trainer.pause_after_loading_state(learner, flags)
+    for batch in team.batches(ROWS, BATCH, 100):
+        if team.step == 3 and not joins:
+            flags.set("started")
+            flags.wait("loaded")
+        if team.step == 9:
+            flags.set("replay")
+        team.backward(learner.loss(batch))
+        learner.optimizer.step()
+        learner.optimizer.zero_grad()
+        if team.is_epoch_end:
+            loss = team.evaluate(VALIDATION, learner.loss)
+            plateau.step(loss)
+            note((team.step, loss, learner.optimizer.param_groups[0]["lr"]))
+            if team.epoch > 2 and learner.optimizer.param_groups[0]["lr"] < 1e-4:
+                team.stop()
+    return learner.state(), team.step
+
+
+def test_a_replaying_member_gets_the_values_that_drive_a_scheduler_and_early_stopping(members, tmp_path):
+    flags = Flags(tmp_path)
+    (first,) = members.start(partial(train_with_plateau, flags, joins=False))
+    flags.wait("started")
+    (joiner,) = members.start(partial(train_with_plateau, flags, joins=True))
+    members.finish()
+    assert (first.error, joiner.error) == (None, None)
+    assert first.notes == joiner.notes
+    assert first.value == joiner.value
+    assert first.value[1] == first.notes[-1][0] + 1 < 400
+
+
+def evaluate_on_the_leader(exchange, step):
+    trainer = Trainer(exchange)
+    for batch in trainer.team.batches(ROWS, BATCH):
+        trainer.train_on(batch)
+        if trainer.team.step == step and trainer.team.is_leader:
+            evaluate(trainer)
+    return trainer.result()
+
+
+@pytest.mark.parametrize("exchange", GRADIENT_EXCHANGES)
+def test_evaluating_only_on_the_leader_is_explained(members, exchange):
+    team = members.start(*[partial(evaluate_on_the_leader, exchange, 1)] * 2)
+    members.finish()
+    errors = [member.error for member in team if member.error]
+    assert errors
+    assert all("Call team.evaluate() at the same steps on all members" in error for error in errors)
+
+
+def test_evaluating_only_on_the_leader_after_the_last_step_does_not_hang(members):
+    team = members.start(*[partial(evaluate_on_the_leader, "exact", 3)] * 2)
+    members.finish()
+    check_finished(*team)

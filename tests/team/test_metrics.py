@@ -1,0 +1,104 @@
+"""The metrics of a real team in ``stats()``, ``frogzmq peek`` and ``/metrics``."""
+
+from __future__ import annotations
+
+import json
+import time
+from functools import partial
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+from support import commands
+from support.loops import (
+    BATCH,
+    FOREVER,
+    GRADIENT_EXCHANGES,
+    ROWS,
+    Flags,
+    Trainer,
+    check_finished,
+)
+from support.members import note
+from support.screens import web_dashboard
+from torch.utils.data import default_collate
+
+import frogzmq
+
+pytestmark = pytest.mark.torch
+
+
+def log_every_step(exchange, logs_extra):
+    trainer = Trainer(exchange)
+    team = trainer.team
+    for batch in team.batches(ROWS, BATCH, 2):
+        team.log(early=batch[2].double().mean())
+        team.backward(trainer.loss(batch))
+        expected_loss = trainer.loss(default_collate([ROWS[index] for index in team.global_indices])).item()
+        mean_index = sum(team.global_indices) / BATCH
+        stats = frogzmq.stats()
+        assert team.loss == stats["frogzmq/loss"] == pytest.approx(expected_loss)
+        assert stats["frogzmq/metrics/early"] == pytest.approx(mean_index)
+        assert (stats["frogzmq/steps"], stats["frogzmq/total_steps"]) == (team.step + 1, 8)
+        assert stats["frogzmq/epoch"] == team.epoch
+        trainer.update()
+        team.log(late=batch[2].double().mean(), **({"extra": team.step} if logs_extra else {}))
+        note((team.loss, mean_index, stats.get("frogzmq/metrics/late")))
+    note(frogzmq.stats())
+    return trainer.result()
+
+
+@pytest.mark.parametrize("exchange", GRADIENT_EXCHANGES)
+def test_the_loss_and_logged_values_are_means_over_the_global_batch(members, exchange):
+    first, second = members.start(*(partial(log_every_step, exchange, extra) for extra in (True, False)))
+    members.finish()
+    check_finished(first, second)
+    assert first.notes[:-1] == second.notes[:-1]
+    _, mean_indices, late_values = zip(*first.notes[:-1], strict=True)
+    assert late_values[1:] == pytest.approx(mean_indices[:-1])  # they travel with the next exchange
+    for final in (first.notes[-1], second.notes[-1]):
+        assert final["frogzmq/metrics/late"] == pytest.approx(mean_indices[-1])
+        assert final["frogzmq/metrics/extra"] == 7
+
+
+def log_until_the_end(exchange, flags):
+    trainer = Trainer(exchange)
+    for batch in trainer.team.batches(ROWS, BATCH, FOREVER):
+        trainer.team.backward(trainer.loss(batch) * 0 + 0.5)
+        trainer.update()
+        trainer.team.log(accuracy=0.75)
+        if flags.is_set("end"):
+            trainer.team.stop()
+        time.sleep(0.02)
+    stats = frogzmq.stats()
+    assert (stats["frogzmq/loss"], stats["frogzmq/metrics/accuracy"]) == (0.5, 0.75)
+    return trainer.result()
+
+
+@pytest.mark.parametrize("exchange", ["exact", "diloco"])
+def test_peek_and_prometheus_show_the_training(members, tmp_path, exchange):
+    flags = Flags(tmp_path)
+    team = members.start(*[partial(log_until_the_end, exchange, flags)] * 2)
+
+    def training_jobs():
+        jobs = json.loads(commands.frogzmq(members.runtime, "peek", "--once", "--json"))["overview"]["jobs"]
+        return [job for job in jobs if job["members"] == 2 and job["left_s"] and job["epoch"]]
+
+    members.wait_until(training_jobs)
+    text = commands.frogzmq(members.runtime, "peek", "--once")
+    assert "loss 0.5 · accuracy 0.75" in text
+    assert f"/{4 * FOREVER} · epoch " in text
+    fetch = build_opener(ProxyHandler({})).open
+    with web_dashboard(members.runtime) as address, fetch(f"{address}metrics", timeout=30) as response:
+        families = text_string_to_metric_families(response.read().decode())
+    values = {
+        sample.labels.get("name") or sample.name.removeprefix("frogzmq_training_"): sample.value
+        for family in families
+        for sample in family.samples
+        if sample.labels.get("training") == "team train.py"
+    }
+    assert values.items() >= {"loss": 0.5, "accuracy": 0.75, "planned_steps": 4 * FOREVER}.items()
+    assert min(values["epoch"], values["steps_total"], values["remaining_seconds"]) > 0
+    flags.set("end")
+    members.finish()
+    check_finished(*team)
