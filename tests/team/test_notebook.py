@@ -178,4 +178,5 @@ def test_another_member_keeps_training_and_the_cell_rejoins(notebook, members, e
     assert notebook.loop("tqdm", FOREVER, stop=together) is None
     members.finish()
     assert other.value.state == notebook.value("trainer.state()")
-    assert other.value.is_leader and not notebook.value("team.is_leader")
+    assert other.value.is_leader
+    assert not notebook.value("team.is_leader")
