@@ -111,7 +111,8 @@ def test_the_team_logs_once_why_a_connected_member_is_on_standby() -> None:
 def test_incompatible_teams_with_the_same_name_both_log_why() -> None:
     one = member(1, since=0, phase=TeamPhase.TRAINING)
     other = member(2, setup=LETTERS, since=0, phase=TeamPhase.TRAINING)
-    text = "{} runs the same job but is not in this team: its settings differ (dataset is {} here, but {} there)."
+    text = "{} runs the same job but is not in this team: "
+    text += "its settings differ (dataset is {} here, but {} there)."
     assert logged_in_a_minute(one, other) == [
         [text.format("m2 (pid 2)", "digits", "letters")],
         [text.format("m1 (pid 1)", "letters", "digits")],
