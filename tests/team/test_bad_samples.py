@@ -20,7 +20,7 @@ from support.loops import (
 
 pytestmark = pytest.mark.torch
 
-POISON = 17
+POISON = 12  # the first sample of a step, so that only rank 0 prefetches it, whatever the shares
 REPORT = f"Loading sample {POISON} has crashed twice."
 
 

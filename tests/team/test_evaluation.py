@@ -34,12 +34,12 @@ def evaluate(trainer, die=False):
     def measure(batch):
         assert not trainer.model.training
         assert not torch.is_grad_enabled()
-        if die and seen:
+        if die:
             os.kill(os.getpid(), signal.SIGKILL)
         seen.extend(batch[2].tolist())
         return {"loss": trainer.loss(batch), "index": batch[2].double().mean()}
 
-    values = trainer.team.evaluate(VALIDATION, measure, batch_size=1 if die else 5)
+    values = trainer.team.evaluate(VALIDATION, measure, batch_size=5)
     assert trainer.model.training
     expected = {"loss": trainer.loss(default_collate(VALIDATION)).item(), "index": 18}
     assert values == pytest.approx(expected, abs=1e-12)
