@@ -103,7 +103,7 @@ class SignalGuard:
         self._timer = threading.Timer(self._deferral_s, signal.pthread_kill, [threading.get_ident(), signum])
         self._timer.daemon = True
         self._timer.start()
-        self._log("Finishing the current step to save a checkpoint. Press Ctrl-C to exit now.")
+        self._log("Finishing the current step to save a checkpoint. Press Ctrl-C again to exit without one.")
 
     def _deliver(self, signum: int, frame: FrameType | None) -> None:
         self._deferred = None

@@ -160,7 +160,7 @@ def test_a_step_that_never_ends_does_not_block_the_signal(members, tmp_path, sig
     members.wait_until(lambda: "blocked" in member.notes)
     os.kill(member.pid, signum)
     if signum == signal.SIGINT:
-        members.wait_until(lambda: "Press Ctrl-C to exit now." in member.log)
+        members.wait_until(lambda: "Press Ctrl-C again" in member.log)
         time.sleep(signals.REPEAT_S)
         os.kill(member.pid, signum)
     members.finish()

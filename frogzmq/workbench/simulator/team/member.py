@@ -16,6 +16,7 @@ from frogzmq.team.protocol.machine import MemberMachine, Rules
 from frogzmq.team.protocol.planner import BatchPlanner
 from frogzmq.team.protocol.stalls import WITHDRAWAL_MARGIN_S
 from frogzmq.team.schedule import Spans, name_of
+from frogzmq.types import PeerId
 from frogzmq.wire.messages import Heartbeat, Identity, StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, Position, Setup
 from frogzmq.workbench.simulator.team.records import Contribution, History, Snapshot, require
@@ -63,7 +64,7 @@ class SimMember:
         self._rng = team.world.rng(f"member {number}")
         self.host = host
         self.id = f"{number:016x}"
-        self.who = Identity(peer=name_of(host)[:16], instance=str(number), name=host, endpoints=[])
+        self.who = Identity(peer=PeerId(name_of(host)[:16]), instance=str(number), name=host, endpoints=[])
         beat = Heartbeat(
             id=self.id,
             pid=number,
