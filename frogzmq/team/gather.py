@@ -45,8 +45,10 @@ class ReportGatherer:
             self._capacity = _SIZE_BYTES + max(sizes) * 5 // 4
         try:
             return [
-                type(report).model_validate_json(row[_SIZE_BYTES : _SIZE_BYTES + size])
-                for row, size in zip(rows, sizes, strict=True)
+                report
+                if rank == group.rank
+                else type(report).model_validate_json(row[_SIZE_BYTES : _SIZE_BYTES + size])
+                for rank, (row, size) in enumerate(zip(rows, sizes, strict=True))
             ]
         except ValidationError as error:
             raise WireError(f"A member's report is malformed: {error.errors()[0]['msg']}.") from None

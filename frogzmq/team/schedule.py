@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from typing import TypeAlias
 
@@ -103,7 +104,11 @@ def rebalance(batch_size: int, current: list[float], measured: list[float], min_
         pairs = zip(shares(batch_size, speeds, min_share), measured, strict=True)
         return max((share / speed for share, speed in pairs if speed), default=0.0)
 
-    return measured if step_time(current) > REBALANCE_GAIN * step_time(measured) else current
+    # No division is faster than one in exact proportion to the speeds, whose time is cheap to compute.
+    current_time = step_time(current)
+    if all(measured) and current_time <= REBALANCE_GAIN * batch_size / math.fsum(measured):
+        return current
+    return measured if current_time > REBALANCE_GAIN * step_time(measured) else current
 
 
 def assign(

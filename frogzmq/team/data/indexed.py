@@ -5,6 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
+import torch
+from torch.utils.data import TensorDataset
+
 from frogzmq.team.data.base import BatchRequest, Source
 from frogzmq.team.data.inspection import SampleInspector, Verdict, probe_indices
 from frogzmq.team.data.loaders import BatchLoader
@@ -28,6 +32,8 @@ class IndexedSource(Source):
         self.expected_length = order.length
         self.description = order.description
         self.has_workers = dataloader.num_workers > 0
+        is_plain = type(dataset) in (TensorDataset, torch.Tensor, np.ndarray, list)
+        self.is_in_memory = is_plain and not self.has_workers and options.get("collate_fn") is None
 
     def epoch_size(self, position: Position, limit: int) -> int:
         return min(self.length, limit)

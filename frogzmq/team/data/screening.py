@@ -79,6 +79,8 @@ class ScreenedLoader:
         """Load a batch of usable samples. ``upcoming`` is a forecast of the following batches."""
         member = self._member
         request = self._request(batch)
+        if self._source.is_in_memory:
+            return self._source.load(request, iter(()))
         # A worker's crash is reported by ``report_worker_crash``, because this process survives it.
         is_announced = bool(self._source.length) and not self._source.has_workers
         member.notify(events.LoadingChanged(True))

@@ -22,6 +22,7 @@ class StreamSource(Source):
     length = 0
     description = "a stream"
     has_workers = False
+    is_in_memory = False
 
     def __init__(self, dataset: Any, seed: int, collate: Callable[[list[Any]], Any]) -> None:
         try:
