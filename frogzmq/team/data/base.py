@@ -24,7 +24,7 @@ class Source(Protocol):
     expected_length: int  # for progress display only: ``length``, or a stream's ``__len__`` if it has one
     description: str  # stored in checkpoints, so its wording must not change
     has_workers: bool
-    is_in_memory: bool  # loading runs no user code and no I/O, so it can neither crash nor hang
+    is_in_memory: bool  # loading runs no user code and no I/O, so it cannot hang or kill the process
 
     def epoch_size(self, position: Position, limit: int) -> int:
         """Return the number of samples in the epoch of ``position``, counting no further than ``limit``."""

@@ -79,11 +79,11 @@ class ScreenedLoader:
         """Load a batch of usable samples. ``upcoming`` is a forecast of the following batches."""
         member = self._member
         request = self._request(batch)
-        if self._source.is_in_memory:
-            return self._source.load(request, iter(()))
+        is_timed = not self._source.is_in_memory
         # A worker's crash is reported by ``report_worker_crash``, because this process survives it.
-        is_announced = bool(self._source.length) and not self._source.has_workers
-        member.notify(events.LoadingChanged(True))
+        is_announced = is_timed and bool(self._source.length) and not self._source.has_workers
+        if is_timed:
+            member.notify(events.LoadingChanged(True))
         if is_announced:
             self._announce_requests([request])
         try:
@@ -93,7 +93,8 @@ class ScreenedLoader:
             raise
         if is_announced:
             self._announce(local.LoadingSamples())
-        member.notify(events.LoadingChanged(False))
+        if is_timed:
+            member.notify(events.LoadingChanged(False))
         return loaded
 
     def report_worker_crash(self) -> None:
