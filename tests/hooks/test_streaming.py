@@ -20,6 +20,7 @@ from torch.nn.utils import parameters_to_vector
 import frogzmq
 from frogzmq.algorithms.diloco.fragment import partition
 from frogzmq.diloco import DiLoCo
+from frogzmq.team import schedule
 from frogzmq.team.diloco import rules
 from frogzmq.wire.team import LEASE_SPANS, REPORT_BYTES, UNBOUNDED_END, OuterReport, Readiness
 
@@ -225,7 +226,7 @@ def _report(held: Any, wants: int) -> OuterReport:
     )
 
 
-SPANS = st.sets(st.integers(0, 60)).map(lambda numbers: rules.merged([(n, n + 1) for n in numbers]))
+SPANS = st.sets(st.integers(0, 60)).map(lambda numbers: schedule.union([(n, n + 1) for n in numbers]))
 
 
 @given(SPANS, st.lists(st.builds(_report, SPANS, st.integers(1, 30)), min_size=1, max_size=4))

@@ -137,7 +137,7 @@ def reads_the_loss_after_a_plain_backward(team: Team, optimizer: Any, step: Any)
         (clears_after_each_micro_batch, "cleared between two micro-batches"),
         (weights_only_one_micro_batch, "for all micro-batches of a step, or for none"),
         (passes_a_negative_weight, "at least 0"),
-        (reads_the_loss_after_a_plain_backward, "Use that instead of loss.backward"),
+        (reads_the_loss_after_a_plain_backward, "instead of team.backward"),
     ],
 )
 def test_mistakes_with_micro_batches_are_explained(body: Any, expected: str) -> None:

@@ -9,6 +9,8 @@ from frogzmq.team.protocol.events import Member
 LOADING_GRACE_S = 60.0
 # A healthy member waits this much longer than its timeout, so that a stuck member withdraws first.
 WITHDRAWAL_MARGIN_S = 15.0
+# Loading starts slightly after the step's other work. If both limits are equal, it is still the reason given.
+LOADING_PRECEDENCE_S = 3.0
 
 
 class StallDetector:
@@ -40,6 +42,7 @@ class StallDetector:
         grace_s = min(LOADING_GRACE_S, timeout_s)
         if now - max(self._loading_since, self._awaited_since) > grace_s:
             return f"it has been loading a batch for more than {grace_s:g} s. Check its dataset's storage."
-        if now - max(self._busy_since, self._awaited_since) > timeout_s:
+        extra_s = LOADING_PRECEDENCE_S if self._loading_since < math.inf else 0.0
+        if now - max(self._busy_since, self._awaited_since) > timeout_s + extra_s:
             return f"it has been busy in the training script for more than the timeout of {timeout_s:g} s."
         return ""
