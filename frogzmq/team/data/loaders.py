@@ -90,7 +90,7 @@ class BatchLoader:
                 self._submitted.popleft()
 
     def _discard_oldest(self) -> None:
-        """Drop a batch that was prefetched in vain, even if the dataset raised an exception for it."""
+        """Drop a prefetched batch that is not needed, even if the dataset raised an exception for it."""
         submitted_before = len(self._submitted)
         try:
             self._receive_oldest()

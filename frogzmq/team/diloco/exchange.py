@@ -165,7 +165,7 @@ class DiLoCoExchange:
         first_in_view: bool,
         keep_waiting: Callable[[], bool],
     ) -> Content | None:
-        """Take part in one exchange. The replicated state does not change until ``apply`` is called.
+        """Run one exchange. The replicated state does not change until ``apply`` is called.
 
         Args:
             group: The view's group.

@@ -1,4 +1,4 @@
-"""The steps that members take together in one view, and their results."""
+"""Plans the steps of one view, and combines the members' reports into results."""
 
 from __future__ import annotations
 

@@ -256,13 +256,13 @@ class Agreement:
             return None  # the final state that most members end with will count
         finished = Counter(member.beat.lineage for member in members if member.beat.done)
 
-        def standing(member: Member) -> tuple[tuple[int, int], int, int, tuple[bool, float], str]:
+        def state_priority(member: Member) -> tuple[tuple[int, int], int, int, tuple[bool, float], str]:
             """Prefer the more advanced state, then the larger partition's, then the first starter's."""
             beat = member.beat
             precedence = (beat.imported, -beat.started_at) if beat.step == 0 else (False, 0.0)
             return _progress(beat), finished[beat.lineage], beat.size, precedence, beat.lineage
 
-        best = max(members, key=standing).beat
+        best = max(members, key=state_priority).beat
         if best.lineage == me.beat.lineage:
             return None
 
@@ -272,7 +272,7 @@ class Agreement:
             )
 
         donors = [member for member in active if has_best_state(member.beat)]
-        ahead = {member.beat.id for member in donors if standing(member) > standing(me)}
+        ahead = {member.beat.id for member in donors if state_priority(member) > state_priority(me)}
         donors.sort(
             key=lambda each: (each.beat.id != best.id, each.who.peer != me.who.peer, -each.beat.uplink)
         )
