@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from support.fleet import ROOT
-from support.torchrun import free_port
+from support.ports import free_port
 
 
 def allowed_origin(port: int, origin: str) -> str | None:

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 import pytest
 from support.fleet import ROOT, Fleet
 from support.leftovers import running_pids, wait_until_exited
-from support.torchrun import free_port
+from support.ports import free_port
 
 from frogzmq.cli.run import Launcher
 from frogzmq.client.script import command_digest

@@ -26,8 +26,8 @@ import pytest
 from playwright.sync_api import expect
 from support.commands import frogzmq
 from support.labs import lab_name
+from support.ports import free_port
 from support.screens import Terminal, browser_page, web_dashboard
-from support.torchrun import free_port
 
 from frogzmq.memory.arena import SHARED_MEMORY, arena_directory, remove_stale_arena
 from frogzmq.workbench.lab.lab import Lab, unavailable_reason

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.fleet import ROOT, Fleet
 from support.linear import Operation, linearizable
-from support.torchrun import free_port
+from support.ports import free_port
 
 WORKER = """
 import json, os, random, sys, time

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 from support.leftovers import wait_until_exited
 from support.light import repeated
-from support.torchrun import Torchrun, free_port
+from support.ports import free_port
+from support.torchrun import Torchrun
 
 pytestmark = pytest.mark.torch
 Machines = Callable[[int], list[Path]]

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from support.fleet import ROOT, Fleet
-from support.torchrun import free_port
+from support.ports import free_port
 
 from frogzmq.cli.view import stragglers
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import select
-import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 import zmq
+from support.ports import free_port
 
 from frogzmq.addresses import tcp_endpoint
 from frogzmq.core.events import Event, LinkReceived, LinkUp, Received
@@ -24,14 +24,6 @@ from frogzmq.wire.messages import ChunkHeader, Hello, Identity, Message, Welcome
 WAIT_S = 30.0
 
 
-def free_port(host: str) -> int:
-    """Return an unused TCP port on ``host``."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family) as sock:
-        sock.bind((host, 0))
-        return int(sock.getsockname()[1])
-
-
 class Node:
     """The transport of one peer. It answers ``Hello`` with ``Welcome`` and sends nothing else by itself.
 
@@ -41,7 +33,7 @@ class Node:
     def __init__(self, directory: Path, host: str = "127.0.0.1", port: int = 0) -> None:
         public, secret = zmq.curve_keypair()
         peer = peer_id_of(public.decode())
-        settings = TransportSettings(host, port, pub_port=free_port(host), aes_chunks=False)
+        settings = TransportSettings(host, port, pub_port=free_port(), aes_chunks=False)
         self.epoll = select.epoll()
         self.workers = WorkerThreads(1)
         directory.mkdir(exist_ok=True)

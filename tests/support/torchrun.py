@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import textwrap
@@ -47,13 +46,6 @@ if scenario == "idle":
 reached("done")
 dist.destroy_process_group()
 """
-
-
-def free_port() -> int:
-    """Return a TCP port that is not in use."""
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        return int(sock.getsockname()[1])
 
 
 class Torchrun:

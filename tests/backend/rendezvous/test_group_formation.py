@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import threading
 import time
 import traceback
@@ -18,6 +17,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from support.pool import Pool
+from support.ports import free_port
 from torch.distributed import Store
 
 from frogzmq.backend import create
@@ -239,9 +239,7 @@ def wrong_world_size(rank: int, size: int, url: str) -> tuple[str, str, float]:
 
 @pytest.mark.parametrize("scheme", ["file", "tcp"])
 def test_world_size_mismatch_fails_all_ranks_promptly(pool: Pool, tmp_path: Path, scheme: str) -> None:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = free_port()
     url = f"file://{tmp_path}/store" if scheme == "file" else f"tcp://127.0.0.1:{port}"
     for kind, text, elapsed in pool.run(wrong_world_size, [0, 0, 0], url, init=False):
         assert kind == "Mismatch", text
@@ -266,9 +264,7 @@ def stderr_while_waiting(rank: int, size: int, url: str) -> str:
 
 @pytest.mark.parametrize("scheme", ["file", "tcp"])
 def test_waiting_rank_prints_only_frogzmq_warnings(pool: Pool, tmp_path: Path, scheme: str) -> None:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = free_port()
     url = f"file://{tmp_path}/store" if scheme == "file" else f"tcp://127.0.0.1:{port}"
     first, second = pool.run(stderr_while_waiting, [0, 0], url, init=False)
     lines = first.splitlines()

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from support.fleet import Fleet
-from support.torchrun import free_port
+from support.ports import free_port
 
 from frogzmq.backend.errors import ConfigError
 from frogzmq.backend.rendezvous.store import FrogStore

@@ -21,7 +21,7 @@ from support.encrypted import Node
 from support.fleet import Fleet
 from support.light import LightJob, LightRank
 from support.peek_samples import full_snapshot
-from support.torchrun import free_port
+from support.ports import free_port
 
 from frogzmq.config import MAX_SOCKET_PATH, SOCKET_NAME
 from frogzmq.daemon.monitoring import publisher

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import zmq
+from support.ports import free_port
 from support.wire_samples import CHUNK, IDENTITY, PAYLOAD
 from zmq.auth.thread import ThreadAuthenticator
 
@@ -274,13 +275,11 @@ def test_port_is_not_used_before_it_connects_or_after_it_disconnects(
     sender = Sender(context, modes)
     port = listener(context)
     assert not sender.send(0), "the port's address is not known yet"
-    with socket.socket() as reserved:
-        reserved.bind(("127.0.0.1", 0))
-        number = reserved.getsockname()[1]
-        sender.lanes.add_link(
-            "link", "tcp://127.0.0.1:1", IDENTITY.model_copy(update={"bulk_port": number, modes: True})
-        )
-        assert not sender.send(0), "nothing is listening on the port yet"
+    number = free_port()
+    sender.lanes.add_link(
+        "link", "tcp://127.0.0.1:1", IDENTITY.model_copy(update={"bulk_port": number, modes: True})
+    )
+    assert not sender.send(0), "nothing is listening on the port yet"
     port.bind(f"tcp://127.0.0.1:{number}")
     sender.poll_until(lambda: sender.send(1))
     name, payload = port.recv_multipart()

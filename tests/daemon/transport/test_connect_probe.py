@@ -7,6 +7,7 @@ import socket
 from collections.abc import Callable, Iterator
 
 import pytest
+from support.ports import free_port
 
 from frogzmq.daemon.transport.connect import ConnectProbe
 
@@ -33,8 +34,8 @@ class Epoll:
 
 @pytest.fixture
 def listener() -> Iterator[socket.socket]:
-    """A TCP socket that listens on an ephemeral port."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
+    """A listening TCP socket whose port stays unused after it is closed."""
+    with socket.create_server(("127.0.0.1", free_port())) as server:
         yield server
 
 

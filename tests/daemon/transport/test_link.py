@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 import zmq
+from support.ports import free_port
 
 from frogzmq.daemon.transport.link import Credentials, Link
 from frogzmq.daemon.transport.sockets import ZmqContext, ZmqSocket
@@ -33,7 +34,8 @@ def wait_up(link: Link) -> None:
 def test_shared_link_receives_on_every_lane(router: tuple[ZmqContext, ZmqSocket], first: str) -> None:
     """This holds whether the lanes are opened before or after the link is shared, and after a reconnect."""
     context, listener = router
-    port = listener.bind_to_random_port("tcp://127.0.0.1")
+    port = free_port()
+    listener.bind(f"tcp://127.0.0.1:{port}")
     link = Link(context, Credentials("a", "1", b"", b""), f"tcp://127.0.0.1:{port}", "", LANES)
     watched: list[ZmqSocket] = []
     link.watch_lane = watched.append

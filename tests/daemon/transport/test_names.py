@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.encrypted import Node, connect_nodes, free_port, poll_until
+from support.encrypted import Node, connect_nodes, poll_until
+from support.ports import free_port
 from support.wire_samples import GID, IDENTITY
 
 from frogzmq.core.events import LinkDown, LinkUp
@@ -27,7 +28,7 @@ NAME = "peer.example"
 def has_ipv6() -> bool:
     """Return whether IPv6 loopback is available."""
     try:
-        free_port("::1")
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
         return False
     return True
@@ -81,7 +82,7 @@ def test_unresponsive_address_causes_only_a_short_delay(hanging_port: int) -> No
     dead = f"tcp://[::1]:{hanging_port}"
     with socket.create_server(("127.0.0.1", 0)) as server:
         alive = f"tcp://127.0.0.1:{server.getsockname()[1]}"
-        refused = f"tcp://127.0.0.1:{free_port('127.0.0.1')}"
+        refused = f"tcp://127.0.0.1:{free_port()}"
         for addresses in ([dead, alive], [refused, alive], [dead, refused, dead, "tcp://[::1]:x", alive]):
             assert race_addresses(addresses) == (alive, "")
     winner, reason = race_addresses([dead, refused], 3 * STAGGER_S)
@@ -95,9 +96,10 @@ def test_unresponsive_address_causes_only_a_short_delay(hanging_port: int) -> No
 
 def test_next_address_is_tried_after_reaching_the_wrong_peer(resolver: FakeResolver, tmp_path: Path) -> None:
     resolver[NAME] = ["::1", "127.0.0.1"]
-    with closing(Node(tmp_path / "one")) as one, closing(Node(tmp_path / "two")) as two:
-        endpoint = f"tcp://{NAME}:{two.transport.listener.port}"
-        with closing(Node(tmp_path / "three", "::1", two.transport.listener.port)) as wrong_peer:
+    port = free_port()
+    with closing(Node(tmp_path / "one")) as one, closing(Node(tmp_path / "two", port=port)) as two:
+        endpoint = f"tcp://{NAME}:{port}"
+        with closing(Node(tmp_path / "three", "::1", port)) as wrong_peer:
             two.transport.allow_list.allow(one.who.key)
             one.transport.dial(endpoint, two.who.key)
             poll_until(lambda: any(isinstance(event, LinkDown) for event in one.events), one, two, wrong_peer)
@@ -143,7 +145,7 @@ def test_concurrent_lookups_are_limited(
 
 
 def test_name_is_resolved_again_after_its_address_changes(resolver: FakeResolver, tmp_path: Path) -> None:
-    with closing(Node(tmp_path / "one")) as one, closing(Node(tmp_path / "two", "::1")) as two:
+    with closing(Node(tmp_path / "one")) as one, closing(Node(tmp_path / "two", "::1", free_port())) as two:
         endpoint = f"tcp://{NAME}:{two.transport.listener.port}"
         resolver[NAME] = ["127.0.0.1"]
         one.transport.dial(endpoint, two.who.key)
@@ -158,7 +160,7 @@ def test_name_is_resolved_again_after_its_address_changes(resolver: FakeResolver
 def test_announcements_arrive_over_ipv6(resolver: FakeResolver, tmp_path: Path, by_name: bool) -> None:
     resolver[NAME] = ["::1"]
     have = Have(peer=IDENTITY.peer, gid=GID, seq=1, parts=[0])
-    with closing(Node(tmp_path / "one")) as one, closing(Node(tmp_path / "two", "::1")) as two:
+    with closing(Node(tmp_path / "one")) as one, closing(Node(tmp_path / "two", "::1", free_port())) as two:
         if by_name:
             connect_nodes(
                 one,
@@ -180,7 +182,7 @@ def test_invite_token_may_name_a_host_with_several_addresses(
     resolver: FakeResolver, tmp_path: Path, hanging_port: int
 ) -> None:
     resolver |= {NAME: ["127.0.0.1", "::1"], "old.example": ["::1"]}
-    with closing(Node(tmp_path / "two", "::1")) as two:
+    with closing(Node(tmp_path / "two", "::1", free_port())) as two:
         endpoints = [f"tcp://gone.example:{hanging_port}", f"tcp://{NAME}:{two.transport.listener.port}"]
         token = make_token(two.who.key, endpoints)
         two.transport.allow_list.open_invite_keys = frozenset({token.key_pair().public})
