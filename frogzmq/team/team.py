@@ -30,6 +30,7 @@ from frogzmq.team.protocol.agreement import Quorum
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.fields import config_settings
 from frogzmq.team.state.shared import SharedState
+from frogzmq.wire.messages import StopRequest
 
 # The (thread, job) of every iterator that is still referenced. A notebook can keep an abandoned one alive.
 _iterators: WeakKeyDictionary[Batches, tuple[int, str]] = WeakKeyDictionary()
@@ -575,6 +576,15 @@ class Team:
         training. After the last step, exactly one member is the leader.
         """
         return self._running.is_leader
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether `frogzmq stop` ended the loop, so that the run resumes when the script is started again.
+
+        Check it after the loop, before work that needs a finished model.
+        """
+        loop = self._loop
+        return loop is not None and loop.is_finished and loop.member.machine.stop_request == StopRequest.PAUSE
 
     @property
     def epoch_ends(self) -> bool:

@@ -97,6 +97,7 @@ def train_slowly(exchange, checkpoint, extra_steps=None):
         if count == extra_steps:
             trainer.team.stop()
         time.sleep(0.02)
+    assert trainer.team.is_paused == (extra_steps is None)
     return trainer.result()
 
 
