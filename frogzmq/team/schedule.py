@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from typing import TypeAlias
 
 from blake3 import blake3
@@ -26,7 +27,10 @@ def name_of(*parts: object) -> str:
 
 
 def count(spans: Spans) -> int:
-    return sum(stop - start for start, stop in spans)
+    total = 0
+    for start, stop in spans:  # called many times per step, and faster than sum() for so few items
+        total += stop - start
+    return total
 
 
 def first(spans: Spans, size: int) -> Spans:
@@ -82,6 +86,11 @@ def shares(total: int, speeds: Sequence[float], min_share: int) -> list[int]:
     A speed of 0 means unknown. Every member gets at least ``min_share`` samples, so that its speed is still
     measured. If there are too few samples for that, the slowest members get none.
     """
+    return list(_shares(total, tuple(speeds), min_share))
+
+
+@lru_cache(maxsize=16)  # most steps use the speeds of the previous one
+def _shares(total: int, speeds: tuple[float, ...], min_share: int) -> tuple[int, ...]:
     assumed_speed = UNMEASURED_SPEED_FACTOR * min((speed for speed in speeds if speed), default=1.0)
     rates = [speed or assumed_speed for speed in speeds]
     workers = sorted(range(len(rates)), key=lambda rank: -rates[rank])[: max(1, total // min_share)]
@@ -94,7 +103,7 @@ def shares(total: int, speeds: Sequence[float], min_share: int) -> list[int]:
         sizes[rank] = max(min(min_share, total), int(spare * rates[rank] / total_rate))
     for _ in range(total - sum(sizes)):
         sizes[min(workers, key=lambda rank: (sizes[rank] + 1) / rates[rank])] += 1
-    return sizes
+    return tuple(sizes)
 
 
 def rebalance(batch_size: int, current: list[float], measured: list[float], min_share: int) -> list[float]:

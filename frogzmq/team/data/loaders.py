@@ -10,7 +10,7 @@ from itertools import chain, islice
 from typing import Any, NoReturn
 
 import torch
-from torch.utils.data import DataLoader, get_worker_info
+from torch.utils.data import DataLoader, TensorDataset, get_worker_info
 
 from frogzmq.team.data.base import BatchRequest
 from frogzmq.team.data.orders import SampleOrder
@@ -18,8 +18,33 @@ from frogzmq.team.data.seeding import derive_seed, seed_generators
 
 # The worker is running, has exited normally, or was stopped together with the main process.
 _NOT_A_CRASH = (None, 0, -signal.SIGINT, -signal.SIGTERM, -signal.SIGHUP)
+# Indexing with a tensor is not implemented for all dtypes.
+_INDEXABLE_DTYPES = (
+    torch.float64,
+    torch.float32,
+    torch.float16,
+    torch.bfloat16,
+    torch.int64,
+    torch.int32,
+    torch.uint8,
+    torch.bool,
+)
 
 _worker_epoch: int | None = None  # in a worker process, the last argument of dataset.set_epoch
+
+
+def _indexable_tensors(dataset: Any) -> tuple[torch.Tensor, ...]:
+    """Return the tensors of a ``TensorDataset`` if indexing them gives the same batches as a DataLoader."""
+    tensors: tuple[torch.Tensor, ...] = dataset.tensors if type(dataset) is TensorDataset else ()
+    are_plain = all(
+        type(each) is torch.Tensor
+        and not each.is_nested
+        and each.layout == torch.strided
+        and each.dtype in _INDEXABLE_DTYPES
+        and each.is_contiguous()
+        for each in tensors
+    )
+    return tensors if are_plain else ()
 
 
 class BatchLoader:
@@ -32,6 +57,7 @@ class BatchLoader:
 
     def __init__(self, dataset: Any, order: SampleOrder, options: dict[str, Any]) -> None:
         self._order = order
+        self._has_default_options = not options
         self._feed = _IndexFeed()
         self._generator = torch.Generator()  # without one, the DataLoader draws from the global generator
         options = {**options, "generator": options.get("generator") or self._generator}
@@ -44,6 +70,10 @@ class BatchLoader:
 
     def load(self, request: BatchRequest, upcoming: Iterator[BatchRequest]) -> Any:
         """Return the requested batch, and let the workers prefetch the upcoming ones."""
+        tensors = _indexable_tensors(self.dataloader.dataset) if self._has_default_options else ()
+        if tensors:  # one operation per tensor instead of one per sample
+            indices = torch.tensor(self._order.indices(request.epoch, request.spans), device="cpu")
+            return [tensor[indices] for tensor in tensors]
         self._unfinished = request
         if self._iterator is None:
             self._generator.manual_seed(derive_seed("workers", request.seed))
