@@ -25,6 +25,25 @@ def warmup(optimizer, length):
     return lrs.LinearLR(optimizer, total_iters=length // 4)
 
 
+class CustomDecay(lrs.LRScheduler):
+    def __init__(self, optimizer, total, verbose=False, log_file=None):
+        self._total = total
+        self.verbose = verbose
+        self.log_file = log_file
+        super().__init__(optimizer)
+
+    def get_lr(self):
+        return [lr * linear_decay(self.last_epoch, total=self._total) for lr in self.base_lrs]
+
+
+class DecayFunction:
+    def __init__(self, total):
+        self.total = total
+
+    def __call__(self, step):
+        return linear_decay(step, total=self.total)
+
+
 SCHEDULES = {
     "step": lambda o, n: lrs.StepLR(o, n // 4),
     "multistep": lambda o, n: lrs.MultiStepLR(o, [n // 4, n // 2]),
@@ -41,6 +60,8 @@ SCHEDULES = {
     "partial": lambda o, n: lrs.LambdaLR(o, functools.partial(linear_decay, total=n)),
     "closure": lambda o, n: lrs.LambdaLR(o, lambda step: 1 - step / n),
     "multiplicative": lambda o, n: lrs.MultiplicativeLR(o, lambda step: 1 - 1 / n),
+    "custom": CustomDecay,
+    "callable": lambda o, n: lrs.LambdaLR(o, DecayFunction(n)),
 }
 FUNCTIONS = ("partial", "closure", "multiplicative")
 
@@ -136,6 +157,11 @@ def test_attributes_that_a_lambda_reads_are_settings():
 
     found = differences(make(schedule, 5).settings, make(schedule, 6).settings)
     assert found == {"scheduler.lr_lambdas[0].args.warmup": ("5", "6")}
+
+
+def test_only_the_numeric_arguments_of_a_custom_scheduler_are_settings():
+    other = make(functools.partial(CustomDecay, verbose=True, log_file="rank1"), 40)
+    assert differences(make("custom").settings, other.settings) == {"scheduler.total": ("20", "40")}
 
 
 def test_a_large_model_names_the_tensor_that_differs():
@@ -302,6 +328,23 @@ def test_plateau_reductions_are_kept():
     resume(state, snapshot(first), script=True)
     assert train(state, 3) == pytest.approx([0.1] * 3)
     assert state.parts["scheduler"].best == 1.0
+
+
+def test_the_script_can_change_a_custom_scheduler_that_needs_a_metric():
+    class Patient(lrs.LRScheduler):
+        def __init__(self, optimizer, patience):
+            self.optimizer = optimizer
+            self.patience = patience
+            self.best = math.inf
+
+        def step(self, metric):
+            self.best = min(self.best, metric)
+
+    first = make(Patient, 2)
+    first.parts["scheduler"].step(0.5)
+    state = make(Patient, 7)
+    resume(state, snapshot(first), script=True)
+    assert (state.parts["scheduler"].patience, state.parts["scheduler"].best) == (7, 0.5)
 
 
 @pytest.mark.parametrize("schedule", ["step", "cosine", "closure"])

@@ -194,7 +194,8 @@ def _load_script_settings(scheduler: Any, state: dict[str, Any], groups: list[di
         kept = _PLATEAU_PROGRESS if loaded["mode"] == state["mode"] else ("last_epoch",)
         state |= {key: loaded[key] for key in kept}
     elif not _can_replay(scheduler):
-        state = loaded | {"base_lrs": [deepcopy(group["lr"]) for group in groups]}
+        state = loaded | settings.custom_options(scheduler, state)
+        state["base_lrs"] = [deepcopy(group["lr"]) for group in groups]
     _keep_added_groups(state, loaded)
     scheduler.load_state_dict(state)
 

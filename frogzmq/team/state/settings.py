@@ -193,11 +193,32 @@ def scheduler_fields(name: str, scheduler: Any, state: Mapping[str, Any]) -> dic
     if isinstance(scheduler, lr_scheduler.CyclicLR) and "step_ratio" in state:
         options["step_size_up"] = state["total_size"] * state["step_ratio"]
         options["step_size_down"] = state["total_size"] - options["step_size_up"]
+    options |= {key.lstrip("_"): value for key, value in custom_options(scheduler, state).items()}
+    functions = zip(getattr(scheduler, "lr_lambdas", ()), state.get("lr_lambdas", ()), strict=False)
+    for index, (function, attributes) in enumerate(functions):  # torch saves those of callable objects
+        for key, value in custom_options(function, attributes or {}).items():
+            options[f"lr_lambdas[{index}].{key.lstrip('_')}"] = value
     fields = {f"{name}.{key}": _setting_text(value) for key, value in options.items()}
     children = zip(getattr(scheduler, "_schedulers", ()), state.get("_schedulers", ()), strict=False)
     for index, (child, child_state) in enumerate(children):
         fields |= scheduler_fields(f"{name}.schedulers[{index}]", child, child_state)
     return fields
+
+
+def custom_options(owner: Any, state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings in the state of an object whose class is not part of torch.
+
+    A number counts as a setting if it is named like an argument of the constructor.
+    """
+    arguments: set[str] = set()
+    for kind in type(owner).__mro__:
+        constructor = vars(kind).get("__init__")
+        if inspect.isfunction(constructor) and not kind.__module__.startswith("torch."):
+            arguments.update(inspect.signature(constructor).parameters)
+    arguments -= {"last_epoch", "verbose"}
+    return {
+        key: value for key, value in state.items() if str(key).lstrip("_") in arguments and _is_numeric(value)
+    }
 
 
 def scaler_fields(name: str, state: Mapping[str, Any]) -> dict[str, str]:
