@@ -368,6 +368,14 @@ def test_the_script_can_replace_the_scheduler(schedule):
     assert train(state, 3) == pytest.approx(train(make(schedule), 15)[12:])
 
 
+def test_a_nested_one_cycle_keeps_its_last_rate_for_extra_steps():
+    def schedule(optimizer, length):
+        cycle = lrs.OneCycleLR(optimizer, 0.1, total_steps=length - 5)
+        return lrs.SequentialLR(optimizer, [warmup(optimizer, length), cycle], [5])
+
+    assert train(make(schedule, 20), 24)[19:] == pytest.approx([0.1 / 25 / 1e4] * 5)
+
+
 def test_a_group_that_the_script_dropped_is_reported():
     first = make()
     add_group(first)

@@ -162,8 +162,9 @@ class SharedState:
         there. A step can also be repeated, so adding its parameter groups again must be harmless.
         """
         for part in self.parts.values():
-            if isinstance(part, OneCycleLR):
-                part.last_epoch = min(part.last_epoch, part.total_steps - 2)
+            for _, each in settings.nested_schedulers("", part):
+                if isinstance(each, OneCycleLR):
+                    each.last_epoch = min(each.last_epoch, each.total_steps - 2)
         self._guard_added_groups()
 
     def _guard_added_groups(self) -> None:
