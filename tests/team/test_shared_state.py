@@ -12,6 +12,7 @@ from torch import nn
 from torch.optim import lr_scheduler as lrs
 
 from frogzmq.errors import ConfigError
+from frogzmq.team.protocol import setups
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.shared import METADATA_KEY, SharedState, config_settings, optimizer_settings
 from frogzmq.wire.team import Position
@@ -212,6 +213,22 @@ def test_different_configs_differ_in_a_shared_field():
     configs = [None, {}, "a", 1, "1", {"a": 1}, {"a": 1, "b": 1}, {"a": {}}, {"a": {"b": 1}}, large]
     fields = [config_settings(each) for each in [*configs, large | {"key499": 0}]]
     assert all(differences(a, b) for index, a in enumerate(fields) for b in fields[:index])
+
+
+def test_settings_that_exceed_a_heartbeat_raise_no_false_alarm():
+    config = {f"file{index:03}": "x" * 200 for index in range(190)}
+
+    def setup(config, **more):
+        return setups.make_setup(config_settings(config) | make().settings | more, {}, 0)
+
+    ours = setup(config, resume_settings="checkpoint")
+    assert "config.file189" not in ours.settings
+    assert setups.differences(ours, setup(config, resume_settings="checkpoint", nnodes="1:4")) == []
+    assert setups.differences(ours, setup(config, resume_settings="checkpoint", from_a_later_torch="1")) == []
+    assert setups.differences(ours, setup(config, resume_settings="script")) == [
+        "resume_settings is checkpoint here, but script there"
+    ]
+    assert setups.differences(ours, setup(config | {"file189": ""}, nnodes="1:4"))
 
 
 @pytest.mark.parametrize("value", [object(), str(object()), [lambda: 0]], ids=["object", "text", "lambda"])

@@ -21,15 +21,20 @@ PROBE_RELATIVE_TOLERANCE = 0.02
 LISTED_DIFFERENCES = 4
 # Settings that members must agree on, but that say nothing about which run a checkpoint belongs to.
 OPERATIONAL_SETTINGS = ("nnodes", "resume_settings")
+OVERFLOW_PREFIX = "the digest of the remaining"  # starts the name of the field for settings that do not fit
 
 
 def make_setup(settings: dict[str, str], probe: dict[str, list[float]], seed: int) -> Setup:
     """Return a setup that fits in a heartbeat. If necessary, the last settings are replaced by a digest."""
     items = [(clip(name, NAME_CHARS), clip(value, NAME_CHARS)) for name, value in settings.items()]
+    operational = {name: value for name, value in items if name in OPERATIONAL_SETTINGS}
+    items = [(name, value) for name, value in items if name not in operational]
     kept = len(items)
     while True:
-        rest = {"the digest of the remaining settings": name_of(items[kept:])} if items[kept:] else {}
-        setup = Setup(settings=dict(items[:kept]) | rest, probe=probe, seed=seed)
+        rest = items[kept:]
+        # The count is part of the name so that the digest is ignored if one torch version has more options.
+        digest = {f"{OVERFLOW_PREFIX} {len(rest)} of {len(items)} settings": name_of(rest)} if rest else {}
+        setup = Setup(settings=dict(items[:kept]) | digest | operational, probe=probe, seed=seed)
         if len(setup.model_dump_json().encode()) <= TEAM_SETUP_BYTES:
             return setup
         kept //= 2
