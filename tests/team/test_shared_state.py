@@ -399,6 +399,22 @@ def test_a_group_that_the_script_dropped_is_reported():
     assert "group count is 1 in the script" in resume(make(), snapshot(again(first)))[0]
 
 
+def positional(state):
+    """Return the state of a script that passes its scheduler to Team without a keyword."""
+    return SharedState(
+        state.model, {"optimizer": state.parts["optimizer"], "part3": state.parts["scheduler"]}
+    )
+
+
+@pytest.mark.parametrize("metadata", [True, False])
+def test_a_part_that_the_checkpoint_lacks_is_reported(metadata):
+    saved = snapshot(positional(make("cosine")), metadata)
+    (line,) = resume(make("cosine"), saved)
+    assert "The state of scheduler was not restored" in line
+    assert "model, optimizer, part3." in line
+    assert resume(make("cosine"), {"model": saved["model"]}) == []  # weights that were imported through DCP
+
+
 def test_scaler_settings():
     def build(**options):
         state = make()

@@ -318,7 +318,8 @@ class SharedState:
         saved = self._fields_in_effect
         changed = [name for name, text in script.items() if saved.get(name, text) != text]
         overridden = [name for name in changed if name in self._overridable]
-        lines = [
+        lines = self._report_missing_parts(state, source)
+        lines += [
             f"{name} is {script[name]} in the script, but {source} was trained with {saved[name]}. Its saved "
             "state was loaded anyway and may not fit."
             for name in replaced
@@ -354,6 +355,17 @@ class SharedState:
                 f'{listed}. To apply the script\'s settings, pass resume_settings="script" to Team.'
             )
         return lines
+
+    def _report_missing_parts(self, state: dict[str, Any], source: str) -> list[str]:
+        if REQUIRES_GRAD_KEY not in state:  # an imported state may have only the weights on purpose
+            return []
+        keys = ", ".join(key for key in state if key not in (METADATA_KEY, REQUIRES_GRAD_KEY))
+        return [
+            f"The state of {name} was not restored, because {source} has only the keys {keys}. If it is "
+            "saved under another key, pass it to Team with that key as the keyword."
+            for name in self.parts
+            if name not in state
+        ]
 
     def _apply_script_settings(self, changed: set[str], state: dict[str, Any], source: str) -> None:
         for name, setup in self._setups.items():
