@@ -415,6 +415,27 @@ def test_a_part_that_the_checkpoint_lacks_is_reported(metadata):
     assert resume(make("cosine"), {"model": saved["model"]}) == []  # weights that were imported through DCP
 
 
+def test_messages_name_a_positional_argument_by_its_class():
+    def compare(*states):
+        return setups.differences(*(setups.make_setup(each.settings, {}, 0) for each in states))
+
+    short, long, step = (positional(make(*each)) for each in [("cosine", 20), ("cosine", 40), ("step",)])
+    field = "CosineAnnealingLR.T_max (argument 3 of Team)"
+    assert compare(short, long) == [f"{field} is 20 here, but 40 there"]
+    assert "argument 3 of Team is CosineAnnealingLR here, but StepLR there" in compare(short, step)
+    nested = compare(positional(make("sequential", 20)), positional(make("sequential", 21)))
+    assert nested == ["SequentialLR.schedulers[1].T_max (argument 3 of Team) is 20 here, but 21 there"]
+
+    saved = snapshot(short)
+    assert "part3" in saved
+    assert f"{field} is 40 in the script, but 20 in the checkpoint" in resume(long, saved)[0]
+    assert f"{field} is now 40 instead of 20" in resume(long, saved, script=True)[0]
+    assert "argument 3 of Team is StepLR in the script" in resume(step, saved)[0]
+    assert "state of StepLR (argument 3 of Team) was not" in resume(step, snapshot(make("step")))[0]
+    with pytest.raises(ConfigError, match=r"its LambdaLR \(argument 3 of Team\) does not match"):
+        resume(positional(make("closure")), saved)
+
+
 def test_scaler_settings():
     def build(**options):
         state = make()

@@ -6,7 +6,8 @@ it began. Heartbeats carry only digests of setups, and a member asks for those t
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from pydantic import ValidationError
@@ -22,6 +23,7 @@ LISTED_DIFFERENCES = 4
 # Settings that members must agree on, but that say nothing about which run a checkpoint belongs to.
 OPERATIONAL_SETTINGS = ("nnodes", "resume_settings")
 OVERFLOW_PREFIX = "the digest of the remaining"  # starts the name of the field for settings that do not fit
+_POSITIONAL_FIELD = re.compile(r"(?P<key>part(?P<position>\d+))(?P<rest>[. ].*)?")
 
 
 def make_setup(settings: dict[str, str], probe: dict[str, list[float]], seed: int) -> Setup:
@@ -51,10 +53,31 @@ def _format_fingerprint(values: Sequence[float]) -> str:
     return f"[{', '.join(f'{value:.3g}' for value in values)}]"
 
 
+def part_label(name: str, settings: Mapping[str, str]) -> str:
+    """Return how messages refer to an argument of ``Team``, or to one of its fields.
+
+    A positional argument has a key such as ``part3``, which appears nowhere in the user's script. The field
+    ``part3.gamma`` therefore becomes ``StepLR.gamma (argument 3 of Team)``. ``settings`` has the class.
+    """
+    match = _POSITIONAL_FIELD.fullmatch(name)
+    if match is None or match["key"] not in settings:
+        return name
+    outermost_class = settings[match["key"]].partition("(")[0]
+    return f"{outermost_class}{match['rest'] or ''} (argument {match['position']} of Team)"
+
+
+def field_label(name: str, settings: Mapping[str, str]) -> str:
+    """Like ``part_label``, for a message that quotes the field's value. That may be the class itself."""
+    match = _POSITIONAL_FIELD.fullmatch(name)
+    if match and not match["rest"]:
+        return f"argument {match['position']} of Team"
+    return part_label(name, settings)
+
+
 def differences(ours: Setup, theirs: Setup, ignored: Sequence[str] = ()) -> list[str]:
     """Describe each field that both setups have and in which they differ."""
     found = [
-        f"{name} is {value} here, but {theirs.settings[name]} there"
+        f"{field_label(name, ours.settings)} is {value} here, but {theirs.settings[name]} there"
         for name, value in ours.settings.items()
         if theirs.settings.get(name, value) != value and name not in ignored
     ]

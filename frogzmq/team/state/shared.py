@@ -14,6 +14,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
 from frogzmq.errors import ConfigError
+from frogzmq.team.protocol.setups import field_label, part_label
 from frogzmq.team.state import settings
 from frogzmq.team.state.content import METADATA_KEY, encode
 from frogzmq.team.state.fields import config_settings, shorten
@@ -60,10 +61,11 @@ class SharedState:
             raise ConfigError(
                 "Team: The model has no parameters that require gradients, so there is nothing to train."
             )
-        for name, part in self.parts.items():
+        for key, part in self.parts.items():
+            name = part_label(key, {key: settings.class_name(part)})
             if not (hasattr(part, "state_dict") and hasattr(part, "load_state_dict")):
                 raise ConfigError(
-                    f"Team: The argument {name} ({type(part).__name__}) must have state_dict() and "
+                    f"Team: The argument {key} ({type(part).__name__}) must have state_dict() and "
                     "load_state_dict() methods, or be one of the options job, nnodes, checkpoint, alone, "
                     "timeout, exchange, config and resume_settings."
                 )
@@ -200,7 +202,7 @@ class SharedState:
         with self._restoring_on_error():
             for name in [name for name in order if name in state]:
                 part = self.parts[name]
-                with _reporting_mismatch(source, name):
+                with _reporting_mismatch(source, part_label(name, self._classes)):
                     if name in self._setups:
                         load_optimizer(part, state[name], self._saved_groups(name, state))
                     elif isinstance(part, LRScheduler):
@@ -272,9 +274,10 @@ class SharedState:
             for index, origin in enumerate(sources[len(functions) :], len(functions)):
                 function = self._removed_functions.get((path, index)) if origin is None else functions[origin]
                 if function is None:
+                    label = part_label(f"{path}.lr_lambdas", self._classes)
                     raise ConfigError(
                         f"Cannot load {source}: parameter group {index} was added during training with its "
-                        f"own function in {path}.lr_lambdas, and functions cannot be saved. Create that "
+                        f"own function in {label}, and functions cannot be saved. Create that "
                         "group and its function before the Team, and freeze its parameters until needed."
                     )
                 functions.append(function)
@@ -318,16 +321,17 @@ class SharedState:
         saved = self._fields_in_effect
         changed = [name for name, text in script.items() if saved.get(name, text) != text]
         overridden = [name for name in changed if name in self._overridable]
+        label = {name: field_label(name, self._classes) for name in changed}
         lines = self._report_missing_parts(state, source)
         lines += [
-            f"{name} is {script[name]} in the script, but {source} was trained with {saved[name]}. Its saved "
-            "state was loaded anyway and may not fit."
+            f"{label[name]} is {script[name]} in the script, but {source} was trained with {saved[name]}. "
+            "Its saved state was loaded anyway and may not fit."
             for name in replaced
             if name not in skipped
         ]
         lines += [
-            f"{name} is {script[name]} in the script, but {source} began with {saved[name]}. All of its "
-            "parameter groups were restored."
+            f"{label[name]} is {script[name]} in the script, but {source} began with {saved[name]}. All of "
+            "its parameter groups were restored."
             for name in changed
             if name.endswith(" group count") and int(script[name]) < int(saved[name])
         ]
@@ -339,14 +343,16 @@ class SharedState:
             self._apply_script_settings(set(applied), state, source)
             self._fields_in_effect = script
             if applied:
-                listed = _join([f"{name} is now {script[name]} instead of {saved[name]}" for name in applied])
+                listed = _join(
+                    [f"{label[name]} is now {script[name]} instead of {saved[name]}" for name in applied]
+                )
                 lines.append(f"Applied the script's settings to {source}: {listed}.")
             return lines
         self._fields_in_effect = script | {name: saved[name] for name in overridden + replaced}
         if overridden:
             listed = _join(
                 [
-                    f"{name} is {script[name]} in the script, but {saved[name]} in the checkpoint"
+                    f"{label[name]} is {script[name]} in the script, but {saved[name]} in the checkpoint"
                     for name in overridden
                 ]
             )
@@ -361,8 +367,8 @@ class SharedState:
             return []
         keys = ", ".join(key for key in state if key not in (METADATA_KEY, REQUIRES_GRAD_KEY))
         return [
-            f"The state of {name} was not restored, because {source} has only the keys {keys}. If it is "
-            "saved under another key, pass it to Team with that key as the keyword."
+            f"The state of {part_label(name, self._classes)} was not restored, because {source} has only the "
+            f"keys {keys}. If it is saved under another key, pass it to Team with that key as the keyword."
             for name in self.parts
             if name not in state
         ]
@@ -373,8 +379,9 @@ class SharedState:
                 setup.apply(self.parts[name], changed, self._fields_in_effect, state)
             except (ArithmeticError, LookupError, ValueError) as error:
                 raise ConfigError(
-                    f"Cannot apply the script's settings to {source}: the schedule of {name} fails before it "
-                    f"reaches the saved position ({error}). Lengthen the schedule, or remove resume_settings."
+                    f"Cannot apply the script's settings to {source}: the schedule of "
+                    f"{part_label(name, self._classes)} fails before it reaches the saved position "
+                    f"({error}). Lengthen the schedule, or remove resume_settings."
                 ) from error
         for name, scaler in self._scalers().items():
             for option in settings.SCALER_OPTIONS:
