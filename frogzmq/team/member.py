@@ -81,7 +81,7 @@ class TeamMember:
         self._plan = plan
         self._checkpoint = checkpoint = options.checkpoint
         progress.start_run(options.job)
-        self._start = start = find_start(state, plan.data, checkpoint, plan.interrupted)
+        self._start = start = find_start(state, plan.setup, plan.data, checkpoint, plan.interrupted)
         stopped_with = start.position.stopped_with
         self._stays_finished = stopped_with is not None and all(
             limit <= previous for limit, previous in zip(plan.limits, stopped_with, strict=True)

@@ -88,6 +88,34 @@ def test_changed_settings_cause_a_warning_or_are_applied(
     assert Checkpoint(tmp_path).load().position.origin == origin
 
 
+@pytest.mark.parametrize("kind", ["exact", "diloco"])
+def test_a_changed_config_causes_one_warning_and_keeps_the_identity(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    def run(steps: int, config: Any) -> list[str]:
+        caplog.clear()
+        model = make_model()
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        team = Team(model, optimizer, checkpoint=tmp_path, config=config, exchange=make_exchange(kind, model))
+        for x in team.batches(ROWS, 2, steps=steps):
+            take_step(team, optimizer, x)
+        assert team.step == steps
+        return [message for message in caplog.messages if "config" in message.replace(str(tmp_path), "")]
+
+    config = {"dropout": 0.1, "data": {"path": Path("a"), "flip": True}, "name": "base"}
+    assert run(2, config) == []
+    first = Checkpoint(tmp_path).load().position
+    assert run(4, config) == []
+    (warning,) = run(6, config | {"dropout": 0.2, "data": {"path": Path("b"), "crop": 8}})
+    assert "config.dropout is 0.2 in the script, but was 0.1" in warning
+    assert "config.data.path is 'b' in the script, but was 'a'" in warning
+    assert "config.data.crop is 8 in the script, but was not set" in warning
+    assert "config.data.flip is not set in the script, but was True" in warning
+    assert warning.count("in the script") == 4
+    last = Checkpoint(tmp_path).load().position
+    assert (last.origin, last.setup) == (first.origin, first.setup)
+
+
 def test_fixed_length_scheduler_keeps_its_last_rate_for_extra_steps() -> None:
     model = nn.Linear(2, 1)
     rates = []

@@ -14,6 +14,7 @@ from torch.optim import lr_scheduler as lrs
 from frogzmq.errors import ConfigError
 from frogzmq.team.protocol import setups
 from frogzmq.team.state.content import Content
+from frogzmq.team.state.fields import config_changes
 from frogzmq.team.state.shared import METADATA_KEY, SharedState, config_settings, optimizer_settings
 from frogzmq.wire.team import Position
 
@@ -213,6 +214,21 @@ def test_different_configs_differ_in_a_shared_field():
     configs = [None, {}, "a", 1, "1", {"a": 1}, {"a": 1, "b": 1}, {"a": {}}, {"a": {"b": 1}}, large]
     fields = [config_settings(each) for each in [*configs, large | {"key499": 0}]]
     assert all(differences(a, b) for index, a in enumerate(fields) for b in fields[:index])
+
+
+def test_config_changes_list_both_values():
+    def changes(*configs):
+        return config_changes(*(setups.make_setup(config_settings(each), {}, 0).settings for each in configs))
+
+    assert changes(None, None) == {}
+    assert changes({"a": 1}, None) == {"config.a": ("1", "not set")}
+    assert changes("a", {"b": {}}) == {"config": ("'a'", "not set"), "config.b": ("not set", "{}")}
+    for value in (1, "x" * 200):  # with too many fields, one that is not listed may still be set
+        large = {f"key{index:03}": value for index in range(500)}
+        assert changes(large, large | {"key499": 0})
+        found = changes(large, large | {"key000": 0, "a": 0})
+        assert found["config.key000"] == (repr(value), "0")
+        assert not any("not set" in values for values in found.values())
 
 
 def test_settings_that_exceed_a_heartbeat_raise_no_false_alarm():

@@ -23,10 +23,15 @@ import torch
 from blake3 import blake3
 
 from frogzmq.errors import ConfigError
+from frogzmq.team.protocol.setups import OVERFLOW_PREFIX
 
 MAX_FIELDS = 200
 MAX_FIELD_CHARS = 256
 _MAX_DEPTH = 32
+_NO_CONFIG = "not given"
+_GROUP = "a group of settings"
+_CONFIG_OVERFLOW = "the rest of config"
+_NOT_SET = "not set"
 _MEMORY_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+>")
 _PRINTABLE = torch.dtype | torch.device | np.dtype | range | bytes | datetime.date | datetime.timedelta
 
@@ -153,12 +158,43 @@ def config_settings(config: Any) -> dict[str, str]:
             values[name] = value_text(value, name)
             return
         children = {key if isinstance(key, str) else value_text(key, name): mapping[key] for key in mapping}
-        keys[name] = "a group of settings"
+        keys[name] = _GROUP
         keys[f"{name} keys"] = "[" + ", ".join(sorted(children)) + "]"
         for key in sorted(children):
             visit(f"{name}.{key}", children[key], depth + 1)
 
     if config is None:
-        return {"config": "not given"}
+        return {"config": _NO_CONFIG}
     visit("config", config, 0)
-    return limit_fields(keys | values, "the rest of config")
+    return limit_fields(keys | values, _CONFIG_OVERFLOW)
+
+
+def config_changes(new: Mapping[str, str], old: Mapping[str, str]) -> dict[str, tuple[str, str]]:
+    """Return the new and the old value of each field of ``config`` that differs between two setups."""
+    is_truncated = any(name.startswith((_CONFIG_OVERFLOW, OVERFLOW_PREFIX)) for name in (*new, *old))
+    new, old = _config_fields(new), _config_fields(old)
+    if is_truncated:  # a field that only one side lists may be in the other side's digest
+        names = [name for name in new if name in old]
+    else:
+        new, old = _config_values(new), _config_values(old)
+        names = sorted({*new, *old})
+    pairs = {name: (new.get(name, _NOT_SET), old.get(name, _NOT_SET)) for name in names}
+    return {name: pair for name, pair in pairs.items() if pair[0] != pair[1]}
+
+
+def _config_fields(settings: Mapping[str, str]) -> dict[str, str]:
+    prefixes = ("config.", _CONFIG_OVERFLOW, OVERFLOW_PREFIX)
+    return {
+        name: text
+        for name, text in settings.items()
+        if name in ("config", "config keys") or name.startswith(prefixes)
+    }
+
+
+def _config_values(fields: Mapping[str, str]) -> dict[str, str]:
+    """Leave out the fields that only describe how a config is nested."""
+    values = {name: text for name, text in fields.items() if text not in (_GROUP, _NO_CONFIG)}
+    for name, text in fields.items():
+        if text == _GROUP and values.pop(f"{name} keys", None) == "[]":
+            values[name] = "{}"
+    return values

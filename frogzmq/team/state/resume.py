@@ -8,7 +8,8 @@ from typing import Any, Protocol
 from frogzmq.errors import ConfigError, IntegrityError
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.content import Content
-from frogzmq.wire.team import Position
+from frogzmq.team.state.fields import config_changes
+from frogzmq.wire.team import Position, Setup
 
 
 class ReplicatedState(Protocol):
@@ -51,11 +52,30 @@ def _check_data(position: Position, data: str, source: str) -> None:
         )
 
 
-def find_start(
-    state: ReplicatedState, data: str, checkpoint: Checkpoint | None, interrupted: Position | None
-) -> Start:
-    """Load the checkpoint, if there is one. ``data`` describes the dataset and its order.
+def _config_warnings(script: Setup, initial: Setup | None, source: str) -> list[str]:
+    """Compare the script's ``config`` with the one that the run began with. Format 1 does not record it."""
+    changes = config_changes(script.settings, initial.settings) if initial else {}
+    if not changes:
+        return []
+    listed = "; ".join(
+        f"{name} is {new} in the script, but was {old}" for name, (new, old) in changes.items()
+    )
+    return [
+        f"The config has changed since the run of {source} began: {listed}. That run continues with the "
+        "script's config. To start a new run instead, use a different checkpoint directory."
+    ]
 
+
+def find_start(
+    state: ReplicatedState,
+    setup: Setup,
+    data: str,
+    checkpoint: Checkpoint | None,
+    interrupted: Position | None,
+) -> Start:
+    """Load the checkpoint, if there is one.
+
+    ``setup`` describes the script, and ``data`` the dataset and its order.
     ``interrupted`` is the position of an earlier loop of the same ``Team``, whose state is still in memory.
     """
     if interrupted is not None and interrupted.step:
@@ -78,6 +98,6 @@ def find_start(
         messages = state.resume(restore_keys(content.value, state.read()), source)
         return Start(_initial_position(state, data), imported=True, messages=messages)
     _check_data(content.position, data, source)
-    messages = state.resume(content.value, source)
+    messages = state.resume(content.value, source) + _config_warnings(setup, content.position.setup, source)
     position = content.position.model_copy(update={"resumed": True, "members": 0})
     return Start(position, messages=[f"Loaded the checkpoint for step {position.step}.", *messages])
