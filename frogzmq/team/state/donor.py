@@ -32,9 +32,8 @@ MAX_KEPT_STEPS = 8
 MAX_KEPT_BYTES = 128 << 20
 RESULT_OVERHEAD_BYTES = 64 << 10  # the memory that a result takes besides its tensors
 MAX_OFFERED_RESULTS = 64
-REQUEST_LATENCY_S = (
-    0.3  # time for a request to reach all donors, so that they copy the state of the same step
-)
+# The time for a request to reach all donors, so that they copy the state of the same step.
+REQUEST_LATENCY_S = 0.3
 SNAPSHOT_WAIT_S = 2.0  # how long a donor waits to reach that step
 # After each step, a donor leaves its link to a joining member for this fraction of the exchange's duration.
 YIELDED_FRACTION = 0.3

@@ -37,9 +37,8 @@ class Fetcher:
         self._groups: dict[str, GroupHandle] = {}  # by donor ID
         self._names: dict[str, str] = {}
         self._upcoming_step = 0
-        self._salvaged: dict[
-            str, Bytes
-        ] = {}  # chunks of a state whose donors were lost before it was complete
+        # The chunks of a state whose donors were lost before it was complete.
+        self._salvaged: dict[str, Bytes] = {}
 
     @property
     def connected_donors(self) -> frozenset[str]:
