@@ -1,11 +1,13 @@
-"""A team's DiLoCo exchanges in one fixed view: stopping, resuming, and recovering from NaN."""
+"""A team's DiLoCo exchanges in one fixed view: stopping, resuming, retrying, and recovering from NaN."""
 
 from __future__ import annotations
 
 import copy
 import math
 import threading
+import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -18,9 +20,9 @@ from frogzmq.algorithms.diloco.fragment import Update
 from frogzmq.algorithms.diloco.non_finite import clear_non_finite_state
 from frogzmq.algorithms.diloco.settings import OuterSettings
 from frogzmq.algorithms.diloco.state import OuterState
-from frogzmq.algorithms.quantize import BLOCK, encode
+from frogzmq.algorithms.quantize import BLOCK, decode, encode
 from frogzmq.algorithms.report import Report
-from frogzmq.errors import FrogError
+from frogzmq.errors import FrogError, RankLost
 from frogzmq.team.diloco.exchange import DiLoCoExchange, Recovery
 from frogzmq.team.schedule import name_of
 from frogzmq.wire.team import Position
@@ -55,14 +57,21 @@ class Member:
         self.exchange = DiLoCoExchange(self.state, Report(), timeout_s=30, batches=BATCHES, recovery=recovery)
         self.trained: list[int] = []
 
+    def _run_exchange(self, group: Any, ids: list[str], first: bool) -> Any:
+        return self.exchange.run(
+            group, name_of(), ids, ids, self.position, first_in_view=first, keep_waiting=lambda: True
+        )
+
     def _run_exchanges(self, group: Any) -> None:
         ids = [str(rank) for rank in range(group.size)]
         first = True
         try:
             while not self.exchange.is_over(self.position):
-                outcome = self.exchange.run(
-                    group, name_of(), ids, ids, self.position, first_in_view=first, keep_waiting=lambda: True
-                )
+                try:
+                    outcome = self._run_exchange(group, ids, first)
+                except RankLost:
+                    first = True
+                    continue
                 self.exchange.apply(outcome, ids[group.rank], lambda: None)
                 self.position = outcome.position
                 first = False
@@ -122,6 +131,64 @@ def stop_before_the_first_batch(rank: int, size: int) -> tuple[list[int], bool]:
 
 def test_stop_before_the_first_batch_trains_nothing(pool: Pool) -> None:
     assert pool.run(stop_before_the_first_batch, [0, 1]) == [([], True)] * 2
+
+
+def stop_during_a_failed_exchange(rank: int, size: int, replays: bool) -> tuple[list[int], list[int]]:
+    """The first fragment is sent after two batches, and its exchange fails three batches later.
+
+    With ``replays``, the retry fails too, and the outcome of the first attempt turns up after all.
+    """
+    member = Member()
+    run = member._run_exchange
+    sent = threading.Event()
+    missed = []
+
+    def run_and_fail(*args: Any) -> Any:
+        outcome = run(*args)
+        if outcome.value["rows"] is not None and not sent.is_set():
+            sent.set()
+            deadline = time.monotonic() + 30
+            while not member.exchange.streaming.is_idle and time.monotonic() < deadline:
+                time.sleep(0.01)
+            missed.extend([outcome] * replays)
+            raise RankLost("the last chunk did not arrive")
+        return missed.pop() if missed else outcome
+
+    def after_batch(count: int) -> None:
+        if count == 3:
+            assert sent.wait(30)
+        if count == 5:
+            member.exchange.request_stop()
+
+    member._run_exchange = run_and_fail
+    member.train(after_batch)
+    return member.trained, member.merged_batches()
+
+
+@pytest.mark.parametrize("replays", [False, True])
+def test_steps_taken_during_a_failed_exchange_are_merged(pool: Pool, replays: bool) -> None:
+    assert pool.run(stop_during_a_failed_exchange, [0], replays) == [([0, 1, 2, 3, 4],) * 2]
+
+
+def test_a_failed_exchange_leaves_no_trace_in_the_error_feedback() -> None:
+    def send(fails: bool) -> torch.Tensor:
+        torch.manual_seed(0)
+        model = _model()
+        fragment = OuterState(model, replace(SETTINGS, bits=4)).fragments[0]
+        fragment.all_reduce.input.normal_(std=0.1)
+        for step in (1, 2):
+            model.weight.data.normal_()
+            fragment.take_snapshot(step, due=True)
+            fragment.lock()
+            if step == 1 and fails:
+                rows = fragment.quantized_pseudo_gradient()
+                fragment.unlock()
+                fragment.lock()
+                assert torch.equal(fragment.quantized_pseudo_gradient(), rows)
+            fragment.unlock()
+        return decode(fragment.quantized_pseudo_gradient(), 4)
+
+    torch.testing.assert_close(send(fails=True), send(fails=False))
 
 
 def corrupt_once(rank: int, size: int, name: str) -> tuple[Any, ...]:

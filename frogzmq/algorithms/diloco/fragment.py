@@ -19,7 +19,7 @@ from torch import Tensor
 from frogzmq.algorithms.all_reduce import QuantizedAllReduce
 from frogzmq.algorithms.diloco.outer_step import outer_step
 from frogzmq.algorithms.diloco.settings import OuterSettings
-from frogzmq.algorithms.quantize import BLOCK, block_slices, decode
+from frogzmq.algorithms.quantize import BLOCK, block_slices, decode, decode_into
 from frogzmq.errors import FrogError
 
 
@@ -38,7 +38,7 @@ class Event(Enum):
     SNAPSHOT = auto()
     DUE_SNAPSHOT = auto()
     LOCK = auto()
-    UNLOCK = auto()  # Nothing was exchanged.
+    UNLOCK = auto()  # Nothing was exchanged, or the exchange failed.
     COMPLETE = auto()  # The snapshot was exchanged or discarded.
 
 
@@ -46,7 +46,7 @@ TRANSITIONS: dict[Event, dict[Phase, Phase]] = {
     # By the training thread:
     Event.SNAPSHOT: {Phase.OPEN: Phase.OPEN, Phase.DUE: Phase.OPEN},
     Event.DUE_SNAPSHOT: {Phase.OPEN: Phase.DUE, Phase.DUE: Phase.DUE},
-    # By the exchange thread. A fragment is still locked if the previous attempt to exchange it failed.
+    # By the exchange thread. It locks a fragment for its report, and again for the outer step.
     Event.LOCK: {
         Phase.OPEN: Phase.LOCKED,
         Phase.DUE: Phase.LOCKED_DUE,
@@ -120,7 +120,8 @@ class Fragment:
         self._anchor = anchor
         self._velocity = velocity
         self._settings = settings
-        # While a SHIFT is pending, this holds the previous anchor instead, which saves memory.
+        # To save memory, this is reused. While `_quantized` is set, it holds the negated pseudo-gradient, and
+        # while a SHIFT is pending, the previous anchor.
         self._snapshot = torch.empty_like(anchor)
         self._quantized: Tensor | None = None  # the encoded pseudo-gradient, until it has been exchanged
         self._reset_while_locked = False
@@ -176,9 +177,18 @@ class Fragment:
     def take_snapshot(self, step: int, *, due: bool) -> None:
         """Copy the local parameters after inner step ``step``."""
         self._transition(Event.DUE_SNAPSHOT if due else Event.SNAPSHOT)
+        self._undo_quantization()
         for local, snapshot in self._pair_with(self._snapshot):
             snapshot.copy_(local)
         self.snapshot_step = step
+
+    def _undo_quantization(self) -> None:
+        """Restore the error feedback from before a failed exchange. This overwrites the snapshot."""
+        if self._quantized is not None:
+            self.all_reduce.input.add_(self._snapshot)
+            decode_into(self._snapshot, self._quantized, self._settings.bits)
+            self.all_reduce.input.add_(self._snapshot)
+            self._quantized = None
 
     def apply_update(self, step: int) -> None:
         """Apply the pending update to the local parameters after inner step ``step``."""
@@ -214,17 +224,14 @@ class Fragment:
         self._transition(Event.LOCK)
 
     def unlock(self) -> None:
-        """Return a fragment that was not exchanged.
-
-        It stays locked if it was already quantized, because that consumes the snapshot.
-        """
-        if self.is_locked and self._quantized is None:
+        """Return a fragment that was not exchanged to the training thread."""
+        if self.is_locked:
             self._transition(Event.UNLOCK)
             if self._reset_while_locked:
                 self.complete(Update.REPLACE)
 
     def quantized_pseudo_gradient(self) -> Tensor:
-        """Return the encoded pseudo-gradient. A retry after a failed exchange gets the same rows.
+        """Return the encoded pseudo-gradient. A retry with the same snapshot gets the same rows.
 
         Raises:
             FrogError: If the snapshot is not finite. It would corrupt all members and their checkpoints.

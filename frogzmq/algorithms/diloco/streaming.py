@@ -283,6 +283,12 @@ class StreamingDiLoCo:
         return buffers | restored
 
     # ------------------------------------------------------------------------- exchange thread
+    def unlock_next_fragment(self) -> None:
+        """Undo the lock of a failed exchange, so that its retry can include the inner steps since then."""
+        with self.state.lock:
+            self.state.next_fragment.unlock()
+            self.state.lock.notify_all()
+
     def request_next_fragment(self) -> Fragment:
         """Ask the training thread to snapshot the next fragment when it is due, and return that fragment."""
         with self.state.lock:
@@ -341,24 +347,27 @@ class StreamingDiLoCo:
         fragment.update_anchor(rows, contributed=contributed, final=final)
 
     def complete_exchange(
-        self, buffers: dict[str, Tensor], *, exchanged: bool, contributed: bool, final: bool
+        self, buffers: dict[str, Tensor], *, exchanged: bool, own_steps: int, final: bool
     ) -> None:
         """Return the fragment to the training thread, and advance to the next one if it is done.
 
         Args:
             buffers: The team's new buffers, or an empty dictionary if they were not exchanged.
             exchanged: Whether ``update_anchor`` was called.
-            contributed: Whether this member's snapshot was part of the exchange.
+            own_steps: The number of inner steps that this member contributed.
             final: Whether this was one of the exchanges that end the training run.
         """
         state = self.state
         fragment = state.next_fragment
         with state.lock:
-            if contributed and fragment.snapshot_step > self._settled_step:
-                self._settled_step = fragment.snapshot_step
-                self._resets = 0
+            if own_steps:
+                # The result of a failed attempt can still arrive after a newer snapshot was taken.
+                fragment.snapshot_step = min(fragment.snapshot_step, fragment.merged_step + own_steps)
+                if fragment.snapshot_step > self._settled_step:
+                    self._settled_step = fragment.snapshot_step
+                    self._resets = 0
             if exchanged:
-                fragment.complete(Update.MIX if contributed else Update.SHIFT)
+                fragment.complete(Update.MIX if own_steps else Update.SHIFT)
             else:
                 fragment.unlock()
             if exchanged or final:

@@ -184,6 +184,7 @@ class DiLoCoExchange:
                 this member's parameters are not finite and it cannot recover.
         """
         group.blocks_training = False
+        self.streaming.unlock_next_fragment()
         notices = self._exchange_notices(group, first_in_view, keep_waiting)
         if notices is None:
             return None
@@ -203,12 +204,12 @@ class DiLoCoExchange:
         """
         value = outcome.value
         rows = value["rows"]
-        contributed = member_id in value["steps"]
+        own_steps = value["steps"].get(member_id, 0)
         if rows is not None:
-            self.streaming.update_anchor(rows, contributed=contributed, final=value["last"])
+            self.streaming.update_anchor(rows, contributed=own_steps > 0, final=value["last"])
         with self._state.lock:
             self.streaming.complete_exchange(
-                value["buffers"], exchanged=rows is not None, contributed=contributed, final=value["last"]
+                value["buffers"], exchanged=rows is not None, own_steps=own_steps, final=value["last"]
             )
             self._leases.renew(value["leases"].get(member_id, []), outcome.position.pool)
             on_applied()
