@@ -140,6 +140,13 @@ class StreamingDiLoCo:
             self._step_started = time.monotonic()
             return self._model_changed
 
+    def skip_step(self, *, idle: bool) -> None:
+        """Like ``step``, after a batch without training. It adds no weight to this member's contribution."""
+        with self.state.lock:
+            self._set_activity(Activity.IDLE if idle else Activity.TRAINING)
+            self._sync_fragments()
+            self._step_started = time.monotonic()
+
     def finish(self) -> int:
         """Wait for the final exchanges, and overwrite the model with their result.
 

@@ -143,10 +143,20 @@ class DiLoCoExchange:
     def step(self) -> bool:
         """Count one inner step, and return whether this call changed the model's parameters."""
         with self._state.lock:
-            # The run's last batch must not be reported before all fragments have a snapshot that includes it.
-            idle = self._uses_leases and not self._leases.queued
             self._leases.finish_batch()
-            return self.streaming.step(idle=idle)
+            return self.streaming.step(idle=self._is_out_of_batches)
+
+    def skip_batch(self) -> None:
+        """Consume the current batch without counting an inner step."""
+        with self._state.lock:
+            self._recent_batches.pop()
+            self._leases.finish_batch()
+            self.streaming.skip_step(idle=self._is_out_of_batches)
+
+    @property
+    def _is_out_of_batches(self) -> bool:
+        # The run's last batch must not be reported before all fragments have a snapshot that includes it.
+        return self._uses_leases and not self._leases.queued
 
     def _on_reset(self, suspect_steps: int) -> None:
         assert self._recovery is not None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any
 
@@ -58,7 +59,10 @@ class DiLoCoLoop(TrainingLoop):
             batches=plan.total_steps,
             recovery=Recovery(self._log_non_finite, reset_optimizer),
         )
-        self._hooks: BackwardHooks | None = None
+        self._cleanup = ExitStack()
+        self._assigned: Spans = []  # the current batch, including samples that cannot be loaded
+        self._trained: Spans = []  # the part of it that the script has trained on so far
+        self._skipped_samples = 0
         self._metrics_due_at = 0.0
         self.number = 0
 
@@ -83,34 +87,47 @@ class DiLoCoLoop(TrainingLoop):
         return self._background.member
 
     def _leave(self, clean: bool, reason: str) -> None:
-        if self._hooks is not None:
-            self._hooks.close()
+        self._cleanup.close()
+        if self._skipped_samples:
+            self.member.session.log(f"This member skipped {self._skipped_samples} samples.")
         self._background.close(clean, reason)
 
     def stop(self) -> None:
         super().stop()
         self._background.forward_stop_request()
 
+    def _install_hooks(self) -> None:
+        """Observe which batches and micro-batches the script trains on."""
+        self._cleanup.enter_context(closing(BackwardHooks(self._model, self._on_gradient, self._end_pass)))
+        register = getattr(self.plan.state.parts["optimizer"], "register_step_post_hook", None)
+        if register is not None and not self.plan.micro_batch_size:
+            # A script can get its gradients without a backward pass, as with `torch.autograd.grad`.
+            self._cleanup.enter_context(register(lambda *_: self._set_trained(self.loaded)))
+
     def _iterate(self) -> Iterator[Any]:
         member = self.member
-        if self.plan.micro_batch_size:  # hooks are needed only to see which micro-batches are skipped
-            self._hooks = BackwardHooks(self._model, self._on_gradient, self._end_pass)
+        self._install_hooks()
         while (number := self._exchange.next_batch()) is not None:
             self.number = number
             member.notify(events.BusyChanged(True))
-            epoch, spans = self._positions(number)
-            usable = self._loader.usable(epoch, spans)
-            self.counted = {member.session.id: usable}
-            self.skipped = schedule.without(spans, usable)
+            epoch, self._assigned = self._positions(number)
+            usable = self._loader.usable(epoch, self._assigned)
+            self._set_trained([])
             self.shares = self._exchange.shares
             self._seed("batch", number)
             if usable:
                 yield self._start_batch(epoch, usable, self._forecast(self._exchange.queued_batches), 1.0)
             member.notify(events.BusyChanged(False))
-            self._exchange.step()
+            self._skipped_samples += schedule.count(self.skipped)
+            if self._trained:
+                self._exchange.step()
+            else:
+                self._exchange.skip_batch()
             self._report_progress()
             self._deliver_signal()
         self._exchange.streaming.finish()
+        self.loaded = self._assigned = []
+        self._set_trained([])
         self.number = self.step
         self.shares = self._exchange.shares
         self._report_progress()
@@ -126,6 +143,22 @@ class DiLoCoLoop(TrainingLoop):
                 if usable := self._loader.usable(epoch, spans):
                     yield epoch, usable
 
+    def _set_trained(self, spans: Spans) -> None:
+        """Record the samples of the current batch that were trained on. All others count as skipped."""
+        self._trained = spans
+        self.counted = {self.member.session.id: spans}
+        self.skipped = schedule.without(self._assigned, spans)
+
+    def _on_gradient(self, name: str) -> None:
+        if self.plan.micro_batch_size:  # otherwise a plain backward pass needs no weight
+            super()._on_gradient(name)
+
+    def _end_pass(self) -> None:
+        accumulator = self._accumulator
+        trained = schedule.union(self._trained + accumulator.part)
+        self._set_trained(schedule.without(trained, accumulator.skipped))
+        super()._end_pass()
+
     def _complete_gradient(self) -> None:
         """Turn the accumulated gradient into the mean over this member's batch."""
         accumulator = self._accumulator
@@ -133,8 +166,7 @@ class DiLoCoLoop(TrainingLoop):
         if accumulator.weight and accumulator.unit != accumulator.weight:
             scale_gradients(self._model, accumulator.unit / accumulator.weight)
             accumulator.unit = accumulator.weight
-        self.counted = {self.member.session.id: schedule.without(self.loaded, accumulator.skipped)}
-        self.skipped = schedule.union(self.skipped + accumulator.skipped)
+        self._set_trained(schedule.without(self.loaded, accumulator.skipped))
         self.loss = accumulator.mean_loss()
         if self.loss is not None and accumulator.weight:
             self._add_metrics(weigh({"loss": self.loss}, accumulator.weight, "team.backward()"))
