@@ -35,7 +35,7 @@ from frogzmq.wire.limits import TEAM_MEMBERS
 
 OUTER_LR = 0.7
 STREAMING_LR = 0.4
-# wait for the first exchange; the ranks have just finished a collective, so all are running
+# How long to wait for the first exchange. The ranks have just finished a collective, so all are running.
 STARTUP_TIMEOUT_S = 120.0
 
 logger = logging.getLogger("frogzmq")
@@ -163,7 +163,7 @@ class DiLoCo:
         mixing: float = 0.5,
     ) -> None:
         default_exchange = (fragments, bits, quorum, delay, mixing) == (1, 32, None, None, 0.5)
-        # without a process group, it is for a Team
+        # Without a process group, this object is meant for a Team, which always streams.
         streaming = not (default_exchange and dist.is_initialized())
         if outer_lr is None:
             outer_lr = STREAMING_LR if streaming else OUTER_LR

@@ -6,5 +6,5 @@ The algorithm itself is in `frogzmq.algorithms.diloco`.
 ``leases``    the batches that this member may train on
 ``rules``     pure functions that all members evaluate identically
 ``member``    the thread that runs the exchanges as a member of a team
-``batches``   the training loop of a ``Team``
+``loop``      the training loop of a ``Team``
 """
