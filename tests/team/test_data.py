@@ -18,6 +18,7 @@ import torch
 from torch.utils import data
 
 from frogzmq.errors import ConfigError
+from frogzmq.team.data import sandbox
 from frogzmq.team.data.fingerprints import fingerprint
 from frogzmq.team.data.padding import has_padded_labels
 from frogzmq.team.data.seeding import derive_seed, isolated_generators, seed_generators
@@ -312,9 +313,15 @@ def test_a_worker_crash_is_reported_with_its_requests(source_for):
     assert source.in_flight() == [request(41)]
 
 
-def test_testing_fatal_samples_does_not_disturb_the_loader(source_for):
-    source = source_for(Dataset(faulty), num_workers=1, timeout=3)
-    forecast = (request(position) for position in (13, 41, 1, 50, 60, 2) if source.is_loadable(0, position))
+def test_testing_fatal_samples_does_not_disturb_the_loader(source_for, monkeypatch):
+    def is_loadable(position):
+        with monkeypatch.context() as patch:
+            if position == 60:  # only the sample that hangs may have a short deadline
+                patch.setattr(sandbox, "CALL_TIMEOUT_S", 0.2)
+            return source.is_loadable(0, position)
+
+    source = source_for(Dataset(faulty), num_workers=1)
+    forecast = requests(filter(is_loadable, (13, 41, 1, 50, 60, 2)))
     source.load(request(0), forecast)
     assert source.in_flight() == [request(1), request(2)]
     assert source.load(request(1), iter(())).tolist() == [1]
