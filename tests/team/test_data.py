@@ -208,6 +208,14 @@ def test_a_random_stream_is_the_same_on_every_member(source_for):
     assert read(1, 0, [3, 4, 9, 30]) == read(2, 0, [30]) != read(2, 1, [30])
 
 
+def test_a_stream_may_raise_any_error_for_its_length(source_for):
+    class Unsized(Stream):
+        def __len__(self):
+            raise ValueError("no length defined")
+
+    assert source_for(Unsized()).expected_length == 0
+
+
 # Loading
 
 

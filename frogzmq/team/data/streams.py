@@ -27,7 +27,7 @@ class StreamSource(Source):
     def __init__(self, dataset: Any, seed: int, collate: Callable[[list[Any]], Any]) -> None:
         try:
             self.expected_length = len(dataset)
-        except (TypeError, NotImplementedError):
+        except Exception:  # only the progress display needs the length
             self.expected_length = 0
         self._dataset = dataset
         self._seed = seed
