@@ -11,6 +11,7 @@ from collections import UserDict, namedtuple
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -21,8 +22,10 @@ from frogzmq.errors import ConfigError
 from frogzmq.team.data import sandbox
 from frogzmq.team.data.fingerprints import fingerprint
 from frogzmq.team.data.padding import has_padded_labels
+from frogzmq.team.data.screening import ScreenedLoader
 from frogzmq.team.data.seeding import derive_seed, isolated_generators, seed_generators
 from frogzmq.team.data.sources import BatchRequest, make_source
+from frogzmq.team.protocol.events import LoadingChanged
 from frogzmq.wire.team import UNBOUNDED_END, Position
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
@@ -335,6 +338,21 @@ def test_testing_fatal_samples_does_not_disturb_the_loader(source_for, monkeypat
     assert source.load(request(1), iter(())).tolist() == [1]
     assert not source.worker_died()
     assert list(source.probe()) == ["dataset[67]", "dataset[89]"]
+
+
+def test_loading_is_still_timed_after_a_prefetched_suspect_was_tested(source_for):
+    notified = []
+    beat = SimpleNamespace(suspects=[(0, 1, 2)], bad_samples=[])
+    member = Mock(notify=notified.append, position=Position())
+    member.machine.roster.me.beat = beat
+    loader = ScreenedLoader(source_for(range(100), num_workers=1), member)
+
+    def forecast():
+        yield 0, loader.usable(0, [(1, 2)])
+        assert notified[-1] == LoadingChanged(True)  # the loader has yet to wait for the first batch
+
+    assert loader.load((0, [(0, 1)]), forecast()).tolist() == [0]
+    assert notified[-1] == LoadingChanged(False)
 
 
 def test_samples_are_inspected_in_an_initialized_worker(source_for):

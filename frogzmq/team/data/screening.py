@@ -27,6 +27,7 @@ class ScreenedLoader:
         self._source = source
         self._member = member
         self._tested: dict[int, Spans] = {}  # by epoch
+        self._is_loading = False
 
     def epoch_size(self, position: Position, limit: int) -> int:
         """Call ``Source.epoch_size``. A stream is read by this call, so it counts as loading."""
@@ -73,7 +74,8 @@ class ScreenedLoader:
             if not any(source.is_loadable(epoch, (position + stride) % source.length) for stride in strides):
                 break  # this machine's storage is at fault, and loading the batch will raise its error
             member.notify(events.SampleFailed(index))
-        member.notify(events.LoadingChanged(False))
+        if not self._is_loading:  # prefetching tests suspects in the middle of ``load``
+            member.notify(events.LoadingChanged(False))
 
     def load(self, batch: Batch, upcoming: Iterator[Batch]) -> Any:
         """Load a batch of usable samples. ``upcoming`` is a forecast of the following batches."""
@@ -86,11 +88,14 @@ class ScreenedLoader:
             member.notify(events.LoadingChanged(True))
         if is_announced:
             self._announce_requests([request])
+        self._is_loading = True
         try:
             loaded = self._source.load(request, map(self._request, upcoming))
         except Exception:
             self._announce_requests([request])
             raise
+        finally:
+            self._is_loading = False
         if is_announced:
             self._announce(local.LoadingSamples())
         if is_timed:
