@@ -97,9 +97,8 @@ class Evaluation:
                     if not schedule.without(part[0], missing):
                         missing = schedule.without(missing, part[0])
                         accepted.append(part[1])
-                    elif (
-                        rank == group.rank
-                    ):  # it overlaps a part that another member computed in another view
+                    elif rank == group.rank:
+                        # This part overlaps one that another member computed in another view.
                         self._parts = [each for each in self._parts if each[0] != part[0]]
             if not missing:
                 return means(accepted)

@@ -16,7 +16,7 @@ from frogzmq.wire.team import UNBOUNDED_END, Position
 
 
 class SampleSelector:
-    """``min_size`` is the size of the smallest batch that the model accepts."""
+    """Selects this member's samples. ``min_size`` is the smallest batch size that the model accepts."""
 
     def __init__(self, source: Source, loader: ScreenedLoader, batch_size: int, min_size: int) -> None:
         self._source = source
@@ -39,7 +39,7 @@ class SampleSelector:
         return pool
 
     def for_step(self, position: Position, share: Spans) -> tuple[Spans, Spans]:
-        """Return the samples that this member answers for in a step, and the samples that it loads."""
+        """Return the samples that this member is responsible for in a step, and those that it loads."""
         loaded = self._loader.usable(position.epoch, share) or self._placeholder(position, [])
         return share or loaded, loaded
 
