@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -16,6 +18,14 @@ from frogzmq.team.data.orders import SampleOrder
 from frogzmq.team.data.sandbox import InspectorProcess, StartupError
 from frogzmq.team.schedule import Spans
 from frogzmq.wire.team import Position
+
+logger = logging.getLogger("frogzmq")
+
+SLOW_PROBE_S = 10.0
+_SLOW_PROBE_MESSAGE = (
+    "Still loading the samples %s, to compare the dataset with other members'. This process joins the team "
+    "afterward. If this persists, check the dataset's storage."
+)
 
 
 class IndexedSource(Source):
@@ -67,8 +77,12 @@ class IndexedSource(Source):
 
     def probe(self) -> dict[str, list[float]]:
         fingerprints = {}
+        indices = probe_indices(len(self._dataset))
+        # A load in this process cannot be interrupted, so a hang can only be reported.
+        timer = threading.Timer(SLOW_PROBE_S, logger.warning, (_SLOW_PROBE_MESSAGE, indices))
+        timer.start()
         try:
-            for index in probe_indices(len(self._dataset)):
+            for index in indices:
                 result = self._fingerprint(index)
                 if result is Verdict.RANDOM:
                     return {}
@@ -77,6 +91,8 @@ class IndexedSource(Source):
         except (StartupError, TimeoutError):
             return {}
         finally:
+            timer.cancel()
+            timer.join()
             if self._sandbox is not None:
                 self._sandbox.stop()  # most runs never need this copy of the dataset again
         return fingerprints

@@ -8,6 +8,8 @@ from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Any
 
+from torch.utils.data import get_worker_info
+
 from frogzmq.team.data.fingerprints import fingerprint
 from frogzmq.team.data.seeding import GeneratorStates, derive_seed, isolated_generators
 
@@ -32,6 +34,12 @@ def probe_indices(dataset_length: int) -> list[int]:
     last = dataset_length - 1
     indices = {dataset_length * percentile // 100 for percentile in _PROBED_PERCENTILES}
     return sorted(indices - {0, last // 2, dataset_length // 2, last})
+
+
+def _set_worker_seed(seed: int) -> None:
+    """Change ``get_worker_info().seed``, which reveals a dataset that seeds its augmentation with it."""
+    if (worker := get_worker_info()) is not None:
+        object.__setattr__(worker, "seed", seed)  # WorkerInfo is frozen
 
 
 class SampleInspector:
@@ -68,12 +76,14 @@ class SampleInspector:
     def _stable_fingerprint(self, index: int) -> list[float] | Verdict:
         states = GeneratorStates.capture()
         deadline = time.monotonic() + _REPEAT_BUDGET_S
+        _set_worker_seed(0)
         first = fingerprint(self._fetch(index))
         if GeneratorStates.capture() != states:
             return Verdict.RANDOM
         for loads in range(1, _MAX_LOADS):
             if loads >= _MIN_LOADS and time.monotonic() > deadline:
                 break
+            _set_worker_seed(loads)
             if fingerprint(self._fetch(index)) != first:
                 return Verdict.RANDOM
         return first or Verdict.UNUSABLE

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
 from collections.abc import Callable
@@ -13,9 +14,11 @@ from torch.utils.data import DataLoader
 from torch.utils.data._utils import worker as torch_worker
 
 from frogzmq.team.data.inspection import SampleInspector
+from frogzmq.team.data.seeding import seed_generators
 
 STARTUP_TIMEOUT_S = 120.0  # the spawn start method imports the user's script again
 CALL_TIMEOUT_S = 60.0  # unless the DataLoader has a timeout
+_PR_SET_PDEATHSIG = 1  # the prctl(2) option that sets the signal to receive when the parent dies
 _EXIT_TIMEOUT_S = 5.0
 _PARENT_POLL_INTERVAL_S = 1.0
 
@@ -114,11 +117,14 @@ def _serve(
 ) -> None:
     """Answer calls until the parent process exits."""
     parent_pid = os.getppid()
+    if prctl := getattr(ctypes.CDLL(None), "prctl", None):
+        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # the loop below cannot end a call that hangs
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a forked process inherits the parent's handler
     torch.set_num_threads(1)
+    seed_generators(0)  # worker_init_fn must prepare the dataset in the same way on all members
     torch_worker._worker_info = torch_worker.WorkerInfo(
-        id=0, num_workers=num_workers, seed=torch.initial_seed(), dataset=dataset
+        id=0, num_workers=num_workers, seed=0, dataset=dataset
     )
     inspector = SampleInspector(dataset, collate)
     try:
