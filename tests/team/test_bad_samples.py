@@ -6,6 +6,7 @@ import os
 from functools import partial
 
 import pytest
+import torch
 from support.loops import (
     BATCH,
     ROWS,
@@ -34,6 +35,8 @@ class Poisoned:
     def __getitem__(self, index):
         if index == POISON and self.crash == "exit":
             os._exit(1)
+        if index == POISON and self.crash == "shape":
+            return ROWS[index][:-1]
         if index == POISON:
             raise OSError("The image is truncated.")
         return ROWS[index]
@@ -53,6 +56,8 @@ def train(exchange, crash, workers=0, epochs=3, checkpoint=None):
         ("exact", "exit", 0, 3),
         ("exact", "raise", 1, 2),
         ("exact", "exit", 1, 2),
+        ("exact", "shape", 0, 2),
+        ("exact", "shape", 1, 2),
         ("quantized", "raise", 0, 3),
     ],
 )
@@ -89,6 +94,20 @@ def test_the_checkpoint_remembers_the_sample(members, tmp_path, exchange):
     members.finish()
     check_finished(resumed)
     assert [index for step in steps_of(resumed) for index in step.skipped] == [POISON]
+
+
+def train_without_padding():
+    trainer = Trainer()
+    for batch in trainer.team.batches([torch.zeros(index + 1) for index in range(SAMPLES)], BATCH):
+        trainer.train_on(batch)
+
+
+def test_no_sample_is_blamed_if_the_collate_function_does_not_pad(members):
+    team = members.start(train_without_padding, train_without_padding)
+    members.finish()
+    for member in team:
+        assert "stack expects each tensor to be equal size" in member.error
+        assert "has crashed twice" not in member.log
 
 
 class Share:

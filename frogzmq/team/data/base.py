@@ -48,8 +48,8 @@ class Source(Protocol):
     def worker_died(self) -> bool:
         """Return whether a DataLoader worker has crashed. Valid until ``close``."""
 
-    def is_loadable(self, epoch: int, position: int) -> bool:
-        """Return whether a single sample can be loaded and collated."""
+    def is_loadable(self, epoch: int, *positions: int) -> bool:
+        """Return whether the samples can be loaded, and collated into one batch."""
 
     def probe(self) -> dict[str, list[float]]:
         """Return fingerprints of a few samples, or nothing if the dataset is random or a stream."""

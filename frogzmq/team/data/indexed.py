@@ -64,12 +64,12 @@ class IndexedSource(Source):
     def worker_died(self) -> bool:
         return self._loader.worker_died()
 
-    def is_loadable(self, epoch: int, position: int) -> bool:
-        (index,) = self.indices(epoch, [(position, position + 1)])
+    def is_loadable(self, epoch: int, *positions: int) -> bool:
+        indices = self.indices(epoch, [(position, position + 1) for position in positions])
         if self._sandbox is None:
-            return self._inspector.is_loadable(epoch, index)
+            return self._inspector.is_loadable(epoch, *indices)
         try:
-            return bool(self._sandbox.call(SampleInspector.is_loadable, epoch, index))
+            return bool(self._sandbox.call(SampleInspector.is_loadable, epoch, *indices))
         except StartupError:
             return True  # the sample is not at fault, and the DataLoader's workers will report the cause
         except (ChildProcessError, TimeoutError):

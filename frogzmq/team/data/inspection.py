@@ -56,11 +56,11 @@ class SampleInspector:
             self._notify_dataset(epoch)
             self._training_epoch = epoch
 
-    def is_loadable(self, epoch: int, index: int) -> bool:
-        """Return whether the sample can be loaded and collated."""
-        with self._inspecting(epoch, index):
+    def is_loadable(self, epoch: int, *indices: int) -> bool:
+        """Return whether the samples can be loaded, and collated into one batch."""
+        with self._inspecting(epoch, indices[0]):
             try:
-                self._collate(self._fetch(index))
+                self._collate(self._fetch(*indices))
             except Exception:
                 return False
         return True
@@ -103,8 +103,8 @@ class SampleInspector:
         if hasattr(self._dataset, "set_epoch"):
             self._dataset.set_epoch(epoch)
 
-    def _fetch(self, index: int) -> Any:
-        """Load an uncollated batch of one sample, in the same way as a DataLoader."""
+    def _fetch(self, *indices: int) -> Any:
+        """Load an uncollated batch, in the same way as a DataLoader."""
         if getattr(self._dataset, "__getitems__", None):
-            return self._dataset.__getitems__([index])
-        return [self._dataset[index]]
+            return self._dataset.__getitems__(list(indices))
+        return [self._dataset[index] for index in indices]

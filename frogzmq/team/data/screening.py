@@ -15,7 +15,8 @@ from frogzmq.wire import local
 from frogzmq.wire.limits import TEAM_SUSPECT_RANGES
 from frogzmq.wire.team import Position
 
-CONTROL_SAMPLES = 3  # other samples to try, to tell a bad sample from storage that is broken altogether
+# Other samples to try, to tell a bad sample from broken storage or from a collate_fn that does not pad.
+CONTROL_SAMPLES = 5
 
 Batch = tuple[int, Spans]  # an epoch, and positions in its sample order
 
@@ -47,16 +48,27 @@ class ScreenedLoader:
         tested = self._tested.get(epoch, [])
         untested = schedule.without(schedule.intersection(spans, suspects), tested)
         if untested:
-            self._test(epoch, untested)
+            self._test(epoch, untested, self._controls(epoch, suspects))
             recent = {each: done for each, done in self._tested.items() if abs(each - epoch) <= 1}
             self._tested = recent | {epoch: schedule.union(tested + untested)}
-        bad = set(roster.me.beat.bad_samples)
+        return self._without_bad_samples(epoch, spans)
+
+    def _without_bad_samples(self, epoch: int, spans: Spans) -> Spans:
+        bad = set(self._member.machine.roster.me.beat.bad_samples)
         pairs = zip(schedule.positions(spans), self._source.indices(epoch, spans), strict=True)
         return schedule.without(
             spans, [(position, position + 1) for position, index in pairs if index in bad]
         )
 
-    def _test(self, epoch: int, spans: Spans) -> None:
+    def _controls(self, epoch: int, suspects: Spans) -> list[int]:
+        """Return evenly spaced positions of samples that are presumably good."""
+        length = self._source.length
+        spaced = {length * (2 * n + 1) // (2 * CONTROL_SAMPLES) for n in range(CONTROL_SAMPLES)}
+        spans = schedule.union((position, position + 1) for position in spaced)
+        others = self._without_bad_samples(epoch, schedule.without(spans, suspects))
+        return schedule.positions(others or self._without_bad_samples(epoch, spans))
+
+    def _test(self, epoch: int, spans: Spans, controls: list[int]) -> None:
         source = self._source
         member = self._member
         member.notify(events.LoadingChanged(True))
@@ -68,14 +80,19 @@ class ScreenedLoader:
                 is_loadable = source.is_loadable(epoch, position)
             finally:
                 self._announce(local.LoadingSamples())
-            if is_loadable:
+            if is_loadable and not self._spoils_batch(epoch, position, controls):
                 continue
-            strides = (source.length * n // (CONTROL_SAMPLES + 1) for n in range(1, CONTROL_SAMPLES + 1))
-            if not any(source.is_loadable(epoch, (position + stride) % source.length) for stride in strides):
+            if not any(source.is_loadable(epoch, control) for control in controls):
                 break  # this machine's storage is at fault, and loading the batch will raise its error
             member.notify(events.SampleFailed(index))
         if not self._is_loading:  # prefetching tests suspects in the middle of ``load``
             member.notify(events.LoadingChanged(False))
+
+    def _spoils_batch(self, epoch: int, position: int, controls: list[int]) -> bool:
+        """Return whether the controls can be collated with each other, but not with this sample."""
+        if len(controls) < 2 or self._source.is_loadable(epoch, position, controls[0]):
+            return False
+        return self._source.is_loadable(epoch, *controls)
 
     def load(self, batch: Batch, upcoming: Iterator[Batch]) -> Any:
         """Load a batch of usable samples. ``upcoming`` is a forecast of the following batches."""

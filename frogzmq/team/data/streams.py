@@ -87,7 +87,7 @@ class StreamSource(Source):
     def worker_died(self) -> bool:
         return False
 
-    def is_loadable(self, epoch: int, position: int) -> bool:
+    def is_loadable(self, epoch: int, *positions: int) -> bool:
         return True
 
     def probe(self) -> dict[str, list[float]]:
