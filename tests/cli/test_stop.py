@@ -69,13 +69,17 @@ def test_member_that_fails_is_reported(peers, join) -> None:
     assert ") failed: The disk is full." in output
 
 
-def test_request_is_repeated_until_the_timeout(peers, join) -> None:
+def test_request_is_repeated_until_the_member_leaves(peers, join) -> None:
     member = join(peers[1])
-    requests = []
-    member.client.jobs.on_stop = requests.append
-    output = frogzmq(peers[0].runtime_dir, "stop", "train.py", "--timeout", "2", code=2)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(lambda: (member.wait_for_stop(), leave_on_request(member)))
+        assert "has left: it was stopped" in frogzmq(peers[0].runtime_dir, "stop", "train.py")
+
+
+def test_member_that_ignores_the_request_is_named_at_the_timeout(peers, join) -> None:
+    join(peers[1])
+    output = frogzmq(peers[0].runtime_dir, "stop", "train.py", "--timeout", "1", code=2)
     assert "team train.py has not stopped. Still in the job: alpha (pid" in output
-    wait_until(lambda: member.client.peek() and len(requests) > 1)
 
 
 def test_member_whose_peer_exits_is_not_reported_as_having_left(peers, join) -> None:

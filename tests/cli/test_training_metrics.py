@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator
+import re
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -25,6 +26,7 @@ from frogzmq.wire.messages import TeamPhase
 
 JOB = "team train.py"
 ODD_NAME = '<b>"a"\\[red]'
+fetch = build_opener(ProxyHandler({})).open
 
 
 class Team(NamedTuple):
@@ -32,9 +34,15 @@ class Team(NamedTuple):
     members: list[FakeMember]
     progress: list[TrainingProgress]
 
-    def job_row(self) -> dict[str, Any]:
-        text = frogzmq(self.monitor, "peek", "--once", "--json")
-        (job,) = json.loads(text, parse_constant=pytest.fail)["overview"]["jobs"]
+    def job_row(self, condition: Callable[[dict[str, Any]], Any]) -> dict[str, Any]:
+        """Return the job's row as soon as both machines have reported and ``condition`` holds for it."""
+
+        def matching_rows() -> list[dict[str, Any]]:
+            text = frogzmq(self.monitor, "peek", "--once", "--json")
+            jobs = json.loads(text, parse_constant=pytest.fail)["overview"]["jobs"]
+            return [job for job in jobs if job["members"] == 2 and condition(job)]
+
+        (job,) = wait_until(matching_rows)
         return job
 
 
@@ -55,11 +63,12 @@ def team(tmp_path: Path) -> Iterator[Team]:
                     progress.record_metrics(step, {"val/acc": step / 2500})
             progress.flush()
             member.announce(step=2000, share=32, speed=410.0)
+            member.client.peek()  # the peer has now handled all of the above
         yield team
 
 
 def test_json_has_the_metrics_once_per_job_and_forgets_the_previous_run(team: Team) -> None:
-    job = team.job_row()
+    job = team.job_row(lambda job: job["steps"] == 2000)
     assert (job["steps"], job["total_steps"], job["epoch"], job["members"]) == (2000, 5000, 3, 2)
     assert (job["loss"], job["metrics"]) == (0.25, {"val/acc": 0.8, ODD_NAME: "Infinity"})
     assert job["left_s"] > 0
@@ -73,8 +82,8 @@ def test_json_has_the_metrics_once_per_job_and_forgets_the_previous_run(team: Te
         for progress in team.progress:
             progress.start_run(JOB)
         wait_until(lambda: not feed.read().curves())
-    job = team.job_row()
-    assert (job["steps"], job["epoch"], job["loss"], job["metrics"]) == (0, None, None, {})
+    job = team.job_row(lambda job: job["steps"] == 0)
+    assert (job["epoch"], job["loss"], job["metrics"]) == (None, None, {})
 
 
 def test_terminal_shows_the_training_first_and_operations_in_the_details(team: Team) -> None:
@@ -90,23 +99,31 @@ def test_terminal_shows_the_training_first_and_operations_in_the_details(team: T
         )
         assert "Operations" not in terminal.text()
         terminal.press("d").wait_for("Operations.*Processes of team train.py")
-    assert "failed: checkpoint of process" in frogzmq(team.monitor, "events", "--all")
+    wait_until(lambda: "failed: checkpoint of process" in frogzmq(team.monitor, "events", "--all"))
 
 
 def test_checkpoint_error_needs_no_step_and_can_be_cleared(team: Team) -> None:
     progress = team.progress[0]
     progress.start_run(JOB)
     progress.report_checkpoint_error(team.members[0].client, JOB, "The disk is full.")
-    assert wait_until(lambda: team.job_row()["checkpoint_errors"])[0].endswith("The disk is full.")
+    (error,) = team.job_row(lambda job: job["checkpoint_errors"])["checkpoint_errors"]
+    assert error.endswith("The disk is full.")
     progress.report_checkpoint_error(team.members[0].client, JOB, "")
-    wait_until(lambda: not team.job_row()["checkpoint_errors"])
+    team.job_row(lambda job: not job["checkpoint_errors"])
 
 
 def test_prometheus_gets_one_series_per_job_and_metric(team: Team) -> None:
     team.progress[0].report_checkpoint_error(team.members[0].client, JOB, "The disk is full.")
-    fetch = build_opener(ProxyHandler({})).open
-    with web_dashboard(team.monitor) as address, fetch(f"{address}metrics", timeout=30) as response:
-        families = text_string_to_metric_families(response.read().decode())
+
+    def complete_scrape(address: str) -> str:
+        """Return the metrics, or "" if a machine's report or the error has not arrived yet."""
+        with fetch(f"{address}metrics", timeout=30) as response:
+            text = response.read().decode()
+        expected = (f'members{{training="{JOB}"}} 2', f'checkpoint_failing{{training="{JOB}"}} 1')
+        return text if all(sample in text for sample in expected) else ""
+
+    with web_dashboard(team.monitor) as address:
+        families = text_string_to_metric_families(wait_until(lambda: complete_scrape(address)))
     samples = [
         (sample.name.removeprefix("frogzmq_training_"), sample.labels.get("name"), sample.value)
         for family in families
@@ -135,7 +152,8 @@ def test_page_opened_late_draws_the_whole_curves(team: Team) -> None:
         page.goto(address)
         expect(page.locator("figcaption")).to_have_text(["loss0.25", f"{ODD_NAME}Infinity", "val/acc0.8"])
         expect(page.get_by_role("img", name="val/acc over the steps").locator("circle")).to_have_count(4)
-        assert page.locator(".curve").first.get_attribute("d").count("M") == 2  # a gap where the loss was NaN
+        two_segments = re.compile(r"^M[^M]*M[^M]*$")  # there is a gap where the loss was NaN
+        expect(page.locator(".curve").first).to_have_attribute("d", two_segments)
         expect(page.get_by_role("alert")).to_contain_text("Checkpoint failed on beta")
         expect(page.locator("#jobs")).to_contain_text("2000 / 5000")
         expect(page.locator("#timeline")).to_be_hidden()
