@@ -22,6 +22,7 @@ from frogzmq.wire.reports import printable
 REPORT_INTERVAL_S = 1.0
 RATE_WINDOW_SAMPLES = 6  # rates are averaged over this many progress reports
 SNAPSHOT_WAIT_S = 0.02  # a snapshot that takes longer is picked up by a later call
+MAX_TOTAL_STEPS = (1 << 63) - 1  # the most that a report can hold; a longer run counts as endless
 COUNTER_NAMES = ("ops_done", "ops_failed", "repairs_asked")
 PEER_STAT_NAMES = (
     *COUNTER_NAMES,
@@ -122,6 +123,8 @@ class TrainingProgress:
             total_steps: The number of steps in the whole run, or 0 if it is unknown.
         """
         now = time.monotonic()
+        if total_steps > MAX_TOTAL_STEPS:
+            total_steps = 0
         if job != self._job or not self._is_counting:
             with self._lock:
                 self._select_job(job)

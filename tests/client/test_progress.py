@@ -83,6 +83,13 @@ def test_any_names_and_values_can_be_sent() -> None:
     assert math.isnan(progress.collect_stats()["loss"])
 
 
+def test_endless_run_has_an_unknown_length() -> None:
+    """A script may pass ``epochs=sys.maxsize`` and end the run with ``team.stop()``."""
+    progress, client = TrainingProgress(), RecordingClient()
+    progress.record_step(client, "job", 1, total_steps=10 * sys.maxsize)
+    assert (client.reports[-1].steps, client.reports[-1].total_steps) == (1, 0)
+
+
 def test_stats_show_only_the_current_run() -> None:
     progress, client = TrainingProgress(), RecordingClient()
     progress.start_run("job")
