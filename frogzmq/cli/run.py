@@ -246,6 +246,7 @@ TERMINATE_GRACE_S = 2.0  # between SIGTERM and SIGKILL
 # A Team's members get this long to finish their step and write a checkpoint, before SIGKILL.
 CHECKPOINT_GRACE_S = 120.0
 MEMBER_QUERY_TIMEOUT_S = 2.0
+MEMBER_QUERY_INTERVAL_S = 5.0  # between checks whether the ranks have created a Team
 POLL_INTERVAL_S = 0.1
 PROGRESS_INTERVAL_S = 30.0  # between messages that another machine is still running
 # timeout for storing the local outcomes; also the delay before the first "still running" message
@@ -537,7 +538,11 @@ class Launcher:
 
     def _watch(self, ranks: RankProcesses) -> None:
         """Forward signals until all local ranks have exited. Stop them if a rank fails on any machine."""
-        shutdown = Shutdown(ranks, lambda: _has_team_member(ranks, self.runtime))
+        # A Team is detected in advance, because a signal to all processes, as Slurm and systemd send it, can
+        # end the peer or make the members leave their team before the launcher could ask.
+        had_team = False
+        query_at = time.monotonic() + MEMBER_QUERY_INTERVAL_S
+        shutdown = Shutdown(ranks, lambda: had_team or _has_team_member(ranks, self.runtime))
         wait = StoreCall(op=StoreOp.GET, key=FAILURE_KEY, wait_s=1e9)
         self._poll_failure = self.client.jobs.store_async(self._formed.round, wait)
         while ranks.running:
@@ -546,6 +551,9 @@ class Launcher:
             if not self._cause and (self._check_local_failure(ranks) or self._check_remote_failure()):
                 shutdown.begin()
             shutdown.escalate()
+            if not (had_team or self._cause) and time.monotonic() >= query_at:
+                had_team = _has_team_member(ranks, self.runtime)
+                query_at = time.monotonic() + MEMBER_QUERY_INTERVAL_S
         ranks.drain(1.0)
         if not self._cause:
             self._check_local_failure(ranks)

@@ -15,6 +15,7 @@ from support.fleet import ROOT, Fleet
 
 import frogzmq
 from frogzmq.cli import run
+from frogzmq.cli.query import PeerQuery
 
 pytestmark = pytest.mark.torch
 
@@ -43,11 +44,29 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 team = frogzmq.Team(model, optimizer, checkpoint=SlowCheckpoint("run", seconds=3600))
 for x in team.batches(torch.ones(8, 1), 2, epochs=10):
     if team.step == 3:
+        with open("pid", "w") as file:
+            file.write(str(os.getpid()))
         open("training", "w").close()
         time.sleep(600)
     team.backward(model(x).mean())
     optimizer.step()
     optimizer.zero_grad()
+"""
+# This launcher would kill any other job's ranks after 0.2 s. It creates "detected" when it finds the Team.
+LAUNCHER = """
+from frogzmq.cli import main, run
+
+def has_team_member(*arguments, query=run._has_team_member):
+    found = query(*arguments)
+    if found:
+        open("detected", "w").close()
+    return found
+
+run._has_team_member = has_team_member
+run.EXIT_GRACE_S = run.TERMINATE_GRACE_S = 0.1
+run.MEMBER_QUERY_TIMEOUT_S = 60.0
+run.CHECKPOINT_GRACE_S = {grace_s}
+main.app()
 """
 
 
@@ -59,12 +78,9 @@ def runtime(tmp_path_factory):
 
 @contextmanager
 def launch(runtime, directory, *options, grace_s=600.0):
-    """Start a launcher that would kill any other job's ranks after 0.2 s, and wait until the team trains."""
+    """Start a launcher, and wait until the team trains."""
     (directory / "train.py").write_text(SCRIPT)
-    code = (
-        "from frogzmq.cli import main, run; run.EXIT_GRACE_S = run.TERMINATE_GRACE_S = 0.1; "
-        f"run.CHECKPOINT_GRACE_S = {grace_s}; main.app()"
-    )
+    code = LAUNCHER.format(grace_s=grace_s)
     env = os.environ | {"FROGZMQ_RUNTIME_DIR": os.fspath(runtime), "PYTHONPATH": os.fspath(ROOT)}
     command = [sys.executable, "-c", code, "run", *options, "train.py"]
     with subprocess.Popen(command, cwd=directory, env=env) as launcher:
@@ -82,7 +98,7 @@ def launch(runtime, directory, *options, grace_s=600.0):
 @pytest.mark.parametrize(
     ("options", "signum", "code"),
     [
-        ([], signal.SIGINT, run.INTERRUPTED),
+        (["--nnodes", "1"], signal.SIGINT, run.INTERRUPTED),
         (["--nnodes", "1:4"], signal.SIGTERM, run.INTERRUPTED),
         (["--nproc-per-node", "2"], None, 3),
     ],
@@ -97,6 +113,21 @@ def test_a_slow_checkpoint_is_completed(runtime, tmp_path, options, signum, code
             launcher.wait(1)
         (tmp_path / "written").touch()
         assert launcher.wait(60) == code
+    assert frogzmq.Checkpoint(tmp_path / "run").load().position.step == 3
+
+
+def test_a_member_that_has_already_left_its_team_completes_its_checkpoint(runtime, tmp_path):
+    """Slurm and systemd signal all processes, so the member can leave before the launcher reacts."""
+    with launch(runtime, tmp_path) as launcher, PeerQuery(runtime) as peer:
+        wait_until((tmp_path / "detected").exists)
+        os.kill(int((tmp_path / "pid").read_text()), signal.SIGTERM)
+        wait_until((tmp_path / "writing").exists)
+        wait_until(lambda: all(row["phase"] in ("left", "lost") for row in peer.snapshot()["teams"]))
+        launcher.send_signal(signal.SIGTERM)
+        with pytest.raises(subprocess.TimeoutExpired):
+            launcher.wait(1)
+        (tmp_path / "written").touch()
+        assert launcher.wait(60) == run.INTERRUPTED
     assert frogzmq.Checkpoint(tmp_path / "run").load().position.step == 3
 
 
