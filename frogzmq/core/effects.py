@@ -13,7 +13,7 @@ from frogzmq.core.events import MessageKey, PeerDown, PeerUp
 from frogzmq.core.plan import LocalPlan
 from frogzmq.types import ConnId, GroupId, PeerId
 from frogzmq.wire.local import JobJson
-from frogzmq.wire.messages import ChunkHeader, HostRecord, Message
+from frogzmq.wire.messages import ChunkHeader, Heartbeat, HostRecord, Message
 
 
 @dataclass(slots=True)
@@ -222,6 +222,14 @@ class Warn:
 
 
 @dataclass(slots=True)
+class LogDeparture:
+    """Record in the event log that a local team member has left or failed. ``beat`` is its last heartbeat."""
+
+    job: str
+    beat: Heartbeat
+
+
+@dataclass(slots=True)
 class Fault:
     """Log an internal error, along with the group, job or message that it affected."""
 
@@ -326,5 +334,6 @@ Effect: TypeAlias = (
     | AuthorizeKey
     | StoreHosts
     | Warn
+    | LogDeparture
     | Fault
 )

@@ -242,6 +242,7 @@ class Driver:
                 effect.key, effect.size, effect.chunk_bytes
             ),
             effects.Warn: lambda effect: log.warning("%s", effect.text),
+            effects.LogDeparture: lambda effect: None,  # only the ``EventLog`` observes it
             effects.Fault: self._report_internal_error,
         }
         self.deadline_dirty = True  # The core's deadline may have changed. The event loop resets this flag.

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Mapping
 
 from frogzmq.core.connections.table import PeerTable
-from frogzmq.core.effects import Effect, Send, SendToProcess, Warn
+from frogzmq.core.effects import Effect, LogDeparture, Send, SendToProcess, Warn
 from frogzmq.core.jobs.directory import JobDirectory
 from frogzmq.core.jobs.participants import LocalParticipant, denial_text
 from frogzmq.types import ConnId, PeerId
@@ -87,7 +87,9 @@ class HeartbeatRelay:
         loading = self._loading.pop(participant.conn, local.LoadingSamples())
         if beat is not None:
             beat = beat.model_copy(update={"loading": loading.ranges, "testing": loading.testing})
-            self._broadcast(participant.join.job, _final_heartbeat(beat, clean, reason), now, out)
+            beat = _final_heartbeat(beat, clean, reason)
+            out.append(LogDeparture(participant.join.job, beat))
+            self._broadcast(participant.join.job, beat, now, out)
 
     def on_remote_heartbeat(
         self, peer: PeerId, message: TeamHeartbeat, now: float, out: list[Effect]

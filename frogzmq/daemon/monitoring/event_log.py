@@ -17,7 +17,7 @@ from frogzmq.core import effects, events
 from frogzmq.core.connections.contact import AMPLE_BPS, State
 from frogzmq.daemon.driver import Driver
 from frogzmq.wire import limits, local
-from frogzmq.wire.messages import TeamPhase
+from frogzmq.wire.messages import Heartbeat, TeamPhase
 from frogzmq.wire.reports import LogEntry, printable
 
 LINK_CHECK_INTERVAL_S = 2.0  # how often links are checked while there is a group
@@ -48,6 +48,7 @@ class EventLog:
             effects.CloseGroup: self._on_group_closed,
             effects.NotifyJoined: self._on_group_formed,
             effects.SendToProcess: self._on_process_message,
+            effects.LogDeparture: self._on_departure,
             effects.Fault: self._on_internal_error,
             effects.Warn: lambda effect: self.file.write("warning", effect.text),
         }
@@ -115,21 +116,24 @@ class EventLog:
         message = effect.message
         participant = self._core.jobs.participants.get(effect.conn)
         if participant is not None and isinstance(message, local.HeartbeatReceived):
-            heartbeat = message.beat
-            kind = "joined" if heartbeat.phase == TeamPhase.TRAINING else str(heartbeat.phase)
-            if kind in ("joined", "left", "lost"):
-                last_seen = ", last seen" if kind == "lost" else ""
-                text = (
-                    f"{message.who.name} (pid {heartbeat.pid}) in {participant.join.job}{last_seen} "
-                    f"at step {heartbeat.step}"
-                )
-                self._write_if_changed(
-                    heartbeat.id, kind, f"{text}: {heartbeat.text}" if heartbeat.text else text
-                )
-            elif kind == "stalled":
-                member = f"{message.who.name} (pid {heartbeat.pid}) in {participant.join.job}"
-                text = f"{member} is stalled at step {heartbeat.step}: {heartbeat.text}"
-                self._write_if_changed(heartbeat.id, "warning", text)
+            self._on_heartbeat(participant.join.job, message.who.name, message.beat)
+
+    def _on_departure(self, effect: effects.LogDeparture) -> None:
+        """Log a local member's final heartbeat. If it was the last one here, no process receives that."""
+        self._on_heartbeat(effect.job, self._core.me.name, effect.beat)
+
+    def _on_heartbeat(self, job: str, machine: str, heartbeat: Heartbeat) -> None:
+        kind = "joined" if heartbeat.phase == TeamPhase.TRAINING else str(heartbeat.phase)
+        member = f"{machine} (pid {heartbeat.pid}) in {job}"
+        if kind in ("joined", "left", "lost"):
+            last_seen = ", last seen" if kind == "lost" else ""
+            text = f"{member}{last_seen} at step {heartbeat.step}"
+            self._write_if_changed(
+                heartbeat.id, kind, f"{text}: {heartbeat.text}" if heartbeat.text else text
+            )
+        elif kind == "stalled":
+            text = f"{member} is stalled at step {heartbeat.step}: {heartbeat.text}"
+            self._write_if_changed(heartbeat.id, "warning", text)
 
     def _on_internal_error(self, effect: effects.Fault) -> None:
         self._write_if_changed(

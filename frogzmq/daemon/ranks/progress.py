@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from frogzmq.wire import limits, local
 from frogzmq.wire.metrics import MAX_METRICS, Curve
 
@@ -16,6 +18,11 @@ class RunProgress:
         self.report = report
         self.received_at = now
         self.curves: dict[str, Curve] = {}
+
+    @property
+    def checkpoint_error_cause(self) -> str:
+        """The checkpoint error without its numbers, such as the step, which change with every attempt."""
+        return re.sub(r"\d+", "N", self.report.checkpoint_error)
 
     def update(self, report: local.ProgressReport, now: float) -> None:
         """Apply a report, unless a later one has overtaken it on another connection."""

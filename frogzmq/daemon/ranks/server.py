@@ -628,10 +628,10 @@ class RankServer:
         now = self.driver.clock()
         runs = (other.progress for other in self.conns.values() if other.pid == conn.pid)
         known = next((run for run in runs if run is not None and run.report.run == message.run), None)
-        previous_error = known.report.checkpoint_error if known else ""
+        previous_cause = known.checkpoint_error_cause if known else ""
         conn.progress = known or RunProgress(message, now)
         conn.progress.update(message, now)
-        if conn.progress.report.checkpoint_error not in ("", previous_error):
+        if conn.progress.checkpoint_error_cause not in ("", previous_cause):
             self.on_checkpoint_error(conn.reported_pid, message.checkpoint_error)
 
     def _on_job_request(self, conn: RankConnection, message: Any) -> None:
