@@ -5,10 +5,14 @@ from __future__ import annotations
 import json
 import math
 import re
+import shutil
+import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
+from urllib.parse import urlencode
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
@@ -16,7 +20,8 @@ from playwright.sync_api import expect
 from prometheus_client.parser import text_string_to_metric_families
 from support.commands import frogzmq
 from support.fake_members import FakeMember, connected_peers, wait_until
-from support.fleet import Fleet
+from support.fleet import ROOT, Fleet
+from support.ports import free_port
 from support.screens import Terminal, browser_page, web_dashboard
 
 from frogzmq.cli.monitor.feed import FabricFeed
@@ -47,8 +52,10 @@ class Team(NamedTuple):
 
 
 @pytest.fixture
-def team(tmp_path: Path) -> Iterator[Team]:
+def team(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Team]:
     """Two members at step 2,000. The second joined at step 1,500."""
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr("frogzmq.client.progress.time", SimpleNamespace(monotonic=lambda: clock.now))
     with Fleet(tmp_path) as fleet, ExitStack() as stack:
         monitor, *peers = connected_peers(fleet, "laptop", "alpha", "beta")
         members = [stack.enter_context(closing(FakeMember(peer, JOB))) for peer in peers]
@@ -61,6 +68,8 @@ def team(tmp_path: Path) -> Iterator[Team]:
                 progress.record_metrics(step, {"loss": loss, ODD_NAME: math.inf})
                 if step % 500 == 0:
                     progress.record_metrics(step, {"val/acc": step / 2500})
+            # Monitors hide the remaining time once three steps are overdue, so make the steps take minutes.
+            clock.now += 1e6
             progress.flush()
             member.announce(step=2000, share=32, speed=410.0)
             member.client.peek()  # the peer has now handled all of the above
@@ -141,6 +150,36 @@ def test_prometheus_gets_one_series_per_job_and_metric(team: Team) -> None:
         ("metric", "val/acc", 0.8),
         ("metric", ODD_NAME, math.inf),
     }
+
+
+@pytest.mark.skipif(shutil.which("prometheus") is None, reason="needs prometheus")
+def test_training_panels_of_the_grafana_dashboard_have_data(team: Team, tmp_path: Path) -> None:
+    monitoring = ROOT / "peers" / "monitoring"
+    panels = json.loads((monitoring / "dashboard.json").read_text())["panels"]
+    queries = {panel["title"]: panel["targets"][0]["expr"] for panel in panels}
+    listen_address = f"127.0.0.1:{free_port()}"
+
+    def values(query: str) -> set[float]:
+        url = f"http://{listen_address}/api/v1/query?{urlencode({'query': query})}"
+        with suppress(OSError), fetch(url, timeout=30) as response:
+            return {float(series["value"][1]) for series in json.load(response)["data"]["result"]}
+        return set()
+
+    with web_dashboard(team.monitor) as address, ExitStack() as stack:
+        config = (monitoring / "prometheus.yml").read_text()
+        (tmp_path / "prometheus.yml").write_text(config.replace("127.0.0.1:29660", address.split("/")[2]))
+        command = ["prometheus", "--config.file=prometheus.yml", f"--web.listen-address={listen_address}"]
+        server = stack.enter_context(subprocess.Popen([*command, "--storage.tsdb.path=data"], cwd=tmp_path))
+        stack.callback(server.kill)
+        expected = {
+            "Loss": {0.25},
+            "Logged metrics": {0.8, math.inf},
+            "Progress": {0.4},
+            "Team members": {2},
+            "Checkpoints failing": {0},
+        }
+        wait_until(lambda: {title: values(queries[title]) for title in expected} == expected, 90)
+        wait_until(lambda: values(queries["Time remaining"]))
 
 
 def test_page_opened_late_draws_the_whole_curves(team: Team) -> None:

@@ -151,7 +151,10 @@ def test_prometheus_accepts_the_metrics_and_every_panel_has_data(job: Job, tmp_p
     if not shutil.which("promtool") or not shutil.which("prometheus"):
         pytest.skip("needs prometheus")
     panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
-    empty_queries = {target["expr"] for panel in panels for target in panel["targets"]}
+    # This job is not a Team. test_training_metrics.py covers the panels that need one.
+    team_only = re.compile(r"frogzmq_training_(loss|metric|planned_steps|remaining_seconds|members)\b")
+    queries = {target["expr"] for panel in panels for target in panel["targets"]}
+    empty_queries = {query for query in queries if not team_only.search(query)}
     listen_address = f"127.0.0.1:{free_port()}"
 
     def has_data(query: str) -> bool:
