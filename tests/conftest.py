@@ -19,7 +19,8 @@ from support.pool import Pool
 
 # Disable Hypothesis's timing checks, so that a busy machine does not fail tests.
 settings.register_profile("frogzmq", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("frogzmq")
+# Only --exhaustive tries new examples in every run.
+settings.register_profile("frogzmq-seeded", settings.get_profile("frogzmq"), derandomize=True)
 
 FORK_SERVERS = pytest.StashKey[Path]()
 
@@ -41,6 +42,7 @@ def pytest_configure(config: pytest.Config) -> None:
     Otherwise, if PYTHONDONTWRITEBYTECODE is set, every peer and rank that a test starts would compile the
     sources again.
     """
+    settings.load_profile("frogzmq" if config.getoption("--exhaustive") else "frogzmq-seeded")
     sys.dont_write_bytecode = False  # pytest then caches the test modules with their rewritten assertions
     if hasattr(config, "workerinput"):
         config.stash[FORK_SERVERS] = Path(config.workerinput["fork_servers"])
