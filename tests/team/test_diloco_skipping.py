@@ -92,6 +92,18 @@ def test_gradients_can_be_accumulated_over_several_passes_and_batches():
     assert list(team.local_batch_sizes.values()) == [4]
 
 
+@pytest.mark.usefixtures("in_process")
+def test_an_update_without_backward_and_optimizer_is_an_inner_step():
+    learner = Learner()
+    team = make_team(learner)
+    for number, _ in enumerate(team.batches(ROWS, BATCH)):
+        if number % 2:
+            for parameter in learner.model.parameters():
+                parameter.data += 1
+    assert list(team.local_batch_sizes.values()) == [2]
+    assert learner.state() == pytest.approx([value + 2 for value in Learner().state()], abs=1e-6)
+
+
 def train_or_skip_everything(flags, skips):
     learner = Learner()
     team = make_team(learner)

@@ -8,10 +8,13 @@ from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any
 
+from blake3 import blake3
+
 from frogzmq.algorithms.diloco.non_finite import clear_non_finite_state
 from frogzmq.algorithms.diloco.settings import OuterSettings
 from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.algorithms.report import Report
+from frogzmq.backend.tensors import as_bytes, host_copy
 from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError
 from frogzmq.team import schedule
@@ -63,6 +66,7 @@ class DiLoCoLoop(TrainingLoop):
         self._assigned: Spans = []  # the current batch, including samples that cannot be loaded
         self._trained: Spans = []  # the part of it that the script has trained on so far
         self._skipped_samples = 0
+        self._may_update_by_hand = not plan.micro_batch_size  # until the hooks have seen the script train
         self._metrics_due_at = 0.0
         self.number = 0
 
@@ -116,7 +120,7 @@ class DiLoCoLoop(TrainingLoop):
             self.shares = self._exchange.shares
             self._seed("batch", number)
             if usable:
-                yield self._start_batch(epoch, usable, self._forecast(self._exchange.queued_batches), 1.0)
+                yield from self._train_on(epoch, usable)
             member.notify(events.BusyChanged(False))
             self._skipped_samples += schedule.count(self.skipped)
             if self._trained:
@@ -131,6 +135,22 @@ class DiLoCoLoop(TrainingLoop):
         self.number = self.step
         self.shares = self._exchange.shares
         self._report_progress()
+
+    def _train_on(self, epoch: int, spans: Spans) -> Iterator[Any]:
+        """Yield one batch. A script that changes the parameters by hand has also trained on it."""
+        digest = self._parameter_digest() if self._may_update_by_hand else None
+        yield self._start_batch(epoch, spans, self._forecast(self._exchange.queued_batches), 1.0)
+        if self._trained:
+            self._may_update_by_hand = False
+        elif digest and self._parameter_digest() != digest:
+            self._set_trained(spans)
+
+    def _parameter_digest(self) -> bytes:
+        hasher = blake3()
+        for parameter in self._model.parameters():
+            if parameter.requires_grad:
+                hasher.update(as_bytes(host_copy(parameter)).data)
+        return hasher.digest()
 
     def _positions(self, number: int) -> Batch:
         epoch, index = divmod(number, self._per_epoch)
