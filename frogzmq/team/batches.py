@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
@@ -17,7 +18,7 @@ class Batches(Generator[Any, None, None]):
         self._was_interrupted = was_interrupted
 
     def __len__(self) -> int:
-        if not self._steps:
+        if not 0 < self._steps <= sys.maxsize:
             raise TypeError("The number of steps is unknown. Pass steps=, or give the dataset a __len__.")
         return self._steps
 

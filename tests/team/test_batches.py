@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from functools import partial
 
 import pytest
@@ -81,3 +82,9 @@ def test_there_is_one_leader_even_if_it_is_lost_in_the_last_step(members):
     survivors = [member for member in team if member.value]
     assert len(survivors) == 2
     check_finished(*survivors)
+
+
+def test_an_endless_run_has_no_length(in_process):
+    batches = Trainer().team.batches(ROWS, BATCH, sys.maxsize)
+    with pytest.raises(TypeError, match="number of steps is unknown"):  # progress bars catch only this
+        len(batches)
