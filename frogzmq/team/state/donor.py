@@ -42,7 +42,10 @@ YIELDED_FRACTION = 0.3
 class _LoggedResult(NamedTuple):
     parent_lineage: str
     result: Content
-    nbytes: int
+
+    @property
+    def nbytes(self) -> int:
+        return _tensor_bytes(self.result.value) + RESULT_OVERHEAD_BYTES
 
 
 def _tensor_bytes(value: Any) -> int:
@@ -90,8 +93,7 @@ class Donor:
             if result is None:
                 self._log.clear()
                 return
-            nbytes = _tensor_bytes(result.value) + RESULT_OVERHEAD_BYTES
-            self._log.append(_LoggedResult(self._position.lineage, result, nbytes))
+            self._log.append(_LoggedResult(self._position.lineage, result))
             self._position = result.position
             self._step_times.append(time.monotonic())
             self._trim_log()
@@ -104,8 +106,8 @@ class Donor:
             with session.lock:
                 joining = session.machine.roster.teammates(TeamPhase.JOINING)
             with self._changed:
-                kept_bytes = sum(entry.nbytes for entry in self._log)
-                is_full = len(self._log) > MAX_KEPT_STEPS and kept_bytes > MAX_KEPT_BYTES
+                sizes = (entry.nbytes for entry in self._log)
+                is_full = len(self._log) > MAX_KEPT_STEPS and sum(sizes) > MAX_KEPT_BYTES
                 pause_s = started_at + YIELDED_FRACTION * exchange_s - time.monotonic()
                 if not (is_full or pause_s > 0) or not any(
                     m.beat.fetch in self._needed_after for m in joining
