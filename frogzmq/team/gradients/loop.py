@@ -55,7 +55,7 @@ class GradientLoop(TrainingLoop):
         self._began = Position()  # the position before the current step
         self._view_steps: ViewSteps | None = None
         self._exchange: GradientExchange | None = None
-        self._held: Spans = []  # the samples that this member answers for in the current step
+        self._held: Spans = []  # the samples that this member is responsible for in the current step
         self._diverged = False
         self._speeds: deque[float] = deque(maxlen=TIMED_STEPS)
         self._started_at = 0.0

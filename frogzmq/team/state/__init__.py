@@ -1,1 +1,1 @@
-"""What a team keeps equal: named by content, handed to newcomers, kept on disk."""
+"""A team's replicated training state: its encoding, its transfer to joining members, and its checkpoints."""
