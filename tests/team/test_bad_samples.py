@@ -22,7 +22,7 @@ from support.loops import (
 pytestmark = pytest.mark.torch
 
 POISON = 12  # the first sample of a step, so that only rank 0 prefetches it, whatever the shares
-REPORT = f"Loading sample {POISON} has crashed twice."
+REPORT = f"Sample {POISON} has twice failed to load"
 
 
 class Poisoned:
@@ -107,7 +107,7 @@ def test_no_sample_is_blamed_if_the_collate_function_does_not_pad(members):
     members.finish()
     for member in team:
         assert "stack expects each tensor to be equal size" in member.error
-        assert "has crashed twice" not in member.log
+        assert "has twice failed" not in member.log
 
 
 class Share:
@@ -146,4 +146,4 @@ def test_machines_with_broken_storage_blame_no_sample(members, tmp_path):
     assert sorted(i for step in global_batches(healthy) for i in step.counted) == sorted(
         [*range(SAMPLES)] * 2
     )
-    assert not any("crashed twice" in member.log for member in members.all)
+    assert not any("has twice failed" in member.log for member in members.all)

@@ -124,7 +124,7 @@ def test_a_member_that_skips_all_its_batches_has_no_weight_in_the_average(member
     assert (training.error, skipping.error) == (None, None)
     assert training.value == skipping.value
     assert training.value == pytest.approx(single_process_state(training.notes), abs=1e-6)
-    assert f"skipped {SAMPLES - BATCH * len(training.notes)} samples" in skipping.log
+    assert f"skipped, summed over epochs: {SAMPLES - BATCH * len(training.notes)}." in skipping.log
 
 
 @pytest.mark.usefixtures("in_process")

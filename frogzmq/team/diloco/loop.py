@@ -93,7 +93,9 @@ class DiLoCoLoop(TrainingLoop):
     def _leave(self, clean: bool, reason: str) -> None:
         self._cleanup.close()
         if self._skipped_samples:
-            self.member.session.log(f"This member skipped {self._skipped_samples} samples.")
+            self.member.session.log(
+                f"Samples that this member skipped, summed over epochs: {self._skipped_samples}."
+            )
         self._background.close(clean, reason)
 
     def stop(self) -> None:

@@ -108,7 +108,7 @@ class GradientLoop(TrainingLoop):
         self._exchange = None
         if self._skipped_samples:
             self.member.session.log(
-                f"{self._skipped_samples} samples were skipped or left out of their steps."
+                f"Samples skipped or left out of their steps, summed over epochs: {self._skipped_samples}."
             )
         super()._leave(clean, reason)
 

@@ -30,4 +30,9 @@ def add_bad_sample(roster: Roster, index: int, out: list[Effect]) -> None:
     bad_samples = roster.me.beat.bad_samples
     if index not in bad_samples and len(bad_samples) < TEAM_BAD_SAMPLES:
         roster.update(bad_samples=[*bad_samples, index])
-        out.append(Log(f"Loading sample {index} has crashed twice. It is skipped for the rest of the run."))
+        out.append(
+            Log(
+                f"Sample {index} has twice failed to load or to be collated with other samples. It is "
+                f"skipped for the rest of the run. To find the cause, inspect dataset[{index}]."
+            )
+        )
