@@ -492,8 +492,13 @@ class RankRendezvous:
             self._next_missing_rank_check_at = self._process.clock() + CHECK_INTERVAL_S
             for check in self._checks:  # Run these first, because they may explain why a rank left.
                 check.run(self._missing())
-        for rank, text in departed.items():
-            raise errors.RankLost(f"Rank {rank} can no longer join group {self._name!r}: {text}")
+        if departed:
+            # Name every departed rank. Some may have left only because they got this error about another.
+            reasons = (
+                f"Rank {rank} can no longer join group {self._name!r}: {text.rstrip('.')}."
+                for rank, text in departed.items()
+            )
+            raise errors.RankLost(" ".join(reasons))
         for rank, record in self._claims.items():
             if rank != self._rank and self._is_alive(rank, record) is False:
                 self._on_dead_claimant(rank, record)

@@ -17,7 +17,7 @@ from torch._C._distributed_c10d import HashStore
 
 from frogzmq import errors
 from frogzmq.backend.rendezvous import new_group
-from frogzmq.backend.rendezvous.new_group import RankRendezvous, ThisProcess
+from frogzmq.backend.rendezvous.new_group import Liveness, RankRendezvous, ThisProcess
 
 KERNELS = ["here", "there"]
 
@@ -123,6 +123,7 @@ class Simulation:
         self.store = HashStore()
         self.started_at = self.now = 100.0
         self.processes: list[Process] = []
+        self.liveness = Liveness()
 
     def spawn(
         self, rank: int, size: int, timeout_s: float = 300.0, attempts: int = 1, kernel: str = ""
@@ -142,7 +143,9 @@ class Simulation:
                 joins: list[PendingJoin] = []
                 on_all_present = partial(PendingJoin, joins)
                 try:
-                    RankRendezvous(store, "g", rank, size, record, process, on_all_present).run(timeout_s)
+                    RankRendezvous(
+                        store, "g", rank, size, record, process, on_all_present, liveness=self.liveness
+                    ).run(timeout_s)
                     assert [join.valid for join in joins] == [False] * (len(joins) - 1) + [True]
                     return joins[-1]
                 except errors.FrogError:
@@ -312,3 +315,19 @@ def test_timeout_error_lists_the_missing_ranks() -> None:
     for process in waiting:
         assert isinstance(process.result, errors.DeadlineExceeded)
         assert "missing ranks 2, 3." in str(process.result)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_error_names_the_departed_rank_even_if_another_rank_left_because_of_it(seed: int) -> None:
+    """Rank 2 has left. Rank 1 fails because of that and exits before rank 0 arrives on another machine."""
+    sim = Simulation(seed)
+    departed = {2: "rank 2 exited unexpectedly."}
+    sim.liveness.departed_ranks = lambda: dict(sorted(departed.items()))
+    first = sim.spawn(1, 3, kernel="here")
+    sim.run_until(lambda: sim.idle)
+    departed[1] = "rank 1 has left the default group."
+    late = sim.spawn(0, 3, kernel="there")
+    sim.run_until(lambda: sim.idle)
+    for process in (first, late):
+        assert isinstance(process.result, errors.RankLost)
+        assert "Rank 2 can no longer join group 'g': rank 2 exited unexpectedly." in str(process.result)
