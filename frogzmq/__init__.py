@@ -166,10 +166,12 @@ def _autoload() -> None:
 
 def __getattr__(name: str) -> Any:
     """Import a public name on first access, so that ``import frogzmq`` stays lightweight."""
-    if name not in __all__:
+    if name not in (*__all__, "integrations"):
         raise AttributeError(f"module 'frogzmq' has no attribute {name!r}")
     from importlib import import_module
 
+    if name == "integrations":
+        return import_module("frogzmq.integrations")
     return getattr(import_module(_LAZY_MODULES.get(name, "frogzmq.errors")), name)
 
 

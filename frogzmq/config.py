@@ -13,7 +13,7 @@ import ipaddress
 import os
 import re
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, MutableMapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar, get_args
 
@@ -326,6 +326,11 @@ class PeerConfig(BaseModel):
 
 def environment(env: Mapping[str, str] | None = None) -> Mapping[str, str]:
     return os.environ if env is None else env
+
+
+def mutable_environment() -> MutableMapping[str, str]:
+    """Return this process's environment, for code that must change it."""
+    return os.environ
 
 
 def as_gloo_from_environment(env: Mapping[str, str] | None = None) -> bool | None:

@@ -1,0 +1,16 @@
+"""Runs the trainers of other libraries as members of a `Team`.
+
+Each of the modules `transformers`, `accelerate` and `lightning` needs the library of the same name, and is
+imported on first use. The other modules hold what they have in common.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from types import ModuleType
+
+
+def __getattr__(name: str) -> ModuleType:
+    if name not in ("accelerate", "lightning", "transformers"):
+        raise AttributeError(f"module 'frogzmq.integrations' has no attribute {name!r}")
+    return import_module(f"frogzmq.integrations.{name}")
