@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterator, Mapping
 from dataclasses import dataclass
@@ -38,6 +39,7 @@ from frogzmq.wire.team import UNBOUNDED_END, MetricTotals, Position
 
 NOT_JOINED = "This process has not joined the team yet. Use this inside or after the `team.batches()` loop."
 LOGGED_INDICES = 32
+RUN_ID_BYTES = 8
 MIN_METRIC_WEIGHT = 1e-9  # lets a value count if it is the only one, even from a member without samples
 
 
@@ -122,6 +124,10 @@ class TrainingLoop(ABC):
     @abstractmethod
     def is_epoch_end(self) -> bool: ...
 
+    @property
+    @abstractmethod
+    def metrics(self) -> dict[str, float]: ...
+
     @abstractmethod
     def _join(self) -> TeamMember: ...
 
@@ -163,13 +169,20 @@ class TrainingLoop(ABC):
     def position(self) -> Position:
         return self._member.position if self._member else Position()
 
+    @property
+    def run_id(self) -> str:
+        position = self.member.position
+        # A run from an older checkpoint has no ID of its own.
+        return (position.setup and position.setup.run_id) or position.origin[: 2 * RUN_ID_BYTES]
+
     def resumable_position(self) -> Position | None:
         """Return the position from which another loop can continue with the state in memory."""
         return self._member.resumable_position() if self._member else self.plan.interrupted
 
     def _run_plan(self, data: str) -> RunPlan:
         plan = self.plan
-        setup = make_setup(plan.settings, self.source.probe(), derive_seed(torch.initial_seed()))
+        seed = derive_seed(torch.initial_seed())
+        setup = make_setup(plan.settings, self.source.probe(), seed, secrets.token_hex(RUN_ID_BYTES))
         return RunPlan(setup, data, (plan.epochs, plan.steps or UNBOUNDED_END), plan.interrupted)
 
     def run(self) -> Generator[Any, None, None]:

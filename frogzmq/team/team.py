@@ -541,6 +541,23 @@ class Team:
         return loss
 
     @property
+    def metrics(self) -> dict[str, float]:
+        """The means over all members of `loss` and of the values passed to `log`. Valid after `backward()`.
+
+        These are the values that were logged since the previous step's backward pass, and they are equal on
+        all members. With DiLoCo, they are the means of each member's latest values.
+        """
+        return self._running.metrics
+
+    @property
+    def run_id(self) -> str:
+        """A random ID of the training run. Valid after the first `backward()`.
+
+        It is equal on all members and kept in checkpoints, so it can name the run in an experiment tracker.
+        """
+        return self._running.run_id
+
+    @property
     def rank(self) -> int:
         """This member's number, from 0 to `size - 1`. It can change whenever a member joins or leaves."""
         return self._running.rank_and_size()[0]

@@ -49,6 +49,7 @@ class Setup(WireModel):
     probe: dict[Name, list[float]] = Field(default={})
     """Fingerprints of a few samples, by name. They must be equal within a tolerance."""
     seed: U63 = 0  #: The seed of the script's random number generator. It is not compared.
+    run_id: Name = ""  #: A random ID, which names the run if it begins with this setup. It is not compared.
 
 
 class Position(WireModel):

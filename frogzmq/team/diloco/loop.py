@@ -85,6 +85,13 @@ class DiLoCoLoop(TrainingLoop):
     def is_epoch_end(self) -> bool:
         return (self.number + 1) % self._per_epoch == 0
 
+    @property
+    def metrics(self) -> dict[str, float]:
+        member = self.member
+        with member.session.lock:
+            roster = member.machine.roster
+            return heartbeat_means(member.finishers or [roster.me, *roster.teammates(*ACTIVE_PHASES)])
+
     def _join(self) -> TeamMember:
         data = f"{self.source.description}, {self.plan.batch_size} at a time"
         self._background = DiLoCoMember(self._exchange, self._run_plan(data), self.plan.options)
@@ -208,10 +215,7 @@ class DiLoCoLoop(TrainingLoop):
         now = time.monotonic()
         if self._metrics.pending and now >= self._metrics_due_at:
             self._metrics_due_at = now + HEARTBEAT_INTERVAL_S
-            with session.lock:
-                roster = self.member.machine.roster
-                members = [roster.me, *roster.teammates(*ACTIVE_PHASES)]
-            progress.record_metrics(step, heartbeat_means(members))
+            progress.record_metrics(step, self.metrics)
 
     def _log_non_finite(self, numbers: list[int]) -> None:
         indices = [index for number in numbers for index in self.source.indices(*self._positions(number))]

@@ -60,6 +60,7 @@ class GradientLoop(TrainingLoop):
         self._speeds: deque[float] = deque(maxlen=TIMED_STEPS)
         self._started_at = 0.0
         self._skipped_samples = 0
+        self._step_metrics: dict[str, float] = {}
         self._cleanup = ExitStack()
 
     @property
@@ -73,6 +74,10 @@ class GradientLoop(TrainingLoop):
     @property
     def is_epoch_end(self) -> bool:
         return self.position.epoch > self._began.epoch
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        return dict(self._step_metrics)
 
     @property
     def _awaits_backward(self) -> bool:
@@ -333,6 +338,7 @@ class GradientLoop(TrainingLoop):
         )
         has_loss = result["loss"] is not None and bool(result["gradients"])
         metrics = result["metrics"] | ({"loss": result["loss"] or 0.0} if has_loss else {})
+        self._step_metrics = metrics
         if metrics:
             progress.record_metrics(position.step, metrics)
 

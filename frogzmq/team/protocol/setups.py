@@ -26,7 +26,7 @@ OVERFLOW_PREFIX = "the digest of the remaining"  # starts the name of the field 
 _POSITIONAL_FIELD = re.compile(r"(?P<key>part(?P<position>\d+))(?P<rest>[. ].*)?")
 
 
-def make_setup(settings: dict[str, str], probe: dict[str, list[float]], seed: int) -> Setup:
+def make_setup(settings: dict[str, str], probe: dict[str, list[float]], seed: int, run_id: str = "") -> Setup:
     """Return a setup that fits in a heartbeat. If necessary, the last settings are replaced by a digest."""
     items = [(clip(name, NAME_CHARS), clip(value, NAME_CHARS)) for name, value in settings.items()]
     operational = {name: value for name, value in items if name in OPERATIONAL_SETTINGS}
@@ -36,7 +36,9 @@ def make_setup(settings: dict[str, str], probe: dict[str, list[float]], seed: in
         rest = items[kept:]
         # The count is part of the name so that the digest is ignored if one torch version has more options.
         digest = {f"{OVERFLOW_PREFIX} {len(rest)} of {len(items)} settings": name_of(rest)} if rest else {}
-        setup = Setup(settings=dict(items[:kept]) | digest | operational, probe=probe, seed=seed)
+        setup = Setup(
+            settings=dict(items[:kept]) | digest | operational, probe=probe, seed=seed, run_id=run_id
+        )
         if len(setup.model_dump_json().encode()) <= TEAM_SETUP_BYTES:
             return setup
         kept //= 2
