@@ -230,7 +230,7 @@ class TeamMember:
                 self._state.load(cast(Content, payload).value, "the team's state")
                 return events.StateLoaded()
             case events.SealState():
-                return events.StateSealed(Content.copy_of(self.position, self._state.read()).sealed())
+                return events.StateSealed(Content(self.position, self._state.read()).sealed())
         assert isinstance(task, events.Wait)
         self.session.heartbeat_arrived.wait(POLL_INTERVAL_S)
         return events.WaitEnded()

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from frogzmq.backend.tensors import Bytes, as_bytes, dtype_name, host_copy
+from frogzmq.backend.tensors import Bytes, as_bytes, dtype_name, host_copy, is_plain
 from frogzmq.digests import digest_chunk
 from frogzmq.errors import ConfigError, WireError
 from frogzmq.team.schedule import name_of
@@ -106,7 +106,8 @@ class StateChunk(NamedTuple):
 
 
 def _split_into_chunks(tensor: torch.Tensor) -> Iterator[StateChunk]:
-    data = as_bytes(tensor)
+    has_own_memory = type(tensor) in (torch.Tensor, torch.nn.Parameter)  # a subclass may wrap other tensors
+    data = as_bytes(tensor if has_own_memory and is_plain(tensor) else host_copy(tensor))
     dtype = dtype_name(tensor)
     return (
         StateChunk(data[at : at + STATE_CHUNK_BYTES], dtype) for at in range(0, len(data), STATE_CHUNK_BYTES)
@@ -163,10 +164,13 @@ class Content:
         return self._hashed[1]
 
     def sealed(self) -> Position:
-        """Return the position, with a digest of the state as its lineage. ``METADATA_KEY`` is ignored."""
+        """Return the position, with a digest of the state as its lineage. ``METADATA_KEY`` is ignored.
+
+        This also works on a live state, whose tensors may be on any device. It copies at most one at a time.
+        """
         tensors: list[torch.Tensor] = []
         tree = encode(_without_metadata(self.value), tensors, "state")
-        digests = [entry.chunks for entry in self.manifest.tensors[: len(tensors)]]
+        digests = [[digest_chunk(chunk.data).hex() for chunk in _split_into_chunks(each)] for each in tensors]
         lineage = name_of(self.position.step, tree, digests)
         return self.position.model_copy(update={"lineage": lineage, "sealed": True})
 

@@ -41,7 +41,7 @@ class Start:
 
 def _initial_position(state: ReplicatedState, data: str) -> Position:
     """Return a position whose lineage is a digest of the state, so that equal states need no transfer."""
-    return Content.copy_of(Position(data=data), state.read()).sealed()
+    return Content(Position(data=data), state.read()).sealed()
 
 
 def _check_data(position: Position, data: str, source: str) -> None:
