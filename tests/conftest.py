@@ -22,6 +22,8 @@ settings.register_profile("frogzmq", deadline=None, suppress_health_check=[Healt
 # Only --exhaustive tries new examples in every run.
 settings.register_profile("frogzmq-seeded", settings.get_profile("frogzmq"), derandomize=True)
 
+os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL would report every trainer that a test creates
+
 FORK_SERVERS = pytest.StashKey[Path]()
 
 

@@ -43,7 +43,7 @@ from typing import Any, NamedTuple
 ROOT = Path(__file__).resolve().parents[2]
 COLD = "TEST_COLD_START"
 """Name of an environment variable. A process that has it set is never forked."""
-SERVERS = {"peer": 3, "torch": 2}
+SERVERS = {"peer": 3, "torch": 2, "frameworks": 1}
 """Number of servers, each with its own hash seed, per set of preloaded modules (``forkserver.PRELOAD``)."""
 REPLY_TIMEOUT_S = 100.0  # the first request to a server waits for its imports
 POLL_INTERVAL_S = 0.02
@@ -63,6 +63,7 @@ _OPTIONS = {
     "process_group",
 }
 _IMPORTS_TORCH = re.compile(r"(^|;)\s*(import [\w., ]*\btorch\b|from torch\b)", re.MULTILINE)
+_IMPORTS_FRAMEWORK = re.compile(r"^(import|from) (transformers|accelerate|lightning)\b", re.MULTILINE)
 _PLACEHOLDER = """
 import _socket, posix, sys
 server, requester, channel, fds, *command = sys.argv[1:]
@@ -131,6 +132,8 @@ def _server_kind(command: Command, cwd: Path) -> str | None:
         return None
     if any("sys.modules" in text for text in (source, *command.arguments)):
         return None  # the script inspects or modifies the set of imported modules
+    if _IMPORTS_FRAMEWORK.search(source) and "support.members" in source:
+        return "frameworks"
     if _IMPORTS_TORCH.search(source):
         return "torch"
     return "peer" if "frogzmq" in source or "support." in source else None
@@ -251,7 +254,7 @@ def servers(*, lazy: bool) -> Iterator[Path]:
                 with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
                     sock.bind(os.fspath(directory / f"{kind}{number}"))
                     command = [sys.executable, "-P", "-c", code, kind, str(number), str(sock.fileno())]
-                    command.append("lazy" if lazy else "eager")
+                    command.append("lazy" if lazy or kind == "frameworks" else "eager")
                     processes.append(
                         _StandardPopen(command, stdin=subprocess.PIPE, pass_fds=[sock.fileno()], env=env)
                     )

@@ -46,6 +46,16 @@ PRELOAD = {
         "pytest",  # pooled ranks import test modules
     ),
 }
+PRELOAD["frameworks"] = (
+    *PRELOAD["torch"],
+    "transformers.trainer",
+    "transformers.models.gpt2.modeling_gpt2",
+    "transformers.models.llama.modeling_llama",
+    "peft",
+    "trl.trainer.sft_trainer",
+    "lightning.pytorch",
+    "torch.utils.tensorboard",
+)
 _INTERPRETER_VARIABLES = ("PYTHON", "LD_", "MALLOC_", "GLIBC_", "LANG", "LC_", "NPY_", "NUMPY_")
 IMPORT_VARIABLES = {
     "peer": _INTERPRETER_VARIABLES,
@@ -62,6 +72,7 @@ IMPORT_VARIABLES = {
     ),
 }
 """Prefixes of the environment variables that take effect before or during the imports."""
+IMPORT_VARIABLES["frameworks"] = (*IMPORT_VARIABLES["torch"], "HF_", "TRANSFORMERS_")
 APPLIED_VARIABLES = ("PYTHONPATH", "PYTHONUNBUFFERED")
 """Exceptions to ``IMPORT_VARIABLES``: the child applies these itself."""
 REAP_INTERVAL_S = 0.1

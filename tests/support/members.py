@@ -116,9 +116,13 @@ class Member:
 
 
 class Members:
-    """Starts members that share the peer in ``runtime``, and collects their reports."""
+    """Starts members that share the peer in ``runtime``, and collects their reports.
 
-    def __init__(self, runtime: Path, logs: Path) -> None:
+    With ``frameworks``, they are forked from a server that has imported Transformers and Lightning.
+    """
+
+    def __init__(self, runtime: Path, logs: Path, frameworks: bool = False) -> None:
+        self._command = f"import transformers; {_COMMAND}" if frameworks else _COMMAND
         self.runtime = runtime
         self._logs = logs
         self.all = list[Member]()
@@ -143,7 +147,7 @@ class Members:
             test_end, member_end = multiprocessing.Pipe()
             log_path = self._logs / f"member{len(self.all)}.log"
             with member_end, log_path.open("wb") as log:
-                command = [*prefix, sys.executable, "-c", _COMMAND, str(member_end.fileno())]
+                command = [*prefix, sys.executable, "-c", self._command, str(member_end.fileno())]
                 process = subprocess.Popen(
                     command, pass_fds=[member_end.fileno()], env=env, stdout=log, stderr=log
                 )
