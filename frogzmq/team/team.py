@@ -61,9 +61,13 @@ def _batch_size_argument(global_batch_size: int | None, batch: int | None) -> tu
     )
 
 
+def _check_choice(name: str, value: object, first: str, second: str) -> None:
+    if value not in (first, second):
+        raise ConfigError(f"Team: {name}={value!r} is not allowed. It must be {first!r} or {second!r}.")
+
+
 def _check_options(alone: object, timeout: object, checkpoint: object, exchange: object) -> None:
-    if alone not in ("continue", "wait"):
-        raise ConfigError(f"Team: alone={alone!r} is not allowed. It must be 'continue' or 'wait'.")
+    _check_choice("alone", alone, "continue", "wait")
     if not (isinstance(timeout, int | float) and 0 < timeout <= 1e9):
         raise ConfigError(
             f"Team: timeout={timeout!r} is not allowed. It must be a number of seconds, greater than 0 "
@@ -118,14 +122,19 @@ class Team:
             A member with a different `config` is refused. Leave out values that depend on the machine.
         resume_settings: Whose learning rate, other hyperparameters and schedule apply if the script's differ
             from the checkpoint's. With `"checkpoint"`, a warning lists the differences.
+        frozen: How to treat the parameters that are frozen now, such as the base model of a LoRA adapter.
+            With `"share"`, they are saved in checkpoints, and a joining member's are replaced by the team's.
+            With `"verify"`, they are only compared by digest, and a member or checkpoint with different
+            ones is refused. Adapters, newly initialized layers of a Transformers model, and parameters that
+            are frozen, unfrozen or modified later are always shared.
         **named: Like `more`, with the keyword as the checkpoint key.
 
     Attributes:
         model (nn.Module): The model that was passed in.
 
     Raises:
-        ConfigError: If an argument is invalid, or if a state dict holds a value that cannot be sent to
-            another machine.
+        ConfigError: If an argument is invalid, if a state dict holds a value that cannot be sent to another
+            machine, or if an object cannot load its own state dict.
 
     Example:
         ```python
@@ -151,6 +160,7 @@ class Team:
         exchange: QuantizedState | OuterExchange | None = None,
         config: Any = None,
         resume_settings: Literal["checkpoint", "script"] = "checkpoint",
+        frozen: Literal["share", "verify"] = "share",
         **named: Any,
     ) -> None:
         _check_options(alone, timeout, checkpoint, exchange)
@@ -159,11 +169,10 @@ class Team:
             named["config"], config = config, None
         if _has_state(resume_settings):
             named["resume_settings"], resume_settings = resume_settings, "checkpoint"
-        if resume_settings not in ("checkpoint", "script"):
-            raise ConfigError(
-                f"Team: resume_settings={resume_settings!r} is not allowed. It must be 'checkpoint' or "
-                "'script'."
-            )
+        if _has_state(frozen):
+            named["frozen"], frozen = frozen, "share"
+        _check_choice("resume_settings", resume_settings, "checkpoint", "script")
+        _check_choice("frozen", frozen, "share", "verify")
         if isinstance(exchange, OuterExchange) and (more or named):
             raise ConfigError(
                 "Team: With DiLoCo, each member steps at its own pace, so schedulers and other state cannot "
@@ -173,7 +182,7 @@ class Team:
         self._exchange = exchange
         self.model = model
         others = {"optimizer": optimizer} | {f"part{index}": part for index, part in enumerate(more, 3)}
-        self._state = SharedState(model, others | named)
+        self._state = SharedState(model, others | named, verify_frozen=frozen == "verify")
         machines = env.get("FROGZMQ_NNODES") if nnodes is None else str(nnodes)
         machine_range = None
         if machines or nnodes is not None:
@@ -251,8 +260,8 @@ class Team:
         Raises:
             ConfigError: If an argument is invalid or the loop has already finished. Also raised in the loop
                 if a batch gets more than one backward pass, or an optimizer step without one.
-            Mismatch: In the loop, if this member's model, optimizer, dataset, `config` or arguments differ
-                from the team's, or if its checkpoint is from another run.
+            Mismatch: In the loop, if this member's model, frozen base, optimizer, dataset, `config` or
+                arguments differ from the team's, or if its checkpoint is from another run.
             RankLost: In the loop, if the team finished while this member was stalled or unreachable.
             DeadlineExceeded: In the loop, if no step completes within the team's `timeout`.
             IntegrityError: In the loop, if all local checkpoints are damaged and no other member has the
@@ -304,7 +313,8 @@ class Team:
             steps=steps,
             settings={name: str(value) for name, value in arguments.items()}
             | self._exchange_settings()
-            | self._settings,
+            | self._settings
+            | self._state.base.start(),  # not earlier, because a script may load weights until now
             options=self._options,
             interrupted=self._loop.resumable_position() if self._loop else None,
         )

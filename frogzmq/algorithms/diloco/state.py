@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from frogzmq.algorithms.diloco.fragment import Fragment, Update, partition
 from frogzmq.algorithms.diloco.settings import OuterSettings
+from frogzmq.algorithms.quantized_layers import has_variable_shape, load_quantization, quantization_keys
 from frogzmq.backend.tensors import host_copy
 from frogzmq.errors import ConfigError
 
@@ -49,6 +50,9 @@ class OuterState:
         tensors = self._model_tensors()
         self._anchors = {name: anchors[tensor] for name, tensor in tensors.items() if tensor in anchors}
         self._untrained = {name: tensor.detach() for name, tensor in tensors.items() if tensor not in anchors}
+        scales = quantization_keys(self.model, tensors)
+        self._quantized = {key for weight, keys in scales.items() for key in (weight, *keys)}
+        self._up_to_date = set(self._quantized)  # the quantized tensors that the model is known to have
         self.buffers = self.copy_buffers()
         self.restore_pending = False
         ranges = partition(trained, settings.fragments)
@@ -93,19 +97,28 @@ class OuterState:
                 "DiLoCo: A parameter that was frozen at the start now requires gradients, but it would not "
                 "be exchanged. Freeze it only after the first step, or give it a learning rate of 0 instead."
             )
-        tensors = self._model_tensors().items()
-        return {name: host_copy(tensor) for name, tensor in tensors if not isinstance(tensor, nn.Parameter)}
+        return {
+            name: host_copy(tensor)
+            for name, tensor in self._model_tensors().items()
+            if not (isinstance(tensor, nn.Parameter) or name in self._quantized)
+        }
 
     def restore_untrained(self) -> None:
         """Overwrite the model's frozen parameters and buffers with those of this state."""
         self.restore_pending = False
-        self.write_to_model(self._untrained | self.buffers)
+        untrained = {name: each for name, each in self._untrained.items() if name not in self._up_to_date}
+        self.write_to_model(untrained | self.buffers)
+        self._up_to_date = set(self._quantized)
 
     def write_to_model(self, values: dict[str, Tensor]) -> None:
         """Overwrite the named tensors of the model."""
         tensors = self._model_tensors()
+        loaded = load_quantization(self.model, values)
         for name, value in values.items():
-            tensors[name].detach().copy_(value)
+            target = tensors[name].detach()
+            is_same_memory = type(value) is Tensor and value.data_ptr() == target.data_ptr()
+            if not (name in loaded or is_same_memory):  # a write would make a frozen tensor look modified
+                target.copy_(value)
 
     # ------------------------------------------------------------- state transfer and checkpoints
     def describe(self) -> dict[str, str]:
@@ -133,7 +146,8 @@ class OuterState:
         outer = state.get("outer", current["outer"])
         loaded = model | {"momentum": outer["velocity"]}
         for name, tensor in (current["model"] | {"momentum": self._velocity}).items():
-            if getattr(loaded.get(name), "shape", None) != tensor.shape:
+            shape = getattr(loaded.get(name), "shape", None)
+            if shape is None or (shape != tensor.shape and not has_variable_shape(name)):
                 raise ConfigError(
                     f"Cannot load {source}: it is from a different training run and has no {name} of shape "
                     f"{list(tensor.shape)}."
@@ -142,6 +156,7 @@ class OuterState:
             for name, anchor in self._anchors.items():
                 anchor.copy_(model[name])
             self._velocity.copy_(outer["velocity"])
+            self._up_to_date -= {name for name, each in self._untrained.items() if model[name] is not each}
             self._untrained = {name: model[name] for name in self._untrained}
             self.buffers = {name: model[name] for name in self.buffers}
             self.exchanges = outer["turn"]

@@ -93,8 +93,9 @@ class DiLoCoLoop(TrainingLoop):
             return heartbeat_means(member.finishers or [roster.me, *roster.teammates(*ACTIVE_PHASES)])
 
     def _join(self) -> TeamMember:
-        data = f"{self.source.description}, {self.plan.batch_size} at a time"
-        self._background = DiLoCoMember(self._exchange, self._run_plan(data), self.plan.options)
+        plan = self.plan
+        data = f"{self.source.description}, {plan.batch_size} at a time"
+        self._background = DiLoCoMember(self._exchange, self._run_plan(data), plan.options, plan.state.base)
         return self._background.member
 
     def _leave(self, clean: bool, reason: str) -> None:

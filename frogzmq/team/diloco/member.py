@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import logging
 import threading
 from typing import Any
 
@@ -15,15 +16,34 @@ from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import View
 from frogzmq.team.session import GROUP_FORMATION_TIMEOUT_S
 from frogzmq.team.state.content import Content
+from frogzmq.team.state.frozen import FrozenBase
+from frogzmq.team.state.settings import plain_name
 from frogzmq.wire.team import Position
+
+logger = logging.getLogger("frogzmq")
 
 
 class _ReplicatedAnchor:
     """The outer state as a ``ReplicatedState``. It contains no settings of the script."""
 
-    def __init__(self, state: OuterState) -> None:
-        self.read = state.read
-        self.load = state.load
+    def __init__(self, state: OuterState, base: FrozenBase) -> None:
+        self._state = state
+        self._base = base
+
+    def read(self) -> dict[str, Any]:
+        return self._base.omit(self._state.read())
+
+    def load(self, state: dict[str, Any], source: str) -> None:
+        """Load a state. Frozen tensors that this member already has are kept, so that none is held twice."""
+        own = self._state.read()["model"]
+        saved = state.get("model", {})
+        omitted = self._base.check(state, own, source)
+        equal, warnings = self._base.compare(saved, own, source)
+        names = omitted | equal
+        kept = {key: tensor for key, tensor in own.items() if plain_name(key) in names}
+        self._state.load(state | {"model": saved | kept}, source)
+        for text in warnings:
+            logger.warning("%s", text)
 
     def resume(self, state: dict[str, Any], source: str) -> list[str]:
         self.load(state, source)
@@ -33,13 +53,18 @@ class _ReplicatedAnchor:
 class DiLoCoMember:
     """Connects a ``DiLoCoExchange`` to a ``TeamMember``. Creating it joins the team.
 
+    ``base`` is the frozen base of a ``Team``. Without it, all frozen parameters are shared.
+
     Attributes:
         position: The position that matches the exchange's leases. The member's own runs slightly ahead.
     """
 
-    def __init__(self, exchange: DiLoCoExchange, plan: RunPlan, options: MemberOptions) -> None:
+    def __init__(
+        self, exchange: DiLoCoExchange, plan: RunPlan, options: MemberOptions, base: FrozenBase | None = None
+    ) -> None:
         self.exchange = exchange
-        state = _ReplicatedAnchor(exchange.streaming.state)
+        outer = exchange.streaming.state
+        state = _ReplicatedAnchor(outer, base or FrozenBase(outer.model, verify=False))
         self.member = TeamMember(state, plan, options, self._is_complete, background=True)
         self.position = self.member.position
         self._last_view: View | None = None  # the view of the last exchange that this member completed

@@ -20,10 +20,16 @@ from frogzmq.wire.team import Setup
 PROBE_ABSOLUTE_TOLERANCE = 0.01
 PROBE_RELATIVE_TOLERANCE = 0.02
 LISTED_DIFFERENCES = 4
+FROZEN_MODE = "the option frozen"  # "frozen" can be the keyword of an object with a state
 # Settings that members must agree on, but that say nothing about which run a checkpoint belongs to.
-OPERATIONAL_SETTINGS = ("nnodes", "resume_settings")
+OPERATIONAL_SETTINGS = ("nnodes", "resume_settings", FROZEN_MODE)
 OVERFLOW_PREFIX = "the digest of the remaining"  # starts the name of the field for settings that do not fit
 _POSITIONAL_FIELD = re.compile(r"(?P<key>part(?P<position>\d+))(?P<rest>[. ].*)?")
+_FROZEN_PREFIX = "frozen: "  # starts the name of a field that lists digests of frozen parameters
+_FROZEN_TOTAL = "the frozen base"
+_FROZEN_LIST_BYTES = TEAM_SETUP_BYTES // 3
+_DIGESTS_PER_FIELD = 16
+_NUMBER = re.compile(r"\d+")
 
 
 def make_setup(settings: dict[str, str], probe: dict[str, list[float]], seed: int, run_id: str = "") -> Setup:
@@ -42,6 +48,55 @@ def make_setup(settings: dict[str, str], probe: dict[str, list[float]], seed: in
         if len(setup.model_dump_json().encode()) <= TEAM_SETUP_BYTES:
             return setup
         kept //= 2
+
+
+def frozen_fields(digests: Mapping[str, str]) -> dict[str, str]:
+    """Return settings that identify a frozen base, given the digest of each of its parameters by name.
+
+    One field covers the whole base. The others only serve to name a parameter that differs, and list as many
+    as fit. ``layers.7.weight`` is listed as ``7=DIGEST`` in a field for ``layers.*.weight``.
+    """
+    entries: dict[str, list[str]] = {}
+    for name, digest in digests.items():
+        entry = f"{','.join(_NUMBER.findall(name))}={name_of(digest)[:6]}"
+        entries.setdefault(_NUMBER.sub("*", name), []).append(entry)
+    fields = {_FROZEN_TOTAL: f"{len(digests)} parameters with the digest {name_of(sorted(digests.items()))}"}
+    size = 0
+    for pattern, listed in entries.items():
+        for start in range(0, len(listed), _DIGESTS_PER_FIELD):
+            name = f"{_FROZEN_PREFIX}{pattern} {start}"
+            text = " ".join(listed[start : start + _DIGESTS_PER_FIELD])
+            size += len(name) + len(text)
+            if size <= _FROZEN_LIST_BYTES and max(len(name), len(text)) <= NAME_CHARS:
+                fields[name] = text
+    return fields
+
+
+def _frozen_digests(setup: Setup) -> dict[str, str]:
+    """Return the digests that ``frozen_fields`` has listed, by parameter name."""
+    digests = {}
+    for field, text in setup.settings.items():
+        if field.startswith(_FROZEN_PREFIX):
+            pattern = field.removeprefix(_FROZEN_PREFIX).rpartition(" ")[0]
+            for entry in text.split():
+                numbers, _, digest = entry.partition("=")
+                name = pattern
+                for number in numbers.split(","):
+                    name = name.replace("*", number, 1)
+                digests[name] = digest
+    return digests
+
+
+def _frozen_differences(ours: Setup, theirs: Setup) -> list[str]:
+    there = _frozen_digests(theirs)
+    names = [name for name, digest in _frozen_digests(ours).items() if there.get(name, digest) != digest]
+    if not names:
+        return []
+    more = f" and {len(names) - 1} more" if len(names) > 1 else ""
+    return [
+        f"the base models differ in the frozen parameter {names[0]}{more} (load the same weights on all "
+        'members, or pass frozen="share" to copy them from the team)'
+    ]
 
 
 def _close(ours: Sequence[float], theirs: Sequence[float]) -> bool:
@@ -78,10 +133,14 @@ def field_label(name: str, settings: Mapping[str, str]) -> str:
 
 def differences(ours: Setup, theirs: Setup, ignored: Sequence[str] = ()) -> list[str]:
     """Describe each field that both setups have and in which they differ."""
-    found = [
+    frozen = _frozen_differences(ours, theirs)
+    if frozen:
+        ignored = (*ignored, _FROZEN_TOTAL)
+    found = frozen + [
         f"{field_label(name, ours.settings)} is {value} here, but {theirs.settings[name]} there"
         for name, value in ours.settings.items()
-        if theirs.settings.get(name, value) != value and name not in ignored
+        if theirs.settings.get(name, value) != value
+        and not (name in ignored or name.startswith(_FROZEN_PREFIX))
     ]
     for name, values in ours.probe.items():
         if not _close(values, theirs.probe.get(name, values)):

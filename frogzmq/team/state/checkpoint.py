@@ -100,6 +100,9 @@ class Checkpoint:
         parameter name, as in torch's `get_state_dict`. The key `optim` is accepted for `optimizer`, and all
         keys may be nested under `app`. The directory may be read-only.
 
+        A team with `frozen="verify"` does not save its frozen base. Load the same base into the model first.
+        The reader then compares it with the checkpoint's digests.
+
         Returns:
             The object to pass as `storage_reader`.
 

@@ -16,13 +16,16 @@ from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, W
 from torch.futures import Future
 
 from frogzmq.backend.tensors import host_copy
+from frogzmq.errors import ConfigError
 from frogzmq.team.state.content import METADATA_KEY, Content
+from frogzmq.team.state.frozen import omitted_tensors
 from frogzmq.team.state.optimizer_names import (
     NO_STATE,
     NamedOptimizerState,
     index_by_position,
     is_optimizer_state,
 )
+from frogzmq.team.state.tensor_digests import tensor_digest
 from frogzmq.wire.team import Position
 
 T = TypeVar("T")
@@ -64,10 +67,14 @@ class _AliasedEntries(dict[str, Any]):
     """DCP's table of stored values. It lists each value once, but also finds it under its other keys.
 
     DCP reads this table before it tells the reader which keys it wants, so they are resolved on demand.
+    ``unlisted`` are entries that are found only if they are requested.
     """
 
-    def __init__(self, entries: dict[str, Any], resolve: Callable[[str], str | None]) -> None:
+    def __init__(
+        self, entries: dict[str, Any], unlisted: dict[str, Any], resolve: Callable[[str], str | None]
+    ) -> None:
         super().__init__(entries)
+        self._unlisted = unlisted
         self._resolve = resolve
 
     def __contains__(self, key: object) -> bool:
@@ -77,14 +84,20 @@ class _AliasedEntries(dict[str, Any]):
         stored_key = self._resolve(key)
         if stored_key is None:
             raise KeyError(key)
+        if stored_key in self._unlisted:
+            return self._unlisted[stored_key]
         return BytesStorageMetadata() if stored_key == NO_STATE else self[stored_key]
 
 
 class CheckpointReader(_StorageDefaults, StorageReader):
-    """Serves a loaded checkpoint to DCP, with optimizer state by parameter index or by parameter name."""
+    """Serves a loaded checkpoint to DCP, with optimizer state by parameter index or by parameter name.
+
+    A requested tensor of a frozen base that the checkpoint omits is compared with its digest instead.
+    """
 
     def __init__(self, content: Content) -> None:
         state = content.value
+        self._omitted = {f"model.{name}": entry for name, entry in omitted_tensors(state).items()}
         self._flat, self._paths = flatten_state_dict(state)
         self._parts = set(state)
         self._optimizers = {
@@ -109,11 +122,13 @@ class CheckpointReader(_StorageDefaults, StorageReader):
             if translated is None or translated == NO_STATE:
                 return translated
             stored_key = f"{part}.state.{translated}"
-        return stored_key if stored_key in self._flat else None
+        return stored_key if stored_key in self._flat or stored_key in self._omitted else None
 
     def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
         entries = _create_default_local_metadata(self._flat).state_dict_metadata
-        return Metadata(_AliasedEntries(entries, self._resolve), planner_data=self._paths)
+        shapes = {key: torch.empty(shape, device="meta") for key, (_, shape) in self._omitted.items()}
+        unlisted = _create_default_local_metadata(shapes).state_dict_metadata
+        return Metadata(_AliasedEntries(entries, unlisted, self._resolve), planner_data=self._paths)
 
     def set_up_storage_reader(self, *args: Any, **kwargs: Any) -> None:
         """Do nothing, because each rank reads independently."""
@@ -125,6 +140,8 @@ class CheckpointReader(_StorageDefaults, StorageReader):
             assert stored_key is not None
             if stored_key == NO_STATE:
                 _clear_parameter_state(planner, item.dest_index.fqn)
+            elif stored_key in self._omitted:
+                self._verify(stored_key, planner.resolve_tensor(item))
             elif item.type == LoadItemType.BYTE_IO:
                 stream = io.BytesIO()
                 torch.save(self._plain_value(stored_key, planner, item.dest_index.fqn), stream)
@@ -134,6 +151,14 @@ class CheckpointReader(_StorageDefaults, StorageReader):
                 value: Any = self._flat[stored_key]
                 planner.commit_tensor(item, target.copy_(_slice(value, item.storage_offsets, item.lengths)))
         return _completed_future(None)
+
+    def _verify(self, stored_key: str, target: torch.Tensor) -> None:
+        if tensor_digest(target) != self._omitted[stored_key][0]:
+            raise ConfigError(
+                f"Cannot load the frozen parameter {stored_key.removeprefix('model.')}: the checkpoint was "
+                'written with frozen="verify" and has only its digest, which this model does not match. Load '
+                "the same base model first, unsharded and in the same dtype, or request only trained tensors."
+            )
 
     def _plain_value(self, stored_key: str, planner: Any, target_key: str) -> Any:
         """Return a value that is not a tensor. A group's parameters are named if the target names them."""

@@ -20,6 +20,7 @@ import torch
 from torch import nn
 from torch.optim import lr_scheduler
 
+from frogzmq.algorithms.quantized_layers import has_variable_shape
 from frogzmq.errors import ConfigError
 from frogzmq.team.state.fields import limit_fields, value_text
 
@@ -82,6 +83,7 @@ def model_fields(model: nn.Module) -> dict[str, str]:
     tensors = {plain_name(name): each for name, each in model.state_dict().items() if torch.is_tensor(each)}
     dtypes = {name: str(each.dtype).removeprefix("torch.") for name, each in tensors.items()}
     layout = {name: f"{dtypes[name]} {list(each.shape)}" for name, each in tensors.items()}
+    layout |= {name: dtypes[name] for name in layout if has_variable_shape(name)}
     if len(layout) > _MAX_MODEL_FIELDS:
         layout = _merge_repeated_layers(layout)
     if len(layout) > _MAX_MODEL_FIELDS:

@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Iterator, Mapping
+import logging
+from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import deepcopy
 from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _NormBase
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
 from frogzmq.errors import ConfigError
 from frogzmq.team.protocol.setups import field_label, part_label
 from frogzmq.team.state import settings
-from frogzmq.team.state.content import METADATA_KEY, encode
+from frogzmq.team.state.content import METADATA_KEY
 from frogzmq.team.state.fields import config_settings, shorten
+from frogzmq.team.state.frozen import FrozenBase
 from frogzmq.team.state.groups import RepeatedGroupGuard, function_sources, load_optimizer
+from frogzmq.team.state.model_state import fit_model_state, load_model_state
 from frogzmq.team.state.overrides import OptimizerSetup
+from frogzmq.team.state.preflight import check_round_trip, warn_about_unsaved_parameters
 from frogzmq.team.state.settings import optimizer_settings, plain_name
 
 __all__ = ["METADATA_KEY", "REQUIRES_GRAD_KEY", "SharedState", "config_settings", "optimizer_settings"]
+
+logger = logging.getLogger("frogzmq")
 
 REQUIRES_GRAD_KEY = "requires grad"  # the names of the parameters that are not frozen
 
@@ -35,18 +39,20 @@ class SharedState:
     Args:
         model: The model, which may be compiled.
         others: The optimizer, schedulers and other objects with a ``state_dict()``, by name.
+        verify_frozen: Whether to omit the frozen base from the state, once ``base.start()`` has hashed it.
 
     Attributes:
         model: The model without its ``torch.compile`` wrapper.
+        base: The model's frozen base.
         parts: The model and the other objects, by name.
         settings: The script's initial settings, as text by field name. Two members run the same experiment
             if the fields that both have are equal.
 
     Raises:
-        ConfigError: If a part cannot be sent to another machine.
+        ConfigError: If a part cannot be sent to another machine, or cannot load its own state.
     """
 
-    def __init__(self, model: nn.Module, others: dict[str, Any]) -> None:
+    def __init__(self, model: nn.Module, others: dict[str, Any], verify_frozen: bool = False) -> None:
         if not isinstance(model, nn.Module) or isinstance(model, nn.parallel.DistributedDataParallel):
             raise ConfigError(
                 f"Team: The first argument must be a plain nn.Module, but got a {type(model).__name__}."
@@ -61,15 +67,17 @@ class SharedState:
             raise ConfigError(
                 "Team: The model has no parameters that require gradients, so there is nothing to train."
             )
+        self.base = FrozenBase(self.model, verify_frozen)
+        warn_about_unsaved_parameters(self.model)
         for key, part in self.parts.items():
             name = part_label(key, {key: settings.class_name(part)})
             if not (hasattr(part, "state_dict") and hasattr(part, "load_state_dict")):
                 raise ConfigError(
                     f"Team: The argument {key} ({type(part).__name__}) must have state_dict() and "
                     "load_state_dict() methods, or be one of the options job, nnodes, checkpoint, alone, "
-                    "timeout, exchange, config and resume_settings."
+                    "timeout, exchange, config, resume_settings and frozen."
                 )
-            encode(part.state_dict(), [], f"{name}.state_dict()")
+            check_round_trip(name, part, self._load_own_model if key == "model" else None)
             trained = {each for group in getattr(part, "param_groups", ()) for each in group["params"]}
             if trained - set(model.parameters()):
                 raise ConfigError(
@@ -83,6 +91,11 @@ class SharedState:
         self._record_settings()
         # Functions of added groups that a rollback removed, by scheduler and index.
         self._removed_functions: dict[tuple[str, int], Any] = {}
+
+    def _load_own_model(self, saved: dict[str, Any]) -> None:
+        base = self.base
+        kept = {key for keys in base.keys.values() for key in keys} if base.verify else base.quantized
+        load_model_state(self.model, saved, kept)
 
     def _record_settings(self) -> None:
         names = self._parameter_names()
@@ -150,7 +163,7 @@ class SharedState:
         state[METADATA_KEY] = {"parameter_groups": groups, "settings": dict(self._fields_in_effect)}
         if sources:
             state[METADATA_KEY]["lr_lambdas"] = sources
-        return state
+        return self.base.omit(state)
 
     def optimized(self) -> list[torch.Tensor]:
         """Return the optimizer's parameters that are not frozen."""
@@ -195,8 +208,11 @@ class SharedState:
                 f"Cannot load {source}: it has no 'model' key, only {', '.join(list(state)[:5])}. Save the "
                 "model under the key 'model'."
             )
+        own = self.model.state_dict()
+        omitted = self.base.check(state, own, source)
         with _reporting_mismatch(source, "model"):
-            model_state = _fit_model_state(self.model, state["model"])
+            model_state = fit_model_state(self.model, state["model"], omitted)
+        equal, warnings = self.base.compare(model_state, own, source)
         # The parts that are cheap to restore are loaded first.
         order = sorted(self.parts, key=lambda name: (name == "model", not self._is_restorable(name)))
         with self._restoring_on_error():
@@ -208,8 +224,12 @@ class SharedState:
                     elif isinstance(part, LRScheduler):
                         self._match_functions(name, state, source)
                         part.load_state_dict(deepcopy(state[name]))  # it would keep the state's lists
+                    elif name == "model":
+                        load_model_state(part, model_state, omitted | (equal & self.base.quantized))
                     else:
-                        part.load_state_dict(model_state if name == "model" else state[name])
+                        part.load_state_dict(state[name])
+        for text in warnings:
+            logger.warning("%s", text)
         self.model.zero_grad()
         if REQUIRES_GRAD_KEY in state:
             trainable = set(map(plain_name, state[REQUIRES_GRAD_KEY]))
@@ -406,40 +426,3 @@ def _reporting_mismatch(source: str, name: str) -> Iterator[None]:
             f"Cannot load {source}: it is from a different training run, and its {name} does not "
             f"match: {error}"
         ) from None
-
-
-def _fit_model_state(model: nn.Module, saved: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return ``saved`` with this model's names, which depend on which submodules are compiled.
-
-    Raises:
-        ValueError: If the tensors do not fit. torch notices that only after it has copied the others.
-    """
-    if not isinstance(saved, Mapping):
-        raise ValueError(f"It is a {type(saved).__name__} instead of a state dict.")
-    own = model.state_dict()
-    if own.keys() != saved.keys():
-        names = {plain_name(name): name for name in own}
-        renamed: Any = OrderedDict((names.get(plain_name(name), name), each) for name, each in saved.items())
-        if renamed.keys() == own.keys():
-            renamed._metadata = getattr(own, "_metadata", None)
-            saved = renamed
-    if any(map(_has_loading_code, model.modules())):
-        return saved
-    for name in sorted(own.keys() ^ saved.keys()):
-        if not name.endswith("num_batches_tracked"):  # batch norm accepts older states without it
-            raise ValueError(f"{name} exists only in {'the script' if name in own else 'the saved state'}.")
-    for name, each in saved.items():
-        shape = getattr(own.get(name), "shape", None)
-        if shape and torch.is_tensor(each) and each.shape != shape:
-            raise ValueError(f"{name} has shape {list(each.shape)} instead of {list(shape)}.")
-    return saved
-
-
-def _has_loading_code(module: nn.Module) -> bool:
-    """Return whether a module may accept a state dict with other names or shapes than its own."""
-    standard = (nn.Module._load_from_state_dict, _NormBase._load_from_state_dict)
-    return (
-        type(module)._load_from_state_dict not in standard
-        or type(module).load_state_dict is not nn.Module.load_state_dict
-        or bool(module._load_state_dict_pre_hooks or module._load_state_dict_post_hooks)
-    )

@@ -1,0 +1,237 @@
+"""The frozen base of a model, which ``Team(frozen="verify")`` compares by digest instead of copying it.
+
+The *base* is the parameters that are frozen when the ``Team`` is created, except newly initialized ones. A
+state omits each of them for as long as it is frozen and has its initial values. It lists the digests and
+shapes of the omitted tensors under ``state[METADATA_KEY][OMITTED_KEY]``.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from frogzmq.algorithms.quantized_layers import is_quantized, quantization_keys
+from frogzmq.errors import ConfigError
+from frogzmq.team.protocol.setups import FROZEN_MODE, frozen_fields
+from frogzmq.team.state.content import METADATA_KEY
+from frogzmq.team.state.settings import plain_name
+from frogzmq.team.state.tensor_digests import sample_values, tensor_digest
+
+logger = logging.getLogger("frogzmq")
+
+OMITTED_KEY = "frozen"
+WATCHED_VALUES = 64  # per tensor
+LARGE_BUFFER_BYTES = 32 << 20
+_LOADED_FLAG = "_is_hf_initialized"
+
+
+def omitted_tensors(state: Mapping[str, Any]) -> dict[str, tuple[str, list[int]]]:
+    """Return the digest and the shape of each tensor of the model that ``state`` omits, by name."""
+    return dict(state.get(METADATA_KEY, {}).get(OMITTED_KEY, {}))
+
+
+def name_some(names: Collection[str]) -> str:
+    """Return a text such as ``0.weight and 3 more``."""
+    return next(iter(names)) + (f" and {len(names) - 1} more" if len(names) > 1 else "")
+
+
+def _added_by_peft(model: nn.Module) -> set[Tensor]:
+    """Return adapter weights, and the unused originals of ``modules_to_save``, such as a new head."""
+    prefixes = tuple(
+        f"{path}.{child}.".lstrip(".")
+        for path, module in model.named_modules(remove_duplicate=False)
+        for child in (*getattr(type(module), "adapter_layer_names", ()), "original_module")
+        if child in module._modules
+    )
+    named = list(model.named_parameters(remove_duplicate=False))
+    tied_to_base = {each for name, each in named if not name.startswith(prefixes)}
+    return {each for _, each in named if each not in tied_to_base and not is_quantized(each)}
+
+
+def _missing_from_pretrained(model: nn.Module) -> set[Tensor]:
+    """Return the parameters that Transformers' ``from_pretrained`` did not find, such as a pooler.
+
+    Transformers flags all modules that it has initialized, but only the parameters that it has loaded.
+    Copying a parameter drops its flag, so the flags are trusted only if most of the model has them.
+    """
+    modules = [module for module in model.modules() if vars(module).get(_LOADED_FLAG)]
+    parameters = {each for module in modules for each in module.parameters(recurse=False)}
+    missing = {each for each in parameters if not (getattr(each, _LOADED_FLAG, False) or is_quantized(each))}
+    unquantized = {each for each in parameters if not is_quantized(each)}
+    return missing if 2 * _bytes(missing) < _bytes(unquantized) else set()
+
+
+def _bytes(tensors: Collection[Tensor]) -> int:
+    return sum(each.nbytes for each in tensors)
+
+
+def _by_plain_name(model_state: Mapping[str, Any]) -> dict[str, Tensor]:
+    return {plain_name(key): each for key, each in model_state.items() if torch.is_tensor(each)}
+
+
+class FrozenBase:
+    """Omits the base from a state, and checks it when a state is loaded.
+
+    All names are without ``torch.compile`` wrappers. ``own`` is always this member's whole state dict of the
+    model. With ``verify=False``, nothing is omitted, but a state that omits tensors can still be loaded.
+
+    Attributes:
+        keys: For each parameter of the base, its keys in the state dict. A tied or quantized one has several.
+        quantized: The keys of the quantized parameters of the base.
+    """
+
+    def __init__(self, model: nn.Module, verify: bool) -> None:
+        self._model = model
+        self.verify = verify
+        new = _added_by_peft(model) | _missing_from_pretrained(model)
+        names = {
+            each: plain_name(name)
+            for name, each in model.named_parameters()
+            if not each.requires_grad and each not in new
+        }
+        own = model.state_dict(keep_vars=True)
+        scales = quantization_keys(model, own)
+        self.keys: dict[str, list[str]] = {}
+        for key, value in own.items():
+            if isinstance(value, Tensor) and value in names:
+                self.keys.setdefault(names[value], []).extend(map(plain_name, [key, *scales.get(key, ())]))
+        weights = set(map(plain_name, scales))
+        self.quantized = {key for keys in self.keys.values() if keys[0] in weights for key in keys}
+        # bitsandbytes changes the layout of these and the dtype of their biases as it sees fit.
+        self._unwatched = self.quantized | {key.removesuffix("weight") + "bias" for key in weights}
+        self._initial: dict[str, tuple[str, list[int]]] | None = None  # by key: the digest and the shape
+        self._digests: dict[str, tuple[object, str]] = {}  # by key: the fingerprint, and the digest then
+
+    def start(self) -> dict[str, str]:
+        """Hash the base if this is the first call. Return the settings that members must agree on."""
+        if self._initial is None:
+            own = _by_plain_name(self._model.state_dict())
+            keys = [key for keys in self.keys.values() for key in keys] if self.verify else []
+            self._initial = {key: (self._digest(key, own[key]), list(own[key].shape)) for key in keys}
+            self._log_advice(own)
+        if not self.verify:
+            return {FROZEN_MODE: "share"}
+        initial = self._initial
+        digests = {name: "".join(initial[key][0] for key in keys) for name, keys in self.keys.items()}
+        return {FROZEN_MODE: "verify"} | frozen_fields(digests)
+
+    def _log_advice(self, own: dict[str, Tensor]) -> None:
+        base_bytes = _bytes([own[keys[0]] for keys in self.keys.values()])
+        total_bytes = _bytes(list(self._model.parameters()))
+        if not self.verify and 2 * base_bytes > total_bytes:
+            logger.warning(
+                "%.0f%% of this model (%.1f MB) is frozen, but is copied into every checkpoint and state "
+                'transfer. If all members load the same frozen weights, pass frozen="verify" to Team.',
+                100 * base_bytes // total_bytes,
+                base_bytes / 1e6,
+            )
+        buffers = {name: each for name, each in self._model.named_buffers() if plain_name(name) in own}
+        if self.verify and _bytes(buffers.values()) > LARGE_BUFFER_BYTES:
+            logger.warning(
+                'frozen="verify" does not apply to buffers, so %.0f MB of them, such as %s, are exchanged '
+                "and saved. Make constant ones frozen parameters, or register them with persistent=False.",
+                _bytes(buffers.values()) / 1e6,
+                max(buffers, key=lambda name: buffers[name].nbytes),
+            )
+
+    def _digest(self, key: str, tensor: Tensor) -> str:
+        """Return a tensor's digest. It is hashed again only if it shows signs of having been modified.
+
+        In-place operations raise the tensor's version. Those on ``tensor.data`` do not, so a few values are
+        watched as well.
+        """
+        fingerprint: object = None
+        if key not in self._unwatched:
+            version = 0 if tensor.is_inference() else tensor._version
+            fingerprint = version, tensor_digest(sample_values(tensor, WATCHED_VALUES))
+        known = self._digests.get(key)
+        if known is None or known[0] != fingerprint:
+            known = self._digests[key] = fingerprint, tensor_digest(tensor)
+        return known[1]
+
+    def _frozen_keys(self) -> dict[str, list[str]]:
+        """Return the part of ``keys`` that is still frozen."""
+        trainable = {plain_name(name) for name, each in self._model.named_parameters() if each.requires_grad}
+        return {name: keys for name, keys in self.keys.items() if name not in trainable}
+
+    def omit(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Remove the unchanged base from ``state["model"]``, record its digests, and return ``state``."""
+        initial = self._initial
+        if not initial:
+            return state
+        own = _by_plain_name(state["model"])
+        omitted = {
+            key: initial[key]
+            for keys in self._frozen_keys().values()
+            if all(key in own and self._digest(key, own[key]) == initial[key][0] for key in keys)
+            for key in keys
+        }
+        for key in [key for key in state["model"] if plain_name(key) in omitted]:
+            del state["model"][key]
+        if omitted:
+            state.setdefault(METADATA_KEY, {})[OMITTED_KEY] = omitted
+        return state
+
+    def check(self, state: Mapping[str, Any], own: Mapping[str, Any], source: str) -> set[str]:
+        """Check that this member has the tensors that ``state`` omits, and return their keys.
+
+        Raises:
+            ConfigError: If one of them differs.
+        """
+        tensors = _by_plain_name(own)
+        omitted = omitted_tensors(state)
+        different = [
+            key
+            for key, (digest, _) in omitted.items()
+            if key not in tensors or self._digest(key, tensors[key]) != digest
+        ]
+        if not different:
+            return set(omitted)
+        initial = self._initial or {}
+        if all(key in initial and initial[key][0] == omitted[key][0] for key in different):
+            raise ConfigError(
+                f"Cannot load {source}: it needs the initial values of the frozen parameter "
+                f"{name_some(different)}, but this member has changed them. Start this member again, with "
+                "an empty checkpoint directory if it has one."
+            )
+        raise ConfigError(
+            f"Cannot load {source}: it was trained with a different base model. The frozen parameter "
+            f'{name_some(different)} differs, and frozen="verify" did not save its values. Load the same '
+            "base model with the same dtype and quantization, or use a different checkpoint directory."
+        )
+
+    def compare(
+        self, saved: Mapping[str, Any], own: Mapping[str, Any], source: str
+    ) -> tuple[set[str], list[str]]:
+        """Compare the base with the part of it that is in ``saved``, a state dict that will be loaded.
+
+        Returns:
+            The keys that have the same values in both, and a warning to log if others are replaced.
+        """
+        theirs, ours = _by_plain_name(saved), _by_plain_name(own)
+        equal: set[str] = set()
+        replaced = []
+        for name, keys in self._frozen_keys().items():
+            if keys[0] not in theirs:
+                continue
+            if all(key in theirs and tensor_digest(theirs[key]) == tensor_digest(ours[key]) for key in keys):
+                equal.update(keys)
+            else:
+                replaced.append(name)
+        for key in theirs.keys() - equal:
+            self._digests.pop(key, None)
+        if not replaced:
+            return equal, []
+        advice = (
+            "It is shared and saved from now on."
+            if self.verify
+            else 'To refuse a different base model instead, pass frozen="verify" to Team.'
+        )
+        return equal, [
+            f"The frozen parameter {name_some(replaced)} had different values in {source}, which replaced "
+            f"this member's. {advice}"
+        ]

@@ -1,0 +1,58 @@
+"""Checks before the first step that the state could be restored after a failure."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+
+from frogzmq.errors import ConfigError
+from frogzmq.team.state.content import decode, encode
+from frogzmq.team.state.frozen import name_some
+from frogzmq.team.state.settings import plain_name
+
+logger = logging.getLogger("frogzmq")
+
+
+def check_round_trip(name: str, part: Any, load: Callable[[Any], object] | None = None) -> None:
+    """Load a part's own state dict in the form in which another member would get it. No tensor is copied.
+
+    ``load`` replaces ``part.load_state_dict``.
+
+    Raises:
+        ConfigError: If the state dict cannot be sent or loaded.
+    """
+    tensors: list[torch.Tensor] = []
+    tree = encode(part.state_dict(), tensors, f"{name}.state_dict()")
+    is_from_torch = getattr(part.load_state_dict, "__module__", "").startswith(("torch.optim.", "torch.amp."))
+    if is_from_torch:  # it is known to work, and would replace parameter groups that the script may hold
+        return
+    try:
+        (load or part.load_state_dict)(decode(tree, tensors))
+    except Exception as error:
+        raise ConfigError(
+            f"Team: {name} cannot load its own state dict, so no member could join and no checkpoint could "
+            f"be resumed. Make its load_state_dict() accept the result of its state_dict(). It raised "
+            f"{type(error).__name__}: {error}"
+        ) from error
+
+
+def warn_about_unsaved_parameters(model: nn.Module) -> None:
+    """Warn about trainable parameters that the model's state dict seems to lack."""
+    state = model.state_dict()
+    names = set(map(plain_name, state))
+    addresses = {each.data_ptr() for each in state.values() if type(each) is torch.Tensor}
+    unsaved = [
+        name
+        for name, each in model.named_parameters()
+        if each.requires_grad and plain_name(name) not in names and each.data_ptr() not in addresses
+    ]
+    if unsaved:
+        logger.warning(
+            "The trainable parameter %s is not in model.state_dict(). Unless it is saved in another form, "
+            "joining members and resumed runs will not get its trained values. Add it to the state dict.",
+            name_some(unsaved),
+        )
