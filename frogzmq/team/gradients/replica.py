@@ -9,9 +9,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from frogzmq.algorithms.quantized_layers import is_quantized
 from frogzmq.backend.errors import untraced
 from frogzmq.errors import ConfigError
 from frogzmq.team.state.shared import SharedState
+from frogzmq.team.state.tensor_digests import sample_values
 
 BUCKET_BYTES = 25 << 20  # as in DDP
 PROBED_PARAMETERS = 8
@@ -143,15 +145,19 @@ class Replica:
 
     def probe(self) -> list[float]:
         """Return a few values of the parameters, by which members check that they still agree."""
+        # Packed integers would dwarf the other values, and their layout can differ between members.
+        numeric = [
+            name
+            for name, each in self.parameters.items()
+            if (each.is_floating_point() or each.is_complex()) and not is_quantized(each)
+        ]
         names = [
             candidates[(len(candidates) - 1) * index // (PROBED_PARAMETERS - 1)]
-            for candidates in (self.trainable, list(self.parameters))
+            for candidates in (self.trainable, numeric)
             for index in range(PROBED_PARAMETERS)
         ]
-        flattened = [self.parameters[name].detach().reshape(-1) for name in names]
-        return [
-            value for flat in flattened for value in flat[:: len(flat) // PROBED_VALUES + 1].real.tolist()
-        ]
+        samples = [sample_values(self.parameters[name], PROBED_VALUES) for name in names]
+        return [value for sample in samples for value in sample.real.tolist()]
 
 
 def diverged_ranks(probes: Sequence[Sequence[float]]) -> list[int]:
