@@ -1,0 +1,207 @@
+"""Runs a Trainer's steps on the batches of a team. It replaces the Trainer's loop over an epoch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+from transformers.optimization import GreedyLR
+
+from frogzmq.errors import ConfigError
+from frogzmq.integrations.epochs import Epochs
+from frogzmq.integrations.loaders import LoaderParts
+from frogzmq.integrations.schedules import advance_scheduler, passed_multiple
+from frogzmq.integrations.transformers.metrics import StepMetrics
+from frogzmq.integrations.transformers.progress import TrainerProgress
+from frogzmq.team.team import Team
+
+IGNORED_LABEL = -100
+
+Report = Callable[[Any, float | None], None]
+"""Logs, evaluates and saves as the trainer's control asks, given the gradient norm and the learning rate."""
+
+
+class TrainerLoop:
+    """One call of ``train()``. Creating it joins the team, which may load a state into the trainer."""
+
+    def __init__(
+        self, trainer: Any, team: Team, progress: TrainerProgress, data: LoaderParts, uses_diloco: bool
+    ) -> None:
+        args = trainer.args
+        self._trainer = trainer
+        self._team = team
+        self._progress = progress
+        self._uses_diloco = uses_diloco
+        self._micro_batch_size = data.batch_size
+        self._global_batch_size = data.batch_size * args.gradient_accumulation_steps
+        self._grad_norm: Any = None
+        self._learning_rate: float | None = None
+        self._weight: Tensor | None = None
+        self._has_ended_epoch = False  # with the latest step
+        self.metrics = StepMetrics(trainer, team, progress)
+        batches = team.batches(
+            data.dataset,
+            self._global_batch_size,
+            steps=trainer.state.max_steps,
+            seed=args.seed if args.data_seed is None else args.data_seed,
+            micro_batch_size=data.batch_size,
+            **data.options,
+        )
+        self._epochs = Epochs(team, batches, uses_diloco)
+        self._epochs.upcoming()
+        trainer.state.global_step = trainer._initial_global_step = team.step
+        trainer._initial_num_input_tokens_seen = trainer.state.num_input_tokens_seen
+
+    def run(self, model: nn.Module, micro_batches_per_epoch: int, report: Report) -> None:
+        """Train until the team's run is over. The trainer has already announced the first epoch."""
+        trainer = self._trainer
+        self._model = model
+        self._micro_batches_per_epoch = micro_batches_per_epoch
+        self._report_with = report
+        is_announced = True
+        trainer.accelerator.backward = self._backward
+        try:
+            while (epoch := self._epochs.upcoming()) is not None:
+                if not is_announced:
+                    self._notify("on_epoch_begin")
+                is_announced = False
+                for micro_batches in self._epochs.batches(epoch):
+                    self._run_step(micro_batches)
+                if self._uses_diloco and self._epochs.is_finished:
+                    self._count_steps(self._team.step)  # the last evaluation and save see the final model
+                # Otherwise a state transfer has moved this member past an end that the others have handled.
+                if self._has_ended_epoch or self._epochs.is_finished or self._uses_diloco:
+                    self._notify("on_epoch_end")
+                    self._report()
+        finally:
+            del trainer.accelerator.backward
+        trainer.control.should_training_stop = True
+
+    def _notify(self, event: str) -> None:
+        trainer = self._trainer
+        trainer.control = getattr(trainer.callback_handler, event)(
+            trainer.args, trainer.state, trainer.control
+        )
+
+    # -------------------------------------------------------------------------------------- gradients
+    def _run_step(self, micro_batches: Iterable[Any]) -> None:
+        trainer = self._trainer
+        team = self._team
+        self._has_ended_epoch = False
+        if self._uses_diloco and self._is_scheduled_by_step:
+            advance_scheduler(trainer.lr_scheduler, team.step)
+        if not self._uses_diloco:
+            trainer.state.global_step = team.step
+        self._notify("on_step_begin")
+        remaining = len(team.indices)
+        for inputs in micro_batches:
+            samples = min(remaining, self._micro_batch_size)
+            remaining -= samples
+            trainer.accelerator.sync_gradients = not remaining
+            self._run_micro_batch(inputs, samples)
+            if remaining:
+                self._notify("on_substep_end")
+        consumed = len(team.global_indices) + len(team.skipped_indices)
+        if not consumed:  # the step was discarded, and this member's state is about to be replaced
+            self._model.zero_grad()
+            return
+        self._update_model()
+        self._end_step(consumed)
+
+    def _run_micro_batch(self, inputs: Any, samples: int) -> None:
+        """Run the trainer's own step as if nothing were accumulated, so that it computes a mean loss."""
+        trainer = self._trainer
+        trainer.current_gradient_accumulation_steps = 1
+        _, items = trainer.get_batch_samples(iter([inputs]), 1, trainer.args.device)
+        self._weight = self._count_labels(inputs) if items is None else items
+        self.metrics.start_micro_batch(inputs, samples)
+        trainer.training_step(self._model, inputs, items)
+
+    def _count_labels(self, inputs: Any) -> Tensor | None:
+        """Return the number of terms in the loss if there is a label per token, and otherwise None."""
+        labels = inputs.get("labels") if isinstance(inputs, Mapping) else None
+        if not isinstance(labels, Tensor) or labels.dim() < 2 or labels.is_floating_point():
+            return None
+        is_shifted = getattr(self._trainer, "_loss_shifts_labels", False)
+        return (labels[..., 1:] if is_shifted else labels).ne(IGNORED_LABEL).sum()
+
+    def _backward(self, loss: Tensor, **_: Any) -> None:
+        scaler = self._trainer.accelerator.scaler
+        self.metrics.log_micro_batch()
+        self._team.backward(loss if scaler is None else scaler.scale(loss), self._weight)
+
+    @property
+    def _is_scheduled_by_step(self) -> bool:
+        return not isinstance(self._trainer.lr_scheduler, ReduceLROnPlateau | GreedyLR)
+
+    def _update_model(self) -> None:
+        trainer = self._trainer
+        grad_norm = trainer._clip_grad_norm(self._model) if trainer.args.max_grad_norm > 0 else None
+        self._grad_norm = trainer._get_grad_norm(self._model, grad_norm=grad_norm)
+        self._notify("on_pre_optimizer_step")
+        trainer.optimizer.step()
+        self._notify("on_optimizer_step")
+        self._learning_rate = trainer._get_learning_rate()
+        was_skipped = trainer.accelerator.optimizer_step_was_skipped
+        if self._is_scheduled_by_step and not (was_skipped or self._uses_diloco):
+            trainer.lr_scheduler.step()
+        self._model.zero_grad()
+
+    # ------------------------------------------------------------------------------- after the update
+    def _end_step(self, samples: int) -> None:
+        state = self._trainer.state
+        team = self._team
+        if self._uses_diloco:  # only the last exchange completes the last step
+            self._count_steps(min(team.step + 1, state.max_steps - 1))
+        else:
+            counters = self._progress.counters
+            self._has_ended_epoch = team.is_epoch_end
+            counters.epoch_samples = 0 if team.is_epoch_end else counters.epoch_samples + samples
+            micro_batches = math.ceil(counters.epoch_samples / self._micro_batch_size)
+            state.epoch = team.epoch + team.is_epoch_end + micro_batches / self._micro_batches_per_epoch
+            state.global_step = team.step + 1
+            self.metrics.end_step(1, samples)
+            self._notify("on_step_end")
+            self._report()
+
+    def _count_steps(self, global_step: int) -> None:
+        """With DiLoCo, move on to ``global_step``, and do the periodic work of the steps in between."""
+        trainer = self._trainer
+        args, state = trainer.args, trainer.state
+        previous = state.global_step
+        if global_step <= previous:
+            return
+        state.global_step = global_step
+        state.epoch = global_step / math.ceil(
+            self._micro_batches_per_epoch / args.gradient_accumulation_steps
+        )
+        self.metrics.end_step(global_step - previous, (global_step - previous) * self._global_batch_size)
+        trainer.control._new_step()
+        self._notify("on_step_end")
+
+        def is_due(strategy: Any, interval: int) -> bool:
+            return bool(strategy == "steps") and passed_multiple(previous, global_step, interval)
+
+        control = trainer.control
+        control.should_log |= is_due(args.logging_strategy, state.logging_steps)
+        control.should_evaluate |= (
+            is_due(args.eval_strategy, state.eval_steps) and args.eval_delay <= global_step
+        )
+        control.should_save |= is_due(args.save_strategy, state.save_steps)
+        self._report()
+
+    def _report(self) -> None:
+        trainer = self._trainer
+        self.metrics.prepare_log()
+        self._report_with(self._grad_norm, self._learning_rate)
+        if trainer.control.should_training_stop:
+            if trainer.state.global_step < trainer.state.max_steps:
+                self._team.stop()
+        elif trainer.control.should_epoch_stop:
+            raise ConfigError(
+                "A callback set control.should_epoch_stop, but a team cannot skip the rest of an epoch. Use "
+                "control.should_training_stop, or a shorter dataset."
+            )

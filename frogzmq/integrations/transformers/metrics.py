@@ -1,0 +1,101 @@
+"""Makes the numbers that a Trainer collects in each step global: the loss, token counts and TRL's metrics."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from transformers import TrainerState
+
+from frogzmq.integrations.transformers.progress import TrainerProgress
+from frogzmq.team.team import Team
+
+# Totals travel as means per sample, because the team averages what its members log.
+_FLOS = "flos_per_sample"
+_INPUT_TOKENS = "input_tokens_per_sample"
+_TRL_TOKENS = "tokens_per_sample"
+
+
+def trl_metrics(trainer: Any, mode: str) -> dict[str, list[float]] | None:
+    """Return the values that a TRL trainer has collected for its next log entry, or None for another."""
+    metrics = getattr(trainer, "_metrics", None)
+    return metrics.get(mode) if isinstance(metrics, dict) else None
+
+
+class StepMetrics:
+    """Passes each micro-batch's numbers to the team, and gives the trainer their global values."""
+
+    def __init__(self, trainer: Any, team: Team, progress: TrainerProgress) -> None:
+        self._trainer = trainer
+        self._team = team
+        self._progress = progress
+        self._trl = trl_metrics(trainer, "train")
+        self._trl_names: set[str] = set()
+        self._totals: dict[str, float] = {}
+        self._samples = 0
+
+    def start_micro_batch(self, inputs: Any, samples: int) -> None:
+        """Count the inputs now, because ``compute_loss`` may change them."""
+        trainer = self._trainer
+        self._samples = samples
+        self._totals = {_FLOS: float(trainer.floating_point_ops(inputs))}
+        if trainer.args.include_num_input_tokens_seen != "no":
+            state = trainer.state  # another member may be copying it
+            trainer.state = scratch = TrainerState()
+            try:
+                trainer._track_num_input_tokens(inputs)
+            finally:
+                trainer.state = state
+            self._totals[_INPUT_TOKENS] = scratch.num_input_tokens_seen
+        if self._trl is not None:
+            self._trl.clear()
+            trainer._total_train_tokens = 0
+
+    def log_micro_batch(self) -> None:
+        """Call this between the forward and the backward pass, so that the values travel with this step."""
+        means = {name: sum(values) / len(values) for name, values in (self._trl or {}).items() if values}
+        if "num_tokens" in means:
+            self._totals[_TRL_TOKENS] = means.pop("num_tokens")
+        self._trl_names |= means.keys()
+        self._team.log(**means, **{name: total / self._samples for name, total in self._totals.items()})
+
+    def end_step(self, steps: int, samples: int) -> None:
+        """Add the team's latest means, which stand for this many steps and samples."""
+        trainer = self._trainer
+        counters = self._progress.counters
+        means = self._team.metrics
+        trainer.state.total_flos += float(round(means.get(_FLOS, 0.0) * samples))
+        trainer.state.num_input_tokens_seen += round(means.get(_INPUT_TOKENS, 0.0) * samples)
+        counters.tokens += round(means.get(_TRL_TOKENS, 0.0) * samples)
+        for name in sorted(means.keys() & {"loss", *self._trl_names}):
+            if math.isfinite(means[name]):
+                counters.add_to_window(name, means[name], steps)
+        if math.isfinite(means.get("loss", math.nan)):
+            counters.loss_sum += means["loss"] * steps
+            counters.loss_steps += steps
+
+    def prepare_log(self) -> None:
+        """Put the means since the last log entry where the trainer reads them, and start a new window."""
+        trainer = self._trainer
+        counters = self._progress.counters
+        means = counters.window_means()
+        is_logging = trainer.control.should_log and bool(means)
+        # Trainer divides the summed loss by the steps since the last entry, and logs nothing without steps.
+        trainer._globalstep_last_logged = trainer.state.global_step - is_logging
+        trainer._tr_loss.fill_(means.pop("loss", math.nan) if is_logging else 0.0)
+        if self._trl is not None:
+            self._trl.clear()
+            trainer._total_train_tokens = counters.tokens
+            if is_logging:
+                self._trl |= {name: [mean] for name, mean in means.items()}
+                self._trl |= {"num_tokens": [counters.tokens]} if counters.tokens else {}
+        if is_logging:
+            counters.window = {}
+
+    def prepare_summary(self) -> None:
+        """Make ``train_loss`` the mean over the whole run. The speeds stay those of this process's steps."""
+        trainer = self._trainer
+        counters = self._progress.counters
+        own_steps = max(trainer.state.global_step - trainer._initial_global_step, 0.001)  # as in Trainer
+        trainer._total_loss_scalar = counters.loss_sum / max(counters.loss_steps, 1) * own_steps
+        trainer._tr_loss.zero_()

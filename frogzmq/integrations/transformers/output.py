@@ -1,0 +1,114 @@
+"""Manages a Trainer's ``output_dir``: the team's checkpoint in it, and members that share it."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from filelock import FileLock, Timeout
+from transformers.trainer_utils import get_last_checkpoint
+
+from frogzmq.errors import ConfigError, DeadlineExceeded
+from frogzmq.team.state.checkpoint import Checkpoint
+from frogzmq.team.state.checkpoint_files import DISK_TIMEOUT_S, CheckpointFiles
+
+logger = logging.getLogger("frogzmq")
+
+# Trainer does not upload names that start with an underscore to the Hub.
+CHECKPOINT_DIRECTORY = "_team"
+
+
+class TrainerCheckpoint(Checkpoint):
+    """A team checkpoint that is also saved after each step in which the trainer saved its own."""
+
+    is_requested = False
+
+    def is_due(self, step: int) -> bool:
+        is_requested, self.is_requested = self.is_requested, False
+        return is_requested or super().is_due(step)
+
+
+class OutputDirectory:
+    """One member's use of ``output_dir``. Members on one machine usually have the same one."""
+
+    def __init__(self, path: str) -> None:
+        self._path = Path(path).absolute()
+        self._checkpoint_path = self._path / CHECKPOINT_DIRECTORY
+        self._write_lock = FileLock(self._path / "_write.lock")
+        self._run_lock = FileLock(self._path / "_run.lock")  # held by one of the members that are training
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keep other members from writing or deleting checkpoints in the directory."""
+        try:
+            self._write_lock.acquire(timeout=DISK_TIMEOUT_S)
+        except Timeout:
+            raise DeadlineExceeded(
+                f"Another process has been writing to {self._path} for {DISK_TIMEOUT_S:g} s. Check that disk."
+            ) from None
+        try:
+            yield
+        finally:
+            self._write_lock.release()
+
+    def wants_to_resume(self, resume_from_checkpoint: str | bool | None) -> bool:
+        """Interpret the argument of ``train()``.
+
+        Raises:
+            ConfigError: If it names a checkpoint other than the latest one in this directory.
+        """
+        if isinstance(resume_from_checkpoint, bool | None):
+            return bool(resume_from_checkpoint)
+        latest = self._latest_trainer_checkpoint()
+        if latest is None or Path(resume_from_checkpoint).resolve() != Path(latest).resolve():
+            raise ConfigError(
+                f"train(): A team cannot resume from {resume_from_checkpoint}, but only from its latest step "
+                f"in {self._path}. Pass resume_from_checkpoint=True. To start a new run from those weights, "
+                "load them with from_pretrained()."
+            )
+        return True
+
+    def open_checkpoint(self, resume: bool) -> TrainerCheckpoint:
+        """Return the team's checkpoint. Unless ``resume`` is set, that of an earlier run is moved aside.
+
+        Raises:
+            ConfigError: If the checkpoints to resume from were not written by a team.
+        """
+        path = self._checkpoint_path
+        with self.locked():
+            with suppress(Timeout):
+                self._run_lock.acquire(blocking=False)
+            is_first_member = self._run_lock.is_locked
+            has_state = path.is_dir() and bool(CheckpointFiles(path).manifest_paths())
+            if is_first_member and has_state and not resume:
+                self._move_checkpoint_aside()
+            if resume and not path.is_dir() and (latest := self._latest_trainer_checkpoint()):
+                raise ConfigError(
+                    f"train(): Cannot resume from {latest}, because it was not written by a team. To start a "
+                    "new run from its weights, load them with from_pretrained(), and use another output_dir."
+                )
+            if resume and not has_state:
+                logger.warning("There is no checkpoint in %s. Using another member's state, if any.", path)
+        return TrainerCheckpoint(path)
+
+    def close(self) -> None:
+        self._run_lock.release(force=True)
+
+    def _latest_trainer_checkpoint(self) -> str | None:
+        latest: str | None = get_last_checkpoint(self._path) if self._path.is_dir() else None
+        return latest
+
+    def _move_checkpoint_aside(self) -> None:
+        path = self._checkpoint_path
+        previous = path.with_name(f"{path.name}.previous")
+        shutil.rmtree(previous, ignore_errors=True)
+        path.rename(previous)
+        logger.warning(
+            "Not resuming from the checkpoint in %s, which is now named %s. To resume from it, restore its "
+            "name and call train(resume_from_checkpoint=True).",
+            path,
+            previous.name,
+        )

@@ -1,0 +1,417 @@
+"""``prepare_trainer``: the Hugging Face Trainer and TRL's SFTTrainer as members of a team."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+from support.members import note
+
+pytestmark = [pytest.mark.torch, pytest.mark.ecosystem, pytest.mark.soak, pytest.mark.timeout(400)]
+
+VOCABULARY = 32
+STEPS = 24
+SGD = {"optim": "sgd", "learning_rate": 0.5, "max_grad_norm": 0.5}
+ADAMW = {"optim": "adamw_torch", "learning_rate": 3e-3}
+
+
+def make_samples(count, seed):
+    """Return arithmetic sequences of different lengths."""
+    draw = partial(torch.randint, size=(), generator=torch.Generator().manual_seed(seed))
+    rows = [(int(draw(0, VOCABULARY)), int(draw(3, 14))) for _ in range(count)]
+    return [{"input_ids": [2 + (start + i) % (VOCABULARY - 2) for i in range(n)]} for start, n in rows]
+
+
+def collate(rows):
+    ids = torch.nn.utils.rnn.pad_sequence([torch.tensor(row["input_ids"]) for row in rows], batch_first=True)
+    return {"input_ids": ids, "attention_mask": (ids != 0).long(), "labels": ids.masked_fill(ids == 0, -100)}
+
+
+def make_tokenizer():
+    from tokenizers import Tokenizer, models
+    from transformers import PreTrainedTokenizerFast
+
+    words = models.WordLevel({f"w{index}": index for index in range(VOCABULARY)}, unk_token="w1")
+    return PreTrainedTokenizerFast(tokenizer_object=Tokenizer(words), pad_token="w0", eos_token="w1")
+
+
+def make_trainer(directory, sft=False, kind=None, extras=None, **arguments):
+    """Return a stock trainer. With ``sft``, it is TRL's and trains a LoRA adapter."""
+    from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
+
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
+    model = LlamaForCausalLM(LlamaConfig(vocab_size=VOCABULARY, pad_token_id=0, eos_token_id=1, **sizes))
+    arguments = {
+        "output_dir": str(directory),
+        "use_cpu": True,
+        "bf16": False,
+        "max_steps": STEPS,
+        "per_device_train_batch_size": 4,
+        "gradient_accumulation_steps": 3,
+        "per_device_eval_batch_size": 4,
+        "warmup_steps": 2,
+        "logging_steps": 3,
+        "save_strategy": "no",
+        "report_to": [],
+    } | arguments
+    train, held_out = make_samples(70, 0), make_samples(18, 1)
+    if not sft:
+        args = TrainingArguments(**arguments)
+        return (kind or Trainer)(model, args, collate, train, held_out, **extras or {})
+    from datasets import Dataset
+    from peft import LoraConfig
+    from trl import SFTConfig, SFTTrainer
+
+    return SFTTrainer(
+        model,
+        SFTConfig(**arguments),
+        train_dataset=Dataset.from_list(train),
+        eval_dataset=Dataset.from_list(held_out),
+        processing_class=make_tokenizer(),
+        peft_config=LoraConfig(r=4, target_modules="all-linear"),
+        **extras or {},
+    )
+
+
+def outcome(trainer):
+    trainable = [each.detach().flatten() for each in trainer.model.parameters() if each.requires_grad]
+    state = trainer.state
+    history = [
+        {name: value for name, value in entry.items() if not name.endswith(("runtime", "second", "time"))}
+        for entry in state.log_history
+    ]
+    result = {"weights": torch.cat(trainable), "history": history, "step": state.global_step}
+    return result | {"epoch": state.epoch, "best": state.best_metric, "loss": trainer.evaluate()["eval_loss"]}
+
+
+def train_alone(directory, batches=None, patience=None, **arguments):
+    """Run the stock trainer, on these global batches if they are given."""
+    from transformers import EarlyStoppingCallback
+
+    if batches is not None:
+        arguments["gradient_accumulation_steps"] = 1
+    trainer = make_trainer(directory, **arguments)
+    if batches is not None:
+        loader = torch.utils.data.DataLoader(
+            trainer.train_dataset, batch_sampler=batches, collate_fn=trainer.data_collator
+        )
+        trainer.get_train_dataloader = lambda: loader
+    if patience:
+        trainer.add_callback(EarlyStoppingCallback(patience))
+    trainer.train()
+    return outcome(trainer)
+
+
+def train_member(
+    directory, delay_s=0.0, dies_at=None, waits=None, diloco=False, resume=None, patience=None, **arguments
+):
+    """Train as a member. ``waits`` maps a step to the number of members to wait for after it."""
+    from transformers import EarlyStoppingCallback, ProgressCallback, TrainerCallback
+
+    import frogzmq.integrations.transformers
+    from frogzmq.diloco import DiLoCo
+
+    class Observer(TrainerCallback):
+        def on_step_begin(self, args, state, control, **_):
+            time.sleep(delay_s * len(trainer.team.indices))
+            if dies_at is not None and state.global_step >= dies_at:
+                if args.save_strategy != "no":
+                    trainer._team_checkpoint.wait()
+                os.kill(os.getpid(), signal.SIGKILL)
+
+        def on_step_end(self, args, state, control, **_):
+            team = trainer.team
+            bar = next(each for each in trainer.callback_handler.callbacks if type(each) is ProgressCallback)
+            step = {"step": state.global_step, "epoch": state.epoch, "bar": bar.training_bar.n}
+            note(step | {"indices": team.global_indices, "own": len(team.indices), "size": team.size})
+            if state.global_step in (waits or {}):
+                note("waiting")
+            sizes = [size for step, size in (waits or {}).items() if step <= state.global_step]
+            hold_until_joined(team, max(sizes, default=1))
+
+    trainer = make_trainer(directory, **arguments)
+    exchange = DiLoCo(trainer.model, every=2) if diloco else None
+    trainer = frogzmq.integrations.transformers.prepare_trainer(trainer, exchange=exchange)
+    trainer.add_callback(Observer)
+    if patience:
+        trainer.add_callback(EarlyStoppingCallback(patience))
+    trainer.train(resume_from_checkpoint=resume)
+    result = outcome(trainer)
+    trainer.save_model()
+    return result | {"learning_rate": trainer.optimizer.param_groups[0]["lr"]}
+
+
+def hold_until_joined(team, size):
+    """Slow this member down while a joining member catches up, so that it joins however slowly it starts."""
+    roster = team._loop.member.machine.roster
+    deadline = time.monotonic() + 80
+    while team.size < size and len(roster.others) < size - 1:
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+    if team.size < size:
+        time.sleep(0.5)
+
+
+def steps_of(member):
+    return {each["step"]: each for each in member.notes if each != "waiting"}
+
+
+def succeeded(*members):
+    assert [each.error for each in members] == [None] * len(members)
+    return [each.value for each in members]
+
+
+def run_with_kill_and_join(members, tmp_path, **arguments):
+    """A third member joins after step 6, and then the leader is killed. Each has its own ``output_dir``."""
+    member = partial(train_member, **arguments)
+    (leader,) = members.start(partial(member, tmp_path / "a", 0.005, waits={1: 2, 6: 3}, dies_at=16))
+    members.wait_until(lambda: leader.notes.count("waiting") == 1 or leader.has_exited)
+    (slow,) = members.start(partial(member, tmp_path / "b", 0.02))
+    members.wait_until(lambda: leader.notes.count("waiting") == 2 or leader.has_exited)
+    (late,) = members.start(partial(member, tmp_path / "c"))
+    members.finish()
+    assert leader.process.returncode == -signal.SIGKILL
+    succeeded(slow, late)
+    assert steps_of(leader)[16]["size"] == 3
+    return leader, slow, late
+
+
+def global_batches(*members):
+    steps = {step: each for member in members for step, each in steps_of(member).items()}
+    return [steps[step]["indices"] for step in range(1, max(steps) + 1)]
+
+
+def run_reference(members, tmp_path, **arguments):
+    (reference,) = members.start(partial(train_alone, tmp_path / "reference", **arguments))
+    members.finish()
+    return succeeded(reference)[0]
+
+
+def assert_same_history(actual, expected, ignored=()):
+    assert [sorted(entry) for entry in actual] == [sorted(entry) for entry in expected]
+    for ours, theirs in zip(actual, expected, strict=True):
+        for name in ours.keys() - set(ignored):
+            assert ours[name] == pytest.approx(theirs[name], rel=1e-3, abs=1e-6), (name, ours, theirs)
+
+
+def tensorboard_steps(directory):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    runs = {}
+    for run in directory.glob("runs/*"):
+        runs[run.name] = [each.step for each in EventAccumulator(str(run)).Reload().Scalars("train/loss")]
+    return runs
+
+
+def test_a_kill_and_a_join_give_the_weights_of_a_single_process(members, tmp_path):
+    arguments = SGD | {"eval_strategy": "steps", "eval_steps": 4, "gradient_checkpointing": True}
+    leader, slow, late = run_with_kill_and_join(members, tmp_path, report_to=["tensorboard"], **arguments)
+    reference = run_reference(members, tmp_path, batches=global_batches(leader, slow), **arguments)
+
+    assert torch.equal(slow.value["weights"], late.value["weights"])
+    assert (late.value["weights"] - reference["weights"]).abs().max() < 1e-4
+    assert slow.value["history"] == late.value["history"]
+    assert_same_history(late.value["history"], reference["history"], ignored=("epoch", "total_flos"))
+
+    assert min(steps_of(late)) > 5
+    for step, seen in steps_of(late).items():
+        assert (seen["bar"], seen["epoch"]) == (step, steps_of(slow)[step]["epoch"])
+    assert late.value["step"] == STEPS
+    together = [step for step, seen in steps_of(late).items() if seen["size"] == 2]
+    assert sum(steps_of(late)[n]["own"] for n in together) > sum(steps_of(slow)[n]["own"] for n in together)
+
+    first, second, third = (tensorboard_steps(tmp_path / name) for name in "abc")
+    (run,) = first
+    assert second.keys() == {run}
+    assert not third
+    assert first[run] + second[run] == list(range(3, STEPS + 1, 3))
+    assert all((tmp_path / name / "model.safetensors").is_file() for name in "bc")
+
+
+@pytest.mark.parametrize("bf16", [False, True])
+def test_lora_with_adamw_survives_a_kill_and_a_join(members, tmp_path, bf16):
+    arguments = ADAMW | {"sft": True, "bf16": bf16, "learning_rate": 2e-2}
+    leader, slow, late = run_with_kill_and_join(members, tmp_path, **arguments)
+    reference = run_reference(members, tmp_path, batches=global_batches(leader, slow), **arguments)
+    assert torch.equal(slow.value["weights"], late.value["weights"])
+    assert slow.value["history"] == late.value["history"]
+    assert late.value["loss"] == pytest.approx(reference["loss"], rel=0.01)
+    assert late.value["loss"] < 0.97 * late.value["history"][0]["loss"]
+    assert (tmp_path / "c" / "adapter_model.safetensors").is_file()
+
+
+@pytest.mark.parametrize("sft", [False, True])
+def test_without_failures_the_logs_are_those_of_the_unchanged_script(members, tmp_path, sft):
+    arguments = SGD | {"sft": sft, "max_steps": -1, "num_train_epochs": 2.5, "eval_strategy": "epoch"}
+    arguments |= {"eval_on_start": True, "include_num_input_tokens_seen": "non_padding"}
+    team = members.start(
+        partial(train_member, tmp_path, **arguments),
+        partial(train_member, tmp_path, **arguments),
+    )
+    members.finish()
+    reference = run_reference(members, tmp_path, **arguments)
+    for result in succeeded(*team):
+        assert (result["step"], result["epoch"]) == (reference["step"], reference["epoch"])
+        assert (result["weights"] - reference["weights"]).abs().max() < 1e-4
+        # These depend on the padding, or are means over micro-batches.
+        ignored = ("total_flos", "entropy", "mean_token_accuracy")
+        assert_same_history(result["history"], reference["history"], ignored)
+
+
+def worsening_metric(prediction):
+    """A metric that is best at some early step and then gets worse."""
+    spread = float(prediction.predictions.std())
+    return {"distance": abs(spread - 0.2)}
+
+
+def test_early_stopping_restores_a_best_model_that_a_late_member_never_saved(members, tmp_path):
+    arguments = ADAMW | {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
+    arguments |= {"load_best_model_at_end": True, "metric_for_best_model": "distance", "save_total_limit": 1}
+    arguments |= {
+        "greater_is_better": False,
+        "extras": {"compute_metrics": worsening_metric},
+        "max_steps": 60,
+    }
+    arguments |= {"patience": 9}
+    (first,) = members.start(partial(train_member, tmp_path / "a", 0.01, waits={14: 2}, **arguments))
+    members.wait_until(lambda: "waiting" in first.notes or first.has_exited)
+    (late,) = members.start(partial(train_member, tmp_path / "b", **arguments))
+    members.finish()
+    reference = run_reference(members, tmp_path, batches=global_batches(first) * 4, **arguments)
+    best_step = min(
+        (each["eval_distance"], each["step"]) for each in reference["history"] if "eval_distance" in each
+    )[1]
+    assert best_step < min(steps_of(late)) <= reference["step"] < 60
+    for result in succeeded(first, late):
+        assert result["step"] == reference["step"]
+        assert result["best"] == pytest.approx(reference["best"], abs=1e-3)
+        assert result["loss"] == pytest.approx(reference["loss"], rel=1e-3)
+    assert torch.equal(first.value["weights"], late.value["weights"])
+
+
+def test_a_run_resumes_after_all_members_were_killed_and_only_if_asked(members, tmp_path):
+    arguments = SGD | {"save_strategy": "steps", "save_steps": 4, "save_total_limit": 1}
+    members.start(*[partial(train_member, tmp_path / "a", dies_at=9, **arguments)] * 2)
+    members.finish()
+    resumed = members.start(
+        partial(train_member, tmp_path / "a", resume=str(tmp_path / "a" / "checkpoint-8"), **arguments),
+        partial(train_member, tmp_path / "new", resume=True, **arguments),
+    )
+    members.finish()
+    reference = run_reference(members, tmp_path, **arguments)
+    assert min(steps_of(resumed[0])) == 9
+    for result in succeeded(*resumed):
+        assert (result["weights"] - reference["weights"]).abs().max() < 1e-4
+        assert_same_history(result["history"], reference["history"], ignored=["total_flos"])
+
+    (fresh,) = members.start(partial(train_member, tmp_path / "a", **arguments | {"max_steps": 2}))
+    members.finish()
+    assert list(steps_of(fresh)) == [1, 2]
+    assert "which is now named _team.previous" in fresh.log
+
+
+def test_diloco_follows_the_schedule_survives_a_kill_and_resumes(members, tmp_path):
+    arguments = ADAMW | {"sft": True, "learning_rate": 2e-2, "max_steps": 60, "diloco": True}
+    arguments |= {"eval_strategy": "steps", "eval_steps": 20, "save_strategy": "steps", "save_steps": 5}
+    members.start(*[partial(train_member, tmp_path / name, 0.002, dies_at=25, **arguments) for name in "ab"])
+    members.finish()
+    resumed = members.start(
+        *[partial(train_member, tmp_path / name, 0.002, resume=True, **arguments) for name in "ab"]
+    )
+    members.finish()
+    first, second = succeeded(*resumed)
+    assert min(min(steps_of(each)) for each in resumed) > 5
+    assert torch.equal(first["weights"], second["weights"])
+    assert first["loss"] < 3.3  # 3.47 without training
+    for result in (first, second):
+        assert (result["step"], result["epoch"]) == (60, 10)
+        assert result["learning_rate"] < 0.3 * 2e-2
+        evaluations = [each for each in result["history"] if "eval_loss" in each]
+        assert (evaluations[-1]["step"], evaluations[-1]["eval_loss"]) == (60, pytest.approx(result["loss"]))
+
+
+def mistakes(directory):
+    from transformers import Trainer, TrainerCallback
+
+    from frogzmq import ConfigError
+    from frogzmq.integrations.transformers import prepare_trainer
+
+    class OwnLoop(Trainer):
+        def _run_epoch(self, **_):
+            pass
+
+    class SkipsEpoch(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_epoch_stop = True
+
+    make = partial(make_trainer, directory)
+    make(save_strategy="steps", max_steps=1).train()
+    calls = [
+        lambda: prepare_trainer(torch.nn.Linear(1, 1)),
+        lambda: prepare_trainer(make(), node=2),
+        lambda: prepare_trainer(prepare_trainer(make())),
+        lambda: prepare_trainer(make(kind=OwnLoop)),
+        lambda: prepare_trainer(make(auto_find_batch_size=True)),
+        lambda: prepare_trainer(make(dataloader_drop_last=True)).train(),
+        lambda: prepare_trainer(make()).train(resume_from_checkpoint="elsewhere/checkpoint-1"),
+        lambda: prepare_trainer(make()).train(resume_from_checkpoint=True),
+        lambda: prepare_trainer(make(extras={"callbacks": [SkipsEpoch]})).train(),
+    ]
+    messages = []
+    for call in calls:
+        with pytest.raises(ConfigError) as error:
+            call()
+        messages.append(str(error.value))
+    return messages
+
+
+def test_mistakes_are_explained(members, tmp_path):
+    (member,) = members.start(partial(mistakes, tmp_path))
+    members.finish()
+    expected = [
+        "needs a transformers.Trainer, but got a Linear",
+        "There is no option node",
+        "already been prepared",
+        "OwnLoop has its own training loop",
+        "auto_find_batch_size is not supported",
+        "drop_last is not supported",
+        "Pass resume_from_checkpoint=True",
+        "it was not written by a team",
+        "should_epoch_stop",
+    ]
+    for message, part in zip(succeeded(member)[0], expected, strict=True):
+        assert part in message
+
+
+LAUNCHED = """
+import sys
+import frogzmq.integrations.transformers
+sys.path[:0] = {path!r}
+from test_transformers import SGD, make_trainer
+import support.members, torch.distributed as dist
+
+support.members._wait_for_others(1)
+trainer = frogzmq.integrations.transformers.prepare_trainer(make_trainer("out", disable_tqdm=True, **SGD))
+trainer.train()
+print("result", trainer.team.size, trainer.state.global_step, dist.is_initialized())
+"""
+
+
+@pytest.mark.parametrize("launcher", [["frogzmq", "run"], ["torch.distributed.run", "--standalone"]])
+def test_launchers_start_members_instead_of_a_process_group(peer, tmp_path, launcher):
+    here = Path(__file__).parent
+    (tmp_path / "train.py").write_text(LAUNCHED.format(path=[str(here), str(here.parent)]))
+    env = os.environ | {"FROGZMQ_RUNTIME_DIR": str(peer.runtime_dir), "OMP_NUM_THREADS": "1"}
+    command = [sys.executable, "-m", *launcher, "--nproc-per-node", "2", "train.py"]
+    done = subprocess.run(
+        command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=300, check=False
+    )
+    assert done.stdout.count(f"result 2 {STEPS} False") == 2, done.stdout + done.stderr
