@@ -6,6 +6,10 @@ import sys
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
+from frogzmq.errors import ConfigError
+
+_LIGHTNING_MODULES = ("lightning.pytorch.", "pytorch_lightning.")
+
 
 class Batches(Generator[Any, None, None]):
     """A member's batches for the whole run. Its length is the run's number of steps without failures."""
@@ -26,6 +30,13 @@ class Batches(Generator[Any, None, None]):
         return True
 
     def __iter__(self) -> Generator[Any, None, None]:
+        if sys._getframe(1).f_globals.get("__name__", "").startswith(_LIGHTNING_MODULES):
+            raise ConfigError(
+                "team.batches() cannot be the loader of a Lightning Trainer, which would count steps and "
+                "epochs wrongly on a joining member and never finish the team's loop. Remove the Team, pass "
+                "an ordinary DataLoader, and use "
+                "Trainer(strategy=frogzmq.integrations.lightning.TeamStrategy())."
+            )
         # A notebook keeps this object alive after Ctrl-C, in a variable or in the last traceback. Only the
         # `for` statement refers to this generator, so it is closed at once and can leave the team.
         try:
