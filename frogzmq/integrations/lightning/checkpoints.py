@@ -1,0 +1,84 @@
+"""Keeps ``ModelCheckpoint`` useful on members that join late or restart. Each member writes its own files."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from frogzmq.integrations.lightning.packages import lookup
+from frogzmq.integrations.lightning.progress import Progress
+from frogzmq.integrations.schedules import passed_multiple
+from frogzmq.team.schedule import name_of
+
+
+class ModelFiles:
+    """Controls one ``ModelCheckpoint``. Create it before Lightning has chosen its default directory.
+
+    The callback's state lists files on this machine, so it is kept in a file beside them, not in the team.
+    """
+
+    def __init__(self, trainer: Any, callback: Any) -> None:
+        self.callback = callback
+        self._trainer = trainer
+        self._has_default_directory = callback.dirpath is None
+        self._index: Path | None = None
+        self._indexed_step = 0
+
+    def join(self, run_id: str) -> None:
+        """Find the files that this machine has saved for the run. The loggers must have their names."""
+        callback = self.callback
+        trainer = self._trainer
+        if self._has_default_directory:
+            callback.dirpath = None
+            # For the stage "fit", Lightning would warn that the directory is not empty.
+            lookup(trainer, "callbacks.ModelCheckpoint").setup(callback, trainer, trainer.model, "validate")
+        if "://" in str(callback.dirpath):
+            return
+        self._index = Path(callback.dirpath, f".index-{name_of(run_id, callback.state_key)[:16]}")
+        if self._index.exists():
+            state = torch.load(self._index, map_location="cpu", weights_only=True)
+            paths = [state["best_model_path"], *state["best_k_models"]]
+            if all(map(os.path.exists, filter(None, paths))):
+                callback.load_state_dict(state)
+
+    def save_if_passed(self, previous: int, step: int) -> None:
+        """Apply ``every_n_train_steps`` if the step number has jumped over a multiple, as with DiLoCo."""
+        callback = self.callback
+        trainer = self._trainer
+        is_due = passed_multiple(previous, step, callback._every_n_train_steps)
+        if is_due and not callback._should_skip_saving_checkpoint(trainer):
+            metrics = callback._monitor_candidates(trainer)
+            if callback.monitor is None or callback.monitor in metrics:
+                callback._save_topk_checkpoint(trainer, metrics)
+                callback._save_last_checkpoint(trainer, metrics)
+
+    def record(self, progress: Progress) -> None:
+        """Record the files and the best score, if the callback has saved a file."""
+        callback = self.callback
+        if callback._last_global_step_saved == self._indexed_step:
+            return
+        self._indexed_step = callback._last_global_step_saved
+        if callback.best_model_score is not None:
+            score = float(callback.best_model_score)
+            best = progress.best_scores.get(callback.state_key, score)
+            progress.best_scores[callback.state_key] = (min if callback.mode == "min" else max)(best, score)
+        if self._index is not None and self._index.parent.is_dir():
+            temporary = self._index.with_suffix(f".{os.getpid()}")
+            torch.save(callback.state_dict() | {"dirpath": str(callback.dirpath)}, temporary)
+            temporary.replace(self._index)
+
+    def warn_if_best_is_elsewhere(self, progress: Progress) -> None:
+        callback = self.callback
+        best = progress.best_scores.get(callback.state_key)
+        own = callback.best_model_score
+        if best is not None and (own is None or (own > best if callback.mode == "min" else own < best)):
+            warnings.warn(
+                f"TeamStrategy: The best checkpoint, with {callback.monitor}={best:.5g}, was saved while "
+                "this member was not in the team, so it is not this member's best_model_path. Take it from "
+                "a machine that was.",
+                stacklevel=1,
+            )

@@ -1,0 +1,94 @@
+"""Rejects the Lightning features that cannot work in a team, before the first step."""
+
+from __future__ import annotations
+
+from inspect import signature
+from typing import Any
+
+import torch
+from torch.optim.lr_scheduler import LRScheduler
+
+from frogzmq.errors import ConfigError
+from frogzmq.integrations.lightning.packages import lookup
+
+_TUNER_ADVICE = "Run the tuner once without TeamStrategy, and put its result into the script."
+_AVERAGE_ADVICE = (
+    "A joining member would not get the average. Keep it in a submodule of the LightningModule, and update "
+    "it in optimizer_step()."
+)
+_UNSUPPORTED_CALLBACKS = {
+    "BatchSizeFinder": _TUNER_ADVICE,
+    "LearningRateFinder": _TUNER_ADVICE,
+    "GradientAccumulationScheduler": "A team's batch size is constant. Use accumulate_grad_batches.",
+    "StochasticWeightAveraging": _AVERAGE_ADVICE,
+    "WeightAveraging": _AVERAGE_ADVICE,
+}
+
+
+def unsupported(feature: str, advice: str) -> ConfigError:
+    return ConfigError(f"TeamStrategy does not support {feature}. {advice}")
+
+
+def check_devices(devices: int, nodes: int) -> None:
+    if devices > 1:
+        raise unsupported(
+            f"{devices} devices in one Trainer",
+            "Pass devices=1, and start one member for each device with "
+            f"`frogzmq run --nproc-per-node {devices}`.",
+        )
+    if nodes > 1:
+        raise unsupported(
+            f"num_nodes={nodes}",
+            f"Remove it. To wait for that many machines, use TeamStrategy(nnodes={nodes}).",
+        )
+
+
+def check_trainer(trainer: Any) -> None:
+    """Check the arguments of ``Trainer`` and ``fit``."""
+    if trainer.ckpt_path is not None:
+        raise unsupported(
+            "fit(ckpt_path=...), because such a file lacks the team's position in the data",
+            'To resume automatically, use TeamStrategy(checkpoint="DIRECTORY"). To start a new run from the '
+            "file's weights, create the module with load_from_checkpoint().",
+        )
+    if trainer.reload_dataloaders_every_n_epochs:
+        raise unsupported(
+            "reload_dataloaders_every_n_epochs", "Give the dataset or its sampler a set_epoch() method."
+        )
+    if trainer._val_check_time_interval is not None:
+        raise unsupported(
+            "a time as val_check_interval, because all members must validate after the same step",
+            "Pass a number of batches or a fraction of an epoch.",
+        )
+    for name, advice in _UNSUPPORTED_CALLBACKS.items():
+        if any(isinstance(each, lookup(trainer, f"callbacks.{name}")) for each in trainer.callbacks):
+            raise unsupported(f"the callback {name}", advice)
+
+
+def check_module(module: Any) -> None:
+    if not module.automatic_optimization:
+        raise unsupported(
+            "manual optimization",
+            "Return the loss from training_step(), or write the loop yourself with frogzmq.Team.",
+        )
+    if lookup(module, "utilities.model_helpers.is_overridden")("backward", module):
+        raise unsupported(
+            "overriding LightningModule.backward()", "Use on_before_backward() and on_after_backward()."
+        )
+    if "dataloader_iter" in signature(module.training_step).parameters:
+        raise unsupported("training_step(dataloader_iter)", "Use training_step(batch, batch_idx).")
+
+
+def check_optimization(trainer: Any, uses_diloco: bool) -> None:
+    """Check the result of ``configure_optimizers``. Lightning itself rejects several optimizers."""
+    optimizer = trainer.optimizers[0]
+    if isinstance(optimizer, lookup(trainer, "core.optimizer._MockOptimizer")):
+        raise unsupported("training without an optimizer", "Return one from configure_optimizers().")
+    if isinstance(optimizer, torch.optim.LBFGS):
+        raise unsupported("LBFGS, which computes several gradients in a step", "Use another optimizer.")
+    for config in trainer.lr_scheduler_configs if uses_diloco else ():
+        if not isinstance(config.scheduler, LRScheduler):
+            raise unsupported(
+                f"the scheduler {type(config.scheduler).__name__} with DiLoCo",
+                "Use a scheduler from torch.optim.lr_scheduler.",
+            )

@@ -1,0 +1,50 @@
+"""Finds Lightning's classes. It is published as two packages with the same code but distinct classes."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib import import_module
+from importlib.util import find_spec
+from typing import Any
+
+from frogzmq.integrations.versions import require_version
+
+MINIMUM_VERSION = (2, 6)
+_DISTRIBUTIONS = {"lightning.pytorch": "lightning", "pytorch_lightning": "pytorch-lightning"}
+
+
+def candidate_packages() -> tuple[str, ...]:
+    """Return the packages that the script has imported, or otherwise those that are installed."""
+    imported = tuple(name for name in _DISTRIBUTIONS if name in sys.modules)
+    return imported or tuple(name for name in _DISTRIBUTIONS if find_spec(name.partition(".")[0]))
+
+
+def require_lightning(package: str | None = None) -> None:
+    """Check the version of ``package``, or of the one that the script is most likely to use."""
+    package = package or next(iter(candidate_packages()), "lightning.pytorch")
+    require_version(_DISTRIBUTIONS[package], MINIMUM_VERSION, "lightning")
+
+
+def package_of(instance: object) -> str:
+    """Return the package from which the class of ``instance`` derives."""
+    modules = [each.__module__ for each in type(instance).__mro__]
+    return next(name for module in modules for name in _DISTRIBUTIONS if module.startswith(f"{name}."))
+
+
+def lookup(instance: object, path: str) -> Any:
+    """Return an object such as ``callbacks.Timer`` from the package that ``instance`` belongs to."""
+    module, _, name = path.rpartition(".")
+    return getattr(import_module(f"{package_of(instance)}.{module}"), name)
+
+
+@contextmanager
+def overridden(instance: object, **methods: Any) -> Iterator[None]:
+    """Replace methods of one of Lightning's loop objects, which have no public extension points."""
+    vars(instance).update(methods)
+    try:
+        yield
+    finally:
+        for name in methods:
+            del vars(instance)[name]

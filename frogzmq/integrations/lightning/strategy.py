@@ -1,0 +1,143 @@
+"""``TeamStrategy``, which connects a Lightning ``Trainer`` to a team."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import cache, partial
+from importlib import import_module
+from typing import Any
+
+import torch
+
+from frogzmq.integrations.launchers import reject_process_group
+from frogzmq.integrations.lightning import checks
+from frogzmq.integrations.lightning.checkpoints import ModelFiles
+from frogzmq.integrations.lightning.diloco import DiLoCoFitLoop
+from frogzmq.integrations.lightning.loggers import LeaderLogger
+from frogzmq.integrations.lightning.loop import FitLoop
+from frogzmq.integrations.lightning.packages import candidate_packages, lookup, package_of, require_lightning
+from frogzmq.integrations.options import TeamOptions
+from frogzmq.team.team import Team
+
+
+@cache
+def _with_bases(cls: type, packages: tuple[str, ...]) -> Any:
+    """Return a subclass of ``cls`` that is a strategy in each of the packages."""
+    bases = [import_module(f"{name}.strategies").SingleDeviceStrategy for name in packages]
+    return type(bases[0])(cls.__name__, (cls, *bases), {"__module__": cls.__module__, "_plain_class": cls})
+
+
+class TeamStrategy:
+    """A Lightning strategy for elastic, fault-tolerant training on machines of different speeds.
+
+    Every process that calls `trainer.fit` is a member of a `Team`, with one device. The global batch is the
+    loader's `batch_size` times `accumulate_grad_batches`, on any number of members. To weight the loss by
+    tokens, return `{"loss": loss, "loss_weight": tokens}` from `training_step`.
+
+    It works with the `Trainer` of `lightning` and of `pytorch_lightning`.
+
+    Args:
+        **options: The keyword options of `Team`, such as `job`, `checkpoint` and `exchange`. The default
+            of `frozen` is `"verify"`.
+
+    Attributes:
+        team (Team | None): The team, once training has started.
+
+    Raises:
+        ConfigError: If an option is unknown. `Trainer` and `trainer.fit` raise it for unsupported features.
+
+    Example:
+        ```python
+        trainer = Trainer(strategy=TeamStrategy(checkpoint="~/runs/digits"), devices=1, max_epochs=10)
+        trainer.fit(module, train_loader, val_loader)
+        ```
+    """
+
+    strategy_name = "frogzmq_team"
+    _plain_class: type
+    lightning_module: Any
+
+    def __new__(cls, *args: Any, **options: Any) -> TeamStrategy:
+        # Which package's Trainer will receive the strategy is known only when it sets the accelerator.
+        plain = getattr(cls, "_plain_class", cls)
+        strategy: TeamStrategy = object.__new__(_with_bases(plain, candidate_packages()))
+        return strategy
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__()
+        self._options = TeamOptions("TeamStrategy", options)
+        self._loggers: list[LeaderLogger] = []
+        self._files: list[ModelFiles] = []
+        self._loop: FitLoop | None = None
+        self.team: Team | None = None
+        # The Trainer sets these two because they exist.
+        self.parallel_devices: list[torch.device] = []
+        self.num_nodes = 1
+
+    @property
+    def _base(self) -> Any:
+        return super()
+
+    @property
+    def root_device(self) -> torch.device:
+        return self.parallel_devices[0] if self.parallel_devices else torch.device("cpu")
+
+    def _configure_launcher(self) -> None:
+        """The last call from ``Trainer.__init__``."""
+        checks.check_devices(len(self.parallel_devices), self.num_nodes)
+        package = package_of(self._base.accelerator)
+        require_lightning(package)
+        self.__class__ = _with_bases(self._plain_class, (package,))
+        lookup(self, "utilities.rank_zero.rank_zero_only").rank = 0  # it may have come from a launcher
+
+    def setup_environment(self) -> None:
+        self._base.setup_environment()
+        trainer = self.lightning_module.trainer
+        known = [each.logger for each in self._loggers] + [each.callback for each in self._files]
+        is_new = partial(_is_absent, known)
+        self._loggers += [LeaderLogger(trainer, each) for each in filter(is_new, trainer.loggers)]
+        self._files += [
+            ModelFiles(trainer, each)
+            for each in filter(is_new, trainer.callbacks)
+            if isinstance(each, lookup(trainer, "callbacks.ModelCheckpoint"))
+        ]
+        if trainer.state.fn == "fit":
+            reject_process_group("TeamStrategy", "frogzmq.integrations.lightning")
+            checks.check_module(self.lightning_module)
+            if self.team is not None:
+                raise checks.unsupported("a second fit()", "Create a new Trainer and a new TeamStrategy.")
+            for logger in self._loggers:
+                logger.restrict()
+            trainer.fit_loop.run = partial(self._fit, trainer)
+
+    def setup(self, trainer: Any) -> None:
+        if trainer.state.fn == "fit":
+            checks.check_trainer(trainer)
+        self._base.setup(trainer)
+
+    def _fit(self, trainer: Any) -> None:
+        trainer.fit_loop.setup_data()
+        if trainer.fit_loop.skip:
+            return
+        options = self._options
+        checks.check_optimization(trainer, options.uses_diloco)
+        loop_class = DiLoCoFitLoop if options.uses_diloco else FitLoop
+        self._loop = loop_class(trainer, options, self._loggers, self._files)
+        self.team = self._loop.team
+        self._loop.run()
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        assert self._loop is not None
+        return self._loop.runner.training_step(partial(self._base.training_step, *args, **kwargs))
+
+    def backward(self, closure_loss: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
+        assert self._loop is not None
+        return self._loop.runner.backward(closure_loss)
+
+    def remove_checkpoint(self, filepath: Any) -> None:
+        with suppress(FileNotFoundError):  # another member on this machine may be removing it too
+            self._base.remove_checkpoint(filepath)
+
+
+def _is_absent(items: list[Any], item: Any) -> bool:
+    return all(each is not item for each in items)
