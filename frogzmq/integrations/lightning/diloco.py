@@ -33,14 +33,12 @@ class DiLoCoFitLoop(FitLoop):
         if self._open_epoch is not None:
             return self._open_epoch
         epoch = int(min(self._step, self._last_step)) // self._steps_per_epoch
-        return max(epoch, self._trainer.current_epoch)
+        return max(epoch, int(self._trainer.current_epoch))
 
     def _batches_before_step(self) -> int:
-        steps = max(0, self._step - self._trainer.current_epoch * self._steps_per_epoch)
-        return max(
-            int(steps * self._trainer.accumulate_grad_batches),
-            self._progress.batches - self._trainer.accumulate_grad_batches,
-        )
+        accumulation: int = self._trainer.accumulate_grad_batches
+        steps: int = max(0, self._step - self._trainer.current_epoch * self._steps_per_epoch)
+        return max(steps * accumulation, self._progress.batches - accumulation)
 
     def _ends_epoch(self) -> bool:
         following = min(self._step + 1, self._last_step)

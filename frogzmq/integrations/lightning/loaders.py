@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from itertools import islice
 from typing import Any
 
@@ -68,8 +68,7 @@ def batches_arguments(trainer: Any) -> dict[str, Any]:
         return arguments | order | _loading_options(loader)
     if batches == math.inf and isinstance(trainer.limit_train_batches, int):
         batches = trainer.limit_train_batches
-    is_sized = hasattr(loader.dataset, "__len__")
-    if batches * batch_size < (len(loader.dataset) if is_sized else math.inf):
+    if batches * batch_size < (len(loader.dataset) if isinstance(loader.dataset, Sized) else math.inf):
         arguments["dataset"] = FirstItems(loader.dataset, batches * batch_size)
     return arguments
 

@@ -26,7 +26,7 @@ class LeaderLogger:
         self._is_wandb = isinstance(logger, lookup(trainer, "loggers.WandbLogger"))
         self._needs_version = self._has_files and logger._version is None
         self._dummy = lookup(trainer, "loggers.logger.DummyExperiment")()
-        self._class = type(logger)
+        self._class: Any = type(logger)
         self._team: Team | None = None
         self._is_open = False
         self._deferred: list[Callable[[], None]] = []

@@ -59,7 +59,7 @@ class TeamStrategy:
 
     def __new__(cls, *args: Any, **options: Any) -> TeamStrategy:
         # Which package's Trainer will receive the strategy is known only when it sets the accelerator.
-        plain = getattr(cls, "_plain_class", cls)
+        plain: Any = getattr(cls, "_plain_class", cls)
         strategy: TeamStrategy = object.__new__(_with_bases(plain, candidate_packages()))
         return strategy
 
