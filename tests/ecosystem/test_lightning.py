@@ -146,6 +146,7 @@ def make_observer(pl, flags, delay_s, faults):  # noqa: C901
         def on_train_batch_start(self, trainer, module, batch, batch_idx):
             team = trainer.strategy.team
             self.step_before = trainer.global_step
+            flags.set(f"began{team.step}")
             time.sleep(delay_s * len(batch[0]))
             if faults == "suffers" and team.step == KILL_STEP and team.is_leader and team.size == 3:
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -160,6 +161,9 @@ def make_observer(pl, flags, delay_s, faults):  # noqa: C901
             if trainer.global_step > self.step_before:
                 counters = trainer.global_step, trainer.current_epoch, batch_idx, team.step, team.epoch
                 note(Step(*counters, team.global_indices, trainer.optimizers[0].param_groups[0]["lr"]))
+                if faults == "stops" and trainer.global_step == JOIN_STEP:
+                    flags.wait(f"began{JOIN_STEP}")  # so that the other member has a step to discard
+                    trainer.should_stop = True
 
     return Observer()
 
@@ -327,6 +331,17 @@ def test_training_resumes_after_all_members_were_killed(members, tmp_path):
     for key in ("weights", "counters", "best"):
         assert result[key] == results[0][key]
     assert len(list(tmp_path.glob("a/lightning_logs/*/checkpoints/*.ckpt"))) == 1
+
+
+def test_one_member_can_stop_all_within_an_epoch(members, tmp_path):
+    run = partial(member, tmp_path, max_epochs=3)
+    started = members.start(partial(run, faults="stops"), run)
+    results = values_of(members, *started)
+    for each, result in zip(started, results, strict=True):
+        assert result["weights"] == results[0]["weights"]
+        assert result["counters"] == (JOIN_STEP, 2)
+        assert len(each.notes) == JOIN_STEP
+        assert result["metrics"]["val_loss"] == pytest.approx(result["held_out"])
 
 
 def test_diloco_learns_and_its_schedule_follows_the_teams_step(members, tmp_path):
