@@ -14,6 +14,7 @@ from frogzmq.client.connection import PendingReply
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.script import describe_difference, main_script_digest
 from frogzmq.errors import FrogError, GroupBroken, PeerUnreachable, RankLost
+from frogzmq.team.progress_bars import above_progress_bars
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import Effect, Event, Member
 from frogzmq.team.protocol.machine import MemberMachine
@@ -99,7 +100,8 @@ class TeamSession:
             self._thread.join(GROUP_FORMATION_TIMEOUT_S)
 
     def log(self, text: str) -> None:
-        logger.warning("%s: %s", self.job, text)
+        with above_progress_bars():
+            logger.warning("%s: %s", self.job, text)
 
     def dispatch(self, event: Event) -> list[Effect]:
         """Pass an event to the machine, send its heartbeats and logs, and return its other effects."""
