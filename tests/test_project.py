@@ -102,9 +102,9 @@ def test_constraints_pin_every_dependency() -> None:
     pins = dict(line.lower().split("==") for line in lines if line and not line.startswith("#"))
     wanted = list(PROJECT["project"]["dependencies"])
     for extra in PROJECT["project"]["optional-dependencies"].values():
-        wanted += extra
+        wanted += [each for each in extra if not each.startswith("frogzmq[")]
     for requirement in wanted:
-        name, _, minimum = requirement.partition(">=")
+        name, _, minimum = requirement.partition(",")[0].partition(">=")
         assert minimum, f"{requirement} has no lower bound"
         assert _numbers(pins[name.lower()]) >= _numbers(minimum), requirement
 

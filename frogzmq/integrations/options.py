@@ -29,7 +29,7 @@ class TeamOptions:
             raise ConfigError(
                 f"{caller}: There is no option {name}. The options of a team are {', '.join(TEAM_OPTIONS)}."
             )
-        self.values = ({"frozen": "verify"} if "frozen" in TEAM_OPTIONS else {}) | dict(values)
+        self.values = {"frozen": "verify", **values}
         self.uses_diloco = isinstance(values.get("exchange"), OuterExchange)
 
     def create_team(self, model: nn.Module, optimizer: Any, **parts: Any) -> Team:

@@ -28,7 +28,7 @@ class LeaderCallbackHandler(CallbackHandler):
     """
 
     def __init__(self, handler: CallbackHandler) -> None:
-        vars(self).update(vars(handler))
+        self.__dict__.update(vars(handler))
         self.team: Team | None = None
         self._started: list[TrainerCallback] = []
         self._early_logs: deque[dict[str, Any]] = deque(maxlen=MAX_EARLY_LOGS)  # from before train()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 from transformers import Trainer, TrainerCallback
@@ -149,14 +149,10 @@ class TeamTrainer(Trainer):
         return super().push_to_hub(*args, **kwargs) if self.team is None or self.team.is_leader else None
 
 
-@cache
-def _team_class(kind: type) -> type:
-    return type(kind.__name__, (TeamTrainer, kind), {})
-
-
 def convert(trainer: Any, options: TeamOptions) -> Any:
     """Add the methods of ``TeamTrainer`` to a trainer, keeping those of its own class."""
-    trainer.__class__ = _team_class(type(trainer))
+    kind = type(trainer)
+    trainer.__class__ = type(kind.__name__, (TeamTrainer, kind), {})
     trainer.team_options = options
     trainer._team_output = OutputDirectory(trainer.args.output_dir)
     trainer.callback_handler = LeaderCallbackHandler(trainer.callback_handler)
