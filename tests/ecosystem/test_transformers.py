@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from support.fleet import ROOT
 from support.members import note
 
 pytestmark = [pytest.mark.torch, pytest.mark.ecosystem, pytest.mark.soak, pytest.mark.timeout(400)]
@@ -35,11 +36,13 @@ def collate(rows):
 
 
 def make_tokenizer():
-    from tokenizers import Tokenizer, models
+    from tokenizers import Tokenizer, models, pre_tokenizers
     from transformers import PreTrainedTokenizerFast
 
-    words = models.WordLevel({f"w{index}": index for index in range(VOCABULARY)}, unk_token="w1")
-    return PreTrainedTokenizerFast(tokenizer_object=Tokenizer(words), pad_token="w0", eos_token="w1")
+    words = models.WordLevel({f"w{index:02}": index for index in range(VOCABULARY)}, unk_token="w01")
+    tokenizer = Tokenizer(words)
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    return PreTrainedTokenizerFast(tokenizer_object=tokenizer, pad_token="w00", eos_token="w01")
 
 
 def make_trainer(directory, sft=False, kind=None, extras=None, **arguments):
@@ -212,7 +215,7 @@ def tensorboard_steps(directory):
 
 
 def test_a_kill_and_a_join_give_the_weights_of_a_single_process(members, tmp_path):
-    arguments = SGD | {"eval_strategy": "steps", "eval_steps": 4, "gradient_checkpointing": True}
+    arguments = SGD | {"eval_strategy": "steps", "eval_steps": 4, "activation_checkpointing": True}
     leader, slow, late = run_with_kill_and_join(members, tmp_path, report_to=["tensorboard"], **arguments)
     reference = run_reference(members, tmp_path, batches=global_batches(leader, slow), **arguments)
 
@@ -318,7 +321,7 @@ def test_a_run_resumes_after_all_members_were_killed_and_only_if_asked(members, 
     assert "which is now named _team.previous" in fresh.log
 
 
-def test_diloco_follows_the_schedule_survives_a_kill_and_resumes(members, tmp_path):
+def test_diloco_follows_the_schedule_and_resumes_after_all_members_were_killed(members, tmp_path):
     arguments = ADAMW | {"sft": True, "learning_rate": 2e-2, "max_steps": 60, "diloco": True}
     arguments |= {"eval_strategy": "steps", "eval_steps": 20, "save_strategy": "steps", "save_steps": 5}
     members.start(*[partial(train_member, tmp_path / name, 0.002, dies_at=25, **arguments) for name in "ab"])
@@ -415,3 +418,27 @@ def test_launchers_start_members_instead_of_a_process_group(peer, tmp_path, laun
         command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=300, check=False
     )
     assert done.stdout.count(f"result 2 {STEPS} False") == 2, done.stdout + done.stderr
+
+
+def run_example(directory):
+    """Run the example twice on a tiny model, the second time with more steps."""
+    import runpy
+
+    make_trainer(directory).model.save_pretrained(directory / "model")
+    make_tokenizer().save_pretrained(directory / "model")
+    paragraphs = [" ".join(f"w{token:02}" for token in row["input_ids"]) for row in make_samples(40, 0)]
+    (directory / "text.txt").write_text("\n\n".join(paragraphs))
+    os.chdir(directory)
+    for arguments in (["--steps", "2"], ["--steps", "4", "--resume"]):
+        sys.argv = ["finetune_lora.py", "text.txt", "--model", "model", *arguments]
+        runpy.run_path(str(ROOT / "examples" / "finetune_lora.py"), run_name="__main__")
+
+
+def test_the_example_trains_prints_samples_and_resumes(members, tmp_path):
+    (member,) = members.start(partial(run_example, tmp_path))
+    members.finish()
+    succeeded(member)
+    assert (member.log.count("Before: w"), member.log.count("After: w")) == (2, 2)
+    assert "Loaded the checkpoint for step 2" in member.log
+    assert (tmp_path / "lora-run" / "checkpoint-4").is_dir()
+    assert (tmp_path / "lora-run" / "adapter_model.safetensors").is_file()
