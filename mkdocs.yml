@@ -60,6 +60,10 @@ not_in_nav: |
 nav:
   - Overview: index.md
   - tutorial.md
+  - Trainers:
+      - guides/fine-tuning.md
+      - guides/accelerate.md
+      - guides/lightning.md
   - Guides:
       - guides/launching.md
       - guides/networking.md

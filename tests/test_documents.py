@@ -91,13 +91,19 @@ def save_tutorial_scripts(directory: Path, step: int) -> str:
 
 # ------------------------------------------------------------------------------ runnable examples
 @pytest.mark.timeout(300)
-def test_the_readmes_first_screen_runs_in_an_empty_directory(tmp_path: Path) -> None:
-    screen = "\n".join(README.splitlines()[:40])
-    install, hello, test = code_blocks(screen, "bash")
-    assert "pip install" in install
-    assert "make test" in test
-    (expected,) = re.findall(r"Both print `(.*?)`", screen)
+def test_the_readmes_backend_example_runs_in_an_empty_directory(tmp_path: Path) -> None:
+    section = README.partition("## Use it as a backend")[2].partition("\n## ")[0]
+    (hello,) = code_blocks(section, "bash")
+    (expected,) = re.findall(r"Both ranks print `(.*?)`", section)
     assert run_shell(hello, tmp_path).count(expected) == 2
+
+
+def test_the_readmes_first_screen_installs_runs_and_tests() -> None:
+    """``tests/ecosystem/test_transformers.py`` runs the example."""
+    install, example, test = code_blocks("\n".join(README.splitlines()[:45]), "bash")
+    assert "pip install" in install
+    assert all((ROOT / path).is_file() for path in example.split()[1:])
+    assert "make test" in test
 
 
 @pytest.mark.slow
@@ -178,7 +184,12 @@ def test_python_snippets_compile_and_their_imports_exist(page: Path) -> None:
     for code in code_blocks(page.read_text(), "python"):
         for node in ast.walk(ast.parse(code)):
             if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("frogzmq"):
-                module = importlib.import_module(node.module or "")
+                try:
+                    module = importlib.import_module(node.module or "")
+                except ModuleNotFoundError as error:
+                    if error.name is None:  # an integration reports that its framework is not installed
+                        continue
+                    raise
                 assert [alias.name for alias in node.names if not hasattr(module, alias.name)] == []
 
 
