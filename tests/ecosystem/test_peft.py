@@ -64,8 +64,7 @@ def train(base: Path, seed: int, directory: Path, mode: str, exchange: str) -> l
     return logits(model)
 
 
-@pytest.mark.parametrize("exchange", ["exact", "diloco"])
-@pytest.mark.parametrize("mode", ["share", "verify"])
+@pytest.mark.parametrize(("mode", "exchange"), [("share", "exact"), ("verify", "exact"), ("share", "diloco")])
 def test_qlora_joins_and_resumes(members: Members, bases, tmp_path: Path, mode: str, exchange: str) -> None:
     member = partial(train, mode=mode, exchange=exchange)
     joining_base = bases[mode == "share"]

@@ -228,7 +228,9 @@ def test_an_unrestorable_state_is_reported_before_the_first_step(mode: str, capl
         create(make_model(), counter=Counter("total"))
     with pytest.raises(ConfigError, match="frozen=True is not allowed"):
         create(make_model(), frozen=True)
-    assert create(make_model(), frozen=Counter())._state.read()["frozen"] == {"count": 1}
+    counter = Counter()
+    assert create(make_model(), frozen=counter)._state.read()["frozen"] == {"count": 1}
+    assert vars(counter) == {"key": "count"}  # the check leaves no trace
     assert not caplog.text
     model = make_model()
     model.register_state_dict_post_hook(lambda _, state, *__: state.__delitem__("3.bias"))

@@ -59,7 +59,7 @@ def _missing_from_pretrained(model: nn.Module) -> set[Tensor]:
     Copying a parameter drops its flag, so the flags are trusted only if most of the model has them.
     """
     modules = [module for module in model.modules() if vars(module).get(_LOADED_FLAG)]
-    parameters = {each for module in modules for each in module.parameters(recurse=False)}
+    parameters: set[Tensor] = {each for module in modules for each in module.parameters(recurse=False)}
     missing = {each for each in parameters if not (getattr(each, _LOADED_FLAG, False) or is_quantized(each))}
     unquantized = {each for each in parameters if not is_quantized(each)}
     return missing if 2 * _bytes(missing) < _bytes(unquantized) else set()
@@ -88,7 +88,7 @@ class FrozenBase:
         self._model = model
         self.verify = verify
         new = _added_by_peft(model) | _missing_from_pretrained(model)
-        names = {
+        names: dict[Tensor, str] = {
             each: plain_name(name)
             for name, each in model.named_parameters()
             if not each.requires_grad and each not in new
@@ -101,8 +101,10 @@ class FrozenBase:
                 self.keys.setdefault(names[value], []).extend(map(plain_name, [key, *scales.get(key, ())]))
         weights = set(map(plain_name, scales))
         self.quantized = {key for keys in self.keys.values() if keys[0] in weights for key in keys}
-        # bitsandbytes changes the layout of these and the dtype of their biases as it sees fit.
-        self._unwatched = self.quantized | {key.removesuffix("weight") + "bias" for key in weights}
+        # In its forward pass, bitsandbytes may convert the scales and the bias to another dtype.
+        self._unwatched = (self.quantized - weights) | {
+            key.removesuffix("weight") + "bias" for key in weights
+        }
         self._initial: dict[str, tuple[str, list[int]]] | None = None  # by key: the digest and the shape
         self._digests: dict[str, tuple[object, str]] = {}  # by key: the fingerprint, and the digest then
 
@@ -110,6 +112,7 @@ class FrozenBase:
         """Hash the base if this is the first call. Return the settings that members must agree on."""
         if self._initial is None:
             own = _by_plain_name(self._model.state_dict())
+            self.keys = {name: keys for name, keys in self.keys.items() if own.keys() >= set(keys)}
             keys = [key for keys in self.keys.values() for key in keys] if self.verify else []
             self._initial = {key: (self._digest(key, own[key]), list(own[key].shape)) for key in keys}
             self._log_advice(own)
@@ -144,10 +147,9 @@ class FrozenBase:
         In-place operations raise the tensor's version. Those on ``tensor.data`` do not, so a few values are
         watched as well.
         """
-        fingerprint: object = None
-        if key not in self._unwatched:
-            version = 0 if tensor.is_inference() else tensor._version
-            fingerprint = version, tensor_digest(sample_values(tensor, WATCHED_VALUES))
+        version = 0 if tensor.is_inference() else tensor._version
+        watched = "" if key in self._unwatched else tensor_digest(sample_values(tensor, WATCHED_VALUES))
+        fingerprint = version, watched
         known = self._digests.get(key)
         if known is None or known[0] != fingerprint:
             known = self._digests[key] = fingerprint, tensor_digest(tensor)
@@ -216,7 +218,7 @@ class FrozenBase:
         equal: set[str] = set()
         replaced = []
         for name, keys in self._frozen_keys().items():
-            if keys[0] not in theirs:
+            if keys[0] not in theirs or not ours.keys() >= set(keys):
                 continue
             if all(key in theirs and tensor_digest(theirs[key]) == tensor_digest(ours[key]) for key in keys):
                 equal.update(keys)

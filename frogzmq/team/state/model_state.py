@@ -17,8 +17,8 @@ from frogzmq.team.state.settings import plain_name
 def _without(state: Mapping[str, Any], names: Set[str]) -> Mapping[str, Any]:
     if not names:
         return state
-    rest: Any = OrderedDict((key, each) for key, each in state.items() if plain_name(key) not in names)
-    rest._metadata = getattr(state, "_metadata", None)
+    rest = OrderedDict((key, each) for key, each in state.items() if plain_name(key) not in names)
+    vars(rest)["_metadata"] = getattr(state, "_metadata", None)
     return rest
 
 

@@ -20,7 +20,7 @@ logger = logging.getLogger("frogzmq")
 def check_round_trip(name: str, part: Any, load: Callable[[Any], object] | None = None) -> None:
     """Load a part's own state dict in the form in which another member would get it. No tensor is copied.
 
-    ``load`` replaces ``part.load_state_dict``.
+    ``load`` replaces ``part.load_state_dict``. Attributes that loading assigns are restored afterward.
 
     Raises:
         ConfigError: If the state dict cannot be sent or loaded.
@@ -30,6 +30,10 @@ def check_round_trip(name: str, part: Any, load: Callable[[Any], object] | None 
     is_from_torch = getattr(part.load_state_dict, "__module__", "").startswith(("torch.optim.", "torch.amp."))
     if is_from_torch:  # it is known to work, and would replace parameter groups that the script may hold
         return
+    objects = part.modules() if isinstance(part, nn.Module) else [part]
+    attributes = [
+        (vars(each), dict(vars(each))) for each in objects if type(getattr(each, "__dict__", 0)) is dict
+    ]
     try:
         (load or part.load_state_dict)(decode(tree, tensors))
     except Exception as error:
@@ -38,6 +42,10 @@ def check_round_trip(name: str, part: Any, load: Callable[[Any], object] | None 
             f"be resumed. Make its load_state_dict() accept the result of its state_dict(). It raised "
             f"{type(error).__name__}: {error}"
         ) from error
+    finally:
+        for current, saved in attributes:
+            current.clear()
+            current.update(saved)
 
 
 def warn_about_unsaved_parameters(model: nn.Module) -> None:
