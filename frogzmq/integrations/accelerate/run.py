@@ -1,0 +1,234 @@
+"""Keeps the script's own epoch loop in line with the team's single iterator.
+
+The n-th loop over the training loader is the team's epoch n. An epoch that the team has already finished is
+*skipped*: it has one placeholder batch that is not trained on, so that variables such as ``loss`` exist
+afterward. The script's code for such an epoch sees a model from a later one. The member is then *outdated*:
+it writes nothing, and what the script changes in the shared state is undone.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Generator, Iterator
+from enum import Enum, auto
+from itertools import chain
+from typing import Any
+
+from frogzmq.errors import ConfigError
+from frogzmq.integrations.accelerate.parts import Parts
+from frogzmq.integrations.accelerate.steps import Batch, Steps
+from frogzmq.integrations.epochs import Epochs
+from frogzmq.team.team import Team
+
+logger = logging.getLogger("frogzmq")
+
+MAX_EPOCHS_AFTER_END = 100  # bounds a `while` loop whose own step counter will never reach its limit
+COUNTER_ADVICE = (
+    "Use accelerator.global_step instead of a counter, and keep other progress, such as the best metric so "
+    "far, in an object that is passed to register_for_checkpointing()."
+)
+
+
+class Phase(Enum):
+    """Where the script is. Only its main thread changes this."""
+
+    BETWEEN_EPOCHS = auto()  # to IN_EPOCH or ENDED
+    IN_EPOCH = auto()  # to BETWEEN_EPOCHS or ABANDONED
+    ABANDONED = auto()  # a `break` or an exception has left an epoch unfinished; to ENDED
+    ENDED = auto()
+
+
+class Run:
+    """One training run. ``batches`` is the result of ``team.batches()``, which has not started yet.
+
+    Attributes:
+        epoch: The script's current epoch, or its latest one between epochs.
+        is_skipping: Whether that epoch is skipped.
+        is_outdated: Whether the state is from a later epoch.
+        is_triggered: Whether this member has set the accelerator's trigger and seen it.
+    """
+
+    def __init__(
+        self,
+        team: Team,
+        parts: Parts,
+        steps: Steps,
+        epochs: Epochs,
+        placeholder: Callable[[], Any],
+    ) -> None:
+        self._team = team
+        self._parts = parts
+        self._epochs = epochs
+        self._placeholder = placeholder
+        self._unused: Iterator[Batch] | None = None  # an epoch of which the script only looked at a batch
+        self._restore: Callable[[], None] | None = None
+        self._epochs_after_end = 0
+        self.steps = steps
+        self.phase = Phase.BETWEEN_EPOCHS
+        self.epoch = -1
+        self.is_skipping = False
+        self.is_outdated = False
+        self.is_triggered = False
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the team has taken its last step."""
+        return self._epochs.is_finished
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this member prints, logs and saves."""
+        return self._team.is_leader and not self.is_outdated
+
+    # ------------------------------------------------------------------------------------------- epochs
+    def iterate(self) -> Generator[Batch, None, None]:
+        """Yield the batches of the script's next epoch."""
+        if self.phase == Phase.ABANDONED:
+            self._end_after_break()
+        batches, self._unused = self._unused or self._next_epoch(), None
+        trained = self.steps.own_batches
+        self.phase = Phase.IN_EPOCH
+        try:
+            for index, batch in enumerate(batches):
+                self.steps.batch = batch
+                try:
+                    yield batch
+                except GeneratorExit:
+                    if not index and trained == self.steps.own_batches:  # as in `next(iter(loader))`
+                        self._unused = chain([batch], batches)
+                    elif not (self.is_skipping or self._is_epoch_end):
+                        self.phase = Phase.ABANDONED
+                    raise
+        except (Exception, KeyboardInterrupt):
+            self.leave()
+            raise
+        finally:
+            self.steps.batch = None
+            if self.phase == Phase.IN_EPOCH:
+                self.phase = Phase.BETWEEN_EPOCHS
+
+    @property
+    def _is_epoch_end(self) -> bool:
+        return self.steps.has_result and not self.steps.uses_diloco and self._team.is_epoch_end
+
+    def _end_after_break(self) -> None:
+        if not self.is_triggered:
+            self.leave()
+            raise ConfigError(
+                f"TeamAccelerator: The script left epoch {self.epoch} early and then began another one, but "
+                "a team uses every sample of an epoch. To stop, break out of both loops. For shorter "
+                "epochs, give the loader a sampler such as RandomSampler(dataset, num_samples=N)."
+            )
+        self._finish()
+
+    def _next_epoch(self) -> Iterator[Batch]:
+        self.epoch += 1
+        self._set_outdated(False)
+        upcoming = self._upcoming()
+        if self.steps.uses_diloco and not self.epoch and self._team.step and upcoming == 0:
+            yield from self._placeholder_batch()  # shows which schedulers must catch up
+        self.is_skipping = upcoming is None or upcoming > self.epoch
+        if self.is_skipping:
+            yield from self._skip_epoch()
+            return
+        for step in self._epochs.batches(self.epoch):
+            self._parts.epoch_loss.was_loaded = False
+            yield from self.steps.batches(step)
+            if not self._is_epoch_end:
+                self._upcoming()
+        # A state from the next epoch already has the effects of the code that follows in the script.
+        if self._parts.epoch_loss.was_loaded:
+            self._set_outdated(self._team_is_ahead)
+
+    def _upcoming(self) -> int | None:
+        self.steps.leave_step()
+        upcoming = self._epochs.upcoming()
+        if self._team.is_paused:  # the rest of the script would treat the model as finished
+            self.phase = Phase.ENDED
+            raise SystemExit(0)
+        return upcoming
+
+    @property
+    def _team_is_ahead(self) -> bool:
+        if not self.is_over:
+            return self._team.epoch > self.epoch
+        last = self._team.epoch - 1 if self.steps.uses_diloco else self._parts.epoch_loss.epoch
+        return last > self.epoch
+
+    def _skip_epoch(self) -> Iterator[Batch]:
+        is_ahead = self._team_is_ahead
+        if is_ahead and not self.epoch:
+            logger.warning(
+                "The team has already taken %d steps, so this member skips the finished epochs. Variables in "
+                "the script do not reflect those steps. %s",
+                self._team.step,
+                COUNTER_ADVICE,
+            )
+        self._epochs_after_end += not is_ahead
+        if self._epochs_after_end > MAX_EPOCHS_AFTER_END:
+            raise ConfigError(
+                f"TeamAccelerator: The run ended at step {self._team.step}, but the script keeps starting "
+                f"epochs. {COUNTER_ADVICE}"
+            )
+        self._set_outdated(is_ahead)
+        yield from self._placeholder_batch()
+
+    def _placeholder_batch(self) -> Iterator[Batch]:
+        restore = self._parts.protect()
+        try:
+            yield Batch(self._placeholder(), is_placeholder=True)
+        finally:
+            restore()
+
+    def _set_outdated(self, is_outdated: bool) -> None:
+        self.is_outdated = is_outdated
+        if self._restore is not None:
+            self._restore()
+            self._restore = None
+        if is_outdated and not self.steps.uses_diloco:  # with DiLoCo, these objects are not shared
+            self._restore = self._parts.protect()
+            self._parts.reset_registered()
+
+    # ------------------------------------------------------------------------------------------- ending
+    def finish_after_break(self) -> None:
+        """End the run if the script has left an epoch early, which means that it trains no more."""
+        if self.phase == Phase.ABANDONED:
+            self._finish()
+
+    def end(self) -> None:
+        """End the run on all members, because the script has left its epoch loop."""
+        if self.is_outdated and not self.is_over:
+            epoch = self._team.epoch
+            self.leave()
+            raise ConfigError(
+                f"TeamAccelerator: The script stopped training after epoch {self.epoch}, but the team is "
+                f"already in epoch {epoch}, so this member left it. Use the same number of epochs on all "
+                f"members. {COUNTER_ADVICE}"
+            )
+        if self.phase != Phase.ENDED:
+            self._finish()
+        self.phase = Phase.ENDED
+
+    def end_at_exit(self, has_failed: bool) -> None:
+        """Within an epoch, a `break` cannot be told from `sys.exit(1)`, which must not stop the others."""
+        is_between_epochs = self.phase == Phase.BETWEEN_EPOCHS and self._unused is None
+        if (is_between_epochs or self.is_triggered) and not has_failed:
+            self.end()
+        else:
+            self.leave()
+
+    def _finish(self) -> None:
+        self._unused = None
+        self._set_outdated(False)
+        self.steps.leave_step()
+        if self.epoch >= 0:
+            self._team.stop()
+            self._epochs.finish()
+        self.phase = Phase.BETWEEN_EPOCHS
+
+    def leave(self) -> None:
+        """Let the other members continue without this one."""
+        self.phase = Phase.ENDED
+        self._unused = None
+        self._set_outdated(False)
+        self._team.leave()

@@ -1,0 +1,153 @@
+"""Follows the script through the batches of each step: ``accumulate``, ``backward`` and the optimizer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor
+
+from frogzmq.errors import ConfigError
+from frogzmq.integrations.accelerate.batches import TokenCounter
+from frogzmq.integrations.accelerate.parts import Parts
+from frogzmq.integrations.schedules import advance_scheduler
+from frogzmq.team.team import Team
+
+ACCUMULATION_ADVICE = (
+    "Members get different numbers of batches in a step. To accumulate gradients, pass "
+    "gradient_accumulation_steps to TeamAccelerator, and train under `with accelerator.accumulate(model):`."
+)
+
+
+@dataclass
+class Batch:
+    """One iteration of the script's loop.
+
+    Attributes:
+        ends_step: Whether this is the last micro-batch of a step.
+        is_placeholder: Whether this batch only stands in for an epoch that is not trained.
+    """
+
+    data: Any
+    ends_step: bool = False
+    is_placeholder: bool = False
+    had_accumulate: bool = False
+    had_backward: bool = False
+    had_optimizer_step: bool = False
+
+
+class Steps:
+    """Turns the team's steps into batches, and runs their backward passes.
+
+    Attributes:
+        batch: The batch that the script is working on, or None outside the loop over the training loader.
+        loss: The global loss of the latest step that this member took part in.
+        own_steps: How many steps the script has seen.
+        own_batches: How many batches it has trained on, including placeholders.
+        followers: With DiLoCo, the schedulers that are stepped in the loop, and so follow the team's step.
+    """
+
+    def __init__(self, team: Team, parts: Parts, accumulation_steps: int, uses_diloco: bool) -> None:
+        self._team = team
+        self._parts = parts
+        self.uses_diloco = uses_diloco
+        self._tokens = TokenCounter(parts.model)
+        self._has_result = False  # the step that `team.step` counts next has had its backward pass
+        self._step = 0
+        self.accumulation_steps = accumulation_steps
+        self.batch: Batch | None = None
+        self.loss: float | None = None
+        self.own_steps = 0
+        self.own_batches = 0
+        self.followers: set[Any] = set()
+        parts.optimizer.register_step_pre_hook(self._before_optimizer_step)
+
+    @property
+    def completed(self) -> int:
+        """The number of steps that the team has completed. A step counts from its last backward pass."""
+        return self._step + 1 if self._has_result else self._team.step
+
+    @property
+    def has_result(self) -> bool:
+        return self._has_result
+
+    def leave_step(self) -> None:
+        """Call before the team moves on."""
+        self._has_result = False
+
+    def advance_followers(self) -> None:
+        for scheduler in self.followers:
+            advance_scheduler(scheduler, self.completed)
+
+    def batches(self, micro_batches: Any) -> Iterator[Batch]:
+        """Yield the batches of one step.
+
+        The team's iterator is not exhausted. If the script skips the last batch, it does not run the
+        optimizer either, so this member must skip the whole step.
+        """
+        self.leave_step()
+        self.advance_followers()
+        count = len(micro_batches)
+        iterator = iter(micro_batches)
+        batches = []
+        for index in range(count):
+            batches.append(Batch(next(iterator), ends_step=index == count - 1))
+            yield batches[-1]
+            batches[-1].data = None
+        self._check_step(batches)
+
+    def _check_step(self, batches: list[Batch]) -> None:
+        model = self._parts.model
+        if not model.training and not any(batch.had_backward for batch in batches):
+            raise ConfigError(
+                "TeamAccelerator: The script iterated over the training loader in evaluation mode, without "
+                "calling backward(). The first loader that is prepared is the training loader. To evaluate "
+                "on it, put the whole loop under `with torch.no_grad():`."
+            )
+        kept_gradients = self._has_result and not batches[-1].had_optimizer_step
+        gradients = (each.grad for each in model.parameters() if each.grad is not None)
+        if kept_gradients and any(each.any() for each in gradients):
+            raise ConfigError(
+                "TeamAccelerator: The script called neither optimizer.step() nor optimizer.zero_grad() after "
+                f"the last batch of step {self._step}. {ACCUMULATION_ADVICE}"
+            )
+
+    def backward(self, loss: Tensor, scaled: Tensor, weight: float | Tensor | None) -> None:
+        """Run the backward pass. If it ends the step, overwrite the value of ``loss`` with the global one."""
+        batch = self.batch
+        if batch is None or batch.had_backward:
+            raise ConfigError(
+                "TeamAccelerator: Call backward() once for each batch, inside the loop over the training "
+                "loader, which is the first loader that was prepared. Add up several losses, and do not "
+                "fetch batches in advance."
+            )
+        if self.accumulation_steps > 1 and not batch.had_accumulate:
+            raise ConfigError(
+                f"TeamAccelerator: backward() was called outside accumulate(). {ACCUMULATION_ADVICE}"
+            )
+        batch.had_backward = True
+        self.own_batches += 1
+        if batch.is_placeholder:
+            return
+        self._step = self._team.step
+        self._team.backward(scaled, self._tokens.count(batch.data) if weight is None else weight)
+        if batch.ends_step:
+            self._has_result = True
+            self.own_steps += 1
+            self.loss = (
+                self._team.metrics.get("loss", self._team.loss) if self.uses_diloco else self._team.loss
+            )
+            self._parts.epoch_loss.add(self._team.epoch, self.loss)
+            loss.detach().fill_(self.loss)
+
+    def _before_optimizer_step(self, *_: object) -> None:
+        batch = self.batch
+        if batch is None:
+            return
+        if not (batch.had_backward and batch.ends_step):
+            raise ConfigError(
+                "TeamAccelerator: optimizer.step() ran without the team's gradients. Use the optimizer that "
+                "prepare() returned, and call accelerator.backward(loss) instead of loss.backward()."
+            )
+        batch.had_optimizer_step = True
