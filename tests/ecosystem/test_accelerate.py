@@ -10,7 +10,6 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
 from functools import partial
 from types import SimpleNamespace
 
@@ -116,8 +115,8 @@ def single_process(epochs, adam=False, **options):
     script = prepare(accelerator, create_model(), None, adam)
     losses, eval_losses = [], []
     for batches in epochs:
-        for indices in batches:
-            losses.append(train_on(accelerator, script, collate([ROWS[each] for each in indices])).item())
+        collated = (collate([ROWS[each] for each in indices]) for indices in batches)
+        losses += [train_on(accelerator, script, batch).item() for batch in collated]
         script.per_epoch.step()
         eval_losses.append(evaluate(accelerator, script))
     return summarize(accelerator, script) | {"losses": losses, "eval_losses": eval_losses}
@@ -140,7 +139,8 @@ class EarlyStopping:
 
     def load_state_dict(self, state):
         self.history = list(state["history"])
-        self.flags.set("loaded")
+        if self.history:
+            self.flags.set("loaded")
 
 
 def lose_leader_once(accelerator, flags):
@@ -375,7 +375,7 @@ def fit(accelerator, model, optimizer, x):
 
 
 def train_until_trigger(directory, role):
-    """Leaves at step 2 as "crash". Sets the trigger at step 6 as "trigger", and breaks only the inner loop."""
+    """Like Accelerate's early stopping example, this breaks only the inner loop."""
     accelerator, model, optimizer, loader = create_regression(
         project_dir=directory, checkpoint=directory / role
     )
@@ -384,7 +384,8 @@ def train_until_trigger(directory, role):
         for epoch in range(5):
             for (x,) in loader:
                 fit(accelerator, model, optimizer, x)
-                note((accelerator.global_step, epoch))
+                if accelerator.sync_gradients:
+                    note((accelerator.global_step, epoch))
                 if (role, accelerator.global_step) == ("crash", 2):
                     raise ValueError("a bug")
                 if (role, accelerator.global_step) == ("trigger", 6):
@@ -419,13 +420,23 @@ def skips_batches(directory):
     used = 0
     for _ in range(2):
         for index, (x,) in enumerate(loader):
-            if index % 2:
+            if index in (0, 2):
                 continue
             used += len(x)
             fit(accelerator, model, optimizer, x)
         with torch.no_grad():
             assert sum(len(x) for (x,) in loader) == 32
     return used, accelerator.global_step
+
+
+def pauses(directory):
+    accelerator, model, optimizer, loader = create_regression(checkpoint=directory)
+    for _ in itertools.count():
+        for (x,) in loader:
+            fit(accelerator, model, optimizer, x)
+            if accelerator.global_step == 9:
+                note("in epoch 2")
+            time.sleep(0.3 * (accelerator.global_step >= 9))
 
 
 def continues(directory, loop_epochs, **options):
@@ -445,6 +456,22 @@ def test_a_run_that_ends_at_exit_stays_finished_until_epochs_is_passed(members, 
     assert not members.all[-1].notes
     run_alone(members, partial(continues, directory, 3, epochs=3))
     assert members.all[-1].notes == [(step, 2) for step in range(9, 13)]
+
+
+def test_a_script_that_stops_in_a_skipped_epoch_does_not_end_the_run(members, tmp_path):
+    directory = tmp_path / "checkpoint"
+    (paused,) = members.start(partial(pauses, directory))
+    members.wait_until(lambda: paused.notes)
+    command = [sys.executable, "-m", "frogzmq", "stop", "team train.py"]
+    subprocess.run(command, env=os.environ | {"FROGZMQ_RUNTIME_DIR": str(members.runtime)}, check=True)
+    members.finish()
+    assert paused.process.returncode == 0
+    assert paused.notes == ["in epoch 2"]
+    (short,) = members.start(partial(continues, directory, 1))
+    members.finish()
+    assert "stopped training after epoch 0, but the team is already in epoch" in short.error
+    run_alone(members, partial(continues, directory, 80))
+    assert members.all[-1].notes[0][1] >= 2
 
 
 def plain_backward(accelerator, model, optimizer, loader):
@@ -512,14 +539,20 @@ MISTAKES = [
 ]
 
 
+def run_loop(loop, **options):
+    accelerator, *prepared = create_regression(**options)
+    try:
+        loop(accelerator, *prepared)
+    finally:
+        accelerator.end_training()
+
+
 def make_mistakes():
     for index, (loop, options, message) in enumerate(MISTAKES):
         if "exchange" in options:
             options["exchange"] = DiLoCo(nn.Linear(1, 1), every=1)
-        with pytest.raises(ConfigError, match=message), ExitStack() as cleanup:
-            accelerator, *prepared = create_regression(job=f"mistake{index}", **options)
-            cleanup.callback(accelerator.end_training)
-            loop(accelerator, *prepared)
+        with pytest.raises(ConfigError, match=message):
+            run_loop(loop, job=f"mistake{index}", **options)
 
 
 def test_loops_that_cannot_be_right_are_refused(members):

@@ -348,8 +348,8 @@ class TeamAccelerator(Accelerator):
     def get_tracker(self, name: str, unwrap: bool = False) -> Any:
         if self._tracker_arguments is not None and self._run is None and self.log_with:
             raise ConfigError(
-                "TeamAccelerator: get_tracker() was called before training, but only the leader has trackers, "
-                "and the leader can change. Call it in the loop, under `if accelerator.is_main_process:`."
+                "TeamAccelerator: get_tracker() was called before training, but only the leader has "
+                "trackers. Call it in the loop, under `if accelerator.is_main_process:`."
             )
         self._start_trackers()
         return super().get_tracker(name, unwrap)
