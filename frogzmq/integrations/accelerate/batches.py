@@ -3,56 +3,43 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from copy import copy
 from typing import Any
 
 from torch import Tensor, nn
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler, SequentialSampler
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
-from frogzmq.errors import ConfigError
+from frogzmq.integrations.loaders import take_apart
 
 IGNORED_LABEL = -100
 _CAUSAL_SUFFIXES = ("ForCausalLM", "LMHeadModel", "ForConditionalGeneration")
-_LOADER_OPTIONS = (
-    "collate_fn",
-    "num_workers",
-    "pin_memory",
-    "timeout",
-    "worker_init_fn",
-    "multiprocessing_context",
-    "prefetch_factor",
-)
 
 
 def batches_arguments(loader: DataLoader[Any], accumulation_steps: int) -> dict[str, Any]:
     """Return the arguments of ``Team.batches()`` that draw the same kind of batches as ``loader``."""
-    sampler: Any = loader.batch_sampler
-    if type(sampler) is not BatchSampler:
-        raise ConfigError(
-            "TeamAccelerator: The training DataLoader has a custom batch_sampler or no batch_size, but the "
-            "team divides each batch among its members. Pass batch_size, and a sampler of single indices."
-        )
-    arguments = {
-        "dataset": loader.dataset,
-        "global_batch_size": sampler.batch_size * accumulation_steps,
-        "micro_batch_size": sampler.batch_size,
+    parts = take_apart(_without_drop_last(loader), "TeamAccelerator")
+    return parts.options | {
+        "dataset": parts.dataset,
+        "global_batch_size": parts.batch_size * accumulation_steps,
+        "micro_batch_size": parts.batch_size,
     }
-    if isinstance(loader.dataset, IterableDataset):
-        return arguments | {"collate_fn": loader.collate_fn}
-    return arguments | _order(sampler) | {name: getattr(loader, name) for name in _LOADER_OPTIONS}
 
 
-def _order(batch_sampler: BatchSampler) -> dict[str, Any]:
-    sampler: Any = batch_sampler.sampler
-    is_sequential = type(sampler) is SequentialSampler
-    is_shuffled = type(sampler) is RandomSampler and not sampler.replacement
-    if not (is_sequential or is_shuffled) or len(sampler) != len(sampler.data_source):
-        return {"sampler": sampler}
-    length = len(batch_sampler) * batch_sampler.batch_size
-    if length >= len(sampler):  # drop_last drops nothing
-        return {"shuffle": is_shuffled}
-    if is_shuffled:
-        return {"sampler": RandomSampler(sampler.data_source, num_samples=length)}
-    return {"sampler": range(length)}
+def _without_drop_last(loader: DataLoader[Any]) -> DataLoader[Any]:
+    """Replace ``drop_last``, which Accelerate's examples use, with a standard sampler of fewer samples."""
+    batches: Any = loader.batch_sampler
+    if type(batches) is not BatchSampler or not batches.drop_last:
+        return loader
+    sampler: Any = batches.sampler
+    if type(sampler) is SequentialSampler:
+        sampler = range(len(batches) * batches.batch_size)
+    elif type(sampler) is RandomSampler:
+        sampler = RandomSampler(sampler.data_source, sampler.replacement, len(batches) * batches.batch_size)
+    else:
+        return loader
+    shortened = copy(loader)
+    vars(shortened)["batch_sampler"] = BatchSampler(sampler, batches.batch_size, drop_last=False)
+    return shortened
 
 
 def first_batch(loader: DataLoader[Any]) -> Any:

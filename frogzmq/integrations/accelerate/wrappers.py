@@ -41,7 +41,7 @@ class TeamScheduler(AcceleratedScheduler):
 
     def step(self, *args: Any, **kwargs: Any) -> None:
         run = self._get_run()
-        batch = run and run.steps.batch
+        batch = run.steps.batch if run else None
         if run is None:
             super().step(*args, **kwargs)
         elif batch is None:
