@@ -11,7 +11,6 @@ import itertools
 import json
 import math
 import os
-import selectors
 import signal
 import socket
 import subprocess
@@ -23,9 +22,10 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
-from typing import IO, Any, BinaryIO, NamedTuple
+from typing import Any, NamedTuple
 
 from frogzmq.cli.query import PeerQuery
+from frogzmq.cli.rank_output import RankFiles, RankOutput, print_status
 from frogzmq.client.client import Client
 from frogzmq.client.jobs import validate_job_name
 from frogzmq.client.script import command_digest, describe_difference
@@ -104,10 +104,9 @@ def describe_stragglers(rows: Sequence[Straggler]) -> str:
 
 
 # ----------------------------------------------------------------------------------------------------
-# The local rank processes: starting them, prefixing their output, and stopping them.
+# The local rank processes: starting and stopping them.
 
 PR_SET_PDEATHSIG = 1  # the prctl(2) option that sets the signal to receive when the parent dies
-MAX_LINE_BYTES = 64 << 10  # bytes; longer output without a newline is split into several lines
 _libc = ctypes.CDLL(None)
 
 
@@ -119,14 +118,14 @@ def _die_with_launcher() -> None:
 class RankProcess:
     """A rank's process. It has its own Unix process group, so that signals also reach its children."""
 
-    def __init__(self, rank: int, command: Sequence[str], env: Mapping[str, str]) -> None:
+    def __init__(self, rank: int, command: Sequence[str], files: RankFiles) -> None:
         self.rank = rank
         self.process = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            env=dict(env),
+            stdout=files.stdout,
+            stderr=files.stderr,
+            env=files.env,
             process_group=0,
             preexec_fn=_die_with_launcher,  # noqa: PLW1509  # no threads are running yet
         )
@@ -161,51 +160,16 @@ class RankProcesses:
 
     def __init__(self, prefix_width: int) -> None:
         self.all: list[RankProcess] = []
-        self._selector = selectors.DefaultSelector()
-        self._partial_lines: dict[int, bytes] = {}  # output after the last newline, by file descriptor
+        self.output = RankOutput()
         self._prefix_width = prefix_width
 
     def start(self, rank: int, command: Sequence[str], env: Mapping[str, str]) -> None:
-        self.all.append(RankProcess(rank, command, env))
-        process = self.all[-1].process
-        for pipe, target in ((process.stdout, sys.stdout), (process.stderr, sys.stderr)):
-            assert pipe is not None
-            os.set_blocking(pipe.fileno(), False)
-            prefix = f"[{rank:>{self._prefix_width}}] ".encode()
-            self._selector.register(pipe, selectors.EVENT_READ, (prefix, target.buffer))
+        with self.output.connect(f"[{rank:>{self._prefix_width}}] ", env) as files:
+            self.all.append(RankProcess(rank, command, files))
 
     @property
     def running(self) -> list[RankProcess]:
         return [rank_process for rank_process in self.all if rank_process.exit_code() is None]
-
-    def forward_output(self, timeout_s: float) -> None:
-        """Wait up to ``timeout_s`` for output from any rank, and print it."""
-        if not self._selector.get_map():
-            time.sleep(timeout_s)
-            return
-        for key, _ in self._selector.select(timeout_s):
-            self._read(key.fileobj, *key.data)  # type: ignore[arg-type]  # a pipe
-        sys.stdout.flush()
-
-    def _read(self, pipe: IO[bytes], prefix: bytes, target: BinaryIO) -> None:
-        fd = pipe.fileno()
-        try:
-            data = os.read(fd, MAX_LINE_BYTES)
-        except BlockingIOError:
-            return
-        text = self._partial_lines.pop(fd, b"") + data
-        if not data:
-            self._selector.unregister(pipe)
-            pipe.close()
-            text += b"\n" if text else b""
-        *lines, partial_line = text.replace(b"\r\n", b"\n").replace(b"\r", b"\n").split(b"\n")
-        if len(partial_line) >= MAX_LINE_BYTES:
-            lines = [*lines, partial_line]
-            partial_line = b""
-        if partial_line:
-            self._partial_lines[fd] = partial_line
-        target.write(b"".join(prefix + line + b"\n" for line in lines))
-        target.flush()
 
     def drain(self, timeout_s: float) -> None:
         """Print the remaining output of the exited ranks.
@@ -213,8 +177,8 @@ class RankProcesses:
         The timeout is needed because a rank's child process may keep a pipe open.
         """
         deadline = time.monotonic() + timeout_s
-        while self._selector.get_map() and time.monotonic() < deadline:
-            self.forward_output(0.05)
+        while self.output.is_open and time.monotonic() < deadline:
+            self.output.forward(0.05)
 
     def signal(self, signum: int, *, by_launcher: bool = False) -> None:
         """Signal all running ranks.
@@ -229,7 +193,7 @@ class RankProcesses:
         self.signal(signal.SIGKILL, by_launcher=True)
         for rank_process in self.all:
             rank_process.process.wait()
-        self._selector.close()
+        self.output.close()
 
 
 # ----------------------------------------------------------------------------------------------------
@@ -277,10 +241,6 @@ class LaunchSpec:
     nproc: int
     node_rank: int
     timeout_s: float
-
-
-def print_status(text: str) -> None:
-    print(f"frogzmq run: {text}", file=sys.stderr, flush=True)
 
 
 def _rank_environment(spec: LaunchSpec, runtime: Path | None) -> dict[str, str]:
@@ -384,7 +344,7 @@ def run_members(spec: LaunchSpec, max_nodes: int, runtime: Path | None) -> int:
         for local_rank in range(spec.nproc):
             ranks.start(local_rank, spec.command, env | {"LOCAL_RANK": str(local_rank)})
         while ranks.running:
-            ranks.forward_output(POLL_INTERVAL_S)
+            ranks.output.forward(POLL_INTERVAL_S)
             if signals:
                 shutdown.forward(signals.popleft())
             shutdown.escalate()
@@ -546,7 +506,7 @@ class Launcher:
         wait = StoreCall(op=StoreOp.GET, key=FAILURE_KEY, wait_s=1e9)
         self._poll_failure = self.client.jobs.store_async(self._formed.round, wait)
         while ranks.running:
-            ranks.forward_output(POLL_INTERVAL_S)
+            ranks.output.forward(POLL_INTERVAL_S)
             self._forward_signals(shutdown)
             if not self._cause and (self._check_local_failure(ranks) or self._check_remote_failure()):
                 shutdown.begin()

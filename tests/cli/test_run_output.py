@@ -1,0 +1,259 @@
+"""How ``frogzmq run`` shows progress bars, on a terminal and in a log. The ranks do not import torch."""
+
+from __future__ import annotations
+
+import os
+import pty
+import re
+import select
+import signal
+import subprocess
+import sys
+import termios
+import time
+from contextlib import contextmanager, suppress
+
+import pyte
+import pytest
+from support.fleet import ROOT
+
+from frogzmq.cli import rank_output
+from frogzmq.cli.rank_screen import HOLD_S, MAX_ROW_CHARS, RankScreen
+
+# pause(NAME) returns when the test has created the file NAME.
+PRELUDE = """
+import os, signal, sys, time
+from tqdm import tqdm
+rank = int(os.environ["LOCAL_RANK"])
+def pause(name):
+    while not os.path.exists(name):
+        time.sleep(0.01)
+def bar(name, total, **options):
+    return tqdm(desc=name, total=total, mininterval=0, miniters=1, **options)
+"""
+# The bars of Hugging Face's Trainer.
+NESTED = """
+with bar("train", 200) as train:
+    for step in range(200):
+        train.update()
+        if step % 50 == 49:
+            with bar("eval", 40, leave=False) as evaluation:
+                for index in range(40):
+                    evaluation.update()
+                    if (step, index) == (99, 19):
+                        pause("go")
+            tqdm.write(f"loss at {step + 1}")
+print("end")
+"""
+RICH = """
+from rich.progress import Progress
+with Progress(auto_refresh=False, expand=True) as progress:
+    tasks = [progress.add_task(name, total=20) for name in ("first", "second", "third")]
+    for step in range(20):
+        for task in tasks:
+            progress.advance(task)
+        progress.refresh()
+        if step == 4:
+            print("note")
+        if step == 9:
+            pause("go")
+print("end")
+"""
+
+
+def command(directory, script, ranks):
+    (directory / "script.py").write_text(PRELUDE + script)
+    options = ["--nnodes", "1:8", "--nproc-per-node", str(ranks)]
+    return [sys.executable, "-m", "frogzmq", "run", *options, "script.py"]
+
+
+def environment(directory):
+    ignored = ("COLUMNS", "LINES", "NO_COLOR", "FORCE_COLOR", "TTY_COMPATIBLE")
+    return {name: value for name, value in os.environ.items() if name not in ignored} | {
+        "TERM": "xterm-256color",
+        "PYTHONUTF8": "1",
+        "PYTHONPATH": str(ROOT),
+        "FROGZMQ_RUNTIME_DIR": str(directory / "runtime"),
+    }
+
+
+class Window:
+    """A pseudo-terminal with an emulator that tracks its contents, including the lines that scrolled off."""
+
+    def __init__(self, lines, columns):
+        self.fd, self.child_fd = pty.openpty()
+        self.screen = pyte.HistoryScreen(columns, lines, history=1000)
+        self.stream = pyte.ByteStream(self.screen)
+        termios.tcsetwinsize(self.fd, (lines, columns))
+
+    def lines(self):
+        while select.select([self.fd], [], [], 0.05)[0]:
+            self.stream.feed(os.read(self.fd, 1 << 16))
+        columns = range(self.screen.columns)
+        history = ["".join(line[column].data for column in columns) for line in self.screen.history.top]
+        return "\n".join(line.rstrip() for line in [*history, *self.screen.display]).rstrip().split("\n")
+
+    def wait_for(self, *patterns, rank=None):
+        """Wait until each line (of ``rank``, if given) matches its pattern, and return the lines."""
+        deadline = time.monotonic() + 60
+        while True:
+            everything = self.lines()
+            lines = [line for line in everything if rank is None or line.startswith(f"[{rank}]")]
+            if len(lines) == len(patterns) and all(map(re.match, patterns, lines)):
+                return lines
+            assert time.monotonic() < deadline, "\n".join(everything)
+
+
+@contextmanager
+def launch(directory, script, ranks=1, lines=24, columns=100, **files):
+    window = Window(lines, columns)
+    files = {"stdout": window.child_fd, "stderr": window.child_fd} | files
+    launcher = subprocess.Popen(
+        command(directory, script, ranks), cwd=directory, env=environment(directory), **files
+    )
+    try:
+        yield window, launcher
+    finally:
+        launcher.kill()
+        launcher.wait()
+        for fd in (window.fd, window.child_fd):
+            with suppress(OSError):
+                os.close(fd)
+
+
+DONE = r"frogzmq run: Process \d+ .* done"
+
+
+def test_nested_tqdm_bars_are_redrawn_in_place_at_the_terminal_width(tmp_path):
+    with launch(tmp_path, NESTED) as (window, launcher):
+        lines = window.wait_for(r"\[0\] loss at 50$", r"\[0\] train: +50%.*100/200", r"\[0\] eval: .* 20/40")
+        assert [len(line) for line in lines[1:]] == [99, 99]  # tqdm leaves the last column empty
+        (tmp_path / "go").touch()
+        losses = [rf"\[0\] loss at {step}$" for step in (50, 100, 150, 200)]
+        window.wait_for(*losses, r"\[0\] train: 100%.*200/200", r"\[0\] end$", DONE)
+        assert launcher.wait(60) == 0
+
+
+def test_bars_of_several_ranks_stay_below_the_other_output(tmp_path):
+    with launch(tmp_path, NESTED, ranks=3, lines=10) as (window, _):
+        bars = [rf"\[{rank}\] {text}" for rank in range(3) for text in ("train.*100/200", "eval.* 20/40")]
+        window.wait_for(*[r"\[\d\] loss at 50$"] * 3, *bars)
+        (tmp_path / "go").touch()
+        window.wait_for(*[r"\[\d\] "] * 18, *[DONE] * 3)
+        for rank in range(3):
+            losses = [rf".* loss at {step}$" for step in (50, 100, 150, 200)]
+            window.wait_for(*losses, ".*train: 100%", ".* end$", rank=rank)
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_rich_bars_are_redrawn_in_place(tmp_path, ranks):
+    names = ("first", "second", "third")
+    with launch(tmp_path, RICH, ranks) as (window, _):
+        bars = [rf"\[{rank}\] {name} .* 50%" for rank in range(ranks) for name in names]
+        lines = window.wait_for(*[r"\[\d\] note$"] * ranks, *bars)
+        assert all(90 < len(line) <= 100 for line in lines[ranks:])
+        assert any(cell.fg != "default" for cell in window.screen.buffer[ranks].values())
+        (tmp_path / "go").touch()
+        window.wait_for(*[r"\[\d\] "] * 5 * ranks, *[DONE] * ranks)
+        for rank in range(ranks):
+            window.wait_for(".* note$", *[rf".* {name} .*100%" for name in names], ".* end$", rank=rank)
+        assert not window.screen.cursor.hidden
+
+
+def test_messages_and_resizing_do_not_garble_a_bar(tmp_path):
+    script = """
+signal.signal(signal.SIGINT, signal.SIG_IGN)
+train = bar("train", 2, dynamic_ncols=True)
+print("a member joined", file=sys.stderr)
+while os.get_terminal_size().columns != 156:
+    train.refresh()
+    time.sleep(0.05)
+train.update()
+pause("go")
+"""
+    with launch(tmp_path, script) as (window, launcher):
+        before = [r"\[0\] train: +0%", r"\[0\] a member joined$"]
+        window.wait_for(*before, r"\[0\] train: +0%")
+        window.screen.resize(24, 160)
+        termios.tcsetwinsize(window.fd, (24, 160))
+        assert len(window.wait_for(*before, r"\[0\] train: +50%")[-1]) == 159
+        launcher.send_signal(signal.SIGINT)
+        window.wait_for(*before, "frogzmq run: Waiting .* now.$", r"\[0\] train: +50%")
+
+
+def test_rank_can_finish_its_checkpoint_after_the_terminal_is_closed(tmp_path):
+    script = """
+signal.signal(signal.SIGHUP, lambda *_: open("hangup", "w").close())
+train = bar("train", 20)
+pause("hangup")
+for _ in range(20):
+    train.update()
+    time.sleep(0.02)
+open("saved", "w").close()
+"""
+    with launch(tmp_path, script) as (window, launcher):
+        window.wait_for(r"\[0\] train")
+        os.close(window.fd)
+        window.fd = -1
+        launcher.send_signal(signal.SIGHUP)
+        launcher.wait(60)
+    assert (tmp_path / "saved").exists()
+
+
+def test_redirected_stdout_gets_only_its_own_lines(tmp_path):
+    (tmp_path / "go").touch()
+    with open(tmp_path / "log", "wb") as log, launch(tmp_path, NESTED, stdout=log) as (window, _):
+        window.wait_for(r"\[0\] train: 100%", DONE)
+    losses = "".join(f"[0] loss at {step}\n" for step in (50, 100, 150, 200))
+    assert (tmp_path / "log").read_text() == losses + "[0] end\n"
+
+
+def test_log_is_not_flooded(tmp_path):
+    (tmp_path / "go").touch()
+    script = NESTED + r"sys.stdout.buffer.write(b'\xff\ttab\r\n\n\x1b[31mred\x1b[0m\nno newline')"
+    done = subprocess.run(
+        command(tmp_path, script, 1),
+        cwd=tmp_path,
+        env=environment(tmp_path),
+        capture_output=True,
+        timeout=60,
+        check=True,
+    )
+    assert done.stdout.endswith(b"[0] end\n[0] \xff\ttab\n[0] \n[0] \x1b[31mred\x1b[0m\n[0] no newline\n")
+    *bars, _ = done.stderr.decode().splitlines()
+    assert len(bars) < 10  # of 360 updates; a rank that is descheduled can add a line
+    assert "200/200" in bars[-1]
+    assert not re.search(rb"[\r\x1b]", done.stderr)
+
+
+def test_log_gets_a_running_bar_at_intervals(capfd, monkeypatch):
+    clock = [0.0]
+    monkeypatch.setattr(rank_output.time, "monotonic", lambda: clock[0])
+    log = rank_output.Log(sys.stdout)
+    screen = RankScreen("[0] ")
+    for second in range(100):
+        clock[0] = second
+        screen.feed(b"\rstep %d" % min(second, 45), second)
+        log.show(screen.live_rows)
+    assert capfd.readouterr().out == "[0] step 30\n[0] step 45\n"
+
+
+def texts(rows):
+    return [row.text for row in rows]
+
+
+def test_output_can_be_split_anywhere():
+    data = "\rä 1\n\rinner\x1b[A\r\x1b[32mä 2\x1b[0m\n\x1b[2K\x1b]0;title\x07spin |\b/\n".encode()
+    screen = RankScreen("")
+    rows = []
+    for byte in data:
+        screen.feed(bytes([byte]), 0.0)
+        rows += screen.take_finished(0.0)
+    assert rows == []
+    assert texts(screen.take_finished(HOLD_S)) == ["\x1b[32mä 2\x1b[0m", "spin /"]
+
+
+def test_endless_line_is_split():
+    screen = RankScreen("")
+    screen.feed(b"x" * MAX_ROW_CHARS, 0.0)
+    assert texts(screen.take_finished(0.0)) == ["x" * MAX_ROW_CHARS]
