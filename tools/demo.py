@@ -1,219 +1,334 @@
-"""``make demo``: train with frogzmq and with Gloo on two simulated machines, and compare the results.
+"""``make demo``: show a Team that survives a failure, and DDP over home connections beside Gloo.
 
-Two runtime directories give two peers, as on two machines, with two ranks each. The ranks run
-``examples/train_ddp.py`` on the UCI digits. Meanwhile, both peers are polled for the order in which the
-contributions to each operation arrived. The training is then repeated with Gloo.
+1. Three members of a Team train. One is killed, and a fourth joins. All must end with the same parameters.
+2. Four ranks run ``examples/train_ddp.py`` over the emulated links of the ``homes`` layout, with frogzmq and
+   with Gloo. Both must end with the same parameters and held-out loss. If links cannot be emulated, the ranks
+   use loopback, and their times are not compared.
 
-The exit code is 1 if the ranks end with different parameters or the held-out losses differ by more than 1e-4.
+Each machine has a temporary key and peer. The exit code is 1 if a result differs or a process fails. The
+speedup is reported but not checked, because it depends on the load on this computer.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import math
+import os
 import signal
+import subprocess
 import sys
 import tempfile
+import textwrap
 import time
-from collections import Counter
-from dataclasses import dataclass, field
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
-from rich.table import Table
+from demo_machines import NAMES, TIMEOUT_S, DemoError, Machines, die_with_parent
 
-from frogzmq.workbench.bench.launch import RankFailed, Ranks
-from frogzmq.workbench.bench.probes import PeerStatus
-from frogzmq.workbench.bench.spec import RankLayout
+from frogzmq.errors import FrogError
+from frogzmq.workbench.lab import sandbox
+from frogzmq.workbench.lab.lab import interrupt_on_signals
+from frogzmq.workbench.lab.layout import Layout, load_layout
 
-LAYOUT = RankLayout(ranks=4, peers=2)
-TOLERANCE = 1e-4
-DEADLINE_S = 300.0
-ORDERS_SHOWN = 3
-EXAMPLE = Path(__file__).resolve().parent.parent / "examples" / "train_ddp.py"
-
-
-@dataclass
-class ArrivalOrders:
-    """The order in which contributions arrived on each machine, for the operations that polling caught."""
-
-    ops: dict[tuple[int, str, int], tuple[tuple[int, ...], ...]] = field(default_factory=dict)
-    """(machine, group id, operation number) -> the ranks of each contribution, in order of arrival."""
-    mode: str = ""
-
-    def record(self, machine: int, snapshot: dict[str, Any]) -> None:
-        """Record the operations in one snapshot of a machine's peer."""
-        for group in snapshot.get("groups", []):
-            self.mode = f"{group.get('mode', '?')}, order {group.get('order', '?')}"
-            for op in [*group.get("recent", []), *group.get("ops", [])]:
-                ranks = tuple(tuple(row["ranks"]) for row in op.get("observed", []))
-                # Record only reductions, because every rank contributes to them.
-                if "reduce" in str(op.get("what", "")) and sum(map(len, ranks)) == LAYOUT.ranks:
-                    self.ops[machine, str(group.get("gid")), int(op["seq"])] = ranks
-
-    def orders(self, machine: int) -> list[tuple[str, int]]:
-        """Return each distinct arrival order on a machine with its count, the most frequent first."""
-        counted = Counter(
-            _order_text(order) for (source, _, _), order in self.ops.items() if source == machine
-        )
-        return counted.most_common()
+LAYOUT = str(Path(__file__).resolve().parents[1] / "peers" / "labs" / "homes.toml")
+KILLED, JOINING = 1, 3  # machine numbers
+EPOCH_TIMEOUT_S = 60.0
+CLEANUP_TIMEOUT_S = 20.0
+INTERRUPTED = 130  # exit code
+Record = dict[str, Any]
 
 
-def _order_text(order: tuple[tuple[int, ...], ...]) -> str:
-    return " > ".join("+".join(map(str, ranks)) for ranks in order)
+def say(text: str = "", indent: int = 0) -> None:
+    """Print a paragraph."""
+    margin = " " * indent
+    print(textwrap.fill(text, 100, initial_indent=margin, subsequent_indent=margin), flush=True)
 
 
-@dataclass
-class Run:
-    """The result of training with one backend."""
-
-    backend: str
-    mode: str
-    wall_s: float
-    outcomes: list[dict[str, Any]]
-    """The JSON result that each rank wrote, indexed by rank."""
-    observed: ArrivalOrders | None = None
-
-    @property
-    def hashes(self) -> list[str]:
-        """The hash of each rank's final parameters."""
-        return [str(outcome["parameter_hash"]) for outcome in self.outcomes]
-
-    @property
-    def losses(self) -> list[float]:
-        """The held-out loss that each rank computed."""
-        return [float(outcome["held_out_loss"]) for outcome in self.outcomes]
+def show_progress(text: str) -> None:
+    """Replace the current line with ``text``, if the output is a terminal."""
+    if sys.stdout.isatty() and os.environ.get("TERM") != "dumb":
+        with suppress(OSError):  # the terminal was closed
+            os.write(sys.stdout.fileno(), f"\r{text}\x1b[K".encode())
 
 
-def train(console: Console, backend: str, epochs: int, directory: Path) -> Run:
-    """Run the example with ``backend`` on all ranks. Raises ``RankFailed`` if a rank fails."""
-    out = directory / f"{backend}-{{rank}}.json"
-    command = [
-        sys.executable,
-        str(EXAMPLE),
-        "--backend",
-        backend,
-        "--epochs",
-        str(epochs),
-        "--json",
-        str(out),
-    ]
-    observed = ArrivalOrders() if backend == "frogzmq" else None
-    started_at = time.monotonic()
-    status = console.status(f"{backend}: starting {LAYOUT.describe()}")
-
-    def on_line(rank: int, line: str) -> None:
-        if line.startswith("epoch "):
-            status.update(f"{backend}: {line}")
-            if not console.is_terminal or line.split()[1].startswith(("1/", f"{epochs}/")):
-                console.print(f"  {backend:8} {line}", highlight=False, markup=False)
-        elif rank != 0 or "arn" in line:
-            console.print(f"  {backend:8} rank {rank}: {line}", style="dim", highlight=False, markup=False)
-
-    with status, Ranks(LAYOUT, command, on_line=on_line) as ranks:
-
-        def poll_peers() -> None:
-            views: list[tuple[int, PeerStatus]] = ranks.peers()
-            for machine, view in views:
-                if observed is not None:
-                    observed.record(machine, view.snapshot)
-
-        ranks.wait(DEADLINE_S, poll=poll_peers if observed is not None else None, poll_interval_s=0.05)
-    wall_s = time.monotonic() - started_at
-    files = [Path(str(out).replace("{rank}", str(rank))) for rank in range(LAYOUT.ranks)]
-    mode = observed.mode if observed is not None else "ring"
-    return Run(backend, mode, wall_s, [json.loads(path.read_text()) for path in files], observed)
-
-
-def comparison_table(runs: list[Run]) -> Table:
-    """Build a table that compares the runs side by side."""
-    table = Table(title="UCI digits, 4 ranks on 2 machines", title_justify="left", show_lines=False)
-    table.add_column("", style="bold")
-    for run in runs:
-        table.add_column(run.backend)
-    table.add_row("mode", *(run.mode for run in runs))
-    table.add_row(
-        "training time", *(f"{max(outcome['elapsed_s'] for outcome in run.outcomes):.2f} s" for run in runs)
-    )
-    table.add_row("including startup", *(f"{run.wall_s:.1f} s" for run in runs))
-    table.add_row("held-out loss", *(f"{run.losses[0]:.8f}" for run in runs))
-    table.add_row("accuracy", *(f"{run.outcomes[0]['accuracy']:.4f}" for run in runs), end_section=True)
-    for rank in range(LAYOUT.ranks):
-        table.add_row(f"parameter hash, rank {rank}", *(run.hashes[rank][:16] for run in runs))
-    table.rows[-1].end_section = True
-    for machine in range(LAYOUT.peers):
-        ranks = "+".join(map(str, LAYOUT.ranks_of(machine)))
-        label = f"machine {machine} (ranks {ranks})\norder of arrival"
-        table.add_row(label, *(_orders_text(run, machine) for run in runs))
-    return table
-
-
-def _orders_text(run: Run, machine: int) -> str:
-    if run.observed is None:
-        return "fixed by the ring"
-    orders = run.observed.orders(machine)
-    total = sum(count for _, count in orders)
-    lines = [f"{text:14} {count} of {total} ops" for text, count in orders[:ORDERS_SHOWN]]
-    if len(orders) > ORDERS_SHOWN:
-        rest = sum(count for _, count in orders[ORDERS_SHOWN:])
-        lines.append(f"{'other orders':14} {rest} of {total} ops")
-    return "\n".join(lines) or "no operation was sampled"
-
-
-def find_mismatches(runs: list[Run]) -> list[str]:
-    """Return a message for each mismatch between ranks or backends. The list is empty if all agree."""
-    problems: list[str] = []
-    for run in runs:
-        if len(set(run.hashes)) != 1:
-            details = ", ".join(f"rank {rank} {digest[:16]}" for rank, digest in enumerate(run.hashes))
-            problems.append(f"{run.backend}: ranks ended with different parameters: {details}")
-        if len(set(run.losses)) != 1:
-            problems.append(f"{run.backend}: ranks got different held-out losses: {run.losses}")
-    losses = {run.backend: run.losses[0] for run in runs}
-    spread = max(losses.values()) - min(losses.values())
-    if not spread <= TOLERANCE:  # also true for NaN
-        details = ", ".join(f"{name} {loss:.8f}" for name, loss in losses.items())
-        problems.append(
-            f"held-out losses differ by {spread:.2e}, more than the allowed {TOLERANCE:g}: {details}"
-        )
+def find_mismatches(results: dict[str, Record]) -> list[str]:
+    """Return a message for each way in which the named results are not identical, or not finite."""
+    problems = []
+    if len({result["parameter_hash"] for result in results.values()}) != 1:
+        details = ", ".join(f"{name} {result['parameter_hash'][:16]}" for name, result in results.items())
+        problems.append(f"The parameters differ: {details}.")
+    losses = [result["held_out_loss"] for result in results.values()]
+    if len(set(losses)) != 1 or not math.isfinite(losses[0]):
+        details = ", ".join(f"{name} {result['held_out_loss']!r}" for name, result in results.items())
+        problems.append(f"The held-out losses differ or are not finite: {details}.")
     return problems
 
 
-def main() -> int:
-    """Train with each backend, print the comparison, and return the exit code."""
+def conclude(problems: list[str], success: str) -> bool:
+    """Print the problems, or ``success`` if there are none. Return whether there are none."""
+    for text in [f"FAILED: {problem}" for problem in problems] or [f"OK: {success}"]:
+        say(text, 3)
+    say()
+    return not problems
+
+
+def describe_result(result: Record) -> str:
+    return f"parameters {result['parameter_hash'][:16]}   held-out loss {result['held_out_loss']:.8f}"
+
+
+# ------------------------------------------------------------------------------------------ part 1: Team
+class TeamRun:
+    """Starts the members of a Team, and follows their steps through the files that they write."""
+
+    def __init__(self, machines: Machines) -> None:
+        self.machines = machines
+        self.stop_file = machines.directory / "stop"
+
+    def start(self, host: int) -> None:
+        from demo_training import team_member
+
+        self._path(host).touch()
+        self.machines.start(host, partial(team_member, self._path(host), self.stop_file))
+
+    def _path(self, host: int) -> Path:
+        return self.machines.directory / f"{NAMES[host]}.jsonl"
+
+    def records(self, host: int) -> list[Record]:
+        return [json.loads(line) for line in self._path(host).read_text().split("\n")[:-1]]
+
+    def wait_for_step(self, host: int, members: int, step: int = 0) -> Record:
+        """Return the first record on ``host`` of ``step`` or a later one that has this many members."""
+
+        def matches() -> list[Record]:
+            return [row for row in self.records(host) if row["members"] == members and row["step"] >= step]
+
+        self.machines.wait_until(f"a step with {members} members on {NAMES[host]}", matches)
+        return matches()[0]
+
+
+def narrate(record: Record, text: str) -> None:
+    print(f"   step {record['step']:3}   loss {record['loss']:.3f}   {text}", flush=True)
+
+
+def show_team(directory: Path, steps: int) -> bool:
+    """Train a Team through a failure and a join, ``steps`` steps apart. Return whether it passed."""
+    say("1. A Team keeps training while machines fail and join")
+    with Machines(directory) as machines:
+        team = TeamRun(machines)
+        for host in range(JOINING):
+            team.start(host)
+        formed = team.wait_for_step(0, members=3)
+        narrate(formed, f"{NAMES[0]}, {NAMES[1]} and {NAMES[2]} are training together.")
+
+        last = team.wait_for_step(0, members=3, step=formed["step"] + steps)
+        killed_at = time.monotonic()
+        machines.kill(KILLED)
+        narrate(last, f"Killing {NAMES[KILLED]} with SIGKILL.")
+        resumed = team.wait_for_step(0, members=2, step=last["step"] + 1)
+        narrate(resumed, f"The other two continue, {resumed['at'] - killed_at:.1f} s after the kill.")
+
+        last = team.wait_for_step(0, members=2, step=resumed["step"] + steps)
+        started_at = time.monotonic()
+        team.start(JOINING)
+        narrate(last, f"Starting {NAMES[JOINING]} with an untrained model.")
+        joined = team.wait_for_step(JOINING, members=3)
+        narrate(joined, f"It has fetched the state and is training, {joined['at'] - started_at:.1f} s later.")
+
+        narrate(team.wait_for_step(JOINING, members=3, step=joined["step"] + steps), "Stopping.")
+        team.stop_file.touch()
+        machines.wait_until("the members to finish", machines.are_done)
+        results = {NAMES[host]: team.records(host)[-1] for host in machines.workers}
+    say()
+    for name, result in results.items():
+        print(f"   {name:8} {describe_result(result)}")
+    return conclude(find_mismatches(results), "All three members have the same parameters.")
+
+
+# ------------------------------------------------------------------------------------------- part 2: DDP
+@dataclass
+class Run:
+    """The result of DDP training with one backend."""
+
+    backend: str
+    outcomes: list[Record]
+    """The result that each rank wrote."""
+    is_emulated: bool
+    """Whether the ranks used emulated links instead of loopback."""
+
+    @property
+    def seconds(self) -> float:
+        return max(outcome["elapsed_s"] for outcome in self.outcomes)
+
+    def describe(self) -> str:
+        text = f"{self.backend:8} {describe_result(self.outcomes[0])}"
+        if not self.is_emulated:
+            return text
+        return f"{text}   {self.outcomes[0]['steps']} steps in {self.seconds:.1f} s"
+
+
+def train_ddp(machines: Machines, backend: str, epochs: int) -> Run:
+    """Run the example script with one rank on each machine."""
+    from demo_training import ddp_rank
+
+    directory = Path(tempfile.mkdtemp(dir=machines.directory))
+    ranks = range(len(NAMES))
+    earlier_lines = len(machines.output(0))
+    for rank in ranks:
+        machines.start(rank, partial(ddp_rank, rank, len(ranks), backend, epochs, directory))
+
+    def is_done() -> bool:
+        finished = sum(line.startswith("epoch ") for line in machines.output(0)[earlier_lines:])
+        show_progress(f"   {backend:8} {finished} of {epochs} epochs")
+        return machines.are_done()
+
+    try:
+        machines.wait_until(f"DDP over {backend}", is_done, TIMEOUT_S + epochs * EPOCH_TIMEOUT_S)
+    finally:
+        show_progress("")
+    outcomes = [json.loads((directory / f"{rank}.json").read_text()) for rank in ranks]
+    return Run(backend, outcomes, machines.lab is not None)
+
+
+def describe_speed(runs: list[Run]) -> str:
+    """Compare the times of frogzmq and Gloo, or return "" unless both trained over emulated links."""
+    seconds = {run.backend: run.seconds for run in runs if run.is_emulated and run.outcomes[0]["steps"]}
+    if not {"frogzmq", "gloo"} <= seconds.keys():
+        return ""
+    speedup = seconds["gloo"] / seconds["frogzmq"]
+    if speedup > 1:
+        return f"frogzmq was {speedup:.2f} times as fast as Gloo."
+    return f"frogzmq was not faster than Gloo (speedup {speedup:.2f}). Other programs may be using the CPU."
+
+
+def compare(runs: list[Run]) -> bool:
+    """Print the verdict, and return whether all ranks of all runs ended with the same result."""
+    results = {
+        f"{run.backend} rank {rank} (run {number})": outcome
+        for number, run in enumerate(runs, 1)
+        for rank, outcome in enumerate(run.outcomes)
+    }
+    success = f"All ranks have the same parameters and held-out loss. {describe_speed(runs)}"
+    return conclude(find_mismatches(results), success)
+
+
+def describe_links(layout: Layout) -> str:
+    uplinks = [host.up / 1e6 for host in layout.hosts]
+    return (
+        f"Four homes with emulated uplinks of {min(uplinks):g} to {max(uplinks):g} Mbit/s, "
+        f"and a round-trip time of {2e3 * layout.path(0, 1).delay:g} ms."
+    )
+
+
+def show_ddp(directory: Path, args: argparse.Namespace, emulation_problem: str) -> bool:
+    """Train with each backend, and return whether the results agree."""
+    say("2. DistributedDataParallel: the same script with each backend")
+    layout = load_layout(LAYOUT)
+    if emulation_problem:
+        say(f"Home links cannot be emulated here: {emulation_problem}.", 3)
+        say("The ranks use loopback instead, so only the results are compared, not the speed.", 3)
+        if os.geteuid() != 0:
+            say("To compare the speed too, try `sudo make demo`.", 3)
+    else:
+        say(describe_links(layout), 3)
+    say("With FROGZMQ_ORDER=gloo, frogzmq adds gradients in Gloo's order, so every bit must match.", 3)
+    say()
+    runs = []
+    with (
+        nullcontext() if emulation_problem else sandbox.sandbox_lab(layout) as lab,
+        Machines(directory, lab) as machines,
+    ):
+        for backend in args.backends.split(","):
+            runs.append(train_ddp(machines, backend, args.epochs))
+            print(f"   {runs[-1].describe()}", flush=True)
+    return compare(runs)
+
+
+# -------------------------------------------------------------------------------------------------- main
+def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
-    parser.add_argument("--epochs", type=int, default=15, help="Number of epochs per run (default: 15).")
+    parser.add_argument("--epochs", type=int, default=15, help="Epochs per DDP run (default: 15).")
     parser.add_argument(
         "--backends",
         default="frogzmq,gloo",
-        help="Comma-separated backends to run, in order (default: frogzmq,gloo).",
+        help="Comma-separated backends to run DDP with, in order (default: frogzmq,gloo).",
     )
+    parser.add_argument(
+        "--team-steps", type=int, default=40, help="Steps between the Team's events (default: 40)."
+    )
+    parser.add_argument("--in-sandbox", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
-    # even if the parent process started us with SIGINT ignored
-    for signum in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(signum, signal.default_int_handler)
-    console = Console(soft_wrap=False)
-    runs: list[Run] = []
+    if args.epochs < 0 or args.team_steps < 1:
+        parser.error("--epochs must be at least 0, and --team-steps at least 1.")
+    if not set(args.backends.split(",")) <= {"frogzmq", "gloo"}:
+        parser.error(f"--backends {args.backends!r} is not allowed. The backends are frogzmq and gloo.")
+    return args
+
+
+def show(args: argparse.Namespace, emulation_problem: str) -> int:
+    """Run both parts in this process, and return the exit code."""
+    with tempfile.TemporaryDirectory(prefix="frogzmq-demo-") as directory:
+        os.environ["TORCHINDUCTOR_CACHE_DIR"] = directory  # importing PyTorch's compiler creates it
+        import demo_training  # noqa: F401  takes several seconds, which the times below must not include
+
+        passed = [
+            show_team(Path(directory, "team"), args.team_steps),
+            show_ddp(Path(directory, "ddp"), args, emulation_problem),
+        ]
+    return 0 if all(passed) else 1
+
+
+def show_in_sandbox() -> int:
+    """Run this script again in private namespaces, and return its exit code."""
+    process = subprocess.Popen(
+        sandbox.sandboxed([sys.executable, __file__, *sys.argv[1:], "--in-sandbox"]),
+        env=os.environ | {"TMPDIR": "/dev/shm"},  # private, so that not even SIGKILL leaves files behind
+        start_new_session=True,
+        preexec_fn=die_with_parent,  # noqa: PLW1509  # the demo has no threads
+    )
     try:
-        with tempfile.TemporaryDirectory(prefix="frogzmq-demo-") as directory:
-            for backend in args.backends.split(","):
-                console.print(f"[bold]{backend}[/]: {args.epochs} epochs on {LAYOUT.describe()}")
-                runs.append(train(console, backend, args.epochs, Path(directory)))
-    except RankFailed as error:
-        console.print(f"The demo failed: {error}", style="red", markup=False, highlight=False)
+        return process.wait()
+    finally:
+        for signum in (signal.SIGINT, signal.SIGKILL):
+            if process.poll() is None:
+                os.killpg(process.pid, signum)
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(CLEANUP_TIMEOUT_S)
+
+
+def interrupt_once(*_: object) -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # a second Ctrl-C must not cut the cleanup short
+    raise KeyboardInterrupt
+
+
+def main() -> int:
+    """Run the demo, and return the exit code."""
+    args = parse()
+    interrupt_on_signals()
+    signal.signal(signal.SIGINT, interrupt_once)
+    for name in [name for name in os.environ if name.startswith(("FROGZMQ_", "TORCHELASTIC_"))]:
+        del os.environ[name]  # these could lead to the user's own peer or job
+    os.environ["OMP_NUM_THREADS"] = "1"
+    started_at = time.monotonic()
+    try:
+        if args.in_sandbox:
+            return show(args, "")
+        say("frogzmq demo: a digit classifier on four simulated machines (about two minutes by default).")
+        say()
+        problem = sandbox.unavailable_reason(LAYOUT)
+        code = show(args, problem) if problem else show_in_sandbox()
+    except (DemoError, FrogError) as error:
+        print(f"FAILED: {error}", flush=True)
         return 1
     except KeyboardInterrupt:
-        console.print("Interrupted. All demo processes have been stopped.")
-        return 130
-    console.print(comparison_table(runs))
-    problems = find_mismatches(runs)
-    for text in problems:
-        console.print(f"FAILED: {text}", style="red", markup=False, highlight=False)
-    if not problems:
-        text = f"All ranks have the same parameters, and the held-out losses agree within {TOLERANCE:g}."
-        console.print(text, style="green", highlight=False)
-    return 1 if problems else 0
+        if not args.in_sandbox:
+            say("Interrupted. All demo processes have been stopped.")
+        return INTERRUPTED
+    say(f"The demo {'failed' if code else 'passed'} after {time.monotonic() - started_at:.0f} s.")
+    return 1 if code else 0
 
 
 if __name__ == "__main__":

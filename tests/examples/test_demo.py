@@ -1,103 +1,167 @@
-"""Unit tests for the demo's result checks, and one slow test that runs the whole demo."""
+"""Unit tests for the demo's checks, and slow tests that run it as a user does."""
 
 from __future__ import annotations
 
-import importlib.util
+import importlib
+import os
 import re
+import signal
 import subprocess
 import sys
+import tempfile
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from types import ModuleType
-from typing import Any
 
 import pytest
+from support.accounts import eventually
 
-TOOL = Path(__file__).resolve().parents[2] / "tools" / "demo.py"
+from frogzmq.workbench.lab import sandbox
 
-
-@pytest.fixture(scope="module")
-def demo() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("frogzmq_demo", TOOL)
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module  # dataclasses needs to find the module there
-    spec.loader.exec_module(module)
-    return module
+TOOLS = Path(__file__).resolve().parents[2] / "tools"
+# The demo sees an ordinary user without capabilities, who can still read this Python installation.
+AS_ORDINARY_USER = ["unshare", "--user", "--map-user=1000", "--map-group=1000"]
+SHORT = ["--epochs", "1", "--team-steps", "3"]
 
 
-def outcome(digest: str = "ab" * 32, loss: float = 0.25) -> dict[str, Any]:
-    return {"parameter_hash": digest, "held_out_loss": loss, "accuracy": 0.9, "elapsed_s": 1.0}
+@pytest.fixture
+def demo(monkeypatch):
+    monkeypatch.syspath_prepend(TOOLS)
+    return importlib.import_module("demo")
 
 
-def run(demo: ModuleType, backend: str, outcomes: list[dict[str, Any]]) -> Any:
-    return demo.Run(backend, "auto", 1.0, outcomes)
+def outcome(digest="ab" * 32, loss=0.25, seconds=1.0):
+    return {"parameter_hash": digest, "held_out_loss": loss, "elapsed_s": seconds, "steps": 12}
 
 
-def test_equal_runs_pass(demo: ModuleType) -> None:
-    runs = [
-        run(demo, "frogzmq", [outcome(loss=0.25)] * 4),
-        run(demo, "gloo", [outcome("cd" * 32, 0.25009)] * 4),
-    ]
-    assert demo.find_mismatches(runs) == []
+@pytest.mark.parametrize(
+    ("last", "expected"),
+    [
+        (outcome("cd" * 32), "FAILED: The parameters differ: .* gloo rank 3 .run 2. cdcdcdcdcdcdcdcd"),
+        (outcome(loss=0.25000001), "FAILED: The held-out losses differ .* 0.25000001"),
+    ],
+)
+def test_any_difference_fails_the_comparison(demo, capsys, last, expected):
+    runs = [demo.Run("frogzmq", [outcome()] * 4, True), demo.Run("gloo", [outcome()] * 3 + [last], True)]
+    assert not demo.compare(runs)
+    output = " ".join(capsys.readouterr().out.split())
+    assert re.search(expected, output)
+    assert "OK" not in output
 
 
-def test_rank_with_different_parameters_is_reported(demo: ModuleType) -> None:
-    runs = [run(demo, "frogzmq", [outcome()] * 3 + [outcome("cd" * 32)]), run(demo, "gloo", [outcome()] * 4)]
-    (text,) = demo.find_mismatches(runs)
-    assert text.startswith("frogzmq: ranks ended with different parameters")
-    assert "rank 3 cdcdcdcdcdcdcdcd" in text
+@pytest.mark.parametrize("loss", [float("nan"), float("inf")])
+def test_diverged_training_fails_even_if_all_agree(demo, loss):
+    assert demo.find_mismatches({"a": outcome(loss=loss), "b": outcome(loss=loss)})
 
 
-@pytest.mark.parametrize("loss", [0.2502, float("nan")])
-def test_loss_mismatch_between_backends_is_reported(demo: ModuleType, loss: float) -> None:
-    runs = [run(demo, "frogzmq", [outcome(loss=loss)] * 4), run(demo, "gloo", [outcome()] * 4)]
-    assert any(
-        "held-out losses differ" in text and "gloo 0.25000000" in text for text in demo.find_mismatches(runs)
-    )
+def test_speedup_uses_the_slowest_rank_and_needs_both_backends_on_emulated_links(demo):
+    def describe(seconds, is_emulated=True, backend="gloo"):
+        frogzmq = demo.Run("frogzmq", [outcome(), outcome(seconds=seconds)], is_emulated)
+        return demo.describe_speed([frogzmq, demo.Run(backend, [outcome(seconds=3.0)], is_emulated)])
+
+    assert describe(2.0) == "frogzmq was 1.50 times as fast as Gloo."
+    assert describe(4.0).startswith("frogzmq was not faster than Gloo (speedup 0.75).")
+    assert describe(2.0, is_emulated=False) == describe(2.0, backend="frogzmq") == ""
 
 
-def test_loss_mismatch_between_ranks_is_reported(demo: ModuleType) -> None:
-    runs = [
-        run(demo, "frogzmq", [outcome()] * 3 + [outcome(loss=0.25001)]),
-        run(demo, "gloo", [outcome()] * 4),
-    ]
-    assert any("frogzmq: ranks got different held-out losses" in text for text in demo.find_mismatches(runs))
+@pytest.mark.parametrize(("team", "ddp", "code"), [(True, True, 0), (False, True, 1), (True, False, 1)])
+def test_exit_code_is_nonzero_if_either_part_fails(demo, monkeypatch, team, ddp, code):
+    monkeypatch.setitem(sys.modules, "demo_training", demo)  # avoids importing torch
+    monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", "")  # restored afterward
+    monkeypatch.setattr(sys, "argv", ["demo.py", "--epochs", "2", "--backends", "gloo"])
+    monkeypatch.setattr(demo, "show_team", lambda *_: team)
+    monkeypatch.setattr(demo, "show_ddp", lambda *_: ddp)
+    assert demo.show(demo.parse(), "") == code
 
 
-def snapshot(*ops: dict[str, Any], key: str = "recent") -> dict[str, Any]:
-    return {"groups": [{"gid": "aa", "mode": "auto", "order": "machine", key: list(ops)}]}
+# ------------------------------------------------------------------------------------- the whole demo
+def whole_demo(test):
+    marks = pytest.mark
+    for mark in (marks.torch, marks.slow, marks.soak, marks.cold_start, marks.timeout(400)):
+        test = mark(test)
+    return test
 
 
-def op(seq: int, *ranks: list[int], what: str = "all_reduce(SUM) of float32[9]") -> dict[str, Any]:
-    return {"seq": seq, "what": what, "observed": [{"ranks": each, "at_s": 0.1} for each in ranks]}
+def processes(home):
+    """Return the pids of all processes with this home directory."""
+    pids = []
+    for entry in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(OSError):
+            if f"HOME={home}".encode() in Path(f"/proc/{entry}/environ").read_bytes().split(b"\0"):
+                pids.append(int(entry))
+    return pids
 
 
-def test_arrival_order_is_counted_once_per_operation(demo: ModuleType) -> None:
-    observed = demo.ArrivalOrders()
-    observed.record(0, snapshot(op(1, [0], [1]), key="ops"))  # Incomplete, so it is not counted yet.
-    observed.record(0, snapshot(op(1, [0], [1], [2, 3]), op(2, [2, 3], [1], [0])))
-    observed.record(0, snapshot(op(2, [2, 3], [1], [0]), op(3, [0], [1], [2, 3])))
-    observed.record(1, snapshot(op(1, [2], [3], [0, 1]), op(4, [0], what="broadcast of float32[9] root 0")))
-    assert observed.orders(0) == [("0 > 1 > 2+3", 2), ("2+3 > 1 > 0", 1)]
-    assert observed.orders(1) == [("2 > 3 > 0+1", 1)]
-    assert observed.mode == "auto, order machine"
+@contextmanager
+def running_demo(*arguments, prefix=(), **env):
+    """Run the demo for a user with settings of their own, and check that it leaves nothing behind."""
+    with tempfile.TemporaryDirectory(prefix="frog-") as home:  # Unix socket paths must be short
+        env |= dict.fromkeys(("HOME", "TMPDIR", "XDG_RUNTIME_DIR", "XDG_STATE_HOME", "XDG_CACHE_HOME"), home)
+        env |= {"FROGZMQ_RUNTIME_DIR": f"{home}/own", "FROGZMQ_CONFIG": "/missing", "FROGZMQ_NNODES": "8:9"}
+        with subprocess.Popen(
+            [*prefix, sys.executable, TOOLS / "demo.py", *arguments],
+            env=os.environ | env,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        ) as process:
+            try:
+                yield process
+                eventually(lambda: not processes(home), "the demo's processes have exited")
+                assert os.listdir(home) == []
+            finally:
+                for pid in processes(home):
+                    with suppress(ProcessLookupError):
+                        os.kill(pid, signal.SIGKILL)
 
 
-def test_snapshot_without_groups_is_accepted(demo: ModuleType) -> None:
-    observed = demo.ArrivalOrders()
-    observed.record(0, {})
-    assert observed.orders(0) == []
+def finish(process):
+    """Check what every successful run prints, and return the output."""
+    output = process.stdout.read()
+    assert process.wait() == 0, output
+    assert re.search("Killing home-2.*The other two continue.*Starting home-4", output, re.DOTALL), output
+    results = dict(re.findall(r"(\S+) +(parameters [0-9a-f]{16} +held-out loss [\d.]+)", output))
+    assert results["home-1"] == results["home-3"] == results["home-4"]
+    assert results["frogzmq"] == results["gloo"]
+    return output
 
 
-@pytest.mark.torch
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-@pytest.mark.soak
-@pytest.mark.cold_start  # exactly as a user runs it
-def test_demo_runs_successfully() -> None:
-    command = [sys.executable, str(TOOL), "--epochs", "1"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "All ranks have the same parameters" in done.stdout
-    assert re.search(r" of [1-9]\d* ops", done.stdout), done.stdout
+def require_emulation(prefix=()):
+    trial = [*prefix, "unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "true"]
+    if not os.access(sandbox.TUN_DEVICE, os.W_OK) or subprocess.run(trial, check=False).returncode:
+        pytest.skip("needs namespaces and /dev/net/tun")
+
+
+@whole_demo
+def test_ordinary_user_gets_emulated_links():
+    require_emulation([*AS_ORDINARY_USER, "unshare", "--map-root-user"])
+    with running_demo(*SHORT, prefix=AS_ORDINARY_USER) as process:
+        output = finish(process)
+    assert "emulated uplinks of 20 to 50 Mbit/s" in output
+    assert re.search(r"times as fast as Gloo|not faster than Gloo", output)
+    # Gloo needs 1.5 s to send 12 gradients over the slowest link, so loopback would be noticed.
+    assert float(re.search(r"gloo .* 12 steps in ([\d.]+) s", output)[1]) > 1.0
+
+
+@whole_demo
+def test_only_results_are_compared_if_namespaces_are_forbidden(tmp_path):
+    (tmp_path / "unshare").write_text("#!/bin/sh\necho 'unshare: Operation not permitted' >&2; exit 1\n")
+    (tmp_path / "unshare").chmod(0o755)
+    path = f"{tmp_path}:{os.environ['PATH']}"
+    with running_demo(*SHORT, "--backends", "gloo,frogzmq", PATH=path) as process:
+        output = finish(process)
+    assert "Home links cannot be emulated here" in output
+    assert not re.search("steps in|fast", output)
+
+
+@whole_demo
+@pytest.mark.parametrize("is_emulated", [True, False])
+def test_ctrl_c_stops_everything(tmp_path, is_emulated):
+    if is_emulated:
+        require_emulation()
+    with running_demo(**({} if is_emulated else {"PATH": str(tmp_path)})) as process:
+        assert any("training together" in line for line in process.stdout)
+        process.send_signal(signal.SIGINT)
+        output = process.stdout.read()
+        assert process.wait() == 130, output
+    assert output.endswith("Interrupted. All demo processes have been stopped.\n")
+    assert "Traceback" not in output

@@ -7,9 +7,10 @@ packet loss.
 ``emulator``    the link emulator, a small C program that uses TUN devices and is compiled on first use
 ``lab``         creates a lab from a layout, changes its links while it runs, and removes it
 ``run``         runs a command once per rank on the machines of a lab
+``sandbox``     private namespaces in which a lab can be created without root
 ``main``        the ``frogzmq lab`` commands
 
-A lab requires Linux and root. It does not touch any network namespace other than its own.
+A lab requires Linux, and root or a sandbox. It does not touch any network namespace other than its own.
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from types import FrameType, TracebackType
+from typing import cast
 
 from frogzmq.config import as_settings
 from frogzmq.errors import ConfigError
@@ -36,6 +37,7 @@ NETNS_ETC_DIR = Path("/etc/netns")
 WITH_HOSTNAME = ("unshare", "--uts", "sh", "-c", 'echo "$0" > /proc/sys/kernel/hostname && exec "$@"')
 """A command prefix. Followed by a hostname and a command, it runs the command under that hostname."""
 _ALLOWED_CONGESTION_FILE = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")
+_DEFAULT_CONGESTION_FILE = Path("/proc/sys/net/ipv4/tcp_congestion_control")
 _NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9-]{0,39}")
 
 
@@ -128,10 +130,17 @@ class Lab:
         name: Identifies the lab to commands such as ``frogzmq lab down`` and ``frogzmq lab set``.
         congestion: The TCP congestion control algorithm. Defaults to the layout's.
         seed: The random seed for packet loss and jitter.
+        hosts_files: Whether the machines can resolve each other's names. This writes to ``/etc/netns``.
     """
 
     def __init__(
-        self, layout: Layout, name: str, *, congestion: Congestion | None = None, seed: int = 1
+        self,
+        layout: Layout,
+        name: str,
+        *,
+        congestion: Congestion | None = None,
+        seed: int = 1,
+        hosts_files: bool = True,
     ) -> None:
         if not _NAME_PATTERN.fullmatch(name):
             raise ConfigError(
@@ -139,6 +148,7 @@ class Lab:
             )
         self.layout = layout
         self.seed = seed
+        self._hosts_files = hosts_files
         self.congestion = congestion or layout.congestion
         self.manifest = LabManifest(name, layout.about)
         self.emulator = Emulator(self.manifest.control_path)
@@ -196,7 +206,8 @@ class Lab:
                 index, control_path, network.mtu, namespaces
             )
         self.manifest.write()
-        self._write_hosts_files()
+        if self._hosts_files:
+            self._write_hosts_files()
         self.manifest.apply_layout(self.layout)
 
     def _start_network(
@@ -275,8 +286,15 @@ def interrupt_on_signals() -> None:
         signal.signal(signum, interrupt)
 
 
+def default_congestion_control() -> Congestion:
+    """Return the TCP congestion control algorithm that this system uses by default."""
+    return cast(Congestion, _DEFAULT_CONGESTION_FILE.read_text().strip())
+
+
 def allow_congestion_control(congestion: str) -> None:
     """Allow namespaces to select a congestion control algorithm. The kernel's allowlist is system-wide."""
+    if congestion == default_congestion_control():
+        return  # It is always allowed, and some kernels do not show the list inside a namespace.
     allowed = _ALLOWED_CONGESTION_FILE.read_text().split()
     if congestion not in allowed:
         try:
