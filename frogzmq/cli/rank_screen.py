@@ -11,6 +11,7 @@ import codecs
 import re
 from collections import deque
 from dataclasses import dataclass
+from enum import Enum, auto
 
 from rich.cells import cell_len
 
@@ -23,9 +24,12 @@ HOLD_S = 0.5
 _ESCAPE = (
     r"\x1b\[[0-?]{0,64}[ -/]?[@-~]|\x1b\][^\x07\x1b\n]{0,2048}(?:\x07|\x1b\\)|\x1b[()][0-~]|\x1b[0-Z\\^-~]"
 )
-_TOKEN = re.compile(rf"([\r\n\x08]|{_ESCAPE})")
+_TOKEN = re.compile(rf"(\r\n|[\r\n\x08]|{_ESCAPE})")
 _INCOMPLETE_ESCAPE = re.compile(r"\x1b(?:\[[0-?]{0,64}[ -/]?|\][^\x07\x1b\n]{0,2048}\x1b?|[()])?\Z")
 _CURSOR_COMMAND = re.compile(r"\x1b\[(\d*)([ABEFGJK])")
+_TQDM_TIMES = r"\[[\d:]+(?:<[\d:?]+)?, [^\[\]]*\]"  # such as "[00:04<00:03, 1.88s/it]"
+_BAR_ENDING = re.compile(rf"{_TQDM_TIMES} *\Z")
+_BAR_BEFORE_MESSAGE = re.compile(rf"{_TQDM_TIMES}(?=[\w\[{{/])")
 _HIDE_CURSOR = "\x1b[?25l"
 _SHOW_CURSOR = "\x1b[?25h"
 
@@ -50,6 +54,14 @@ class Row:
         return not self.text.strip()
 
 
+class _Column(Enum):
+    """Where the cursor is in its row."""
+
+    AFTER_RETURN = auto()  # the next text replaces the row
+    AFTER_NEWLINE = auto()  # the same, unless the row is a progress bar
+    AFTER_TEXT = auto()  # the next text is appended, unless the row is a progress bar
+
+
 class RankScreen:
     """The rows that a rank has written to one stream.
 
@@ -69,8 +81,9 @@ class RankScreen:
         self._finished: deque[Row] = deque(maxlen=MAX_LIVE_ROWS)
         self._reopened: list[Row] = []
         self._cursor = 0  # an index into _rows
-        self._at_start = True  # the next text replaces the row
-        self._styles = ""  # color codes that wait for that text
+        self._column = _Column.AFTER_NEWLINE
+        self._styles = ""  # color codes that wait for the next text
+        self._in_message = False  # the cursor is in a row that was inserted above a bar
         self._cursor_hidden = False  # rich hides it while it animates the rows above it
         self._rows_climbed = 0  # how far the cursor has moved up since the last text
         self._frame_rows = 0  # how far it moved up for the last redraw
@@ -89,6 +102,9 @@ class RankScreen:
         for index, token in enumerate(_TOKEN.split(text[:end])):
             if index % 2:
                 self._control(token, now)
+            elif self._column is _Column.AFTER_RETURN and (bar := _BAR_BEFORE_MESSAGE.search(token)):
+                self._write(token[: bar.end()], now)  # two writes of the rank have arrived together
+                self._write(token[bar.end() :], now)
             elif token:
                 self._write(token, now)
 
@@ -98,6 +114,8 @@ class RankScreen:
             self._write(rest, now)
         while len(self._rows) > self._cursor and self._rows[-1].is_blank:
             self._rows.pop()
+        if len(self._rows) > self._cursor:
+            self._rows[-1].text += self._styles
         self._cursor = len(self._rows)
         self._rows.append(Row(self.prefix))
         self._cursor_hidden = False
@@ -123,39 +141,46 @@ class RankScreen:
 
     def _write(self, text: str, now: float) -> None:
         row = self._rows[self._cursor]
-        if not self._at_start and self._is_full(row):
-            self._move_down(now)  # a message that is printed while a bar is showing gets its own row
-            row = self._rows[self._cursor]
-        row.text = self._styles + text if self._at_start else row.text + text
+        if self._column is not _Column.AFTER_RETURN and text.strip() and self._is_bar(row):
+            row = Row(self.prefix)  # a message that is printed while a bar is showing goes above the bar
+            self._rows.insert(self._cursor, row)
+            self._in_message = True
+        row.text = (row.text if self._column is _Column.AFTER_TEXT else "") + self._styles + text
         self._styles = ""
-        self._at_start = False
+        self._column = _Column.AFTER_TEXT
         self._rows_climbed = 0
         if len(row.text) >= MAX_ROW_CHARS:
             self._move_down(now)
 
-    def _is_full(self, row: Row) -> bool:
-        # tqdm leaves the last column empty. rich fills it, but with many small writes.
-        is_bar = row.redrawn and not self._cursor_hidden
-        return is_bar and self.columns > 0 and visible_width(row.text) == self.columns - 1
+    def _is_bar(self, row: Row) -> bool:
+        """Return whether ``row`` holds a complete tqdm bar, which may have a custom format."""
+        if not row.redrawn or self._cursor_hidden:
+            return False
+        # tqdm leaves the terminal's last column empty.
+        return bool(_BAR_ENDING.search(row.text)) or 0 < self.columns - 1 == visible_width(row.text)
+
+    def _return(self) -> None:
+        if self._in_message:  # it was the rest of the bar after all
+            del self._rows[self._cursor]
+            self._in_message = False
+        self._rows[self._cursor].redrawn = True
+        self._column = _Column.AFTER_RETURN
 
     def _control(self, token: str, now: float) -> None:
         row = self._rows[self._cursor]
-        if token == "\n":
+        if token in ("\n", "\r\n"):
             self._move_down(now)
         elif token == "\r":
-            self._at_start = row.redrawn = True
+            self._return()
         elif token == "\b":
-            row.text = row.text if self._at_start or row.text.endswith("\x1b[0m") else row.text[:-1]
+            row.text = row.text[:-1] if self._column is _Column.AFTER_TEXT else row.text
         elif token in (_HIDE_CURSOR, _SHOW_CURSOR):
             self._cursor_hidden = token == _HIDE_CURSOR
             self._frame_rows = 0
         elif command := _CURSOR_COMMAND.fullmatch(token):
             self._cursor_command(command[2], min(int(command[1] or 0), MAX_LIVE_ROWS), now)
         elif token.startswith("\x1b]8;") or (token.startswith("\x1b[") and token.endswith("m")):
-            if self._at_start:
-                self._styles = (self._styles + token)[-MAX_ROW_CHARS:]
-            else:
-                row.text += token
+            self._styles = (self._styles + token)[-MAX_ROW_CHARS:]
 
     def _cursor_command(self, letter: str, number: int, now: float) -> None:
         if letter in "AF":
@@ -166,24 +191,27 @@ class RankScreen:
                 self._move_down(now)
         row = self._rows[self._cursor]
         if letter == "F" or (letter == "G" and number <= 1):
-            self._at_start = row.redrawn = True
-        elif letter in "JK" and (self._at_start or number):
+            self._return()
+        elif letter in "JK" and (self._column is not _Column.AFTER_TEXT or number):
             row.text = ""
             row.redrawn = True
         if letter == "J":
             del self._rows[self._cursor + 1 :]
+            self._in_message = False
 
     def _move_down(self, now: float) -> None:
         row = self._rows[self._cursor]
         row.text += self._styles
         row.left_at = now
+        self._in_message = False
         self._styles = ""
         self._cursor += 1
-        self._at_start = True
+        self._column = _Column.AFTER_NEWLINE
         if self._cursor == len(self._rows):
             self._rows.append(Row(self.prefix))
 
     def _move_up(self) -> None:
+        self._in_message = False
         if self._cursor:
             self._cursor -= 1
         elif self._finished and len(self._rows) < MAX_LIVE_ROWS:

@@ -165,6 +165,7 @@ def test_messages_and_resizing_do_not_garble_a_bar(tmp_path):
 signal.signal(signal.SIGINT, signal.SIG_IGN)
 train = bar("train", 2, dynamic_ncols=True)
 print("a member joined", file=sys.stderr)
+print("a member", "left")
 while os.get_terminal_size().columns != 156:
     train.refresh()
     time.sleep(0.05)
@@ -172,7 +173,7 @@ train.update()
 pause("go")
 """
     with launch(tmp_path, script) as (window, launcher):
-        before = [r"\[0\] train: +0%", r"\[0\] a member joined$"]
+        before = [r"\[0\] a member joined$", r"\[0\] a member left$"]
         window.wait_for(*before, r"\[0\] train: +0%")
         window.screen.resize(24, 160)
         termios.tcsetwinsize(window.fd, (24, 160))
@@ -251,6 +252,31 @@ def test_output_can_be_split_anywhere():
         rows += screen.take_finished(0.0)
     assert rows == []
     assert texts(screen.take_finished(HOLD_S)) == ["\x1b[32mä 2\x1b[0m", "spin /"]
+
+
+def test_message_in_a_log_is_separated_from_the_bars():
+    screen = RankScreen("")
+    bars = ["train: 1/4 [00:01<00:03, 1.0it/s]", "eval: 7it [00:01, 7.0it/s]"]
+    screen.feed(f"\r{bars[0]}\n\r{bars[1]}\x1b[A\x1b[33mjoined\x1b[0m\nleft\n".encode(), 0.0)
+    assert texts(screen.take_finished(0.0)) == ["\x1b[33mjoined\x1b[0m", "left"]
+    assert texts(screen.live_rows) == bars
+
+
+@pytest.mark.parametrize(
+    ("writes", "finished", "live"),
+    [
+        (["\r1/4 [00:01<00:03, 1it/s]joined\n"], ["joined"], "1/4 [00:01<00:03, 1it/s]"),
+        (["\r25%|#   |", "joined\n"], ["joined"], "25%|#   |"),  # recognized by its width
+        (["\r[00:01, 1it/s]x", "\r[00:02, 1it/s]x", "\rdone"], [], "done"),
+    ],
+)
+def test_text_after_a_bar_is_a_message_if_it_ends_with_a_newline(writes, finished, live):
+    screen = RankScreen("")
+    screen.columns = 10
+    for text in writes:
+        screen.feed(text.encode(), 0.0)
+    assert texts(screen.take_finished(HOLD_S)) == finished
+    assert texts(screen.live_rows) == [live]
 
 
 def test_endless_line_is_split():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -126,6 +127,8 @@ def finish(process):
 
 
 def require_emulation(prefix=()):
+    if not all(map(shutil.which, ("unshare", "ip", "cc"))):
+        pytest.skip("needs unshare, ip and a C compiler")
     trial = [*prefix, "unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "true"]
     if not os.access(sandbox.TUN_DEVICE, os.W_OK) or subprocess.run(trial, check=False).returncode:
         pytest.skip("needs namespaces and /dev/net/tun")
