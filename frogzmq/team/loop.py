@@ -343,7 +343,8 @@ class TrainingLoop(ABC):
             self.member.session.log(
                 "This batch has padded labels, but its gradient is weighted by samples. If the loss is a "
                 "mean over tokens, the result differs from a single process's. Use "
-                "`team.backward(loss, weight=(labels != -100).sum())`."
+                "`team.backward(loss, weight=(labels != -100).sum())`, or with a framework, pass that "
+                "weight as its guide describes."
             )
         self._batch = None
         return self._accumulator.start_pass(weight)

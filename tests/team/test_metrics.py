@@ -102,3 +102,26 @@ def test_peek_and_prometheus_show_the_training(members, tmp_path, exchange):
     flags.set("end")
     members.finish()
     check_finished(*team)
+
+
+def log_small_steps():
+    trainer = Trainer()
+    team = trainer.team
+    for batch in team.batches(ROWS, 2, steps=6):
+        team.log(index=batch[2].double().mean())
+        team.backward(trainer.loss(batch))
+        assert team.metrics == pytest.approx({"loss": team.loss, "index": sum(team.global_indices) / 2})
+        trainer.update()
+    return team.size, team.run_id
+
+
+def test_a_member_without_samples_does_not_count_in_the_metrics(members):
+    team = members.start(*[log_small_steps] * 3)
+    members.finish()
+    assert [each.error for each in team] == [None] * 3
+    ((size, run_id),) = {each.value for each in team}
+    assert size == 3
+    (other,) = members.start(log_small_steps)
+    members.finish()
+    assert len(run_id) == 16
+    assert other.value[1] != run_id

@@ -47,7 +47,7 @@ class FitLoop:
             trainer=self._shared,
             **{f"scheduler{index or ''}": config.scheduler for index, config in enumerate(configs)},
         )
-        metrics = TrainingMetrics(trainer, team, self._progress, options.uses_diloco)
+        metrics = TrainingMetrics(trainer, team, self._progress)
         self.runner = StepRunner(trainer, team, metrics, self._on_result)
         self._epoch_loop = trainer.fit_loop.epoch_loop
         self._open_epoch: int | None = None  # the epoch that this member's hooks have seen start but not end

@@ -19,8 +19,7 @@ from frogzmq.wire.limits import METRIC_NAME_CHARS, TEAM_METRICS
 class TrainingMetrics:
     """Lightning first records a member's own values. They are overwritten after the step's backward pass."""
 
-    def __init__(self, trainer: Any, team: Team, progress: Progress, uses_diloco: bool) -> None:
-        self._uses_diloco = uses_diloco
+    def __init__(self, trainer: Any, team: Team, progress: Progress) -> None:
         self._results = trainer.fit_loop.epoch_loop._results
         self._team = team
         self._progress = progress
@@ -58,9 +57,6 @@ class TrainingMetrics:
                 self._log(self._team_names[key], value)
 
     def _log(self, name: str, value: Tensor) -> None:
-        shares = [] if self._uses_diloco else list(self._team.local_batch_sizes.values())
-        if 0 in shares and shares[self._team.rank :][:1] == [0]:  # the batch is only a placeholder
-            return
         try:
             self._team.log(**{name: value})
         except ConfigError:

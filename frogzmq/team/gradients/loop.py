@@ -56,6 +56,7 @@ class GradientLoop(TrainingLoop):
         self._view_steps: ViewSteps | None = None
         self._exchange: GradientExchange | None = None
         self._held: Spans = []  # the samples that this member is responsible for in the current step
+        self._has_placeholder = False
         self._diverged = False
         self._speeds: deque[float] = deque(maxlen=TIMED_STEPS)
         self._started_at = 0.0
@@ -148,7 +149,9 @@ class GradientLoop(TrainingLoop):
         position = self.position
         steps = self._plan_step(step.view, self.member.group)
         self._seed("member", position.step, step.view.rank)
-        self._held, loaded = self._selector.for_step(position, steps.assigned[step.view.rank])
+        share = steps.assigned[step.view.rank]
+        self._held, loaded = self._selector.for_step(position, share)
+        self._has_placeholder = not schedule.intersection(share, loaded)
         upcoming = self._selector.forecast_steps(position, steps, steps.assigned, self._is_complete)
         return self._start_batch(position.epoch, loaded, upcoming, steps.weight_per_sample)
 
@@ -165,6 +168,7 @@ class GradientLoop(TrainingLoop):
     def _start_replay(self, step: events.ReplayStep) -> Any:
         position = self.position
         self._held = []
+        self._has_placeholder = True
         if self.member.machine.view is None:
             self.shares = {}
         self._seed("replay", position.step, step.attempt, self.member.session.id)
@@ -343,7 +347,7 @@ class GradientLoop(TrainingLoop):
             progress.record_metrics(position.step, metrics)
 
     def _metric_weight(self) -> int:
-        return super()._metric_weight() if self._held else 0
+        return 0 if self._has_placeholder else super()._metric_weight()
 
     def _add_metrics(self, totals: MetricTotals) -> None:
         # The next step's reports carry the values. After the last step, the final heartbeats do.
