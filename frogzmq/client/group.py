@@ -165,19 +165,19 @@ class OpHandle(Handle):
         self.own = None
 
 
-def needs_segments(descriptor: Descriptor, order: Order) -> bool:
-    """Return whether an op is split into segments.
+def needs_segments(descriptor: Descriptor, order: Order, segment_bytes: int | None = None) -> bool:
+    """Return whether an op is split into segments of at most ``segment_bytes``, or else ``SEGMENT_BYTES``.
 
     Ops in ``gloo`` order are never split, because their result depends on each element's position in the
     tensor.
     """
     splittable = descriptor.kind in SEGMENTED and not descriptor.segment
-    return splittable and descriptor.nbytes > SEGMENT_BYTES and order != Order.GLOO
+    return splittable and descriptor.nbytes > (segment_bytes or SEGMENT_BYTES) and order != Order.GLOO
 
 
-def split_descriptor(descriptor: Descriptor) -> Iterator[Descriptor]:
+def split_descriptor(descriptor: Descriptor, segment_bytes: int | None = None) -> Iterator[Descriptor]:
     """Split an op into segments of nearly equal size, and yield their descriptors."""
-    count = -(-descriptor.nbytes // SEGMENT_BYTES)
+    count = -(-descriptor.nbytes // (segment_bytes or SEGMENT_BYTES))
     segment_numel = -(-descriptor.numel // count)
     common_fields = descriptor.kind, descriptor.reduce, descriptor.dtype, descriptor.shape, descriptor.root
     for start in range(0, descriptor.numel, segment_numel):
@@ -225,7 +225,7 @@ class Series:
         timeout_s: float,
         finish: Callable[[], None] | None,
     ) -> None:
-        descriptors = list(split_descriptor(descriptor))
+        descriptors = list(split_descriptor(descriptor, group.segment_bytes))
         sizes = [segment.nbytes for segment in descriptors]
         sinks_by_segment = split_sinks(sinks, sizes) if sinks else [[] for _ in descriptors]
         self.ops: list[OpHandle] = []
@@ -313,6 +313,8 @@ class GroupHandle:
         left: Whether this rank has left the group.
         blocks_training: Whether waiting for this group counts toward `frogzmq/waited_s` in `stats()`. False
             for groups that only background threads wait for.
+        segment_bytes: The largest size of a segment, or None for the default. It must be equal on all ranks.
+        max_segments_in_flight: How many segments the peer gets at a time. This bounds their shared memory.
     """
 
     def __init__(self, client: PeerSession, handle: int, join: JoinGroup) -> None:
@@ -325,6 +327,8 @@ class GroupHandle:
         self.job = join.job
         self.timeout_s = join.timeout_s
         self.blocks_training = True
+        self.segment_bytes: int | None = None
+        self.max_segments_in_flight = MAX_SEGMENTS_IN_FLIGHT
         self.order = join.options.order
         self.keeps_receipts = join.options.keeps_receipts
         self.verify = join.options.verify
@@ -334,7 +338,7 @@ class GroupHandle:
         self._queue: deque[OpHandle] = deque()
         # submitted to the peer and not done yet, by sequence number
         self._submitted: dict[int, OpHandle] = {}
-        self._segments_in_flight: set[int] = set()  # segments that count toward `MAX_SEGMENTS_IN_FLIGHT`
+        self._segments_in_flight: set[int] = set()  # segments that count toward `max_segments_in_flight`
         self._has_demand = False  # whether `add_demand` is keeping the background thread receiving
         self._failure: FrogError | None = None
         self._first_failed_seq = 0
@@ -394,7 +398,7 @@ class GroupHandle:
             )
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         handle: OpHandle | Series
-        if needs_segments(descriptor, self.order):
+        if needs_segments(descriptor, self.order, self.segment_bytes):
             handle = Series(self, descriptor, src, sinks, timeout_s, finish)
             ops = handle.ops
         else:
@@ -616,7 +620,7 @@ class GroupHandle:
         return None if self._submitted and (op.fence or len(self._submitted) >= limits.OPS_IN_FLIGHT) else op
 
     def _at_segment_limit(self, op: OpHandle) -> bool:
-        return bool(op.descriptor.segment) and len(self._segments_in_flight) >= MAX_SEGMENTS_IN_FLIGHT
+        return bool(op.descriptor.segment) and len(self._segments_in_flight) >= self.max_segments_in_flight
 
     def settle_demand(self) -> None:
         """Keep the background thread receiving for as long as operations or messages are queued."""

@@ -16,6 +16,11 @@ from frogzmq.team.protocol.events import View
 from frogzmq.team.protocol.planner import BatchPlanner
 from frogzmq.team.schedule import Spans
 
+# The peer gets the gradients in a few small segments at a time. Otherwise the shared memory and the peer
+# would each hold further copies of them.
+SEGMENT_BYTES = 4 << 20
+SEGMENTS_IN_FLIGHT = 4
+
 
 class StepResult(TypedDict):
     """Everything that a member needs to apply or replay a step. It is equal on all members."""
@@ -41,6 +46,8 @@ class ViewSteps:
     def __init__(self, view: View, group: GroupHandle, batch_size: int, min_share: int) -> None:
         self.view = view
         self.group = group
+        group.segment_bytes = SEGMENT_BYTES
+        group.max_segments_in_flight = SEGMENTS_IN_FLIGHT
         self.names = [str(member) for member in view.members]
         self.planner = BatchPlanner(view, batch_size, min_share)
         self.assigned: list[Spans] = []
