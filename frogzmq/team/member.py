@@ -95,7 +95,8 @@ class TeamMember:
 
         self.session = session = TeamSession(options.job, make_machine)
         self.machine = session.machine
-        self._donor = Donor(session, start.position, state.read)
+        # DiLoCo runs on slow links, and its results are much smaller than its state.
+        self._donor = Donor(session, start.position, state.read, saves_memory=not background)
         self._fetcher = Fetcher(session)
         self._group: GroupHandle | None = None
         self._saved = start.position  # the position of the last checkpoint
@@ -220,9 +221,9 @@ class TeamMember:
                 return events.ResultsFetched(results, self._fetcher.connected_donors)
             case events.FetchState():
                 sources = [self._checkpoint.chunk] if self._checkpoint else []
-                state = self._fetcher.fetch_state(
-                    self.position.step, self._donor.snapshot_if_stable(), *sources
-                )
+                # Only this thread changes the state, so it needs no snapshot.
+                own = Content(self.position, self._state.read()) if self.is_stable else None
+                state = self._fetcher.fetch_state(self.position.step, own, *sources)
                 return events.StateObtained(state, self._fetcher.connected_donors)
             case events.CopyState():
                 return events.StateObtained(Content.copy_of(self.position, self._state.read()))

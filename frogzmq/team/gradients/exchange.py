@@ -184,7 +184,7 @@ class GradientExchange:
         names = self._replica.buckets[len(self._buckets)]
         parameters = [self._replica.parameters[name] for name in names]
         sizes = [parameter.numel() for parameter in parameters]
-        flat = torch.empty(sum(sizes), dtype=parameters[0].dtype, device="cpu")
+        flat = self._replica.bucket_memory.empty(len(self._buckets), sum(sizes), parameters[0].dtype)
         for name, parameter, part in zip(names, parameters, flat.split_with_sizes(sizes), strict=True):
             target = self._gradients[name] = part.view(parameter.shape)
             gradient = parameter.grad

@@ -12,6 +12,7 @@ from torch import Tensor
 from frogzmq.algorithms.quantized_layers import is_quantized
 from frogzmq.backend.errors import untraced
 from frogzmq.errors import ConfigError
+from frogzmq.team.gradients.buckets import BucketMemory
 from frogzmq.team.state.shared import SharedState
 from frogzmq.team.state.tensor_digests import sample_values
 
@@ -42,6 +43,7 @@ class Replica:
         self.saved_buffers: dict[str, Tensor] = {}
         self.trainable: list[str] = []
         self.buckets: list[list[str]] = []
+        self.bucket_memory = BucketMemory()
         self._cuda_devices = {each.device for each in self.parameters.values() if each.is_cuda}
         self._has_result = False  # no backward pass has run since the last result was applied
         self._leftover_hook: Any = None
@@ -78,6 +80,7 @@ class Replica:
             return
         self.trainable = trainable
         self.buckets = []
+        self.bucket_memory = BucketMemory()
         open_buckets: dict[torch.dtype, tuple[list[str], int]] = {}
         for name in reversed(trainable):  # roughly the order in which the backward pass reaches them
             parameter = self.parameters[name]
@@ -108,6 +111,7 @@ class Replica:
         if self._leftover_hook is not None:
             self._leftover_hook.remove()
         self._remove_nan_guards()
+        self.bucket_memory = BucketMemory()  # the script may keep its Team long after the loop
 
     def synchronize(self) -> None:
         """Wait for the GPUs to finish their work, so that it can be timed."""

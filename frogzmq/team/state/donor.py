@@ -27,6 +27,7 @@ from frogzmq.wire.messages import TeamPhase
 from frogzmq.wire.team import Position, StateOffer
 
 MIN_KEPT_STEPS = 2  # for a member that has missed more, the state is no larger than the results
+LARGE_RESULT_BYTES = 16 << 20  # see ``Donor``
 # If the results kept for a joining member exceed both limits, the team waits for that member.
 MAX_KEPT_STEPS = 8
 MAX_KEPT_BYTES = 128 << 20
@@ -59,9 +60,16 @@ class Donor:
 
     ``read_state`` returns the state dicts. Any thread may call it while the state is *stable*, which is from
     ``publish`` until ``record``: a step changes the state only after its backward pass.
+
+    With ``saves_memory``, a large result is kept for only one step. That is enough for every member of the
+    view, because no step completes without its contribution. A member that was left out of further steps
+    fetches the state.
     """
 
-    def __init__(self, session: TeamSession, position: Position, read_state: Callable[[], Any]) -> None:
+    def __init__(
+        self, session: TeamSession, position: Position, read_state: Callable[[], Any], *, saves_memory: bool
+    ) -> None:
+        self._saves_memory = saves_memory
         self._session = session
         self._position = position
         self._read_state = read_state
@@ -135,7 +143,9 @@ class Donor:
         self._log.clear()
 
     def _trim_log(self) -> None:
-        oldest_step = min([self._position.step - MIN_KEPT_STEPS, *self._needed_after.values()])
+        is_large = self._saves_memory and any(entry.nbytes > LARGE_RESULT_BYTES for entry in self._log)
+        kept_steps = 1 if is_large else MIN_KEPT_STEPS
+        oldest_step = min([self._position.step - kept_steps, *self._needed_after.values()])
         while self._log and self._log[0].result.position.step <= oldest_step:
             self._log.popleft()
 
