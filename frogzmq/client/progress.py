@@ -123,8 +123,9 @@ class TrainingProgress:
             total_steps: The number of steps in the whole run, or 0 if it is unknown.
         """
         now = time.monotonic()
-        if total_steps > MAX_TOTAL_STEPS:
+        if total_steps > MAX_TOTAL_STEPS:  # the script means "until it is stopped"
             total_steps = 0
+            fraction_done = 0.0
         if job != self._job or not self._is_counting:
             with self._lock:
                 self._select_job(job)
