@@ -254,7 +254,11 @@ def test_lora_with_adamw_survives_a_kill_and_a_join(members, tmp_path, bf16):
 @pytest.mark.parametrize("sft", [False, True])
 def test_without_failures_the_logs_are_those_of_the_unchanged_script(members, tmp_path, sft):
     arguments = SGD | {"sft": sft, "max_steps": -1, "num_train_epochs": 2.5, "eval_strategy": "epoch"}
-    arguments |= {"eval_on_start": True, "include_num_input_tokens_seen": "non_padding"}
+    arguments |= {
+        "dataloader_drop_last": sft,
+        "eval_on_start": True,
+        "include_num_input_tokens_seen": "non_padding",
+    }
     team = members.start(
         partial(train_member, tmp_path, **arguments),
         partial(train_member, tmp_path, **arguments),
@@ -363,7 +367,7 @@ def mistakes(directory):
         lambda: prepare_trainer(prepare_trainer(make())),
         lambda: prepare_trainer(make(kind=OwnLoop)),
         lambda: prepare_trainer(make(auto_find_batch_size=True)),
-        lambda: prepare_trainer(make(dataloader_drop_last=True)).train(),
+        lambda: prepare_trainer(make(train_sampling_strategy="batch_rebalance")).train(),
         lambda: prepare_trainer(make()).train(resume_from_checkpoint="elsewhere/checkpoint-1"),
         lambda: prepare_trainer(make()).train(resume_from_checkpoint=True),
         lambda: prepare_trainer(make(extras={"callbacks": [SkipsEpoch]})).train(),
@@ -385,7 +389,7 @@ def test_mistakes_are_explained(members, tmp_path):
         "already been prepared",
         "OwnLoop has its own training loop",
         "auto_find_batch_size is not supported",
-        "drop_last is not supported",
+        "has a custom batch_sampler",
         "Pass resume_from_checkpoint=True",
         "it was not written by a team",
         "should_epoch_stop",

@@ -20,13 +20,14 @@ from torch import Tensor
 
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.accelerate import tracking
-from frogzmq.integrations.accelerate.batches import batches_arguments, first_batch
+from frogzmq.integrations.accelerate.batches import first_batch
 from frogzmq.integrations.accelerate.parts import Parts, Prepared
 from frogzmq.integrations.accelerate.run import Phase, Run
 from frogzmq.integrations.accelerate.steps import Steps
 from frogzmq.integrations.accelerate.wrappers import TeamLoader, TeamScheduler
 from frogzmq.integrations.epochs import Epochs
 from frogzmq.integrations.launchers import reject_process_group
+from frogzmq.integrations.loaders import take_apart
 from frogzmq.integrations.options import TEAM_OPTIONS, TeamOptions
 from frogzmq.team.team import Team
 from frogzmq.wire.team import UNBOUNDED_END
@@ -207,7 +208,7 @@ class TeamAccelerator(Accelerator):
         uses_diloco = self._team_options.uses_diloco
         # A stopped run continues only if a limit is raised. Passing epochs= for the first time must do that.
         batches = team.batches(
-            **batches_arguments(loader, self.gradient_accumulation_steps),
+            **take_apart(loader, "TeamAccelerator").batches_arguments(self.gradient_accumulation_steps),
             epochs=self._epochs or sys.maxsize,
             steps=UNBOUNDED_END + 1 if self._epochs else None,
             seed=self.dataloader_config.data_seed or 0,

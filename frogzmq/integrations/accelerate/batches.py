@@ -1,45 +1,15 @@
-"""Translates a script's training ``DataLoader`` into ``Team.batches()``, and weights its batches."""
+"""Loads the placeholder for a skipped epoch, and weights the batches of a Transformers model."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from copy import copy
 from typing import Any
 
 from torch import Tensor, nn
-from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
+from torch.utils.data import DataLoader
 
-from frogzmq.integrations.loaders import take_apart
+from frogzmq.integrations.labels import count_labels
 
-IGNORED_LABEL = -100
 _CAUSAL_SUFFIXES = ("ForCausalLM", "LMHeadModel", "ForConditionalGeneration")
-
-
-def batches_arguments(loader: DataLoader[Any], accumulation_steps: int) -> dict[str, Any]:
-    """Return the arguments of ``Team.batches()`` that draw the same kind of batches as ``loader``."""
-    parts = take_apart(_without_drop_last(loader), "TeamAccelerator")
-    return parts.options | {
-        "dataset": parts.dataset,
-        "global_batch_size": parts.batch_size * accumulation_steps,
-        "micro_batch_size": parts.batch_size,
-    }
-
-
-def _without_drop_last(loader: DataLoader[Any]) -> DataLoader[Any]:
-    """Replace ``drop_last``, which Accelerate's examples use, with a standard sampler of fewer samples."""
-    batches: Any = loader.batch_sampler
-    if type(batches) is not BatchSampler or not batches.drop_last:
-        return loader
-    sampler: Any = batches.sampler
-    if type(sampler) is SequentialSampler:
-        sampler = range(len(batches) * batches.batch_size)
-    elif type(sampler) is RandomSampler:
-        sampler = RandomSampler(sampler.data_source, sampler.replacement, len(batches) * batches.batch_size)
-    else:
-        return loader
-    shortened = copy(loader)
-    vars(shortened)["batch_sampler"] = BatchSampler(sampler, batches.batch_size, drop_last=False)
-    return shortened
 
 
 def first_batch(loader: DataLoader[Any]) -> Any:
@@ -64,7 +34,4 @@ class TokenCounter:
 
     def count(self, batch: Any) -> Tensor | None:
         """Return None unless the batch has a label for each token."""
-        labels = batch.get("labels") if self._applies and isinstance(batch, Mapping) else None
-        if not isinstance(labels, Tensor) or labels.ndim < 2 or labels.is_floating_point():
-            return None
-        return (labels[..., 1 if self._shifts_labels else 0 :] != IGNORED_LABEL).sum()
+        return count_labels(batch, self._shifts_labels) if self._applies else None

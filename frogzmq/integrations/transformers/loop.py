@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from torch import Tensor, nn
@@ -12,13 +12,12 @@ from transformers.optimization import GreedyLR
 
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.epochs import Epochs
+from frogzmq.integrations.labels import count_labels
 from frogzmq.integrations.loaders import LoaderParts
 from frogzmq.integrations.schedules import advance_scheduler, passed_multiple
 from frogzmq.integrations.transformers.metrics import StepMetrics
 from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.team.team import Team
-
-IGNORED_LABEL = -100
 
 Report = Callable[[Any, float | None], None]
 """Logs, evaluates and saves as the trainer's control asks, given the gradient norm and the learning rate."""
@@ -43,12 +42,9 @@ class TrainerLoop:
         self._has_ended_epoch = False  # with the latest step
         self.metrics = StepMetrics(trainer, team, progress)
         batches = team.batches(
-            data.dataset,
-            self._global_batch_size,
+            **data.batches_arguments(args.gradient_accumulation_steps),
             steps=trainer.state.max_steps,
             seed=args.seed if args.data_seed is None else args.data_seed,
-            micro_batch_size=data.batch_size,
-            **data.options,
         )
         self._epochs = Epochs(team, batches, uses_diloco)
         self._epochs.upcoming()
@@ -116,17 +112,10 @@ class TrainerLoop:
         trainer = self._trainer
         trainer.current_gradient_accumulation_steps = 1
         _, items = trainer.get_batch_samples(iter([inputs]), 1, trainer.args.device)
-        self._weight = self._count_labels(inputs) if items is None else items
+        is_shifted = getattr(trainer, "_loss_shifts_labels", False)
+        self._weight = count_labels(inputs, is_shifted) if items is None else items
         self.metrics.start_micro_batch(inputs, samples)
         trainer.training_step(self._model, inputs, items)
-
-    def _count_labels(self, inputs: Any) -> Tensor | None:
-        """Return the number of terms in the loss if there is a label per token, and otherwise None."""
-        labels = inputs.get("labels") if isinstance(inputs, Mapping) else None
-        if not isinstance(labels, Tensor) or labels.dim() < 2 or labels.is_floating_point():
-            return None
-        is_shifted = getattr(self._trainer, "_loss_shifts_labels", False)
-        return (labels[..., 1:] if is_shifted else labels).ne(IGNORED_LABEL).sum()
 
     def _backward(self, loss: Tensor, **_: Any) -> None:
         scaler = self._trainer.accelerator.scaler

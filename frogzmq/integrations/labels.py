@@ -1,0 +1,21 @@
+"""Counts the terms in the mean loss of a Transformers model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor
+
+IGNORED_LABEL = -100
+
+
+def count_labels(batch: Any, is_shifted: bool) -> Tensor | None:
+    """Return the number of labels that are not ignored, or None unless there is a label for each token.
+
+    A causal language model shifts its labels, so that the first one of each sequence is not predicted.
+    """
+    labels = batch.get("labels") if isinstance(batch, Mapping) else None
+    if not isinstance(labels, Tensor) or labels.ndim < 2 or labels.is_floating_point():
+        return None
+    return (labels[..., 1:] if is_shifted else labels).ne(IGNORED_LABEL).sum()
