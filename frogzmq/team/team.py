@@ -134,7 +134,7 @@ class Team:
 
     Raises:
         ConfigError: If an argument is invalid, if a state dict holds a value that cannot be sent to another
-            machine, or if an object cannot load its own state dict.
+            machine, or if `frozen` is `"verify"` and an object cannot load its own state dict.
 
     Example:
         ```python

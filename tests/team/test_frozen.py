@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from functools import partial
 from pathlib import Path
@@ -222,10 +223,19 @@ def test_an_unrestorable_state_is_reported_before_the_first_step(mode: str, capl
     def create(model: nn.Module, **options) -> Team:
         return Team(model, torch.optim.SGD(model.parameters()), **{"frozen": mode} | options)
 
-    with pytest.raises(ConfigError, match=r"(?s)model cannot load its own state dict.*4\.scale"):
-        create(make_model().append(OneWay(1, 1)))
-    with pytest.raises(ConfigError, match=r"counter cannot load its own state dict.*KeyError: 'total'"):
-        create(make_model(), counter=Counter("total"))
+    def assert_reported(pattern: str, model: nn.Module, **options) -> None:
+        if mode == "verify":
+            with pytest.raises(ConfigError, match=pattern):
+                create(model, **options)
+        else:  # such a script ran in earlier releases
+            create(model, **options)
+            assert re.search(pattern, caplog.text)
+            caplog.clear()
+
+    assert_reported(r"(?s)model cannot load its own state dict.*4\.scale", make_model().append(OneWay(1, 1)))
+    assert_reported(
+        "counter cannot load its own state dict.*KeyError: 'total'", make_model(), counter=Counter("total")
+    )
     with pytest.raises(ConfigError, match="frozen=True is not allowed"):
         create(make_model(), frozen=True)
     counter = Counter()

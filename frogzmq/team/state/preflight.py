@@ -17,13 +17,14 @@ from frogzmq.team.state.settings import plain_name
 logger = logging.getLogger("frogzmq")
 
 
-def check_round_trip(name: str, part: Any, load: Callable[[Any], object] | None = None) -> None:
+def check_round_trip(name: str, part: Any, load: Callable[[Any], object] | None, is_strict: bool) -> None:
     """Load a part's own state dict in the form in which another member would get it. No tensor is copied.
 
     ``load`` replaces ``part.load_state_dict``. Attributes that loading assigns are restored afterward.
 
     Raises:
-        ConfigError: If the state dict cannot be sent or loaded.
+        ConfigError: If the state dict cannot be sent. If it cannot be loaded, this is only logged unless
+            ``is_strict`` is set, because such a script works for as long as nothing fails.
     """
     tensors: list[torch.Tensor] = []
     tree = encode(part.state_dict(), tensors, f"{name}.state_dict()")
@@ -37,11 +38,14 @@ def check_round_trip(name: str, part: Any, load: Callable[[Any], object] | None 
     try:
         (load or part.load_state_dict)(decode(tree, tensors))
     except Exception as error:
-        raise ConfigError(
+        text = (
             f"Team: {name} cannot load its own state dict, so no member could join and no checkpoint could "
             f"be resumed. Make its load_state_dict() accept the result of its state_dict(). It raised "
             f"{type(error).__name__}: {error}"
-        ) from error
+        )
+        if is_strict:
+            raise ConfigError(text) from error
+        logger.warning("%s", text)
     finally:
         for current, saved in attributes:
             current.clear()

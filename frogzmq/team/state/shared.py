@@ -49,7 +49,8 @@ class SharedState:
             if the fields that both have are equal.
 
     Raises:
-        ConfigError: If a part cannot be sent to another machine, or cannot load its own state.
+        ConfigError: If a part cannot be sent to another machine, or, with ``verify_frozen``, cannot load
+            its own state.
     """
 
     def __init__(self, model: nn.Module, others: dict[str, Any], verify_frozen: bool = False) -> None:
@@ -77,7 +78,7 @@ class SharedState:
                     "load_state_dict() methods, or be one of the options job, nnodes, checkpoint, alone, "
                     "timeout, exchange, config, resume_settings and frozen."
                 )
-            check_round_trip(name, part, self._load_own_model if key == "model" else None)
+            check_round_trip(name, part, self._load_own_model if key == "model" else None, verify_frozen)
             trained = {each for group in getattr(part, "param_groups", ()) for each in group["params"]}
             if trained - set(model.parameters()):
                 raise ConfigError(
