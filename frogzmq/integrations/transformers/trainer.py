@@ -84,6 +84,8 @@ class TeamTrainer(Trainer):
         data = take_apart(loader, CALLER)
         options = self.team_options
         config = {name: str(getattr(self.args, name)) for name in _COMPARED_ARGUMENTS}
+        if self.args.eval_strategy != "no":  # the members divide the same list of batches
+            config["per_device_eval_batch_size"] = str(self.args.per_device_eval_batch_size)
         if "config" in options.values:
             config["script"] = options.values["config"]
         self._team_progress = progress = TrainerProgress(self)
