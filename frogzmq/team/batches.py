@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
@@ -9,6 +10,22 @@ from typing import Any
 from frogzmq.errors import ConfigError
 
 _LIGHTNING_MODULES = ("lightning.pytorch.", "pytorch_lightning.")
+
+
+def _check_caller(module: str) -> None:
+    """Point to the integration if a framework's own loop is iterating over a team's batches."""
+    if module.startswith(_LIGHTNING_MODULES):
+        raise ConfigError(
+            "team.batches() cannot be the loader of a Lightning Trainer, which would count steps and epochs "
+            "wrongly on a joining member and never finish the team's loop. Remove the Team, pass an ordinary "
+            "DataLoader, and use Trainer(strategy=frogzmq.integrations.lightning.TeamStrategy())."
+        )
+    if module == "transformers.trainer":  # this worked in part in earlier releases, so it is not an error
+        logging.getLogger("frogzmq").warning(
+            "With team.batches() as its loader, a Trainer cannot accumulate gradients, and counts steps "
+            "wrongly on a joining member. Remove the Team, and call "
+            "frogzmq.integrations.transformers.prepare_trainer(trainer) instead."
+        )
 
 
 class Batches(Generator[Any, None, None]):
@@ -30,13 +47,7 @@ class Batches(Generator[Any, None, None]):
         return True
 
     def __iter__(self) -> Generator[Any, None, None]:
-        if sys._getframe(1).f_globals.get("__name__", "").startswith(_LIGHTNING_MODULES):
-            raise ConfigError(
-                "team.batches() cannot be the loader of a Lightning Trainer, which would count steps and "
-                "epochs wrongly on a joining member and never finish the team's loop. Remove the Team, pass "
-                "an ordinary DataLoader, and use "
-                "Trainer(strategy=frogzmq.integrations.lightning.TeamStrategy())."
-            )
+        _check_caller(sys._getframe(1).f_globals.get("__name__", ""))
         # A notebook keeps this object alive after Ctrl-C, in a variable or in the last traceback. Only the
         # `for` statement refers to this generator, so it is closed at once and can leave the team.
         try:

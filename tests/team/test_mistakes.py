@@ -167,3 +167,11 @@ def test_a_step_needs_a_backward_pass_outside_no_sync() -> None:
         next(batches)
     with pytest.raises(ConfigError, match="inside the `team.batches"):
         team.backward(loss_of(team, x))
+
+
+def test_a_trainer_that_iterates_over_the_batches_is_pointed_to_its_integration(caplog):
+    from frogzmq.team.batches import Batches
+
+    batches = Batches((each for each in [1, 2]), 2, lambda: False)
+    assert eval("list(batches)", {"__name__": "transformers.trainer", "batches": batches}) == [1, 2]
+    assert "prepare_trainer(trainer)" in caplog.text

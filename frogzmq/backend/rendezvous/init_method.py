@@ -295,11 +295,14 @@ def rendezvous_from_env(
     """torch's rendezvous handler for ``env://``. Under a frogzmq launcher, it uses that launcher's store."""
     env = environment()
     query = {name: values[-1] for name, values in parse_qs(urlparse(url).query).items()}
-    if env.get("FROGZMQ_NNODES") and "RANK" not in env and "rank" not in query:
+    has_rank = "RANK" in env or "rank" in query  # Accelerate makes one up
+    if env.get("FROGZMQ_NNODES") and not (has_rank and (env.get("MASTER_ADDR") or env.get("FROGZMQ_STORE"))):
         text = (
             f"This script was started by `frogzmq run --nnodes {env['FROGZMQ_NNODES']}`, which does not "
             "assign ranks, because a range is meant for scripts that use frogzmq.Team. Use frogzmq.Team "
-            "instead of init_process_group, or pass a single number to --nnodes."
+            "instead of init_process_group, or pass a single number to --nnodes. If the script uses the "
+            "Hugging Face Trainer, put `import frogzmq.integrations.transformers` at its top, and call that "
+            "module's prepare_trainer(trainer)."
         )
         raise to_torch_error(ConfigError(text))
     round_id, machines = store_from_environment()
