@@ -275,9 +275,9 @@ def test_a_kill_and_a_late_join_give_the_result_of_a_single_process(members, tmp
         assert member.value["history"] == pytest.approx(expected["eval_losses"], abs=1e-3)
     assert steps_of(late)[0][0] > JOIN_STEP
     assert steps_of(late)[-1][4] == 3
-    assert "skips the finished epochs" in late.log
-    fastest, _, slowest = (steps_of(member)[6][3] for member in first)
-    assert fastest > slowest
+    assert "The team has already taken" in late.log
+    shares = [(own * size, len(indices)) for each in team for _, _, indices, own, size in steps_of(each)]
+    assert any(scaled > total for scaled, total in shares)  # some member had more than an equal share
 
     printed = re.findall(r"Finished epoch (\d+)", "".join(member.log for member in team))
     assert sorted(map(int, printed)) == list(range(EPOCHS))
@@ -474,6 +474,37 @@ def test_a_script_that_stops_in_a_skipped_epoch_does_not_end_the_run(members, tm
     assert members.all[-1].notes[0][1] >= 2
 
 
+def counts_its_steps(directory, crash_step=None, **options):
+    """Like Transformers' ``no_trainer`` examples, this has its own counter and breaks only the inner loop."""
+    checkpoint = frogzmq.Checkpoint(directory, steps=1)
+    accelerator, model, optimizer, loader = create_regression(checkpoint=checkpoint, **options)
+    completed_steps = 0
+    for _ in range(4):
+        for (x,) in loader:
+            if accelerator.global_step == crash_step:
+                raise KeyboardInterrupt
+            fit(accelerator, model, optimizer, x)
+            completed_steps += accelerator.sync_gradients
+            if completed_steps >= options.get("steps", 99):
+                break
+    accelerator.end_training()
+    return accelerator.global_step, completed_steps
+
+
+def test_steps_limits_a_run_whose_own_counter_is_behind(members, tmp_path):
+    script = partial(counts_its_steps, tmp_path / "resumed")
+    members.finish(*members.start(partial(script, crash_step=2, steps=10)))
+    assert run_alone(members, partial(script, steps=10)) == (10, 8)
+    assert "The team has already taken 2 steps" in members.all[-1].log
+    assert run_alone(members, partial(script, steps=10)) == (10, 0)
+    assert "The run has already ended at step 10" in members.all[-1].log
+
+    assert run_alone(members, partial(counts_its_steps, tmp_path / "whole", steps=6)) == (6, 6)
+
+    run_alone(members, partial(continues, tmp_path / "unlimited", 1))
+    assert run_alone(members, partial(counts_its_steps, tmp_path / "unlimited", steps=7)) == (7, 3)
+
+
 def plain_backward(accelerator, model, optimizer, loader):
     for (x,) in loader:
         model(x).mean().backward()
@@ -535,6 +566,7 @@ MISTAKES = [
     (lambda accelerator, *_: accelerator.load_state("saved"), {}, "Pass checkpoint="),
     (lambda accelerator, *prepared: accelerator.skip_first_batches(prepared[2], 1), {}, "Pass checkpoint="),
     (None, {"fsdp_plugin": object()}, "fsdp_plugin is not supported"),
+    (None, {"steps": 0}, "steps=0 is not allowed"),
     (None, {"exchange": "diloco"}, "Pass epochs=N"),
 ]
 

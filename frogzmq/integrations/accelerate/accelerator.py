@@ -48,19 +48,22 @@ _RESUME_ADVICE = (
 )
 
 
-def _check_arguments(arguments: dict[str, Any], epochs: object, uses_diloco: bool) -> None:
+def _check_arguments(arguments: dict[str, Any], limits: dict[str, int | None], uses_diloco: bool) -> None:
     for name in _SHARDING_PLUGINS:
         if arguments.get(name) is not None:
             raise ConfigError(
                 f"TeamAccelerator: {name} is not supported, because every member holds the whole model. "
                 "Remove that argument."
             )
-    if epochs is not None and not (isinstance(epochs, int) and epochs >= 1):
-        raise ConfigError(f"TeamAccelerator: epochs={epochs!r} is not allowed. It must be at least 1.")
-    if epochs is None and uses_diloco:
+    for name, limit in limits.items():
+        if limit is not None and not (isinstance(limit, int) and limit >= 1):
+            raise ConfigError(
+                f"TeamAccelerator: {name}={limit!r} is not allowed. It must be an integer of at least 1."
+            )
+    if uses_diloco and not any(limits.values()):
         raise ConfigError(
             "TeamAccelerator: DiLoCo hands out batches in advance, so it must know where the run ends. Pass "
-            "epochs=N, with the number of epochs in the script's loop."
+            "epochs=N, with the number of epochs in the script's loop, or steps=N."
         )
 
 
@@ -74,8 +77,10 @@ class TeamAccelerator(Accelerator):
 
     Args:
         *args: The positional arguments of `Accelerator`.
-        epochs: The number of epochs in the script's loop. It is required with DiLoCo. Otherwise it only lets
-            `frogzmq peek` show the remaining time, and lets a finished run continue with more epochs.
+        epochs: The number of epochs in the script's loop. It lets `frogzmq peek` show the remaining time,
+            and lets a finished run continue with more epochs. DiLoCo requires `epochs` or `steps`.
+        steps: The number of optimizer steps after which the run ends, such as a script's `max_train_steps`.
+            Unlike a counter in the script, this includes the steps before a member joined or resumed.
         **kwargs: The keyword arguments of `Accelerator` and of `Team`, such as `checkpoint` and `exchange`.
 
     Raises:
@@ -96,12 +101,15 @@ class TeamAccelerator(Accelerator):
         ```
     """
 
-    def __init__(self, *args: Any, epochs: int | None = None, **kwargs: Any) -> None:
+    def __init__(
+        self, *args: Any, epochs: int | None = None, steps: int | None = None, **kwargs: Any
+    ) -> None:
         values = {name: kwargs.pop(name) for name in TEAM_OPTIONS if name in kwargs}
         self._team_options = TeamOptions("TeamAccelerator", values)
-        _check_arguments(kwargs, epochs, self._team_options.uses_diloco)
+        _check_arguments(kwargs, {"epochs": epochs, "steps": steps}, self._team_options.uses_diloco)
         reject_process_group("TeamAccelerator", "frogzmq.integrations.accelerate")
         self._epochs = epochs
+        self._max_steps = steps
         self._prepared = Prepared()
         self._training_loader: tuple[Any, bool] | None = None  # with whether to move batches to the device
         self._parts: Parts | None = None
@@ -206,17 +214,18 @@ class TeamAccelerator(Accelerator):
         team = self.team
         assert self._parts is not None
         uses_diloco = self._team_options.uses_diloco
-        # A stopped run continues only if a limit is raised. Passing epochs= for the first time must do that.
+        # A stopped run continues only if a limit is raised. Passing one for the first time must do that.
         batches = team.batches(
             **take_apart(loader, "TeamAccelerator").batches_arguments(self.gradient_accumulation_steps),
-            epochs=self._epochs or sys.maxsize,
-            steps=UNBOUNDED_END + 1 if self._epochs else None,
+            epochs=self._epochs or (sys.maxsize if self._max_steps else sys.maxsize - 1),
+            steps=self._max_steps or (UNBOUNDED_END + 1 if self._epochs else None),
             seed=self.dataloader_config.data_seed or 0,
         )
         steps = Steps(team, self._parts, self.gradient_accumulation_steps, uses_diloco)
         # The functions of `atexit` run too late, because they cannot start the checkpoint's threads.
         threading._register_atexit(partial(self._end_at_exit, os.getpid()))  # type: ignore[attr-defined]
-        return Run(team, self._parts, steps, Epochs(team, batches, uses_diloco), partial(first_batch, loader))
+        epochs = Epochs(team, batches, uses_diloco)
+        return Run(team, self._parts, steps, epochs, partial(first_batch, loader), max_steps=self._max_steps)
 
     def _start_epoch(self) -> Iterator[Any] | None:
         """Return the next epoch's batches, or None if the script is not going to train on them."""

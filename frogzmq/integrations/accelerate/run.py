@@ -18,14 +18,15 @@ from frogzmq.errors import ConfigError
 from frogzmq.integrations.accelerate.parts import Parts
 from frogzmq.integrations.accelerate.steps import Batch, Steps
 from frogzmq.integrations.epochs import Epochs
+from frogzmq.team.progress_bars import above_progress_bars
 from frogzmq.team.team import Team
 
 logger = logging.getLogger("frogzmq")
 
 MAX_EPOCHS_AFTER_END = 100  # bounds a `while` loop whose own step counter will never reach its limit
 COUNTER_ADVICE = (
-    "Use accelerator.global_step instead of a counter, and keep other progress, such as the best metric so "
-    "far, in an object that is passed to register_for_checkpointing()."
+    "Use accelerator.global_step instead of a counter, and pass a step limit to TeamAccelerator as steps=N. "
+    "Keep other progress, such as the best metric, in an object passed to register_for_checkpointing()."
 )
 
 
@@ -55,11 +56,14 @@ class Run:
         steps: Steps,
         epochs: Epochs,
         placeholder: Callable[[], Any],
+        *,
+        max_steps: int | None,
     ) -> None:
         self._team = team
         self._parts = parts
         self._epochs = epochs
         self._placeholder = placeholder
+        self._max_steps = max_steps
         self._unused: Iterator[Batch] | None = None  # an epoch of which the script only looked at a batch
         self._restore: Callable[[], None] | None = None
         self._epochs_after_end = 0
@@ -112,12 +116,14 @@ class Run:
         return self.steps.has_result and not self.steps.uses_diloco and self._team.is_epoch_end
 
     def _end_after_break(self) -> None:
-        if not self.is_triggered:
+        has_reached_limit = self._max_steps is not None and self.steps.completed >= self._max_steps
+        if not (self.is_triggered or has_reached_limit):
             self.leave()
             raise ConfigError(
                 f"TeamAccelerator: The script left epoch {self.epoch} early and then began another one, but "
-                "a team uses every sample of an epoch. To stop, break out of both loops. For shorter "
-                "epochs, give the loader a sampler such as RandomSampler(dataset, num_samples=N)."
+                "a team uses every sample of an epoch. To stop, break out of both loops, or pass the "
+                "step limit to TeamAccelerator as steps=N. For shorter epochs, give the loader a sampler "
+                "such as RandomSampler(dataset, num_samples=N)."
             )
         self._finish()
 
@@ -125,6 +131,9 @@ class Run:
         self.epoch += 1
         self._set_outdated(False)
         upcoming = self._upcoming()
+        if not self.epoch and self._team.step:
+            with above_progress_bars():
+                self._warn_about_missed_steps()
         if self.steps.uses_diloco and not self.epoch and self._team.step and upcoming == 0:
             yield from self._placeholder_batch()  # shows which schedulers must catch up
         self.is_skipping = upcoming is None or upcoming > self.epoch
@@ -139,6 +148,21 @@ class Run:
         # A state from the next epoch already has the effects of the code that follows in the script.
         if self._parts.epoch_loss.was_loaded:
             self._set_outdated(self._team_is_ahead)
+
+    def _warn_about_missed_steps(self) -> None:
+        if self.is_over:
+            logger.warning(
+                "TeamAccelerator: The run has already ended at step %d, so this script does not train. To "
+                "continue, lengthen its loop and pass the new total to TeamAccelerator as epochs= or steps=.",
+                self._team.step,
+            )
+        else:
+            logger.warning(
+                "TeamAccelerator: The team has already taken %d steps, which the script's variables do not "
+                "reflect. %s",
+                self._team.step,
+                COUNTER_ADVICE,
+            )
 
     def _upcoming(self) -> int | None:
         self.steps.leave_step()
@@ -157,13 +181,6 @@ class Run:
 
     def _skip_epoch(self) -> Iterator[Batch]:
         is_ahead = self._team_is_ahead
-        if is_ahead and not self.epoch:
-            logger.warning(
-                "The team has already taken %d steps, so this member skips the finished epochs. Variables in "
-                "the script do not reflect those steps. %s",
-                self._team.step,
-                COUNTER_ADVICE,
-            )
         self._epochs_after_end += not is_ahead
         if self._epochs_after_end > MAX_EPOCHS_AFTER_END:
             raise ConfigError(
