@@ -124,6 +124,20 @@ def make_module(adam=False, weighted=True):  # noqa: C901  the class needs Light
     return Module()
 
 
+def suffer(team, flags):
+    """Lose the leader in ``KILL_STEP``, and do not reach the end of the run before a member has joined."""
+    if team.step == KILL_STEP and team.size == 3:
+        flags.set(f"ready{team.rank}")  # this member has the result of the previous step
+        if team.is_leader:
+            for rank in range(3):
+                flags.wait(f"ready{rank}")
+            os.kill(os.getpid(), signal.SIGKILL)
+    if team.step == JOIN_STEP:
+        flags.wait("loaded")
+    if team.step > JOIN_STEP and team.size < 3:
+        time.sleep(0.5 * (team.step - JOIN_STEP))  # joining takes steps, so waiting for it would deadlock
+
+
 def make_observer(pl, flags, delay_s, faults):  # noqa: C901
     """Return a callback that notes each step, slows the member down, and causes or awaits ``faults``."""
 
@@ -148,10 +162,8 @@ def make_observer(pl, flags, delay_s, faults):  # noqa: C901
             self.step_before = trainer.global_step
             flags.set(f"began{team.step}")
             time.sleep(delay_s * len(batch[0]))
-            if faults == "suffers" and team.step == KILL_STEP and team.is_leader and team.size == 3:
-                os.kill(os.getpid(), signal.SIGKILL)
-            if faults == "suffers" and team.step == JOIN_STEP:
-                flags.wait("loaded")
+            if faults == "suffers":
+                suffer(team, flags)
             if faults == "hangs" and team.step == JOIN_STEP:
                 note("hanging")
                 flags.wait("never")
@@ -328,6 +340,7 @@ def test_training_resumes_after_all_members_were_killed(members, tmp_path):
     (again,) = members.start(partial(run, disk="a"))  # a finished run stays finished
     (result,) = values_of(members, again)
     assert not again.notes
+    assert f"The run has already ended at step {3 * STEPS_PER_EPOCH}" in again.log
     for key in ("weights", "counters", "best"):
         assert result[key] == results[0][key]
     assert len(list(tmp_path.glob("a/lightning_logs/*/checkpoints/*.ckpt"))) == 1
@@ -360,6 +373,34 @@ def test_diloco_learns_and_its_schedule_follows_the_teams_step(members, tmp_path
         reductions = torch.tensor(step.lr / scheduled).log() / torch.tensor(0.8).log()  # by the plateau
         assert float(reductions) == pytest.approx(round(float(reductions)), abs=1e-3)
     assert logged(tmp_path, "loss_step")
+
+
+def lose_files(directory):
+    """Delete listed files, as a DiLoCo member with other scores does if it uses the same directory."""
+    import lightning.pytorch as pl
+
+    from frogzmq.integrations.lightning import TeamStrategy
+
+    def fit(*callbacks):
+        best = pl.callbacks.ModelCheckpoint(directory / "models", monitor="val_loss", save_top_k=3)
+        strategy = TeamStrategy(checkpoint=directory / "team")
+        options = BARE | {"enable_checkpointing": True, "callbacks": [best, *callbacks], "max_epochs": 3}
+        trainer = pl.Trainer(strategy=strategy, **options)
+        trainer.fit(make_module(), DataLoader(TRAIN, 32), DataLoader(VALIDATION, 8))
+        (result,) = trainer.test(dataloaders=DataLoader(VALIDATION, 8), ckpt_path="best", verbose=False)
+        assert result["test_loss"] == pytest.approx(float(min(best.best_k_models.values())))
+        return best
+
+    def remove_best(trainer, _):
+        os.remove(trainer.checkpoint_callback.best_model_path)
+
+    first = fit(pl.callbacks.LambdaCallback(on_train_end=remove_best))
+    os.remove(first.best_model_path)
+    return len(first.best_k_models), len(fit().best_k_models)
+
+
+def test_the_best_checkpoint_is_a_file_that_still_exists(members, tmp_path):
+    assert values_of(members, *members.start(partial(lose_files, tmp_path))) == [(2, 1)]
 
 
 class Stream(IterableDataset):

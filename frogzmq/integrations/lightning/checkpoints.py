@@ -39,11 +39,35 @@ class ModelFiles:
         if "://" in str(callback.dirpath):
             return
         self._index = Path(callback.dirpath, f".index-{name_of(run_id, callback.state_key)[:16]}")
-        if self._index.exists():
-            state = torch.load(self._index, map_location="cpu", weights_only=True)
-            paths = [state["best_model_path"], *state["best_k_models"]]
-            if all(map(os.path.exists, filter(None, paths))):
-                callback.load_state_dict(state)
+        if state := self._read_index():
+            callback.load_state_dict(state)
+            self.replace_missing()
+
+    def _read_index(self) -> dict[str, Any]:
+        if self._index is None or not self._index.exists():
+            return {}
+        state: dict[str, Any] = torch.load(self._index, map_location="cpu", weights_only=True)
+        return state
+
+    def replace_missing(self) -> None:
+        """Replace deleted files with the best ones that remain.
+
+        With DiLoCo, members have different scores, so one can delete a file that another still lists.
+        """
+        callback = self.callback
+        paths = filter(None, [callback.best_model_path, *callback.best_k_models])
+        if self._index is None or all(map(os.path.exists, paths)):
+            return
+        indexed = self._read_index()
+        scores = indexed.get("best_k_models", {}) | callback.best_k_models
+        ranked = sorted(filter(os.path.exists, scores), key=scores.get, reverse=callback.mode == "max")
+        kept = ranked[: callback.save_top_k] if callback.save_top_k > 0 else ranked
+        callback.best_k_models = {path: scores[path] for path in kept}
+        candidates = [*kept, indexed.get("best_model_path", "")]  # without a monitor, there are no scores
+        callback.best_model_path = next(filter(os.path.exists, candidates), "")
+        callback.best_model_score = scores.get(callback.best_model_path)
+        if kept:
+            callback.kth_best_model_path, callback.kth_value = kept[-1], scores[kept[-1]]
 
     def save_if_passed(self, previous: int, step: int) -> None:
         """Apply ``every_n_train_steps`` if the step number has jumped over a multiple, as with DiLoCo."""
@@ -62,6 +86,7 @@ class ModelFiles:
         if callback._last_global_step_saved == self._indexed_step:
             return
         self._indexed_step = callback._last_global_step_saved
+        self.replace_missing()
         if callback.best_model_score is not None:
             score = float(callback.best_model_score)
             best = progress.best_scores.get(callback.state_key, score)

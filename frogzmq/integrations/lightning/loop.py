@@ -6,6 +6,7 @@ between two steps, including the next epoch's ``on_train_epoch_start``, therefor
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -22,6 +23,8 @@ from frogzmq.integrations.lightning.step import StepDiscarded, StepRunner
 from frogzmq.integrations.lightning.validation import restore_metrics, validate
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.schedules import passed_multiple
+
+logger = logging.getLogger("frogzmq")
 
 
 class FitLoop:
@@ -87,8 +90,8 @@ class FitLoop:
         """Run all steps, and return whether there were any."""
         trainer = self._trainer
         step = next(steps, None)
-        for logger in self._loggers:
-            logger.join(self.team)
+        for each in self._loggers:
+            each.join(self.team)
         for files in self._files:
             files.join(self.team.run_id)
         if step is None:
@@ -171,8 +174,15 @@ class FitLoop:
         self._end_last_epoch(has_trained)
         if has_trained:
             self._trainer.fit_loop.on_run_end()
+        elif not self.team.is_paused:
+            logger.warning(
+                "TeamStrategy: The run has already ended at step %d, so fit() does not train. To continue, "
+                "raise max_epochs or max_steps. To start again, use another checkpoint directory.",
+                self._step,
+            )
         for files in self._files:
             files.record(self._progress)
+            files.replace_missing()
             files.warn_if_best_is_elsewhere(self._progress)
 
     def _end_last_epoch(self, has_trained: bool) -> None:
