@@ -95,7 +95,7 @@ def _frozen_differences(ours: Setup, theirs: Setup) -> list[str]:
     more = f" and {len(names) - 1} more" if len(names) > 1 else ""
     return [
         f"the base models differ in the frozen parameter {names[0]}{more} (load the same weights on all "
-        'members, or pass frozen="share" to copy them from the team)'
+        'members, with the same seed if some are random, or pass frozen="share" on all members)'
     ]
 
 
