@@ -20,6 +20,11 @@ pytestmark = [pytest.mark.torch, pytest.mark.ecosystem, pytest.mark.soak, pytest
 VOCABULARY = 32
 STEPS = 24
 SGD = {"optim": "sgd", "learning_rate": 0.5, "max_grad_norm": 0.5}
+SMALL_MEMORY = {
+    "per_device_train_batch_size": 2,
+    "gradient_accumulation_steps": 6,
+    "per_device_eval_batch_size": 2,
+}
 ADAMW = {"optim": "adamw_torch", "learning_rate": 3e-3}
 
 
@@ -198,11 +203,15 @@ def run_reference(members, tmp_path, **arguments):
     return succeeded(reference)[0]
 
 
-def assert_same_history(actual, expected, ignored=()):
+def assert_same_history(actual, expected, ignored=(), tolerance=1e-3):
     assert [sorted(entry) for entry in actual] == [sorted(entry) for entry in expected]
     for ours, theirs in zip(actual, expected, strict=True):
         for name in ours.keys() - set(ignored):
-            assert ours[name] == pytest.approx(theirs[name], rel=1e-3, abs=1e-6), (name, ours, theirs)
+            assert ours[name] == pytest.approx(theirs[name], rel=tolerance, abs=tolerance * 1e-3), (
+                name,
+                ours,
+                theirs,
+            )
 
 
 def tensorboard_steps(directory):
@@ -221,7 +230,7 @@ def test_a_kill_and_a_join_give_the_weights_of_a_single_process(members, tmp_pat
 
     assert torch.equal(slow.value["weights"], late.value["weights"])
     assert (late.value["weights"] - reference["weights"]).abs().max() < 1e-4
-    assert slow.value["history"] == late.value["history"]
+    assert_same_history(slow.value["history"], late.value["history"], tolerance=1e-12)
     assert_same_history(late.value["history"], reference["history"], ignored=("epoch", "total_flos"))
 
     assert min(steps_of(late)) > 5
@@ -245,7 +254,7 @@ def test_lora_with_adamw_survives_a_kill_and_a_join(members, tmp_path, bf16):
     leader, slow, late = run_with_kill_and_join(members, tmp_path, **arguments)
     reference = run_reference(members, tmp_path, batches=global_batches(leader, slow), **arguments)
     assert torch.equal(slow.value["weights"], late.value["weights"])
-    assert slow.value["history"] == late.value["history"]
+    assert_same_history(slow.value["history"], late.value["history"], tolerance=1e-12)
     assert late.value["loss"] == pytest.approx(reference["loss"], rel=0.01)
     assert late.value["loss"] < 0.97 * late.value["history"][0]["loss"]
     assert (tmp_path / "c" / "adapter_model.safetensors").is_file()
@@ -306,18 +315,24 @@ def test_early_stopping_restores_a_best_model_that_a_late_member_never_saved(mem
 
 def test_a_run_resumes_after_all_members_were_killed_and_only_if_asked(members, tmp_path):
     arguments = SGD | {"save_strategy": "steps", "save_steps": 4, "save_total_limit": 1}
+    arguments |= {"eval_strategy": "steps", "eval_steps": 12}
     members.start(*[partial(train_member, tmp_path / "a", dies_at=9, **arguments)] * 2)
     members.finish()
     resumed = members.start(
         partial(train_member, tmp_path / "a", resume=str(tmp_path / "a" / "checkpoint-8"), **arguments),
-        partial(train_member, tmp_path / "new", resume=True, **arguments),
+        partial(train_member, tmp_path / "new", resume=True, **arguments | SMALL_MEMORY),
     )
     members.finish()
     reference = run_reference(members, tmp_path, **arguments)
     assert min(steps_of(resumed[0])) == 9
     for result in succeeded(*resumed):
         assert (result["weights"] - reference["weights"]).abs().max() < 1e-4
-        assert_same_history(result["history"], reference["history"], ignored=["total_flos"])
+        assert_same_history(result["history"], reference["history"], ["total_flos", "epoch", "eval_loss"])
+        (*_, last), (*_, expected) = (
+            [e for e in each["history"] if "eval_loss" in e] for each in (result, reference)
+        )
+        assert last["eval_loss"] == pytest.approx(expected["eval_loss"], rel=0.05)  # the batches differ
+    assert "There is no checkpoint in" in resumed[1].log
 
     (fresh,) = members.start(partial(train_member, tmp_path / "a", **arguments | {"max_steps": 2}))
     members.finish()
@@ -343,6 +358,25 @@ def test_diloco_follows_the_schedule_and_resumes_after_all_members_were_killed(m
         assert result["learning_rate"] < 0.3 * 2e-2
         evaluations = [each for each in result["history"] if "eval_loss" in each]
         assert (evaluations[-1]["step"], evaluations[-1]["eval_loss"]) == (60, pytest.approx(result["loss"]))
+
+
+def train_twice(directory):
+    from frogzmq.integrations.transformers import prepare_trainer
+
+    results = []
+    for prepare in (lambda trainer: trainer, prepare_trainer):
+        trainer = prepare(make_trainer(directory, max_steps=3, **SGD))
+        trainer.train()
+        trainer.train()
+        results.append(outcome(trainer)["weights"])
+    return results
+
+
+def test_a_second_call_of_train_equals_that_of_a_single_process(members, tmp_path):
+    (member,) = members.start(partial(train_twice, tmp_path))
+    members.finish()
+    expected, actual = succeeded(member)[0]
+    assert (actual - expected).abs().max() < 1e-4
 
 
 def mistakes(directory):

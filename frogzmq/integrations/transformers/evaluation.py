@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from numbers import Real
 from typing import Any
 
@@ -33,7 +34,8 @@ class SharedEvaluation:
         self._trl = trl_metrics(trainer, "eval")
         self._other_metrics: dict[str, Any] = {}  # these are not numbers, so they stay on this member
 
-    def run(self) -> EvalLoopOutput:
+    def run(self, unit: int) -> EvalLoopOutput:
+        """Evaluate, dividing the samples into multiples of ``unit``, which is equal on all members."""
         trainer = self._trainer
         loader = self._loader
         if callable(getattr(trainer.optimizer, "eval", None)):
@@ -42,11 +44,13 @@ class SharedEvaluation:
             trainer.compute_metrics is None
             and not isinstance(loader.dataset, IterableDataset)
             and type(loader.batch_sampler) is BatchSampler
-            and len(loader) > 1
+            and len(loader) > 0
         )
         if is_divisible:
-            batches = list(loader.batch_sampler)
-            values = self._team.evaluate(batches, self._evaluate_batches, len(batches), collate_fn=list)
+            indices = [index for batch in loader.batch_sampler for index in batch]
+            batches = list(BatchSampler(indices, unit, drop_last=False))
+            function = partial(self._evaluate_batches, len(indices) / len(batches))
+            values = self._team.evaluate(batches, function, len(batches), collate_fn=list)
         else:
             values = self._team.evaluate(range(1), lambda _: self._numbers(self._evaluate(loader), 1.0))
         trainer.model.eval()  # as Trainer leaves it; TRL tells its two kinds of log entry apart by this
@@ -54,10 +58,10 @@ class SharedEvaluation:
         if self._trl is not None:
             names = [name for name in values if name.startswith(_TRL_PREFIX)]
             self._trl |= {name.removeprefix(_TRL_PREFIX): [values.pop(name)] for name in names}
-        samples = sum(map(len, batches)) if is_divisible else round(samples)
+        samples = len(indices) if is_divisible else round(samples)
         return EvalLoopOutput(None, None, values | self._other_metrics, samples)
 
-    def _evaluate_batches(self, batches: list[list[int]]) -> tuple[dict[str, float], int]:
+    def _evaluate_batches(self, mean_size: float, batches: list[list[int]]) -> tuple[dict[str, float], int]:
         loader = self._loader
         indices = [index for batch in batches for index in batch]
         part = DataLoader(
@@ -69,8 +73,7 @@ class SharedEvaluation:
         )
         output = self._evaluate(self._trainer.accelerator.prepare_data_loader(part))
         # The parts are weighted by their samples, but TRL's metrics are means over batches.
-        all_samples = sum(map(len, loader.batch_sampler))
-        trl_factor = (len(batches) / len(loader)) / (len(indices) / all_samples)
+        trl_factor = mean_size * len(batches) / len(indices)
         return self._numbers(output, trl_factor), len(indices)
 
     def _numbers(self, output: EvalLoopOutput, trl_factor: float) -> dict[str, float]:

@@ -25,13 +25,15 @@ _TIMING_SUFFIXES = ("_runtime", "_per_second", "_preparation_time")  # these dif
 
 @dataclass
 class Counters:
-    """Sums over all members.
+    """Values that are equal on all members.
 
     Attributes:
         epoch_samples: The samples that the current epoch has consumed.
         loss_sum: The sum of the losses of ``loss_steps`` steps, since the start of the run.
         window: The ``[sum, steps]`` of the loss and of TRL's metrics since they were last logged.
         tokens: TRL's count of the tokens trained on.
+        evaluation_unit: Evaluations are divided into multiples of this many samples. It is the batch size of
+            the member that started the run, so that members with that size form a single process's batches.
     """
 
     epoch_samples: int = 0
@@ -39,6 +41,7 @@ class Counters:
     loss_steps: int = 0
     window: dict[str, list[float]] = field(default_factory=dict)
     tokens: int = 0
+    evaluation_unit: int = 1
 
     def add_to_window(self, name: str, value: float, steps: int) -> None:
         total, count = self.window.get(name, (0.0, 0))
@@ -59,7 +62,7 @@ class TrainerProgress:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._state = trainer.state
-        self.counters = Counters()
+        self.counters = Counters(evaluation_unit=trainer.args.eval_batch_size)
         self.best_weights: dict[str, Tensor] = {}
 
     def state_dict(self) -> dict[str, Any]:

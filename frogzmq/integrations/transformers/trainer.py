@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+import torch
 from transformers import Trainer, TrainerCallback
 
 from frogzmq.errors import ConfigError
@@ -61,6 +62,10 @@ class TeamTrainer(Trainer):
             raise ConfigError(f"{CALLER}: hyperparameter_search() is not supported. Run one job per trial.")
         directory = OutputDirectory(self.args.output_dir)
         resume = directory.wants_to_resume(resume_from_checkpoint)
+        if self.team is None:
+            self._initial_seed = torch.initial_seed()
+        else:  # the sample order derives from this seed, which the earlier team's loop has replaced
+            torch.manual_seed(self._initial_seed)
         join = _JoinTeam(self)
         eval_on_start = self.args.eval_on_start
         self._team_output = directory
@@ -84,8 +89,11 @@ class TeamTrainer(Trainer):
         data = take_apart(loader, CALLER)
         options = self.team_options
         config = {name: str(getattr(self.args, name)) for name in _COMPARED_ARGUMENTS}
-        if self.args.eval_strategy != "no":  # the members divide the same list of batches
-            config["per_device_eval_batch_size"] = str(self.args.per_device_eval_batch_size)
+        # The team compares what follows from these too, but its messages would not name them.
+        global_batch_size = data.batch_size * self.args.gradient_accumulation_steps
+        config["per_device_train_batch_size times gradient_accumulation_steps"] = str(global_batch_size)
+        if self.args.dataloader_drop_last:
+            config["per_device_train_batch_size with dataloader_drop_last"] = str(data.batch_size)
         if "config" in options.values:
             config["script"] = options.values["config"]
         self._team_progress = progress = TrainerProgress(self)
@@ -128,7 +136,8 @@ class TeamTrainer(Trainer):
         evaluate = partial(super().evaluation_loop, description=description, **kwargs)
         if self._team_loop is None or self.team is None or description != "Evaluation" or args:
             return super().evaluation_loop(dataloader, description, *args, **kwargs)
-        return SharedEvaluation(self, self.team, dataloader, evaluate).run()
+        unit = self._team_progress.counters.evaluation_unit
+        return SharedEvaluation(self, self.team, dataloader, evaluate).run(unit)
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         if self._team_loop is not None:
