@@ -9,19 +9,22 @@ which the standard library includes. All systems train on the same number of sam
 import argparse
 import json
 import os
+import re
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
+from pathlib import Path
 from pydoc_data.topics import topics
 
 import psutil
 
-SYSTEMS = ("single", "gloo", "team", "quantized", "diloco")
+SYSTEMS = ("gloo", "team", "diloco")
 BLOCK_TOKENS = 64
 HELD_OUT_BLOCKS = 64
 RESULT = "result "
+TIMEOUT_S = 120
 
 
 def parse_arguments():
@@ -29,11 +32,11 @@ def parse_arguments():
     parser.add_argument("layout", nargs="?", default="homes", help="a layout from `frogzmq lab list`")
     parser.add_argument("--systems", default="gloo,team,diloco", help=f"any of {','.join(SYSTEMS)}")
     parser.add_argument("--model", default="distilbert/distilgpt2")
-    parser.add_argument("--steps", type=int, default=60, help="steps with the global batch")
+    parser.add_argument("--steps", type=int, default=40, help="steps with the global batch")
     parser.add_argument("--batch", type=int, default=8, help="the global batch")
     parser.add_argument("--every", type=int, default=10, help="DiLoCo's inner steps per exchange")
-    parser.add_argument("--freeze-a", action="store_true", help="train only LoRA's B factors")
     parser.add_argument("--rank-of", choices=SYSTEMS, help=argparse.SUPPRESS)
+    parser.add_argument("--tokens", type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if unknown := set(args.systems.split(",")) - set(SYSTEMS):
         parser.error(f"There is no system {min(unknown)}. Choose from {', '.join(SYSTEMS)}.")
@@ -44,6 +47,24 @@ def bytes_sent():
     return sum(each.bytes_sent for name, each in psutil.net_io_counters(pernic=True).items() if name != "lo")
 
 
+def pair_machines(directory, machines):
+    """Pair the lab's machines, as their owners would. The invite tokens pass through ``directory``."""
+    rank = int(os.environ["RANK"])
+    frogzmq = [sys.executable, "-m", "frogzmq"]
+    if rank == 0:
+        for other in range(1, machines):
+            token = re.findall(r"\S{40,}", subprocess.check_output([*frogzmq, "invite"], text=True))[-1]
+            (directory / "token").write_text(token)
+            (directory / "token").rename(directory / f"token{other}")
+        return
+    deadline = time.monotonic() + TIMEOUT_S
+    while not (directory / f"token{rank}").exists():
+        if time.monotonic() > deadline:
+            sys.exit("The first machine wrote no invite token.")
+        time.sleep(0.1)
+    subprocess.run([*frogzmq, "join", (directory / f"token{rank}").read_text()], check=True)
+
+
 def make_model_and_data(args):
     import torch
     from peft import LoraConfig, get_peft_model
@@ -52,9 +73,6 @@ def make_model_and_data(args):
     torch.manual_seed(0)
     model = AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32)
     model = get_peft_model(model, LoraConfig(r=8, lora_alpha=16, target_modules="all-linear"))
-    for name, parameter in model.named_parameters():
-        if args.freeze_a and "lora_A" in name:
-            parameter.requires_grad_(False)
     text = " ".join(" ".join(topics[name] for name in sorted(topics)).split())
     tokens = torch.tensor(AutoTokenizer.from_pretrained(args.model)(text, verbose=False)["input_ids"])
     blocks = tokens[: len(tokens) // BLOCK_TOKENS * BLOCK_TOKENS].view(-1, BLOCK_TOKENS)
@@ -65,11 +83,11 @@ def make_model_and_data(args):
 
 def run_rank(args):
     system = args.rank_of
-    machines = int(os.environ.get("WORLD_SIZE", "1"))
-    is_first = os.environ.get("RANK", "0") == "0"
-    if system not in ("single", "gloo"):
+    machines = int(os.environ["WORLD_SIZE"])
+    is_first = os.environ["RANK"] == "0"
+    if system != "gloo":
+        pair_machines(args.tokens, machines)
         from frogzmq.diloco import DiLoCo
-        from frogzmq.hooks import QuantizedState
         from frogzmq.integrations.transformers import prepare_trainer
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
@@ -93,12 +111,9 @@ def run_rank(args):
             ddp_find_unused_parameters=False,
         )
         trainer = Trainer(model, arguments, train_dataset=train, eval_dataset=held_out, callbacks=[Clock])
-        if system == "diloco":
-            prepare_trainer(trainer, nnodes=machines, exchange=DiLoCo(model, every=args.every))
-        elif system in ("team", "quantized"):
-            prepare_trainer(
-                trainer, nnodes=machines, exchange=QuantizedState() if system == "quantized" else None
-            )
+        if system != "gloo":
+            exchange = DiLoCo(model, every=args.every) if system == "diloco" else None
+            prepare_trainer(trainer, nnodes=machines, timeout=TIMEOUT_S, exchange=exchange)
         started_at = time.time()
         trainer.train()
         result = {"started_at": started_at, "ended_at": time.time(), "first": ends[0], "sent": bytes_sent()}
@@ -110,11 +125,12 @@ def run_rank(args):
 def run_system(args, system):
     """Run one system in a new lab, and return each machine's measurements."""
     command = [sys.executable, os.path.abspath(__file__), *sys.argv[1:], "--rank-of", system]
-    if system != "single":
-        lab = ["lab", "run", args.layout, "--name", f"finetune{os.getpid()}", "--timeout", "3600", "--"]
-        command = [sys.executable, "-m", "frogzmq", *lab, *command]
+    lab = ["lab", "run", args.layout, "--name", f"finetune{os.getpid()}", "--timeout", "3600", "--"]
+    command = [sys.executable, "-m", "frogzmq", *lab, *command]
     env = os.environ | {"HF_HUB_OFFLINE": "1"}  # the lab has no route to the internet
-    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    with tempfile.TemporaryDirectory() as tokens:
+        command += ["--tokens", tokens]
+        done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
     results = [
         json.loads(line.partition(RESULT)[2]) for line in done.stdout.splitlines() if RESULT + "{" in line
     ]
@@ -142,10 +158,9 @@ def main():
         step_s = (max(each["ended_at"] for each in results) - first_at) / (args.steps - 1)
         first_mb = sum(each["first"][1] for each in results) / 1e6
         step_mb = (sum(each["sent"] for each in results) / 1e6 - first_mb) / (args.steps - 1)
-        traffic = ("", "") if system == "single" else (f"{first_mb:.1f}", f"{step_mb:.2f}")
         loss = statistics.mean(each["loss"] for each in results if "loss" in each)
         print(
-            f"| {system} | {first_s:.1f} | {traffic[0]} | {step_s:.2f} | {traffic[1]} | {loss:.4f} |",
+            f"| {system} | {first_s:.1f} | {first_mb:.1f} | {step_s:.2f} | {step_mb:.2f} | {loss:.4f} |",
             flush=True,
         )
 
