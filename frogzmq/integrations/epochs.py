@@ -11,7 +11,7 @@ _NOTHING = object()
 
 
 class Epochs:
-    """Hands out the result of ``team.batches()`` one epoch at a time.
+    """Iterates over the result of ``team.batches()`` one epoch at a time.
 
     Taking a batch from a team starts the next step, and other members may copy the state from then on. With
     averaged gradients, an epoch therefore ends without looking ahead, so that the framework's end-of-epoch

@@ -172,7 +172,7 @@ class TrainingLoop(ABC):
     @property
     def run_id(self) -> str:
         position = self.member.position
-        # A run from an older checkpoint has no ID of its own.
+        # Older checkpoints record no run ID.
         return (position.setup and position.setup.run_id) or position.origin[: 2 * RUN_ID_BYTES]
 
     def resumable_position(self) -> Position | None:

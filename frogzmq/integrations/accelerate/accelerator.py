@@ -62,7 +62,7 @@ def _check_arguments(arguments: dict[str, Any], limits: dict[str, int | None], u
             )
     if uses_diloco and not any(limits.values()):
         raise ConfigError(
-            "TeamAccelerator: DiLoCo hands out batches in advance, so it must know where the run ends. Pass "
+            "TeamAccelerator: DiLoCo assigns batches in advance, so it must know where the run ends. Pass "
             "epochs=N, with the number of epochs in the script's loop, or steps=N."
         )
 

@@ -227,7 +227,7 @@ class Run:
         self.phase = Phase.ENDED
 
     def end_at_exit(self, has_failed: bool) -> None:
-        """Within an epoch, a `break` cannot be told from `sys.exit(1)`, which must not stop the others."""
+        """Within an epoch, a `break` looks like `sys.exit(1)`, which must not stop the others."""
         is_between_epochs = self.phase == Phase.BETWEEN_EPOCHS and self._unused is None
         if (is_between_epochs or self.is_triggered) and not has_failed:
             self.end()
