@@ -80,6 +80,11 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "`--nnodes`.",
         "any number",
     ),
+    "FROGZMQ_PLATFORM": (
+        "Set to `portable` to use the implementation for macOS and Windows on Linux too. It is slower, and "
+        "exists on Linux for testing. The peer and its ranks must use the same value.",
+        "`linux` on Linux, otherwise `portable`",
+    ),
     "FROGZMQ_LOG_LEVEL": (
         "The peer's log level: `debug`, `info`, `warning` or `error`. Overrides the `log_level` setting.",
         "`info`",

@@ -17,13 +17,13 @@ import os
 import pwd
 import re
 import time
-import tomllib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+from frogzmq.compat import tomllib
 from frogzmq.errors import ConfigError, StoreFull
 
 T = TypeVar("T")

@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import Collection
 from dataclasses import dataclass
-from enum import IntEnum, StrEnum
+from enum import IntEnum
 from functools import cached_property
 from math import prod
 from typing import NewType
 
 from blake3 import blake3
 
+from frogzmq.compat import StrEnum
 from frogzmq.errors import WireError
 
 PeerId = NewType("PeerId", str)  # 16 hex characters derived from the peer's public key

@@ -7,7 +7,6 @@ import os
 import re
 import subprocess
 import sys
-import tomllib
 import zipfile
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -17,6 +16,7 @@ import pytest
 from hatchling.builders.wheel import WheelBuilder
 
 import frogzmq
+from frogzmq.compat import tomllib
 from frogzmq.config import VARIABLES, PeerConfig, load_config
 from frogzmq.workbench.lab.layout import Layout
 from frogzmq.workbench.simulator.scenario import Scenario

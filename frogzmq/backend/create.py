@@ -8,7 +8,6 @@ from typing import Any
 
 import torch.distributed as dist
 
-from frogzmq import forks
 from frogzmq.backend import NAME, backend_names, caller_local
 from frogzmq.backend.errors import as_torch_errors
 from frogzmq.backend.process_group import FrogProcessGroup
@@ -23,6 +22,7 @@ from frogzmq.client.options import options_from
 from frogzmq.config import environment, warn_unknown_variables
 from frogzmq.core.connections.contact import host_of
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
+from frogzmq.platform import forks
 from frogzmq.wire.messages import Identity, JoinGroup
 
 # While a new group forms, a rank asks its peer this often which ranks have left the default group.

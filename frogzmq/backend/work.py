@@ -33,7 +33,6 @@ from torch.autograd.graph import _engine_run_backward
 from torch.distributed import Work
 from torch.utils._pytree import tree_leaves
 
-from frogzmq import forks
 from frogzmq.backend.errors import (
     FrogError,
     in_nested_backward,
@@ -47,6 +46,7 @@ from frogzmq.client.messages import MessageHandle
 from frogzmq.client.progress import progress
 from frogzmq.core.events import ANY_RANK
 from frogzmq.errors import FrogError as PlainError
+from frogzmq.platform import forks
 
 IDLE_TIMEOUT_S = 30.0  # A thread that completes futures exits after it has been idle this long.
 MAX_THREADS = 32

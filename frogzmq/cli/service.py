@@ -15,6 +15,7 @@ from frogzmq.cli import systemd
 from frogzmq.cli.query import PeerQuery
 from frogzmq.cli.systemd import UNIT_NAME, systemctl
 from frogzmq.commands import new_app
+from frogzmq.compat import module_command
 from frogzmq.config import SOCKET_NAME, environment, load_config, locate_runtime_dir, runtime_dir, xdg_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.files import describe_os_error, expand_path, make_private_dir, write_atomic
@@ -62,7 +63,7 @@ def install(
     load_config(settings)  # report mistakes here, not in the journal
     # -P: a file such as ~/random.py must not be imported. sys.executable is not resolved, because a virtual
     # environment's python is a symbolic link that leads out of the environment.
-    command = [sys.executable, "-P", "-m", "frogzmq", "service", "run"]
+    command = [*module_command("frogzmq"), "service", "run"]
     text = systemd.unit_text(command, _service_variables(settings, runtime))
     if dry_run:
         print(text, end="")

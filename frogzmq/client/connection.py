@@ -19,9 +19,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol, TypeVar
 
-from frogzmq import forks
 from frogzmq.errors import DeadlineExceeded, FrogError, PeerUnreachable, WireError
 from frogzmq.memory.client import ArenaMap, BlocksInUse, Bytes, LeasePool
+from frogzmq.platform import forks
 from frogzmq.runtime.control import unread_datagrams
 from frogzmq.wire import limits, local
 

@@ -19,7 +19,6 @@ from typing import Any
 
 import numpy as np
 
-from frogzmq import forks
 from frogzmq.client.connection import Handle, HandleGroup, PeerSession, QueueDrainer, copy_error
 from frogzmq.client.intranode import FALLBACK_TIMEOUT_S, IntranodeOps
 from frogzmq.client.lifecycle import interrupts, summarize_error
@@ -28,6 +27,7 @@ from frogzmq.client.progress import progress
 from frogzmq.digests import TensorHasher
 from frogzmq.errors import FrogError, GroupBroken, Mismatch, WireError, from_code
 from frogzmq.memory.client import BYTE, ArenaMap, Bytes, LeasedBlock
+from frogzmq.platform import forks
 from frogzmq.types import SEGMENTED, Descriptor, OpKind, Order
 from frogzmq.wire import limits, local
 from frogzmq.wire.frames import MESSAGE_SEQ

@@ -39,10 +39,11 @@ from types import TracebackType
 from typing import Protocol
 
 import frogzmq
-from frogzmq import forks
+from frogzmq.compat import module_command
 from frogzmq.config import environment, load_config, locate_runtime_dir, state_dir
 from frogzmq.errors import PeerUnreachable, StoreFull, from_code
 from frogzmq.files import disk_of, expand_path, lock, translate_disk_full_errors
+from frogzmq.platform import forks
 from frogzmq.runtime import last_failure, process, upgrade
 from frogzmq.runtime.control import ControlConnection
 from frogzmq.runtime.directories import LOG_NAME, SOCKET_NAME
@@ -270,7 +271,7 @@ def _spawn(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> 
     with open(directory / LOG_NAME, "ab") as log:
         child = subprocess.Popen(
             # -P prevents importing a file such as zmq.py or queue.py from the user's script directory.
-            [sys.executable, "-P", "-m", "frogzmq.daemon", *(() if persistent else ("--ephemeral",))],
+            [*module_command("frogzmq.daemon"), *(() if persistent else ("--ephemeral",))],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

@@ -7,11 +7,11 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from frogzmq import forks
 from frogzmq.client.connection import Handle, HandleGroup, PeerSession, QueueDrainer, copy_error
 from frogzmq.core.events import ANY_RANK
 from frogzmq.errors import FrogError, GroupBroken, StoreFull, WireError, from_code
 from frogzmq.memory.client import Bytes, LeasedBlock
+from frogzmq.platform import forks
 from frogzmq.wire import limits, local
 from frogzmq.wire.frames import message_seq
 

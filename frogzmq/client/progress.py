@@ -11,9 +11,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from frogzmq import forks
 from frogzmq.client.connection import PeerSession, PendingReply
 from frogzmq.errors import FrogError
+from frogzmq.platform import forks
 from frogzmq.wire import limits, local
 from frogzmq.wire.metrics import LOSS, MAX_METRICS, Curve, encode_value
 from frogzmq.wire.reports import printable

@@ -7,7 +7,6 @@ import os
 import platform
 import random
 import secrets
-import select
 import socket
 import time
 from collections.abc import Callable
@@ -43,6 +42,7 @@ from frogzmq.daemon.transport.transport import PeerNetwork, Transport
 from frogzmq.keys.keys import KEY_FILE, KeyPair, load_or_create, peer_id_of, read_key
 from frogzmq.keys.known_hosts import MAX_ADDRESSES, KnownHost, KnownHosts
 from frogzmq.memory.arena import SHARED_MEMORY, Arena, arena_directory
+from frogzmq.platform import polling
 from frogzmq.runtime import last_failure
 from frogzmq.types import PeerId
 from frogzmq.wire import local
@@ -77,8 +77,8 @@ class Peer:
         clock = time.monotonic
         self._started_at = clock()
         keys = load_or_create(state_dir)
-        epoll = select.epoll()
-        self._cleanups.append(epoll.close)
+        poller = polling.create_poller()
+        self._cleanups.append(poller.close)
         # The instance id is unique to this start of the peer. It begins with the start time, so that
         # comparing two ids shows which is older.
         instance = f"{time.time_ns():020d}-{secrets.token_hex(4)}"
@@ -88,7 +88,7 @@ class Peer:
         workers = WorkerThreads.for_machine(os.cpu_count() or 1, config.workers)
         self._cleanups.append(workers.close)
         stats = Counters()
-        transport = Transport(credentials, _transport_settings(config), stats, epoll, runtime_dir, workers)
+        transport = Transport(credentials, _transport_settings(config), stats, poller, runtime_dir, workers)
         self._cleanups += [partial(transport.close, _LINGER_MS), transport.relay.stop]
         me = _build_identity(config, keys, credentials, transport)
         core = PeerCore(me, CoreSettings(), random.Random(instance), stats)
@@ -101,7 +101,7 @@ class Peer:
         # Plaintext chunks could be modified in transit, and would have to be decompressed before their digest
         # can be verified. Compression is therefore off if only control messages are encrypted.
         network.compressor.enabled = config.compression and config.encryption != "control"
-        ranks = self._build_rank_server(runtime_dir, arena, epoll, ephemeral)
+        ranks = self._build_rank_server(runtime_dir, arena, poller, ephemeral)
 
         configured_hosts, seeds = _configured_peers(config)
         hosts = self._build_known_hosts(state_dir, configured_hosts)
@@ -123,7 +123,7 @@ class Peer:
             tasks.append(lan)
         recovery = self._build_recovery()  # runs first, so that the other tasks find their files
         tasks = [recovery, *tasks, *self._build_monitoring(runtime_dir, state_dir)]
-        self.loop = Loop(network, ranks, epoll, tasks, state_dir / KEY_FILE)
+        self.loop = Loop(network, ranks, poller, tasks, state_dir / KEY_FILE)
         self._cleanups.append(self.loop.close)
         for endpoint in seeds:
             driver.execute(core.add_seed(endpoint, clock()))
@@ -138,11 +138,11 @@ class Peer:
         )
 
     def _build_rank_server(
-        self, runtime_dir: Path, arena: Arena, epoll: select.epoll, ephemeral: bool
+        self, runtime_dir: Path, arena: Arena, poller: polling.Poller, ephemeral: bool
     ) -> RankServer:
         driver = self.driver
         self.ranks = driver.ranks = ranks = RankServer(
-            driver, runtime_dir / SOCKET_NAME, arena, epoll, ephemeral
+            driver, runtime_dir / SOCKET_NAME, arena, poller, ephemeral
         )
         self._cleanups.append(ranks.close)
         MessageServer(driver, ranks)

@@ -15,7 +15,6 @@ from __future__ import annotations
 import gc
 import heapq
 import logging
-import os
 import threading
 import traceback
 from collections import deque
@@ -30,6 +29,7 @@ from frogzmq.core.peer import PeerCore
 from frogzmq.digests import matches
 from frogzmq.errors import FrogError, StoreFull, WireError
 from frogzmq.memory.arena import Arena
+from frogzmq.platform import polling
 from frogzmq.types import Digest, GroupId, PeerId, Role
 from frogzmq.wire.messages import ChunkHeader, Control
 
@@ -93,7 +93,8 @@ class WorkerThreads:
 
     def __init__(self, threads: int, offload_threshold_bytes: int = OFFLOAD_THRESHOLD_BYTES) -> None:
         self.offload_threshold_bytes = offload_threshold_bytes
-        self.fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._wakeup = polling.create_wakeup()
+        self.fd = self._wakeup.fd
         # Heap of (priority, submission number, tag, task).
         self._queue: list[tuple[int, int, Any, Callable[[], Any]]] = []
         self._outcomes: deque[Outcome] = deque()
@@ -133,17 +134,15 @@ class WorkerThreads:
     def post_result(self, tag: Any, value: Any) -> None:
         """Deliver a result from a thread outside the pool to the event loop. Thread-safe."""
         self._outcomes.append(Outcome(tag, value, None))
-        os.eventfd_write(self.fd, 1)
+        self._wakeup.set()
 
     def finished(self) -> list[Outcome]:
         """Return up to ``MAX_OUTCOMES_PER_POLL`` new outcomes. ``fd`` stays readable if there are more."""
-        try:
-            os.eventfd_read(self.fd)
-        except BlockingIOError:
+        if not self._wakeup.clear():
             return []
         done = self._outcomes
         if len(done) > MAX_OUTCOMES_PER_POLL:
-            os.eventfd_write(self.fd, 1)
+            self._wakeup.set()
         return [done.popleft() for _ in range(min(len(done), MAX_OUTCOMES_PER_POLL))]
 
     def close(self, timeout: float = 2.0) -> bool:
@@ -157,7 +156,7 @@ class WorkerThreads:
             thread.join(timeout_per_thread)
         all_exited = not any(thread.is_alive() for thread in self._threads)
         if all_exited:
-            os.close(self.fd)
+            self._wakeup.close()
         return all_exited
 
     def _run(self) -> None:
@@ -173,7 +172,7 @@ class WorkerThreads:
             except BaseException as error:  # passed to the event loop, which handles it
                 outcome = Outcome(tag, None, error)
             self._outcomes.append(outcome)
-            os.eventfd_write(self.fd, 1)
+            self._wakeup.set()
             del task, outcome  # Do not keep a chunk's buffer alive until the next task arrives.
 
 

@@ -1,16 +1,14 @@
-"""The peer's event loop: one thread that waits on one epoll instance.
+"""The peer's event loop: one thread that waits on one poller.
 
 ZeroMQ's own poller queries the state of every socket on every call (about 4 us per socket). This loop instead
-watches their file descriptors together with those of the local ranks, and queries only the sockets that epoll
-reported or that were used.
+watches their file descriptors together with those of the local ranks, and queries only the sockets that were
+ready or that were used.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-import os
-import select
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
@@ -19,6 +17,7 @@ from frogzmq.core.events import Tick
 from frogzmq.daemon.ranks.server import RankServer
 from frogzmq.daemon.transport.sockets import trim_heap
 from frogzmq.daemon.transport.transport import PeerNetwork
+from frogzmq.platform import polling
 
 log = logging.getLogger("frogzmq.peer")
 
@@ -63,7 +62,7 @@ class Loop:
         self,
         network: PeerNetwork,
         ranks: RankServer,
-        epoll: select.epoll,
+        poller: polling.Poller,
         tasks: Sequence[PeriodicTask],
         key_file: Path,
     ) -> None:
@@ -73,11 +72,11 @@ class Loop:
         self.clock = self.driver.clock
         self.stop_reason = ""
         self.failed = False
-        self._epoll = epoll
+        self._poller = poller
         self._key_file = key_file
-        self._wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        epoll.register(self._wakeup_fd, select.EPOLLIN)
-        epoll.register(network.workers.fd, select.EPOLLIN)
+        self._wakeup = polling.create_wakeup()
+        poller.register(self._wakeup.fd, polling.READ)
+        poller.register(network.workers.fd, polling.READ)
         self._exit_at = self.clock() + EPHEMERAL_STARTUP_TIMEOUT_S if ranks.ephemeral else math.inf
         self._ranks_seen = 0
         # Starts as True so that the memory used during startup is trimmed too.
@@ -94,7 +93,7 @@ class Loop:
             self.failed = failed
             self.ranks.closing = True
             self.ranks.failure = reason if failed else ""
-            os.eventfd_write(self._wakeup_fd, 1)
+            self._wakeup.set()
 
     def run(self) -> None:
         """Serve until stopped. Only ``MemoryError`` and rapidly repeating internal errors propagate."""
@@ -162,7 +161,7 @@ class Loop:
         sockets = self.network.transport.sockets
         workers = self.network.workers
         accept_pending = False
-        ready = self._epoll.poll(timeout)
+        ready = self._poller.poll(timeout)
         for fd, mask in ready:
             if ranks.handle_event(fd, mask) or sockets.mark_ready(fd):
                 continue
@@ -170,8 +169,8 @@ class Loop:
                 self.driver.process_outcomes()
             elif fd == ranks.fd:
                 accept_pending = True
-            elif fd == self._wakeup_fd:
-                os.eventfd_read(fd)
+            elif fd == self._wakeup.fd:
+                self._wakeup.clear()
         # Accept last. A new connection may reuse the descriptor of one that was just closed, and this batch
         # may still contain events for the old one.
         if accept_pending:
@@ -236,9 +235,9 @@ class Loop:
         deadline = self.clock() + FLUSH_TIMEOUT_S
         conns = self.ranks.conns
         while any(conn.outbox for conn in conns.values()) and self.clock() < deadline:
-            for fd, mask in self._epoll.poll(0.05):
-                if fd in conns and mask & select.EPOLLOUT:
+            for fd, mask in self._poller.poll(0.05):
+                if fd in conns and mask & polling.WRITE:
                     conns[fd].flush()
 
     def close(self) -> None:
-        os.close(self._wakeup_fd)
+        self._wakeup.close()

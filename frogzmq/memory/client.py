@@ -16,9 +16,9 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from frogzmq import forks
 from frogzmq.errors import FrogError, PeerUnreachable, WireError
 from frogzmq.memory.arena import PREFIX
+from frogzmq.platform import forks
 from frogzmq.wire.local import LeaseReply, encode_lease, encode_release_lease
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]  # One-dimensional and contiguous.

@@ -44,9 +44,9 @@ from pathlib import Path
 
 import numpy as np
 
-from frogzmq import forks
 from frogzmq.memory.arena import PREFIX, allocate
 from frogzmq.memory.client import Bytes
+from frogzmq.platform import forks
 from frogzmq.types import Descriptor
 from frogzmq.wire.limits import INLINE_BYTES
 

@@ -15,9 +15,10 @@ import socket
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import frogzmq
+from frogzmq.compat import Self
 from frogzmq.errors import DeadlineExceeded, PeerUnreachable, VersionMismatch, WireError, from_code
 from frogzmq.runtime import beacon, directories, last_failure, process
 from frogzmq.wire import limits, local

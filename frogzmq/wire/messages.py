@@ -10,13 +10,14 @@ Field names are part of the wire format. Each message type has a *kind* number. 
 from __future__ import annotations
 
 import json
-from enum import IntEnum, StrEnum
+from enum import IntEnum
 from functools import lru_cache
 from math import prod
 from typing import Annotated, Any, ClassVar, NamedTuple, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from frogzmq.compat import StrEnum
 from frogzmq.errors import WireError
 from frogzmq.types import (
     SEGMENTED,

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from enum import IntEnum
 from math import prod
-from typing import Annotated, Any, Literal, Self, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias
 
 from pydantic import ConfigDict, Field, model_validator
 
+from frogzmq.compat import Self
 from frogzmq.types import DTYPES
 from frogzmq.wire import limits
 from frogzmq.wire.messages import (

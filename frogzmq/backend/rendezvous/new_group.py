@@ -62,8 +62,9 @@ from blake3 import blake3
 from torch._C._distributed_c10d import PrefixStore, Store
 
 import frogzmq
-from frogzmq import errors, forks
+from frogzmq import errors
 from frogzmq.client.lifecycle import summarize_error
+from frogzmq.platform import forks
 from frogzmq.wire import messages
 from frogzmq.wire.messages import Identity, Member
 

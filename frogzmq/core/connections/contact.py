@@ -6,8 +6,8 @@ import math
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from enum import StrEnum
 
+from frogzmq.compat import StrEnum
 from frogzmq.types import PeerId
 from frogzmq.wire.messages import Identity
 

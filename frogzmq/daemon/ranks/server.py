@@ -17,7 +17,6 @@ import logging
 import math
 import os
 import resource
-import select
 import socket
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -35,6 +34,7 @@ from frogzmq.digests import digest_chunk
 from frogzmq.errors import ConfigError, FrogError, InternalError, StoreFull, VersionMismatch, WireError
 from frogzmq.memory.allocator import Extent
 from frogzmq.memory.arena import Arena
+from frogzmq.platform import polling
 from frogzmq.runtime.beacon import credentials
 from frogzmq.types import ConnId, Descriptor, GroupId, OpKind, dtype_of, unsupported_reason
 from frogzmq.wire import limits, local
@@ -100,11 +100,11 @@ class GroupMembership:
 class RankConnection:
     """The connection to one local process, with its bounded send queue, group memberships and leases."""
 
-    def __init__(self, conn_id: int, sock: socket.socket, epoll: select.epoll) -> None:
+    def __init__(self, conn_id: int, sock: socket.socket, poller: polling.Poller) -> None:
         self.id = ConnId(conn_id)
         self.sock = sock
         self.fd = sock.fileno()
-        self._epoll = epoll
+        self._poller = poller
         self.pid, self.uid = credentials(sock)
         self.owner = f"connection {conn_id} of process {self.pid}"
         self.handshake_done = self.is_rank = self.open = False
@@ -119,11 +119,11 @@ class RankConnection:
         self._outbox_bytes = 0
         self._writing = False
         sock.setblocking(False)
-        epoll.register(self.fd, select.EPOLLIN)
+        poller.register(self.fd, polling.READ)
         # Also watch the process itself, because a forked child keeps the socket open after the parent dies.
         try:
             self.pidfd = os.pidfd_open(self.pid)
-            epoll.register(self.pidfd, select.EPOLLIN)
+            poller.register(self.pidfd, polling.READ)
         except (OSError, AttributeError):  # another pid namespace or an old kernel, so rely on end of file
             self.pidfd = -1
         self.open = True
@@ -144,9 +144,7 @@ class RankConnection:
         return b""
 
     def has_pending_input(self) -> bool:
-        poller = select.poll()
-        poller.register(self.sock, select.POLLIN)
-        return bool(poller.poll(0))
+        return polling.wait_for(self.fd, polling.READ, 0)
 
     def send(self, datagram: bytes) -> bool:
         """Send a datagram, or queue it if the socket is full. Return False if the process is not reading."""
@@ -168,7 +166,7 @@ class RankConnection:
         self._outbox_bytes += len(datagram)
         if not self._writing:
             self._writing = True
-            self._epoll.modify(self.fd, select.EPOLLIN | select.EPOLLOUT)
+            self._poller.modify(self.fd, polling.READ | polling.WRITE)
         return True
 
     def send_json(self, message: Json) -> bool:
@@ -188,14 +186,14 @@ class RankConnection:
         self._outbox_bytes = 0
         if self._writing:
             self._writing = False
-            self._epoll.modify(self.fd, select.EPOLLIN)
+            self._poller.modify(self.fd, polling.READ)
 
     def close(self) -> None:
         if self.open:
             self.open = False
-            self._epoll.unregister(self.fd)
+            self._poller.unregister(self.fd)
             if self.pidfd >= 0:
-                self._epoll.unregister(self.pidfd)
+                self._poller.unregister(self.pidfd)
                 os.close(self.pidfd)
             # Drain the socket first. Closing it with unread datagrams would reset the connection, and the
             # process would never read the last messages sent to it.
@@ -286,7 +284,7 @@ class RankServer:
     """
 
     def __init__(
-        self, driver: Driver, path: Path, arena: Arena, epoll: select.epoll, ephemeral: bool
+        self, driver: Driver, path: Path, arena: Arena, poller: polling.Poller, ephemeral: bool
     ) -> None:
         self.driver = driver
         self.core = driver.core
@@ -317,7 +315,7 @@ class RankServer:
         self._spare_fd = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
         self._last_conn_id = 0
         self._warned_at = -math.inf
-        self._epoll = epoll
+        self._poller = poller
         self.failure = ""  # the error that is stopping the peer, if any
         self._bind(path)
         # Handlers by request type. Other components add their own.
@@ -359,13 +357,13 @@ class RankServer:
         self._socket_file = path.stat()
         self.path = path
         self.fd = self.listener.fileno()
-        self._epoll.register(self.fd, select.EPOLLIN)
+        self._poller.register(self.fd, polling.READ)
 
     def listen(self, path: Path) -> None:
         """Accept connections at ``path`` instead of the current socket. Open connections are kept."""
         old_listener = self.listener
         self._bind(path)
-        self._epoll.unregister(old_listener)
+        self._poller.unregister(old_listener.fileno())
         old_listener.close()
 
     @property
@@ -399,7 +397,7 @@ class RankServer:
                 return
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
             self._last_conn_id += 1
-            conn = RankConnection(self._last_conn_id, sock, self._epoll)
+            conn = RankConnection(self._last_conn_id, sock, self._poller)
             if conn.uid not in (os.getuid(), 0) or len(self.conns) >= MAX_CONNECTIONS:
                 self.stats.strangers += 1
                 log.warning(
@@ -434,7 +432,7 @@ class RankServer:
             pass
         except OSError:
             self.deadline = now + ACCEPT_PAUSE_S
-            self._epoll.modify(self.fd, 0)
+            self._poller.modify(self.fd, 0)
         try:
             self._spare_fd = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
         except OSError:  # another thread took the free descriptor
@@ -443,10 +441,10 @@ class RankServer:
     def run(self, now: float) -> None:
         """Resume accepting connections after ``_refuse`` paused it. The loop calls this at ``deadline``."""
         self.deadline = math.inf
-        self._epoll.modify(self.fd, select.EPOLLIN)
+        self._poller.modify(self.fd, polling.READ)
 
     def handle_event(self, fd: int, mask: int) -> bool:
-        """Handle an epoll event for a connection or a process exit. Return False if ``fd`` is unknown."""
+        """Handle a poller event for a connection or a process exit. Return False if ``fd`` is unknown."""
         conn = self.conns.get(fd) or self._conns_by_pidfd.get(fd)
         if conn is None:
             return False
@@ -456,9 +454,9 @@ class RankServer:
                 if conn.open and not conn.has_pending_input():
                     self._on_process_exit(conn)
                 return True
-            if mask & select.EPOLLOUT:
+            if mask & polling.WRITE:
                 conn.flush()
-            if mask & ~select.EPOLLOUT:
+            if mask & ~polling.WRITE:
                 self._read(conn)
         except Exception as error:  # an internal error: disconnect this process and send it the reason
             self.stats.internal_errors += 1
@@ -467,7 +465,7 @@ class RankServer:
         return True
 
     def _read(self, conn: RankConnection) -> None:
-        # Read one datagram per event. epoll reports any further one, which is cheaper than an extra recv.
+        # Read one datagram per event. The poller reports any further one, which is cheaper than another recv.
         datagram = conn.receive()
         if not datagram:
             if datagram is not None:

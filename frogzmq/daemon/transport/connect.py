@@ -20,6 +20,7 @@ from frogzmq.addresses import tcp_endpoint
 from frogzmq.core.connections.contact import address_of, host_of
 from frogzmq.daemon.driver import WorkerThreads
 from frogzmq.daemon.transport.sockets import Sockets
+from frogzmq.platform import polling
 
 # At this size the set of dead addresses is cleared. They are then dialed without a probe, which only costs
 # some extra sockets.
@@ -108,7 +109,7 @@ class ConnectProbe:
                 callback(failure_text(code) if code else "")
             return False
 
-        self._sockets.watch_fd(sock.fileno(), ready, select.EPOLLOUT)
+        self._sockets.watch_fd(sock.fileno(), ready, polling.WRITE)
 
     def cancel(self, endpoint: str) -> None:
         sock = self._in_flight.pop(endpoint, None)

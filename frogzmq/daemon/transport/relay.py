@@ -28,7 +28,6 @@ import logging
 import math
 import os
 import secrets
-import select
 import socket
 import time
 from collections.abc import Callable
@@ -39,6 +38,7 @@ from typing import Any, Protocol
 
 from frogzmq.core.connections.contact import RELAY_SCHEME, address_of, route_type_of
 from frogzmq.daemon.transport.sockets import Sockets
+from frogzmq.platform import polling
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.frames import RelayAction, RelayHeader, decode_relay_header, encode_relay_header
@@ -138,7 +138,7 @@ class Relay:
         try:
             sock, _ = listener.accept()
         except OSError as error:
-            # Without a free descriptor, the connection stays pending and epoll would report it forever.
+            # Without a free descriptor, the connection stays pending and the poller would report it forever.
             if error.errno in (errno.EMFILE, errno.ENFILE):
                 self.close(endpoint)
             return False
@@ -188,7 +188,7 @@ class Relay:
     def _pump(self, conn: RelayedConnection) -> bool:
         """Move data in both directions between the local socket and the relay, within the window.
 
-        Always returns False ("no need to call again"), because epoll reports any remaining data.
+        Always returns False ("no need to call again"), because the poller reports any remaining data.
         """
         if conn.key not in self._connections:
             return False
@@ -214,9 +214,9 @@ class Relay:
         return False
 
     def _update_watch(self, conn: RelayedConnection) -> None:
-        """Update the epoll registration: read if the window has space, and write if data is buffered."""
+        """Update the poller registration: read if the window has space, and write if data is buffered."""
         can_read = conn.sent_bytes - conn.acked_bytes < limits.RELAY_WINDOW_BYTES and not conn.remote_closed
-        events = (select.EPOLLIN if can_read else 0) | (select.EPOLLOUT if conn.recv_buffer else 0)
+        events = (polling.READ if can_read else 0) | (polling.WRITE if conn.recv_buffer else 0)
         # With no events to wait for, unregister. epoll reports a closed socket even if the mask is empty.
         ready = (lambda: self._pump(conn)) if events else None
         self._sockets.watch_fd(conn.sock.fileno(), ready, events)

@@ -1,4 +1,4 @@
-"""Low-level ZeroMQ support: epoll integration, access to its TCP connections, and heap and file limits."""
+"""Low-level ZeroMQ support: polling, access to its TCP connections, and heap and file limits."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import ctypes
 import logging
 import os
 import resource
-import select
 import socket
 import struct
 from collections.abc import Callable, Iterator
@@ -18,6 +17,7 @@ import zmq
 
 from frogzmq.core.settings import Counters
 from frogzmq.errors import ConfigError
+from frogzmq.platform import polling
 from frogzmq.wire import limits
 
 log = logging.getLogger("frogzmq.peer")
@@ -134,7 +134,7 @@ def set_tcp_mss(size: int, ports: set[int]) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, size)
 
 
-# ------------------------------------------------------------------------ sockets in an epoll loop
+# ------------------------------------------------------------------------ sockets in the event loop
 
 ZmqSocket = zmq.Socket[bytes]
 ZmqContext = zmq.Context[ZmqSocket]
@@ -157,14 +157,14 @@ class Sockets:
     A socket is *dirty* if it may have unread messages (see ``drain``).
     """
 
-    def __init__(self, stats: Counters, epoll: select.epoll) -> None:
+    def __init__(self, stats: Counters, poller: polling.Poller) -> None:
         self.stats = stats
-        self._epoll = epoll
+        self._poller = poller
         self._callbacks: dict[int, Callable[[], bool]] = {}
         self._fds: dict[ZmqSocket, int] = {}
         self._dirty: set[int] = set()
         self._deferred: set[int] = set()
-        # the descriptor that epoll last reported, or -1; a hint for ``watch_messages``
+        # the descriptor that the poller last reported, or -1; a hint for ``watch_messages``
         self._last_reported_fd = -1
         self.context: ZmqContext = zmq.Context(io_threads=1)
         self.context.set(zmq.MAX_SOCKETS, 16_384)
@@ -188,7 +188,7 @@ class Sockets:
 
         def drain() -> bool:
             for _ in range(DRAIN_BUDGET):
-                # If epoll has just reported this socket, a message is almost certainly there, so skip the
+                # If the poller just reported this socket, a message is almost certainly there, so skip the
                 # costly ``readable`` check.
                 if self._last_reported_fd == fd:
                     self._last_reported_fd = -1
@@ -211,26 +211,26 @@ class Sockets:
             self.watch_fd(fd, None)
             self._deferred.discard(fd)
 
-    def watch_fd(self, fd: int, ready: Callable[[], bool] | None, events: int = select.EPOLLIN) -> None:
+    def watch_fd(self, fd: int, ready: Callable[[], bool] | None, events: int = polling.READ) -> None:
         """Call ``ready`` when a plain file descriptor has one of ``events``. Pass None to stop watching.
 
-        ``ready`` returns True to be called again without waiting for epoll.
+        ``ready`` returns True to be called again without waiting for the poller.
         """
         known = fd in self._callbacks
         if ready is None:
             if known:
                 del self._callbacks[fd]
                 self._dirty.discard(fd)
-                self._epoll.unregister(fd)
+                self._poller.unregister(fd)
             return
         self._callbacks[fd] = ready
         if known:
-            self._epoll.modify(fd, events)
+            self._poller.modify(fd, events)
         else:
-            self._epoll.register(fd, events)
+            self._poller.register(fd, events)
 
     def mark_ready(self, fd: int) -> bool:
-        """Record that epoll reported ``fd``. Return False if the descriptor is not watched by this object."""
+        """Record that the poller reported ``fd``. Return False if this object does not watch it."""
         if fd in self._callbacks:
             self._dirty.add(fd)
             self._last_reported_fd = fd
@@ -239,7 +239,7 @@ class Sockets:
 
     @property
     def has_unread(self) -> bool:
-        """Whether messages may be waiting that epoll will not report. If so, ``drain`` before blocking."""
+        """Whether messages may be waiting that the poller will not report. If so, ``drain`` first."""
         return bool(self._dirty)
 
     def drain(self) -> None:
@@ -257,7 +257,7 @@ class Sockets:
                 drain = self._callbacks.get(fd)
                 if drain is not None and drain():
                     self._dirty.add(fd)
-        except BaseException:  # epoll may never report the current and remaining sockets again.
+        except BaseException:  # The poller may never report the current and remaining sockets again.
             self._dirty |= dirty | {fd}
             raise
 
@@ -271,7 +271,7 @@ class Sockets:
     def mark_dirty(self, socket: ZmqSocket) -> None:
         """Schedule ``socket`` to be read. Call this before any other use of it, even a use that may fail.
 
-        A send can consume the signal that epoll would have reported (see ``drain``).
+        A send can consume the signal that the poller would have reported (see ``drain``).
         """
         fd = self._fds.get(socket)
         if fd is not None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import select
 import time
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -28,6 +27,7 @@ from frogzmq.daemon.transport.link import NOT_ALLOWED, Credentials, Link, Return
 from frogzmq.daemon.transport.listener import AUTH_GRACE_S, REPLY_TYPES, InboundFrames, Listener, key_owner
 from frogzmq.daemon.transport.relay import Relay
 from frogzmq.daemon.transport.sockets import Sockets, TransportSettings, ZmqSocket, set_tcp_mss, trim_heap
+from frogzmq.platform import polling
 from frogzmq.types import GroupId, PeerId
 from frogzmq.wire import frames as codec
 from frogzmq.wire import limits
@@ -62,7 +62,7 @@ class Transport:
         credentials: Credentials,
         settings: TransportSettings,
         stats: Counters,
-        epoll: select.epoll,
+        poller: polling.Poller,
         directory: Path,
         workers: WorkerThreads,
     ) -> None:
@@ -75,7 +75,7 @@ class Transport:
         # Endpoint -> time at which it first rejected our key, or infinity once that has been logged.
         self._auth_failing_since: dict[str, float] = {}
         self._num_closed_links = 0
-        self.sockets = sockets = Sockets(stats, epoll)
+        self.sockets = sockets = Sockets(stats, poller)
         try:
             self.aes_port = AesPort(time.monotonic, allow_plaintext=settings.plaintext_chunks)
             self.frames = InboundFrames(stats, self.aes_port)

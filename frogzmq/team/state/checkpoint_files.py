@@ -28,10 +28,10 @@ from pathlib import Path
 import numpy as np
 from pydantic import ValidationError
 
-from frogzmq import forks
 from frogzmq.backend.tensors import Bytes
 from frogzmq.errors import ConfigError, DeadlineExceeded, IntegrityError
 from frogzmq.files import describe_os_error, write_atomic
+from frogzmq.platform import forks
 from frogzmq.team.state.content import Assembly, Content
 from frogzmq.team.state.finite import ChunkReader
 from frogzmq.wire.team import StateManifest

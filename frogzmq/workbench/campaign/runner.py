@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 import time
 from collections import deque
 from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
 
+from frogzmq.compat import module_command
 from frogzmq.workbench.campaign.record import Record, Run
 from frogzmq.workbench.campaign.systems import RunSpec
 from frogzmq.workbench.lab.emulator import LabError
@@ -98,7 +98,7 @@ def execute_run(spec: RunSpec, record: Record, timeout_s: float) -> Run:
     lab from starting raises ``ConfigError``.
     """
     output = RunOutput()
-    outcome = Run(turn=spec, began=datetime.now(UTC).isoformat(timespec="seconds"), wall_s=0)
+    outcome = Run(turn=spec, began=datetime.now(timezone.utc).isoformat(timespec="seconds"), wall_s=0)
     start = time.monotonic()
     try:
         outcome.error = _run_in_lab(spec, record, timeout_s, output)
@@ -130,7 +130,7 @@ def _run_in_lab(spec: RunSpec, record: Record, timeout_s: float, output: RunOutp
     # All systems use the same packet loss seed within a repeat, and each repeat uses a different seed.
     with Lab(record.layout, name, congestion=settings.congestion, seed=spec.repeat + 1) as lab:
         worker_args = [str(lab.manifest.control_path), settings.model_dump_json(), spec.model_dump_json()]
-        command = [sys.executable, "-P", "-m", "frogzmq.workbench.campaign.worker", *worker_args]
+        command = [*module_command("frogzmq.workbench.campaign.worker"), *worker_args]
         exit_code = run(
             lab,
             command,

@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 from support.fleet import ROOT, Fleet
 
-from frogzmq import forks
 from frogzmq.client import Client, GroupHandle
+from frogzmq.platform import forks
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
 

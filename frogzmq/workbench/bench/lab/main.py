@@ -22,6 +22,7 @@ from rich.filesize import decimal
 from rich.table import Table
 
 from frogzmq.commands import console
+from frogzmq.compat import module_command
 from frogzmq.config import as_bytes, environment
 from frogzmq.errors import ConfigError
 from frogzmq.files import check_parent_dir, expand_path, write_atomic
@@ -263,14 +264,13 @@ def _measure(
         worker_args = [str(lab.manifest.control_path), ",".join(map(str, sizes)), str(rounds), str(ops)]
 
         def run_ranks(systems: str, timeout_s: float = 0.0) -> int:
-            python = [sys.executable, "-P", "-m"]
             worker = ["frogzmq.workbench.bench.lab.worker", systems, *worker_args]
             if systems == "mpi":  # Running under ``-m mpi4py`` aborts all ranks if one fails.
-                command = [*python, "mpi4py", "-m", *worker]
+                command = [*module_command("mpi4py"), "-m", *worker]
                 return launch(lab, command, ranks_per_host, partial(on_line, systems), timeout_s)
             return run(
                 lab,
-                [*python, *worker],
+                [*module_command(worker[0]), *worker[1:]],
                 ranks_per_host,
                 timeout_s=timeout_s,
                 declare=declare,

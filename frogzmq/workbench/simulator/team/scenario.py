@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
-from typing import Self
 
+from frogzmq.compat import Self
 from frogzmq.wire.team import Position
 
 
