@@ -9,7 +9,6 @@ of the arena's files.
 from __future__ import annotations
 
 import logging
-import os
 import sys
 import time
 from collections import deque
@@ -27,7 +26,7 @@ from frogzmq.client.progress import progress
 from frogzmq.digests import TensorHasher
 from frogzmq.errors import FrogError, GroupBroken, Mismatch, WireError, from_code
 from frogzmq.memory.client import BYTE, ArenaMap, Bytes, LeasedBlock
-from frogzmq.platform import forks
+from frogzmq.platform import forks, processes
 from frogzmq.types import SEGMENTED, Descriptor, OpKind, Order
 from frogzmq.wire import limits, local
 from frogzmq.wire.frames import MESSAGE_SEQ
@@ -353,7 +352,7 @@ class GroupHandle:
         self.messages = RankMessages(self)
         self.intranode: IntranodeOps | None = None  # the fast path, if all ranks are on this machine
         self._polled_at = 0.0
-        self._ddp_hold_s = DDP_HOLD_S if join.size >= len(os.sched_getaffinity(0)) else 0.0
+        self._ddp_hold_s = DDP_HOLD_S if join.size >= processes.usable_cpu_count() else 0.0
 
     # ------------------------------------------------------------------- posting
     def post(

@@ -33,7 +33,7 @@ All processes agree on whether a group formed and on its members, despite stale 
   a rank held by a dead process. Session names are random, so peers cannot confuse two groups.
 
 Waiting ranks check that the other claimants are alive. A process *on the same kernel*, meaning the same
-operating system boot and PID namespace, is looked up in ``/proc`` (``ThisProcess``). For all other processes
+operating system boot and PID namespace, is looked up by its PID (``ThisProcess``). For all other processes
 there are two sources: each waiting rank writes a heartbeat to ``g/R/beat`` every second, and the peers know
 which ranks have left the default group (``Liveness``).
 
@@ -54,7 +54,6 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import cache
 from typing import Any, NamedTuple
 
 import torch
@@ -64,7 +63,7 @@ from torch._C._distributed_c10d import PrefixStore, Store
 import frogzmq
 from frogzmq import errors
 from frogzmq.client.lifecycle import summarize_error
-from frogzmq.platform import forks
+from frogzmq.platform import forks, processes
 from frogzmq.wire import messages
 from frogzmq.wire.messages import Identity, Member
 
@@ -663,8 +662,8 @@ class ThisProcess:
         if _token[1] != self.pid:
             _token = (secrets.token_hex(8), self.pid)
         self.token = _token[0]  # Distinguishes this process from an earlier one with the same PID.
-        self.kernel = _kernel_id()
-        self.start_ticks = _start_ticks(self.pid)
+        self.kernel = processes.kernel_id()
+        self.start_ticks = processes.start_ticks(self.pid)
 
     def process_info(self) -> dict[str, Any]:
         """Return the record that other processes pass to ``is_alive`` to check on this one.
@@ -675,20 +674,20 @@ class ThisProcess:
         return {"pid": self.pid, "started": self.start_ticks, "kernel": self.kernel, "at": self.uptime()}
 
     def is_alive(self, process_info: Mapping[str, Any]) -> bool | None:
-        """Return whether the process is alive, or None if it is on another kernel or hidden in ``/proc``."""
+        """Return whether the process is alive, or None if it is on another kernel or hidden from us."""
         if not self.kernel or process_info.get("kernel") != self.kernel:
             return None
-        started = _start_ticks(int(process_info["pid"]))
+        started = processes.start_ticks(int(process_info["pid"]))
         return None if started < 0 else started == process_info["started"]
 
     @property
     def started_at(self) -> float:
         """The start time of this process, in seconds since boot."""
-        return max(0, self.start_ticks) / os.sysconf("SC_CLK_TCK")
+        return max(0, self.start_ticks) / processes.TICKS_PER_S
 
     def uptime(self) -> float:
-        """Return the seconds since boot. All processes on a kernel share this clock."""
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
+        """Return the seconds since boot (on Linux) or another origin that all processes on a kernel share."""
+        return processes.kernel_clock()
 
     def clock(self) -> float:
         """Return the time used for timeouts. This clock stops while the machine is suspended."""
@@ -697,39 +696,6 @@ class ThisProcess:
     def sleep(self, seconds: float) -> None:
         """Sleep. A signal interrupts the sleep if its handler raises."""
         time.sleep(seconds)
-
-
-@cache
-def _kernel_id() -> str:
-    """Return a string that identifies this boot and PID namespace, or "" if they cannot be read."""
-    try:
-        with open("/proc/sys/kernel/random/boot_id") as file:
-            return f"{file.read().strip()} {os.stat('/proc/self/ns/pid').st_ino}"
-    except OSError:
-        return ""
-
-
-def _start_ticks(pid: int) -> int:
-    """Return a process's start time in ticks since boot.
-
-    Returns 0 if the process has exited, and -1 if it exists but ``/proc`` does not show it.
-    """
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            fields = file.read().rpartition(b")")[2].split()  # The process name may contain any character.
-        # Field 0 is the state, where Z and X mean that the process has exited. Field 19 is the start time.
-        return 0 if fields[0] in (b"Z", b"X") else int(fields[19])
-    except FileNotFoundError:
-        pass
-    except (OSError, IndexError, ValueError):
-        return 0  # The process exited during the read.
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return 0
-    except OSError:
-        pass
-    return -1
 
 
 # --------------------------------------------------------------------------- version checks

@@ -323,7 +323,7 @@ def crash_before_join() -> None:
 
 def crash_on_another_kernel() -> None:
     """Crash as if on another kernel, so that the other ranks cannot check whether the process is alive."""
-    new_group._kernel_id = lambda: "another"
+    new_group.processes.kernel_id = lambda: "another"
     crash_after_claim()
 
 

@@ -18,6 +18,7 @@ from support.local import Local
 import frogzmq
 from frogzmq.client import Client
 from frogzmq.errors import VersionMismatch
+from frogzmq.platform import processes
 from frogzmq.runtime import directories, process
 from frogzmq.runtime.control import ControlConnection
 from frogzmq.wire.messages import PROTOCOL
@@ -66,8 +67,7 @@ def start_relabeled_peer(user: Account, version: str, protocol: int) -> subproce
 
 
 def fake_cgroup(monkeypatch: pytest.MonkeyPatch, cgroup: str) -> None:
-    read = process._read
-    monkeypatch.setattr(process, "_read", lambda pid, name: cgroup if name == "cgroup" else read(pid, name))
+    monkeypatch.setattr(processes, "control_groups_of", lambda pid: cgroup.splitlines())
 
 
 @pytest.mark.parametrize("version", RELEASES)
