@@ -11,12 +11,9 @@ from __future__ import annotations
 
 import codecs
 import errno
-import fcntl
 import json
 import os
-import pwd
 import re
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import chain
@@ -25,6 +22,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from frogzmq.compat import tomllib
 from frogzmq.errors import ConfigError, StoreFull
+from frogzmq.platform.files import disk_usage, home_dir, open_file, replace
 
 T = TypeVar("T")
 
@@ -177,7 +175,7 @@ def expand_path(path: str | Path, env: Mapping[str, str], source: str = "") -> P
         ConfigError: If a variable is not set. ``source`` names the setting that the path came from.
     """
     text = os.fspath(path)
-    if text == "~" or text.startswith("~/"):
+    if text == "~" or text.startswith(("~/", f"~{os.sep}")):
         text = os.path.join(home_dir(env), text[2:])
     elif text.startswith("~"):
         text = os.path.expanduser(text)  # another user's home directory
@@ -193,16 +191,6 @@ def expand_path(path: str | Path, env: Mapping[str, str], source: str = "") -> P
         return env[name]
 
     return Path(_VARIABLE.sub(substitute, text))
-
-
-def home_dir(env: Mapping[str, str]) -> str:
-    """Return the home directory, even if a service manager has not set HOME, or "" if there is none."""
-    if env.get("HOME"):
-        return env["HOME"]
-    try:
-        return pwd.getpwuid(os.getuid()).pw_dir
-    except KeyError:
-        return ""
 
 
 def find_toml(
@@ -241,26 +229,6 @@ def check_parent_dir(path: Path, source: str) -> None:
         raise ConfigError(f"{source}: The directory {directory} does not exist. Create it first.")
 
 
-def make_private_dir(directory: Path) -> None:
-    """Create a directory and any missing parents, each accessible only to this user (mode 0700)."""
-    if not directory.is_dir():
-        make_private_dir(directory.parent)
-        directory.mkdir(mode=0o700, exist_ok=True)
-
-
-def lock(fd: int, timeout_s: float) -> bool:
-    """Lock an open file or directory exclusively until it is closed. Returns False on timeout."""
-    deadline = time.monotonic() + timeout_s
-    while True:
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return True
-        except BlockingIOError:
-            if time.monotonic() >= deadline:
-                return False
-            time.sleep(0.005)
-
-
 def write_atomic(path: Path, text: str, description: str, *, private: bool = False) -> None:
     """Replace a file atomically, so that it has either the old or the new content, even after an interrupt.
 
@@ -271,15 +239,13 @@ def write_atomic(path: Path, text: str, description: str, *, private: bool = Fal
     """
     temp_path = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
     try:
-        fd = os.open(
-            temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600 if private else 0o666
-        )
+        fd = open_file(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, private=private)
         try:
-            with open(fd, "w", encoding="utf-8") as file:
+            with open(fd, "w", encoding="utf-8", newline="") as file:
                 file.write(text)
                 file.flush()
                 os.fsync(fd)
-            os.replace(temp_path, path)
+            replace(temp_path, path)
         except BaseException:
             with suppress(OSError):
                 os.unlink(temp_path)
@@ -318,12 +284,11 @@ def disk_of(path: Path) -> Disk:
     ancestor = path.absolute()
     while not os.path.exists(ancestor):  # also False inside a directory that this user cannot enter
         ancestor = ancestor.parent
-    stats = os.statvfs(ancestor)
+    usage = disk_usage(ancestor)
     ancestor = ancestor.resolve()
-    while not ancestor.is_mount() and ancestor != ancestor.parent:
+    while not os.path.ismount(ancestor) and ancestor != ancestor.parent:
         ancestor = ancestor.parent
-    has_free_inodes = bool(stats.f_favail or not stats.f_files)  # some file systems do not count inodes
-    return Disk(ancestor, stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize, has_free_inodes)
+    return Disk(ancestor, *usage)
 
 
 def describe_os_error(error: OSError, path: Path) -> str:

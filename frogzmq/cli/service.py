@@ -18,7 +18,8 @@ from frogzmq.commands import new_app
 from frogzmq.compat import module_command
 from frogzmq.config import SOCKET_NAME, environment, load_config, locate_runtime_dir, runtime_dir, xdg_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
-from frogzmq.files import describe_os_error, expand_path, make_private_dir, write_atomic
+from frogzmq.files import describe_os_error, expand_path, write_atomic
+from frogzmq.platform.files import make_private_dir
 from frogzmq.runtime import beacon, process
 
 START_TIMEOUT_S = 60.0

@@ -42,8 +42,9 @@ import frogzmq
 from frogzmq.compat import module_command
 from frogzmq.config import environment, load_config, locate_runtime_dir, state_dir
 from frogzmq.errors import PeerUnreachable, StoreFull, from_code
-from frogzmq.files import disk_of, expand_path, lock, translate_disk_full_errors
+from frogzmq.files import disk_of, expand_path, translate_disk_full_errors
 from frogzmq.platform import forks
+from frogzmq.platform.files import lock
 from frogzmq.runtime import last_failure, process, upgrade
 from frogzmq.runtime.control import ControlConnection
 from frogzmq.runtime.directories import LOG_NAME, SOCKET_NAME

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from frogzmq import files
 from frogzmq.errors import DuplicateIdentity
+from frogzmq.platform import files
 from frogzmq.runtime import beacon, directories
 from frogzmq.runtime.directories import LOCK_NAME, STATE_LINK
 

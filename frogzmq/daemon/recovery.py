@@ -19,10 +19,11 @@ from frogzmq.daemon.claim import PeerClaim
 from frogzmq.daemon.ranks.server import RankServer
 from frogzmq.daemon.transport.sockets import Sockets
 from frogzmq.errors import DuplicateIdentity, FrogError
-from frogzmq.files import make_private_dir, write_atomic
+from frogzmq.files import write_atomic
 from frogzmq.keys.keys import KEY_FILE
 from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.memory.arena import PREFIX, ArenaDirectory
+from frogzmq.platform.files import make_private_dir
 from frogzmq.runtime import beacon, directories
 
 log = logging.getLogger("frogzmq.peer")

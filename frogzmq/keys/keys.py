@@ -26,7 +26,8 @@ from typing import NamedTuple
 from blake3 import blake3
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import decode, describe_os_error, make_private_dir
+from frogzmq.files import decode, describe_os_error
+from frogzmq.platform.files import make_private_dir
 from frogzmq.types import PeerId
 
 KEY_FILE = Path("keys") / "peer.key"

@@ -25,8 +25,9 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 from frogzmq.config import explain
 from frogzmq.core.gossip.hosts import is_set, merge_records, with_flag
 from frogzmq.errors import ConfigError
-from frogzmq.files import describe_os_error, lock, make_private_dir, parse_json, write_atomic
+from frogzmq.files import describe_os_error, parse_json, write_atomic
 from frogzmq.keys.keys import check_private, is_key, peer_id_of, read_private
+from frogzmq.platform.files import lock, make_private_dir
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.messages import U63, HostRecord, Name

@@ -29,8 +29,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
 from frogzmq.errors import DuplicateIdentity, StoreFull, WireError
-from frogzmq.files import lock
 from frogzmq.memory.allocator import Allocator, Extent, round_up
+from frogzmq.platform.files import lock
 
 if TYPE_CHECKING:
     import numpy as np  # Imported lazily, so that a peer that leases nothing never loads numpy.

@@ -23,7 +23,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import describe_os_error, expand_path, home_dir, read_json
+from frogzmq.files import describe_os_error, expand_path, read_json
+from frogzmq.platform.files import home_dir
 from frogzmq.runtime import beacon, process
 
 SOCKET_NAME = "peer.sock"

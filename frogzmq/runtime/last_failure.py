@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import make_private_dir, read_json, write_atomic
+from frogzmq.files import read_json, write_atomic
+from frogzmq.platform.files import make_private_dir
 
 FILE_NAME = "last_failure.json"
 _FILE_DESCRIPTION = "record of the peer's last failure"

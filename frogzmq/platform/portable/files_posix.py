@@ -1,0 +1,100 @@
+"""Files on Linux and macOS. See ``frogzmq.platform.files`` for the interface."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import pwd
+import stat
+from collections.abc import Mapping
+from pathlib import Path
+
+DIRECTORY_LOCK_NAME = None
+# CIFS, 9p and FUSE cannot sync directories.
+_NO_DIRECTORY_SYNC_ERRNOS = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF, errno.EACCES)
+
+
+def current_user() -> str:
+    return str(os.geteuid())
+
+
+def home_dir(env: Mapping[str, str]) -> str:
+    if env.get("HOME"):
+        return env["HOME"]
+    try:
+        return pwd.getpwuid(os.getuid()).pw_dir
+    except KeyError:
+        return ""
+
+
+def access_of(target: Path | int, follow_symlinks: bool) -> tuple[str, bool, bool, str, bool]:
+    info = os.fstat(target) if isinstance(target, int) else os.stat(target, follow_symlinks=follow_symlinks)
+    owner = str(info.st_uid)
+    mode = stat.S_IMODE(info.st_mode)
+    return owner, owner == current_user(), not mode & 0o077, f"mode {mode:04o}", stat.S_ISDIR(info.st_mode)
+
+
+def make_private_command(path: Path) -> str:
+    return f"chmod {700 if path.is_dir() else 600} {path}"
+
+
+def create_private_dir(directory: Path) -> None:
+    directory.mkdir(mode=0o700)
+
+
+def open_file(path: Path, flags: int, private: bool, follow_symlinks: bool) -> int:
+    return os.open(path, flags | (0 if follow_symlinks else os.O_NOFOLLOW), 0o600 if private else 0o666)
+
+
+def sync_file(path: Path) -> None:
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+def sync_directory(path: Path) -> None:
+    try:
+        sync_file(path)
+    except OSError as error:
+        if error.errno not in _NO_DIRECTORY_SYNC_ERRNOS:
+            raise
+
+
+def rename_unless_exists(source: Path, target: Path) -> None:
+    os.link(source, target)
+    os.unlink(source)
+
+
+def is_busy(error: OSError) -> bool:
+    return False  # open files can be renamed and deleted
+
+
+def disk_usage(path: Path) -> tuple[int, int, bool]:
+    stats = os.statvfs(path)
+    has_free_inodes = bool(stats.f_favail or not stats.f_files)  # some file systems do not count inodes
+    return stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize, has_free_inodes
+
+
+def try_lock(fd: int) -> bool:
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def try_lock_for_process(fd: int) -> bool:
+    try:
+        fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        if error.errno not in (errno.EAGAIN, errno.EACCES):
+            raise
+        return False
+    return True
+
+
+def open_directory_lock(directory: Path, follow_symlinks: bool) -> int:
+    return open_file(directory, os.O_RDONLY | os.O_DIRECTORY, False, follow_symlinks)
