@@ -4,9 +4,9 @@ Each step of Gloo's ring all-reduce takes the local value as its first operand a
 second. Gloo's ``std::min`` and ``std::max`` return their first argument unless the second wins the
 comparison. Every comparison with NaN is false, so a local NaN is kept and a received NaN is dropped.
 
-If both operands are NaN, the one that numpy propagates depends on the element's position in the array, so two
+The bits of a NaN result depend on the CPU, and in numpy also on the element's position in the array, so two
 machines could get different results from the same bytes. A reduction that produces a NaN is therefore
-repeated with steps that always propagate the local NaN.
+repeated with steps that set those bits explicitly.
 """
 
 from __future__ import annotations
@@ -53,15 +53,22 @@ def _selects_received(reduce: ReduceOp, local: Array, received: Array) -> Array:
 
 
 def _ring_step(combine: np.ufunc, local: Array, acc: Array) -> None:
-    """Combine ``local`` into ``acc``. If both elements are NaN, the result is the local NaN, made quiet."""
-    both_nan = None
-    if has_nan(acc) and has_nan(local):
-        both_nan = np.isnan(local) & np.isnan(acc)
+    """Combine ``local`` into ``acc``, producing the NaNs that Gloo produces on x86-64.
+
+    A NaN operand is propagated and made quiet, and the local one takes precedence. An invalid operation, such
+    as inf + -inf, gives the negative quiet NaN.
+    """
+    operands = [acc.copy(), local] if has_nan(acc) else [local]
     combine(local, acc, out=acc)
-    if both_nan is not None:
-        unsigned = np.dtype(f"u{acc.itemsize}")
-        quiet_bit = unsigned.type(1 << (np.finfo(acc.dtype).nmant - 1))
-        acc.view(unsigned)[both_nan] = local.view(unsigned)[both_nan] | quiet_bit
+    if not has_nan(acc):
+        return
+    unsigned = np.dtype(f"u{acc.itemsize}")
+    quiet_bit = unsigned.type(1 << (np.finfo(acc.dtype).nmant - 1))
+    bits = acc.view(unsigned)
+    bits[np.isnan(acc)] = np.array(-np.inf, acc.dtype).view(unsigned) | quiet_bit
+    for operand in operands:
+        is_nan = np.isnan(operand)
+        bits[is_nan] = operand.view(unsigned)[is_nan] | quiet_bit
 
 
 def _reduce_floats(

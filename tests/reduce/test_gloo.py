@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 from hypothesis import given, settings
@@ -106,6 +108,37 @@ def test_signaling_nan_becomes_quiet() -> None:
     out = np.empty(4, np.uint8)
     reduce_ring(out, [row.view(np.uint8) for row in rows], dtype_of("float32"), SUM)
     assert out.view(np.uint32)[0] == 0x7FC00004
+
+
+@pytest.mark.parametrize(
+    ("name", "unsigned", "infinity", "quiet_bit"),
+    [
+        ("float16", np.uint16, 0x7C00, 1 << 9),
+        ("float32", np.uint32, 0x7F800000, 1 << 22),
+        ("float64", np.uint64, 0x7FF << 52, 1 << 51),
+    ],
+)
+@pytest.mark.parametrize("op", [SUM, ReduceOp.AVG, PRODUCT], ids=lambda op: op.name)
+def test_nan_bits_do_not_depend_on_the_cpu(monkeypatch, name, unsigned, infinity, quiet_bit, op) -> None:
+    """On arm64, an invalid operation gives the positive NaN, and on x86-64 the negative one."""
+
+    def with_positive_nans(ufunc):
+        def combine(left, right, out):
+            ufunc(left, right, out=out)
+            out[np.isnan(out)] = np.nan
+
+        return combine
+
+    other_cpu = {"add": with_positive_nans(np.add), "multiply": with_positive_nans(np.multiply)}
+    monkeypatch.setattr("frogzmq.reduce.gloo.np", SimpleNamespace(**(vars(np) | other_cpu)))
+    sign = 1 << (8 * np.dtype(unsigned).itemsize - 1)
+    nan = infinity | quiet_bit
+    received = np.array([infinity, sign | nan, 0, sign | nan], unsigned)
+    local = np.array([0 if op == PRODUCT else sign | infinity, 0, sign | nan, nan], unsigned)
+    out = np.empty(local.nbytes, np.uint8)
+    rows = [received.view(np.uint8), local.view(np.uint8)]
+    reduce_ring(out, rows, dtype_of(name), op, divide_by=2 if op == ReduceOp.AVG else 0)
+    assert out.view(unsigned).tolist() == [sign | nan, sign | nan, sign | nan, nan]
 
 
 def test_integer_overflow_wraps_around() -> None:
