@@ -6,14 +6,15 @@
     torchrun --nproc-per-node 4 examples/train_ddp.py --backend gloo
 
 To start the ranks without a launcher, set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT for each, or set RANK
-and WORLD_SIZE and pass ``--init file:///shared/path``. All ranks end with bitwise identical parameters, and
-so do all runs with the same seed, world size and reduction order.
+and WORLD_SIZE and pass ``--init file:///shared/path``. All ranks end with bitwise identical parameters, even
+on different processors. So do all runs with the same seed, world size, reduction order and processors.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import sys
 import time
@@ -25,6 +26,8 @@ from blake3 import blake3
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DistributedSampler
+
+import frogzmq
 
 TRAIN_ROWS = 1500
 """The dataset has 1797 samples. The other 297 are held out."""
@@ -131,6 +134,8 @@ def train(args: argparse.Namespace) -> dict[str, object]:
     ddp = DistributedDataParallel(model, gradient_as_bucket_view=args.bucket_view)
     optimizer = torch.optim.SGD(ddp.parameters(), lr=args.lr, momentum=0.9)
     sampler = DistributedSampler(range(len(train_y)), size, rank, shuffle=True, seed=args.seed)  # type: ignore[arg-type]
+    # Different processors round the optimizer's step differently. Undo that drift after every epoch.
+    frogzmq.keep_in_sync(ddp, optimizer, every=math.ceil(len(sampler) / args.batch))
     start = time.perf_counter()
     steps = 0
     loss = torch.zeros(())
@@ -186,8 +191,6 @@ def main() -> int:
     """Run the training. Returns the exit code, which is 1 if the ranks end with different parameters."""
     args = parse()
     torch.set_num_threads(1)
-    if args.backend == "frogzmq":
-        import frogzmq  # noqa: F401  registers the backend; the only change that a script needs
     rank = int(os.environ["RANK"])
     size = int(os.environ["WORLD_SIZE"])
     dist.init_process_group(args.backend, init_method=args.init, rank=rank, world_size=size)

@@ -13,6 +13,7 @@ import warnings
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from frogzmq.algorithms.replica_sync import keep_in_sync
     from frogzmq.backend.receipts import compare_fingerprints, compare_receipts, fingerprint, receipts
     from frogzmq.backend.rendezvous.init_method import num_nodes_waiting, waiting
     from frogzmq.client.client import Client
@@ -61,6 +62,7 @@ __all__ = [
     "compare_receipts",
     "fingerprint",
     "install",
+    "keep_in_sync",
     "num_nodes_waiting",
     "receipts",
     "register",
@@ -77,6 +79,7 @@ _LAZY_MODULES = {
     "compare_fingerprints": "frogzmq.backend.receipts",
     "compare_receipts": "frogzmq.backend.receipts",
     "fingerprint": "frogzmq.backend.receipts",
+    "keep_in_sync": "frogzmq.algorithms.replica_sync",
     "num_nodes_waiting": "frogzmq.backend.rendezvous.init_method",
     "receipts": "frogzmq.backend.receipts",
     "stats": "frogzmq.client.progress",

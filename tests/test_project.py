@@ -52,6 +52,7 @@ def test_public_names_are_pinned() -> None:
         "compare_receipts",
         "fingerprint",
         "install",
+        "keep_in_sync",
         "num_nodes_waiting",
         "receipts",
         "register",

@@ -28,11 +28,12 @@ def allreduce(layout: RankLayout, *arguments: str) -> list[str]:
     return sorted(line for line in lines if line.startswith("rank "))
 
 
-def train(tmp_path: Path, layout: RankLayout, *arguments: str) -> list[dict[str, Any]]:
+def train(
+    tmp_path: Path, layout: RankLayout, *arguments: str, script: Path = EXAMPLES / "train_ddp.py"
+) -> list[dict[str, Any]]:
     """Run ``train_ddp.py``, and return the JSON result of each rank."""
     out = tmp_path / "rank-{rank}.json"
-    script = str(EXAMPLES / "train_ddp.py")
-    command = [sys.executable, script, "--epochs", "3", "--json", str(out), *arguments]
+    command = [sys.executable, str(script), "--epochs", "3", "--json", str(out), *arguments]
     with Ranks(layout, command) as ranks:
         ranks.wait(DEADLINE_S)
     return [json.loads((tmp_path / f"rank-{rank}.json").read_text()) for rank in range(layout.ranks)]
@@ -73,6 +74,19 @@ def test_training_over_frogzmq_equals_gloo(tmp_path: Path, gloo_outcome: dict[st
     assert outcomes[0]["bucket_view"] is (view == "--bucket-view")
     assert outcomes[0]["held_out_loss"] == pytest.approx(gloo_outcome["held_out_loss"], abs=1e-4)
     assert outcomes[0]["steps"] == gloo_outcome["steps"] == 36
+
+
+@pytest.mark.soak
+def test_training_on_different_processors_ends_with_identical_parameters(tmp_path: Path) -> None:
+    """Rank 1 runs torch's kernels without vector instructions, so its optimizer rounds differently."""
+    script = tmp_path / "different_processors.py"
+    script.write_text(
+        "import os, runpy\n"
+        "if os.environ['RANK'] == '1':\n"
+        "    os.environ['ATEN_CPU_CAPABILITY'] = 'default'\n"
+        f"runpy.run_path({str(EXAMPLES / 'train_ddp.py')!r}, run_name='__main__')\n"
+    )
+    check_ranks_agree(train(tmp_path, RankLayout(2, 2), script=script))
 
 
 @pytest.mark.soak
