@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
-from support import forked
+from support import forked, portable
 from support.pool import Pool
 
 # Disable Hypothesis's timing checks, so that a busy machine does not fail tests.
@@ -23,6 +23,9 @@ settings.register_profile("frogzmq", deadline=None, suppress_health_check=[Healt
 settings.register_profile("frogzmq-seeded", settings.get_profile("frogzmq"), derandomize=True)
 
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL would report every trainer that a test creates
+
+if os.environ.get("FROGZMQ_PLATFORM") == "portable":
+    portable.extend_to_subprocesses()
 
 FORK_SERVERS = pytest.StashKey[Path]()
 

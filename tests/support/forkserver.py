@@ -56,7 +56,17 @@ PRELOAD["frameworks"] = (
     "lightning.pytorch",
     "torch.utils.tensorboard",
 )
-_INTERPRETER_VARIABLES = ("PYTHON", "LD_", "MALLOC_", "GLIBC_", "LANG", "LC_", "NPY_", "NUMPY_")
+_INTERPRETER_VARIABLES = (
+    "PYTHON",
+    "LD_",
+    "MALLOC_",
+    "GLIBC_",
+    "LANG",
+    "LC_",
+    "NPY_",
+    "NUMPY_",
+    "FROGZMQ_PLATFORM",
+)
 IMPORT_VARIABLES = {
     "peer": _INTERPRETER_VARIABLES,
     "torch": (
@@ -165,6 +175,8 @@ def _shadowing_file(directory: Path) -> str:
     """Return the name of a file in ``directory`` that would change the preloaded imports, or "" if none."""
     for name in os.listdir(directory) if directory.is_dir() else ():
         stem = name.removesuffix(".py")
+        if directory.name == "portable_site":
+            continue  # the server has run it too, because its FROGZMQ_PLATFORM is the same
         if stem == "sitecustomize" or name.endswith(".dist-info"):
             return name
         if stem in sys.modules:
