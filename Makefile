@@ -1,4 +1,4 @@
-# Every target creates .venv if it is missing. Only Python 3.11 or later is needed:
+# Every target creates .venv if it is missing. Only Python 3.10 or later is needed:
 #   make demo PYTHON=/path/to/python3.12     uses another interpreter for the new .venv
 #   make test ARGS='-k wire'                 passes arguments to the command
 #   make test JOBS=4                         runs that many test files at a time (default: 3, and 2 for soak)
@@ -42,8 +42,8 @@ format: $(STAMP)
 	$(BIN)/ruff format .
 
 $(STAMP): pyproject.toml constraints.txt
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-	  { echo 'frogzmq needs Python 3.11 or later. Select an interpreter with: make ... PYTHON=/path/to/python3' >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' || \
+	  { echo 'frogzmq needs Python 3.10 or later. Select an interpreter with: make ... PYTHON=/path/to/python3' >&2; exit 1; }
 	@echo 'Setting up $(VENV). This installs PyTorch, which takes a few minutes the first time.'
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV) || \
 	  { rm -rf $(VENV); echo 'python3 -m venv failed; on Debian and Ubuntu: apt install python3-venv' >&2; exit 1; }

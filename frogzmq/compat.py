@@ -21,7 +21,10 @@ else:
         __format__ = str.__format__  # type: ignore[assignment]
 
 
-__all__ = ["Self", "StrEnum", "module_command", "tomllib"]
+__all__ = ["SAFE_PATH", "Self", "StrEnum", "module_command", "tomllib"]
+
+SAFE_PATH = ("-P",) if sys.version_info >= (3, 11) else ()
+"""The interpreter flag that keeps the working directory out of ``sys.path``, if this Python has it."""
 
 _RUN_MODULE = (
     "import sys; sys.path[:] = filter(None, sys.path); import runpy; "

@@ -16,6 +16,8 @@ from support import forked
 from support.leftovers import running_pids
 from support.netns import Lan, netns_unavailable_reason
 
+from frogzmq.compat import SAFE_PATH
+
 # Prints whether the process was forked, then all attributes that must be the same either way.
 DESCRIBE = """
 import os, resource, signal, socket, sys, tempfile, frogzmq
@@ -61,7 +63,7 @@ def assert_same_as_new_interpreter(command: list[str], **options: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    "arguments", [["-c", DESCRIBE], ["-P", "-u", "-c", DESCRIBE], ["-m", "it"], ["it.py"]]
+    "arguments", [["-c", DESCRIBE], [*SAFE_PATH, "-u", "-c", DESCRIBE], ["-m", "it"], ["it.py"]]
 )
 @pytest.mark.parametrize("options", [{}, {"start_new_session": True}, {"process_group": 0}])
 def test_process_attributes_match(arguments: list[str], options: dict[str, Any], tmp_path: Path) -> None:

@@ -100,14 +100,16 @@ def test_the_version_is_written_once_and_has_a_changelog_entry() -> None:
 
 def test_constraints_pin_every_dependency() -> None:
     lines = (ROOT / "constraints.txt").read_text().splitlines()
-    pins = dict(line.lower().split("==") for line in lines if line and not line.startswith("#"))
+    pins = dict(
+        line.lower().replace("_", "-").split("==") for line in lines if line and not line.startswith("#")
+    )
     wanted = list(PROJECT["project"]["dependencies"])
     for extra in PROJECT["project"]["optional-dependencies"].values():
         wanted += [each for each in extra if not each.startswith("frogzmq[")]
     for requirement in wanted:
-        name, _, minimum = requirement.partition(",")[0].partition(">=")
+        name, _, minimum = re.split("[,;]", requirement)[0].partition(">=")
         assert minimum, f"{requirement} has no lower bound"
-        assert _numbers(pins[name.lower()]) >= _numbers(minimum), requirement
+        assert _numbers(pins[name.lower().replace("_", "-")]) >= _numbers(minimum), requirement
 
 
 def _numbers(version: str) -> list[int]:

@@ -133,7 +133,8 @@ def _as_floats(bits: Array, name: str) -> Array:
     """Convert half-precision bits to floats for comparisons. Unlike ``widen``, this never permutes them."""
     if name == "float16":
         return bits.view(np.float16)
-    return (bits.astype(np.uint32) << np.uint32(16)).view(np.float32)
+    widened: Array = bits.astype(np.uint32) << np.uint32(16)
+    return widened.view(np.float32)
 
 
 def _round_to_half(wide: Array, out: Array, name: str, narrow: Callable[..., None], scratch: Scratch) -> None:

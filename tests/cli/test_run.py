@@ -20,6 +20,7 @@ from support.ports import free_port
 
 from frogzmq.cli.run import Launcher
 from frogzmq.client.script import command_digest
+from frogzmq.compat import module_command
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -249,7 +250,7 @@ def run_copies(
             "FROGZMQ_RUNTIME_DIR": os.fspath(cluster.runtime_dirs[machine]),
             "PYTHONPATH": os.fspath(ROOT),
         }
-        command = [sys.executable, "-P", "-m", "frogzmq", "run", *arguments]
+        command = [*module_command("frogzmq"), "run", *arguments]
         with open(root / f"out{machine}", "wb") as out:
             launchers.append(
                 subprocess.Popen(command, cwd=root / str(machine), env=env, stdout=out, stderr=out)

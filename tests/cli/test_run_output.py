@@ -9,13 +9,13 @@ import select
 import signal
 import subprocess
 import sys
-import termios
 import time
 from contextlib import contextmanager, suppress
 
 import pyte
 import pytest
 from support.fleet import ROOT
+from support.screens import set_window_size
 
 from frogzmq.cli import rank_output
 from frogzmq.cli.rank_screen import HOLD_S, MAX_ROW_CHARS, RankScreen
@@ -84,7 +84,7 @@ class Window:
         self.fd, self.child_fd = pty.openpty()
         self.screen = pyte.HistoryScreen(columns, lines, history=1000)
         self.stream = pyte.ByteStream(self.screen)
-        termios.tcsetwinsize(self.fd, (lines, columns))
+        set_window_size(self.fd, lines, columns)
 
     def lines(self):
         while select.select([self.fd], [], [], 0.05)[0]:
@@ -176,7 +176,7 @@ pause("go")
         before = [r"\[0\] a member joined$", r"\[0\] a member left$"]
         window.wait_for(*before, r"\[0\] train: +0%")
         window.screen.resize(24, 160)
-        termios.tcsetwinsize(window.fd, (24, 160))
+        set_window_size(window.fd, 24, 160)
         assert len(window.wait_for(*before, r"\[0\] train: +50%")[-1]) == 159
         launcher.send_signal(signal.SIGINT)
         window.wait_for(*before, "frogzmq run: Waiting .* now.$", r"\[0\] train: +50%")

@@ -24,6 +24,7 @@ from typer.testing import CliRunner
 from frogzmq.cli.main import app
 from frogzmq.cli.query import PeerQuery
 from frogzmq.client import Client
+from frogzmq.compat import module_command
 from frogzmq.config import locate_runtime_dir, runtime_dir
 from frogzmq.errors import PeerUnreachable
 from frogzmq.keys.keys import format_key
@@ -189,7 +190,7 @@ def test_a_peer_that_cannot_start_is_reported_with_its_reason(login: Login) -> N
 def test_the_unit_needs_no_settings_and_always_restarts(login: Login) -> None:
     login.settings.unlink()
     unit = login.run("service", "install", "--dry-run")
-    assert directives(unit, "ExecStart") == [sys.executable, "-P", "-m", "frogzmq", "service", "run"]
+    assert directives(unit, "ExecStart") == [*module_command("frogzmq"), "service", "run"]
     assert {"FROGZMQ_CONFIG", "FROGZMQ_RUNTIME_DIR"} <= set(directives(unit, "UnsetEnvironment"))
     assert directives(unit, "Restart") == ["always"]
     assert directives(unit, "StartLimitIntervalSec") == ["0"]

@@ -18,6 +18,8 @@ from typing import Any
 from support.forked import COLD
 from support.local import Local
 
+from frogzmq.compat import SAFE_PATH
+
 ROOT = Path(__file__).resolve().parents[2]
 START_S = 60.0
 STOP_S = 10.0
@@ -156,7 +158,7 @@ class Fleet:
         log = self.directory / f"m{number}.log"
         code = f"{before}\nimport sys\nfrom frogzmq.daemon.main import main\nsys.exit(main())"
         entry_point = ["-m", "frogzmq.daemon"] if before == "pass" else ["-c", code]
-        command = [sys.executable, "-P", *entry_point, "--config", os.fspath(settings)]
+        command = [sys.executable, *SAFE_PATH, *entry_point, "--config", os.fspath(settings)]
         cold = {COLD: "1"} if "frogzmq" in before else {}
         with open(log, "wb") as out:
             process = subprocess.Popen(

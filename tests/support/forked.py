@@ -244,6 +244,7 @@ def servers(*, lazy: bool) -> Iterator[Path]:
     env = {name: text for name, text in os.environ.items() if not name.startswith(("FROGZMQ_", "PYTHONPATH"))}
     env["OMP_NUM_THREADS"] = "1"  # a process with a thread pool cannot fork safely
     code = (
+        "__import__('sys').path[:] = filter(None, __import__('sys').path)\n"  # Python 3.10 has no -P
         f"__import__('sys').path[:0] = {[os.fspath(ROOT), os.fspath(ROOT / 'tests')]}\n"
         "__import__('support.forkserver').forkserver.main()"
     )
@@ -253,7 +254,7 @@ def servers(*, lazy: bool) -> Iterator[Path]:
             for number in range(count):
                 with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
                     sock.bind(os.fspath(directory / f"{kind}{number}"))
-                    command = [sys.executable, "-P", "-c", code, kind, str(number), str(sock.fileno())]
+                    command = [sys.executable, "-c", code, kind, str(number), str(sock.fileno())]
                     command.append("lazy" if lazy or kind == "frameworks" else "eager")
                     processes.append(
                         _StandardPopen(command, stdin=subprocess.PIPE, pass_fds=[sock.fileno()], env=env)

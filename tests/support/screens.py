@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import pty
 import re
 import select
 import shutil
+import struct
 import subprocess
 import sys
 import termios
@@ -22,12 +24,16 @@ from playwright.sync_api import Page, expect, sync_playwright
 PEEK = [sys.executable, "-m", "frogzmq", "peek", "--runtime-dir"]
 
 
+def set_window_size(fd: int, lines: int, columns: int) -> None:
+    fcntl.ioctl(fd, termios.TIOCSWINSZ, struct.pack("4H", lines, columns, 0, 0))
+
+
 class Terminal:
     """``frogzmq peek`` running on a pseudo-terminal, with an emulator that tracks the screen contents."""
 
     def __init__(self, runtime_dir: Path, columns: int = 80, lines: int = 24) -> None:
         self._fd, child_fd = pty.openpty()
-        termios.tcsetwinsize(child_fd, (lines, columns))
+        set_window_size(child_fd, lines, columns)
         env = {
             name: text for name, text in os.environ.items() if name not in ("COLUMNS", "LINES", "NO_COLOR")
         }

@@ -41,7 +41,7 @@ RowT = TypeVar("RowT")
 
 def hash_of(*parts: object) -> int:
     """Return a hash that is equal on all machines, for use in a ``TableDigest``."""
-    return int.from_bytes(blake3("\0".join(map(str, parts)).encode()).digest(8)) & HASH_MASK
+    return int.from_bytes(blake3("\0".join(map(str, parts)).encode()).digest(8), "big") & HASH_MASK
 
 
 def bucket_for(*key: object) -> int:

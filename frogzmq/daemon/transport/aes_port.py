@@ -70,7 +70,10 @@ def encrypt_chunk(payload: Any, key: bytes, head: bytes) -> memoryview:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
     out = np.empty(len(payload) + TAG_BYTES, np.uint8).data  # A zeroed buffer would take 50% longer.
-    AESGCM(key).encrypt_into(NONCE, payload, head, out)
+    if hasattr(AESGCM, "encrypt_into"):  # cryptography 47 and later, which saves a copy
+        AESGCM(key).encrypt_into(NONCE, payload, head, out)
+    else:
+        out[:] = AESGCM(key).encrypt(NONCE, payload, head)
     return out
 
 
@@ -84,7 +87,10 @@ def decrypt_chunk(payload: Any, key: bytes, head: bytes) -> memoryview:
         raise WireError(f"An encrypted chunk of {len(payload)} bytes is too short to be valid.")
     out = np.empty(len(payload) - TAG_BYTES, np.uint8).data
     try:
-        AESGCM(key).decrypt_into(NONCE, payload, head, out)
+        if hasattr(AESGCM, "decrypt_into"):
+            AESGCM(key).decrypt_into(NONCE, payload, head, out)
+        else:
+            out[:] = AESGCM(key).decrypt(NONCE, payload, head)
     except InvalidTag:
         raise WireError("An encrypted chunk was modified in transit.") from None
     return out

@@ -382,7 +382,7 @@ class TeamAccelerator(Accelerator):
     # ---------------------------------------------------------------------------- saving and ending
     def wait_for_everyone(self) -> None:
         """Do not wait, because all members have the same state. After a `break`, end the run."""
-        if self._run is not None and sys.exception() is None:
+        if self._run is not None and sys.exc_info()[1] is None:
             self._run.finish_after_break()
 
     def save(self, *args: Any, **kwargs: Any) -> None:
@@ -431,7 +431,7 @@ class TeamAccelerator(Accelerator):
         """
         self._close_iterator()
         try:
-            if self._run is not None and sys.exception() is None:
+            if self._run is not None and sys.exc_info()[1] is None:
                 self._run.end()
             elif self._run is not None:
                 self._run.leave()

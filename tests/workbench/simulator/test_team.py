@@ -22,8 +22,7 @@ def run_seeds(seeds: range) -> None:
         try:
             team = run_with_faults(str(seed))
         except Exception as error:
-            error.add_note(f"Seed {seed}")
-            raise
+            raise AssertionError(f"Seed {seed} failed.") from error
         totals["forks"] += team.forks
         totals["finished"] += sum(isinstance(each.outcome, events.Finish) for each in team.members.values())
     assert totals["forks"]  # the faults are severe enough to make the team repeat steps

@@ -17,6 +17,7 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from frogzmq.compat import SAFE_PATH
 from frogzmq.errors import ConfigError
 from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab
 from frogzmq.workbench.lab.run import common_environment, terminate_processes
@@ -60,7 +61,7 @@ def launch(
         INTERFACE_NAME,
         "--prtemca",
         "plm_ssh_agent",
-        f"{sys.executable} -P -m frogzmq.workbench.bench.lab.mpi",
+        " ".join([sys.executable, *SAFE_PATH, "-m", "frogzmq.workbench.bench.lab.mpi"]),
         *command,
     ]
     process = subprocess.Popen(
