@@ -41,7 +41,7 @@ from frogzmq.daemon.transport.sockets import TransportSettings
 from frogzmq.daemon.transport.transport import PeerNetwork, Transport
 from frogzmq.keys.keys import KEY_FILE, KeyPair, load_or_create, peer_id_of, read_key
 from frogzmq.keys.known_hosts import MAX_ADDRESSES, KnownHost, KnownHosts
-from frogzmq.memory.arena import SHARED_MEMORY, Arena, arena_directory
+from frogzmq.memory.arena import Arena, arena_directories
 from frogzmq.platform import polling
 from frogzmq.runtime import last_failure
 from frogzmq.types import PeerId
@@ -320,9 +320,6 @@ def _reachable_addresses(bind: str) -> list[str]:
 
 
 def _build_arena(config: PeerConfig, runtime_dir: Path) -> Arena:
-    """Create the arena in /dev/shm, named after the runtime directory, with a fallback on disk."""
-    base = Path(config.arena_dir or SHARED_MEMORY)
-    fallback = runtime_dir / "arena"
-    use_base = config.arena_dir or base.is_dir()  # a configured directory is created if it is missing
-    directory = arena_directory(runtime_dir, base) if use_base else fallback
+    base = Path(config.arena_dir) if config.arena_dir else None
+    directory, fallback = arena_directories(runtime_dir, base)
     return Arena(directory, max_bytes=config.arena_bytes, fallback=fallback, warn=log.warning)

@@ -16,9 +16,7 @@ import ipaddress
 import os
 import re
 import secrets
-import stat
 import struct
-import tempfile
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -27,7 +25,7 @@ from blake3 import blake3
 
 from frogzmq.errors import ConfigError
 from frogzmq.files import decode, describe_os_error
-from frogzmq.platform.files import make_private_dir
+from frogzmq.platform import files
 from frogzmq.types import PeerId
 
 KEY_FILE = Path("keys") / "peer.key"
@@ -122,19 +120,20 @@ def _create(path: Path) -> None:
             "This libzmq was built without CURVE, so it cannot encrypt. Install the official pyzmq wheel."
         )
     try:
-        make_private_dir(path.parent)
-        check_private(path.parent, "directory", 0o700)
+        files.make_private_dir(path.parent)
+        check_private(path.parent)
         public, secret = (key.decode() for key in zmq.curve_keypair())
-        fd, temp_path = tempfile.mkstemp(dir=path.parent, prefix=".peer.key.")  # mode 0600
+        temp_path = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
+        fd = files.open_file(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, private=True)
         try:
-            with open(fd, "w", encoding="ascii") as file:
+            with open(fd, "w", encoding="ascii", newline="") as file:
                 file.write(f"{_HEADER}\n{public}\n{secret}\n")
                 file.flush()
                 os.fsync(fd)
-            with suppress(FileExistsError):
-                os.link(temp_path, path)  # unlike a rename, this never replaces a key created concurrently
+            with suppress(FileExistsError):  # never replace a key that was created concurrently
+                files.rename_unless_exists(temp_path, path)
         finally:
-            os.unlink(temp_path)
+            files.remove(temp_path)
     except OSError as error:
         raise ConfigError(
             f"Cannot create this machine's key at {path}: {describe_os_error(error, path)}."
@@ -144,33 +143,36 @@ def _create(path: Path) -> None:
 def read_private(path: Path, description: str, max_bytes: int) -> bytes:
     """Read up to ``max_bytes`` of a file. Raises ``ConfigError`` if it is unreadable or not private."""
     try:
-        fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        fd = files.open_file(path, os.O_RDONLY, follow_symlinks=False)
     except OSError as error:
         raise ConfigError(f"Cannot read {description} from {path}: {error.strerror}.") from None
     with open(fd, "rb") as file:
-        check_private(path.parent, "directory", 0o700)
-        check_private(path, "file", 0o600, os.fstat(fd))
+        check_private(path.parent)
+        check_private(path, fd)
         return file.read(max_bytes)
 
 
-def check_private(path: Path, kind: str, mode: int, status: os.stat_result | None = None) -> None:
+def check_private(path: Path, fd: int | None = None) -> None:
     """Raise ``ConfigError`` if another user owns or can access a file or directory that holds secrets.
 
-    ``kind`` ("file" or "directory") and the recommended ``mode`` are only used in the message.
+    If ``path`` is already open as ``fd``, the open file is checked.
     """
     try:
-        status = path.stat() if status is None else status
+        access = files.access_of(path if fd is None else fd)
     except OSError as error:
         raise ConfigError(f"Cannot read this machine's key from {path}: {error.strerror}.") from None
-    if status.st_uid != os.geteuid():
+    kind = "directory" if access.is_directory else "file"
+    if not access.is_own:
         raise ConfigError(
-            f"The {kind} {path} belongs to user {status.st_uid}, not to the current user ({os.geteuid()})."
+            f"The {kind} {path} belongs to user {access.owner}, not to the current user "
+            f"({files.current_user()})."
         )
-    if stat.S_IMODE(status.st_mode) & 0o077:
+    if not access.is_private:
+        permissions = access.permissions.replace("mode 0", "mode ")  # as chmod takes it
         raise ConfigError(
-            f"Other users can access the {kind} {path} (mode {stat.S_IMODE(status.st_mode):o}), so the key "
-            f"may have leaked. Delete the key to generate a new one, or run chmod {mode:o} on the {kind} if "
-            "you are sure that it has not."
+            f"Other users can access the {kind} {path} ({permissions}), so the key may have leaked. "
+            "Delete the key to generate a new one. If you are sure that it has not leaked, run: "
+            f"{files.make_private_command(path)}"
         )
 
 

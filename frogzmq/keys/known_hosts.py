@@ -27,7 +27,7 @@ from frogzmq.core.gossip.hosts import is_set, merge_records, with_flag
 from frogzmq.errors import ConfigError
 from frogzmq.files import describe_os_error, parse_json, write_atomic
 from frogzmq.keys.keys import check_private, is_key, peer_id_of, read_private
-from frogzmq.platform.files import lock, make_private_dir
+from frogzmq.platform.files import lock, make_private_dir, open_directory_lock
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.messages import U63, HostRecord, Name
@@ -248,8 +248,8 @@ class KnownHosts:
         directory = self.path.parent
         try:
             make_private_dir(directory)
-            check_private(directory, "directory", 0o700)
-            fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            check_private(directory)
+            fd = open_directory_lock(directory)
         except OSError as error:
             raise ConfigError(
                 f"Cannot store the list of known machines in {directory}: "

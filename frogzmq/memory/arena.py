@@ -1,11 +1,12 @@
 """The arena: shared memory that the peer owns, backed by files that local ranks also map.
 
-The arena consists of *segments*, which are sparse files of a fixed size. It leases out *extents*, which are
+The arena consists of *segments*, which are files of a fixed size. It leases out *extents*, which are
 byte ranges in a segment. An extent is leased only after the file system has allocated its bytes. A full
 ``/dev/shm`` therefore raises ``StoreFull`` here instead of causing SIGBUS in the process that writes.
 (``StoreFull`` means "out of storage space", and is unrelated to PyTorch's key-value ``Store``.) Segments are
 kept in a shared-memory directory while it has space. After that they go to a fallback directory on disk, with
-a single warning.
+a single warning. The portable platform has no memory-backed directory. There, the first directory holds as
+much as fits into the available memory.
 
 A directory belongs to one live arena at a time. The arena holds an advisory lock on it, which the kernel
 releases no matter how the peer exits. Any process that acquires the lock may therefore delete the directory's
@@ -15,12 +16,9 @@ directories that other dead peers of the same user have left. Existing mappings 
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import hashlib
-import mmap
 import os
-import stat
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -30,7 +28,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from frogzmq.errors import DuplicateIdentity, StoreFull, WireError
 from frogzmq.memory.allocator import Allocator, Extent, round_up
-from frogzmq.platform.files import lock
+from frogzmq.platform import files, shared_memory
 
 if TYPE_CHECKING:
     import numpy as np  # Imported lazily, so that a peer that leases nothing never loads numpy.
@@ -39,9 +37,8 @@ if TYPE_CHECKING:
     Bytes: TypeAlias = npt.NDArray[np.uint8]
 
 PREFIX = "arena."  # Segment ``n`` is the file ``arena.<n>`` in one of the arena's directories.
-SHARED_MEMORY = Path("/dev/shm")
-# A segment uses no memory until its extents are leased. An extent larger than this gets a segment sized to
-# fit.
+# Each new segment doubles the capacity of its directory, until segments reach this size. A larger extent gets
+# a segment sized to fit. A segment uses no memory until its extents are leased.
 SEGMENT_BYTES = 4 << 30
 # The fraction of a directory's free space to use. The rest is left for other programs.
 FREE_SPACE_FRACTION = 0.75
@@ -55,17 +52,23 @@ Allocating a page again after releasing it takes about 0.3 us, which is longer t
 OUT_OF_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.EFBIG)
 # How long to wait for a directory's lock, which another process may hold to clean it up.
 LOCK_TIMEOUT_S = 1.0
-_OPEN_DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-_KEEP_SIZE_AND_PUNCH = 0x01 | 0x02  # FALLOC_FL_KEEP_SIZE | FALLOC_FL_PUNCH_HOLE, linux/falloc.h
-_DIRECTORY_PREFIX = f"frogzmq-{os.getuid()}-"  # The name prefix of this user's arena directories.
-_libc = ctypes.CDLL(None)
-allocate = os.posix_fallocate  # Fails with ``OSError`` up front, instead of SIGBUS on a later write.
+_DIRECTORY_PREFIX = f"frogzmq-{files.current_user()}-"  # The name prefix of this user's arena directories.
 
 
-def arena_directory(runtime_dir: Path, shared_memory: Path) -> Path:
-    """Return the primary segment directory of the peer at ``runtime_dir``. It is stable across restarts."""
+def arena_directories(runtime_dir: Path, base: Path | None = None) -> tuple[Path, Path]:
+    """Return the preferred and the fallback directory of the peer at ``runtime_dir``.
+
+    Both are stable across restarts. ``base`` is the peer's ``arena_dir`` setting, and need not exist yet.
+    """
+    fallback = runtime_dir / "arena"
+    if base is None:
+        base = shared_memory.DIRECTORY
+        if base is None:
+            return runtime_dir / "shm", fallback
+        if not base.is_dir():
+            return fallback, fallback
     digest = hashlib.sha256(os.fsencode(runtime_dir.resolve())).hexdigest()[:12]
-    return shared_memory / f"{_DIRECTORY_PREFIX}{digest}"
+    return base / f"{_DIRECTORY_PREFIX}{digest}", fallback
 
 
 def remove_stale_arena(directory: Path, lock_timeout_s: float = 0.0) -> bool:
@@ -76,18 +79,16 @@ def remove_stale_arena(directory: Path, lock_timeout_s: float = 0.0) -> bool:
     lock slightly after it closes the peer's connections.
     """
     try:
-        fd = os.open(directory, _OPEN_DIRECTORY_FLAGS)
+        if not files.access_of(directory, follow_symlinks=False).is_own:
+            return False
+        fd = files.open_directory_lock(directory, follow_symlinks=False)
     except OSError:
         return False
     try:
-        if (
-            os.fstat(fd).st_uid != os.getuid()
-            or not lock(fd, lock_timeout_s)
-            or not _is_same_file(directory, fd)
-        ):
-            return False  # If the path is no longer the same file, a new arena has replaced the directory.
-        _remove_segments(fd)
-        directory.rmdir()
+        if not files.lock(fd, lock_timeout_s) or not files.is_directory_lock(directory, fd):
+            return False  # If the lock is no longer the directory's, a new arena has replaced the directory.
+        _remove_segments(directory)
+        files.remove_locked_directory(directory)
         return True
     except OSError:  # The directory contains files that frogzmq did not create.
         return False
@@ -102,60 +103,23 @@ def remove_stale_arenas(base: Path) -> None:
             remove_stale_arena(directory)
 
 
-def _is_same_file(path: Path, fd: int) -> bool:
-    """Return whether ``path`` still refers to the file that is open as ``fd``."""
-    try:
-        return os.stat(path).st_ino == os.fstat(fd).st_ino
-    except FileNotFoundError:
-        return False
-
-
-def _remove_segments(fd: int) -> None:
-    for name in os.listdir(fd):
+def _remove_segments(directory: Path) -> None:
+    for name in os.listdir(directory):
         if name.startswith(PREFIX):
             # If a file cannot be removed, creating the segment with its number fails later.
             with suppress(OSError):
-                os.unlink(name, dir_fd=fd)
-
-
-def is_memory_backed(path: Path) -> bool:
-    """Return whether ``path`` is on a memory-backed file system. Returns False if that is unknown."""
-    try:
-        device = os.stat(path).st_dev
-        device_id = f"{os.major(device)}:{os.minor(device)}"
-        for line in Path("/proc/self/mountinfo").read_text(errors="replace").splitlines():
-            mount_fields, _, fs_fields = line.partition(" - ")
-            if mount_fields.split()[2] == device_id:
-                return fs_fields.split()[0] in ("tmpfs", "ramfs", "hugetlbfs")
-    except (OSError, IndexError):
-        pass
-    return False
-
-
-def available_memory() -> int:
-    """Return the bytes of memory available: the kernel's estimate, capped by the container's limit."""
-    limits = [1 << 62]
-    with suppress(OSError, ValueError, IndexError):
-        lines = Path("/proc/meminfo").read_text().splitlines()
-        limits += [int(line.split()[1]) << 10 for line in lines if line.startswith("MemAvailable:")]
-    with suppress(OSError, ValueError):  # cgroup v2. The file contains "max" if there is no limit.
-        cgroup = Path("/sys/fs/cgroup")
-        limit = int((cgroup / "memory.max").read_text())
-        limits.append(max(0, limit - int((cgroup / "memory.current").read_text())))
-    return min(limits)
-
-
-def punch_hole(fd: int, off: int, size: int) -> bool:
-    """Deallocate a file range, which then reads as zeros. Return False if the file system cannot do so."""
-    fallocate = _libc.fallocate  # The standard library offers only posix_fallocate.
-    return bool(fallocate(fd, _KEEP_SIZE_AND_PUNCH, ctypes.c_longlong(off), ctypes.c_longlong(size)) == 0)
+                files.remove_while_open(directory / name)
 
 
 class ArenaDirectory:
-    """A directory for segments, locked from ``open`` to ``close``. ``limit`` caps the bytes allocated."""
+    """A directory for segments, locked from ``open`` to ``close``. ``limit`` caps the bytes allocated.
 
-    def __init__(self, directory: Path) -> None:
+    With ``within_memory``, the limit fits into the available memory even if the directory is on a disk.
+    """
+
+    def __init__(self, directory: Path, *, within_memory: bool = False) -> None:
         self.directory = directory
+        self._within_memory = within_memory
         self.segments: list[int] = []
         self.limit = 0
         # Why the directory cannot be used, as a sentence fragment. Empty if it can.
@@ -189,26 +153,27 @@ class ArenaDirectory:
     def _try_lock(self, lock_timeout_s: float) -> bool:
         """Create and lock the directory. Return False if another process removed it in the meantime."""
         try:
-            self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            fd = os.open(self.directory, _OPEN_DIRECTORY_FLAGS)
+            files.make_private_dir(self.directory)
+            access = files.access_of(self.directory, follow_symlinks=False)
+            if access.is_directory and not (access.is_own and access.is_private):
+                raise OSError(
+                    f"it must be private to user {files.current_user()}, but it belongs to user "
+                    f"{access.owner} ({access.permissions})"
+                )
+            fd = files.open_directory_lock(self.directory, follow_symlinks=False)
         except FileNotFoundError:
             if lock_timeout_s:
                 return False
             raise OSError("it keeps being deleted") from None
         try:
-            info = os.fstat(fd)
-            if info.st_uid != os.getuid() or stat.S_IMODE(info.st_mode) & 0o077:
-                raise OSError(
-                    f"it must be owned by user ID {os.getuid()} with mode 0700, but it is owned by user ID "
-                    f"{info.st_uid} with mode {stat.S_IMODE(info.st_mode):04o}"
-                )
-            if not lock(fd, lock_timeout_s):
+            if not files.lock(fd, lock_timeout_s):
                 raise DuplicateIdentity(
                     f"{self.directory} is in use by another running peer. Stop that peer, or set a "
                     "different FROGZMQ_RUNTIME_DIR for this one."
                 )
-            if _is_same_file(self.directory, fd):
-                _remove_segments(fd)
+            # The directory may have been replaced after its permissions were checked.
+            if files.is_directory_lock(self.directory, fd) and files.access_of(fd).is_own:
+                _remove_segments(self.directory)
                 self._fd = fd
         finally:
             if self._fd != fd:
@@ -218,17 +183,18 @@ class ArenaDirectory:
     def free_bytes(self) -> int:
         """Return the free bytes. On a memory-backed file system, this is capped by the available memory."""
         try:
-            fs_stats = os.statvfs(self.directory)
+            free = files.disk_usage(self.directory).free
         except OSError:
             return 0
-        free = fs_stats.f_bavail * fs_stats.f_frsize
-        return min(free, available_memory()) if is_memory_backed(self.directory) else free
+        if self._within_memory or shared_memory.is_memory_backed(self.directory):
+            return min(free, shared_memory.available_memory())
+        return free
 
     def close(self) -> None:
         """Unlock the directory, and remove it if it is empty. Unlink the segments before calling this."""
         if self.is_open:
             with suppress(OSError):
-                self.directory.rmdir()
+                files.remove_locked_directory(self.directory)
             os.close(self._fd)
             self._fd = -1
 
@@ -244,7 +210,7 @@ class _SegmentFile:
 class Arena:
     """Leases extents of shared memory to owners, which are rank connections or the peer itself.
 
-    The arena has exclusive use of its two directories. It creates them with mode 0700 if necessary, deletes
+    The arena has exclusive use of its two directories. It creates them if necessary, deletes
     any segments that a dead peer left, and removes them in ``close``. In each one it uses at most 75% of the
     space that was free at startup.
 
@@ -261,7 +227,9 @@ class Arena:
     def __init__(
         self, directory: Path, *, max_bytes: int | None = None, fallback: Path, warn: Callable[[str], None]
     ) -> None:
-        self._directories = [ArenaDirectory(path) for path in dict.fromkeys((directory, fallback))]
+        self._directories = [ArenaDirectory(directory, within_memory=shared_memory.DIRECTORY is None)]
+        if fallback != directory:
+            self._directories.append(ArenaDirectory(fallback))
         self._warn = warn
         self._warned = False
         self._segments: list[_SegmentFile] = []
@@ -377,7 +345,7 @@ class Arena:
     def close(self) -> None:
         """Unlink all segments and remove the directories. Existing views stay valid."""
         for segment in self._segments:
-            segment.path.unlink(missing_ok=True)
+            files.remove_while_open(segment.path)
             os.close(segment.fd)
         self._segments.clear()
         for arena_dir in self._directories:
@@ -414,7 +382,7 @@ class Arena:
         fd = self._segments[extent.seg].fd
         for off, size in self._allocator.cold_ranges(extent):
             try:
-                allocate(fd, off, size)
+                shared_memory.allocate(fd, off, size)
             except OSError as error:
                 if error.errno not in OUT_OF_SPACE_ERRNOS:
                     raise StoreFull(
@@ -423,7 +391,7 @@ class Arena:
                     ) from error
                 # Some file systems keep a partial allocation after running out of space.
                 for start, length in self._allocator.cold_ranges(extent):
-                    punch_hole(fd, start, length)
+                    shared_memory.deallocate(fd, start, length)
                 return False
         return True
 
@@ -431,16 +399,14 @@ class Arena:
         import numpy as np
 
         path = arena_dir.directory / f"{PREFIX}{len(self._segments)}"
-        segment_bytes = max(SEGMENT_BYTES, size)
+        capacity = sum(len(self._segments[seg].data) for seg in arena_dir.segments)
+        segment_bytes = max(size, min(SEGMENT_BYTES, max(shared_memory.FIRST_FILE_BYTES, capacity)))
         try:
-            fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
             try:
-                os.ftruncate(fd, segment_bytes)
-                mapped = mmap.mmap(fd, segment_bytes)
-            except BaseException:
-                os.close(fd)
-                path.unlink(missing_ok=True)
-                raise
+                fd, mapped = shared_memory.create_mapped(path, segment_bytes)
+            except OSError:  # Without sparse files, the disk may have space only for the extent itself.
+                segment_bytes = size
+                fd, mapped = shared_memory.create_mapped(path, segment_bytes)
         except OSError as error:
             arena_dir.unusable_reason = f"{path} cannot be created: {error.strerror}"
             return False
@@ -456,7 +422,7 @@ class Arena:
     def _deallocate(self, extents: list[Extent]) -> int:
         freed = 0
         for extent in extents:
-            if punch_hole(self._segments[extent.seg].fd, extent.off, extent.size):
+            if shared_memory.deallocate(self._segments[extent.seg].fd, extent.off, extent.size):
                 self._allocator.mark_cold(extent)
                 freed += extent.size
         return freed
@@ -468,10 +434,15 @@ class Arena:
             f"{primary.directory} has {primary.free_bytes()} bytes free and this arena may use "
             f"{primary.limit} bytes there in total, but {size} more are needed"
         )
+        fix = (
+            "enlarge /dev/shm. Use --shm-size=2g for a container, or run `mount -o remount,size=2g /dev/shm` "
+            "on a host"
+            if shared_memory.DIRECTORY
+            else "free up memory and disk space, and restart the peer"
+        )
         self._warn(
             f"Shared memory is falling back to {arena_dir.directory}, which may be slower. The preferred "
-            f"directory cannot be used: {reason}. To avoid this, enlarge /dev/shm. Use --shm-size=2g for a "
-            "container, or run `mount -o remount,size=2g /dev/shm` on a host."
+            f"directory cannot be used: {reason}. To avoid this, {fix}."
         )
 
     def _out_of_space_message(self, size: int) -> str:
@@ -484,8 +455,9 @@ class Arena:
             else arena_dir.unusable_reason
             for arena_dir in self._directories
         )
+        enlarge = "enlarge /dev/shm (--shm-size for a container), " if shared_memory.DIRECTORY else ""
         return (
             f"The shared memory arena has no space for a tensor of {size} bytes. {allocator.leased} of "
             f"{allocator.limit} bytes are leased ({details}). Free up space there, raise arena_bytes in the "
-            "peer's configuration, enlarge /dev/shm (--shm-size for a container), or use smaller tensors."
+            f"peer's configuration, {enlarge}or use smaller tensors."
         )

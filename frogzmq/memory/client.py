@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from frogzmq.errors import FrogError, PeerUnreachable, WireError
 from frogzmq.memory.arena import PREFIX
-from frogzmq.platform import forks
+from frogzmq.platform import files, forks
 from frogzmq.wire.local import LeaseReply, encode_lease, encode_release_lease
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]  # One-dimensional and contiguous.
@@ -67,7 +67,7 @@ class ArenaMap:
         for directory in self.directories:
             path = directory / f"{PREFIX}{seg}"
             try:
-                fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
+                fd = files.open_file(path, os.O_RDWR, follow_symlinks=False)
             except FileNotFoundError:
                 continue
             except OSError as error:

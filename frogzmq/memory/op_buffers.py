@@ -18,8 +18,9 @@ from frogzmq.core.plan import LocalPlan, Plan
 from frogzmq.digests import digest_chunk, tensor_root
 from frogzmq.errors import StoreFull, WireError
 from frogzmq.memory.allocator import Extent
-from frogzmq.memory.arena import Arena, available_memory
+from frogzmq.memory.arena import Arena
 from frogzmq.memory.client import BYTE, Bytes
+from frogzmq.platform.shared_memory import available_memory
 from frogzmq.reduce.gloo import reduce_ring
 from frogzmq.reduce.kernels import reduce_into, small_kernel
 from frogzmq.types import REDUCING, Digest, GroupId, ReduceOp, Role, dtype_of

@@ -27,8 +27,8 @@ Asynchronous calls follow the same rules. Each rank runs its ops in sequence ord
 long ago but starts it only now, the other ranks simply see a late rank that either publishes or posts the op.
 See ``frogzmq.client.intranode`` for how chunks are pipelined.
 
-The buffer is used only on x86-64, whose memory model guarantees that a reader that sees a word also sees all
-earlier writes.
+The buffer is used only with Linux's futexes, and only on x86-64, whose memory model guarantees that a reader
+that sees a word also sees all earlier writes.
 """
 
 from __future__ import annotations
@@ -36,17 +36,16 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
-import platform
-import weakref
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
 
-from frogzmq.memory.arena import PREFIX, allocate
+from frogzmq.memory.arena import PREFIX
 from frogzmq.memory.client import Bytes
-from frogzmq.platform import forks
+from frogzmq.platform import files, forks, futex
+from frogzmq.platform.shared_memory import allocate
 from frogzmq.types import Descriptor
 from frogzmq.wire.limits import INLINE_BYTES
 
@@ -66,46 +65,12 @@ CHUNK_SLOTS = 4
 CHUNK_BYTES = 1 << 20
 # The `POSTED` value of a rank that publishes nothing, because it has not joined or has left.
 ABSENT = 1 << 62
-_SYS_FUTEX = 202  # The number of the futex system call on x86-64.
-_FUTEX_WAIT = 0
-_FUTEX_WAKE = 1
 _ALL_WAITERS = 1 << 30
 _WORD_BYTES = 8
 
 
-class _Timespec(ctypes.Structure):
-    _fields_ = (("seconds", ctypes.c_long), ("nanoseconds", ctypes.c_long))
-
-
-def _map(fd: int, size: int) -> ctypes.Array[ctypes.c_char]:
-    """Create a shared mapping of a file. It is unmapped when the returned array is garbage collected.
-
-    This calls libc directly, because before Python 3.13 each ``mmap`` object keeps a file descriptor open,
-    and a process may have thousands of groups.
-    """
-    libc = ctypes.CDLL(None, use_errno=True)
-    libc.mmap.restype = ctypes.c_void_p
-    libc.mmap.argtypes = (
-        ctypes.c_void_p,
-        ctypes.c_size_t,
-        ctypes.c_int,
-        ctypes.c_int,
-        ctypes.c_int,
-        ctypes.c_long,
-    )
-    libc.munmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t)
-    address = libc.mmap(None, size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, fd, 0)
-    if address in (None, ctypes.c_void_p(-1).value):
-        error_number = ctypes.get_errno()
-        raise OSError(error_number, os.strerror(error_number))
-    mapped = (ctypes.c_char * size).from_address(address)
-    # Do not unmap at exit, because other threads may still be using the memory.
-    weakref.finalize(mapped, libc.munmap, address, size).atexit = False
-    return mapped
-
-
 def supported() -> bool:
-    return platform.system() == "Linux" and platform.machine() == "x86_64"
+    return futex.SUPPORTED
 
 
 def tag_of(descriptor: Descriptor) -> int:
@@ -131,14 +96,14 @@ class SharedBuffer:
         self._pages_offset = -(-ranks * ROW_WORDS * _WORD_BYTES // mmap.PAGESIZE) * mmap.PAGESIZE
         self._slots_offset = self._pages_offset + ranks * 2 * INLINE_BYTES
         total = self._slots_offset + ranks * CHUNK_SLOTS * CHUNK_BYTES
-        fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | flags, 0o600)
+        fd = files.open_file(path, os.O_RDWR | flags, private=True, follow_symlinks=False)
         try:
             if create:
                 os.ftruncate(fd, total)
                 allocate(fd, 0, self._slots_offset)
             if os.fstat(fd).st_size < total:
                 raise OSError(f"The shared buffer file {path} is too short.")
-            self._mapped = _map(fd, total)
+            self._mapped = futex.map_file(fd, total)
         except BaseException:
             if create:
                 with suppress(OSError):
@@ -154,16 +119,8 @@ class SharedBuffer:
         self._slots_allocated: bool | None = None  # None until the allocation has been attempted.
         self._lock = forks.lock()
         self._address = ctypes.addressof(self._mapped)
-        self._futex = ctypes.CDLL(None).syscall
-        self._futex.argtypes = (
-            ctypes.c_long,
-            ctypes.c_void_p,
-            ctypes.c_int,
-            ctypes.c_uint,
-            ctypes.c_void_p,
-        )
-        self._futex.restype = ctypes.c_long
-        self._timeout = _Timespec()
+        self._futex = futex.load()
+        self._timeout = futex.Timespec()
         if create:
             for rank in range(ranks):
                 self.words[rank * ROW_WORDS + POSTED] = ABSENT
@@ -178,7 +135,7 @@ class SharedBuffer:
         if self._slots_allocated is None:
             self._slots_allocated = False
             with suppress(OSError):
-                fd = os.open(self.path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
+                fd = files.open_file(self.path, os.O_RDWR, follow_symlinks=False)
                 try:
                     size = CHUNK_SLOTS * CHUNK_BYTES
                     allocate(fd, self._slots_offset + rank * size, size)
@@ -197,7 +154,7 @@ class SharedBuffer:
         words = self.words
         index = rank * ROW_WORDS + EVENT
         words[index] = (words[index] + 1) & 0x7FFFFFFF
-        self._futex(_SYS_FUTEX, self._address + index * _WORD_BYTES, _FUTEX_WAKE, _ALL_WAITERS, None)
+        self._futex(self._address + index * _WORD_BYTES, futex.WAKE, _ALL_WAITERS, None)
 
     def wait(self, rank: int, event: int, timeout_s: float) -> None:
         """Sleep while the ``EVENT`` word of ``rank`` equals ``event``, for at most ``timeout_s``.
@@ -207,7 +164,7 @@ class SharedBuffer:
         timeout = self._timeout
         timeout.seconds, timeout.nanoseconds = divmod(int(max(timeout_s, 0.0) * 1e9), 10**9)
         address = self._address + (rank * ROW_WORDS + EVENT) * _WORD_BYTES
-        self._futex(_SYS_FUTEX, address, _FUTEX_WAIT, event, ctypes.addressof(timeout))
+        self._futex(address, futex.WAIT, event, ctypes.addressof(timeout))
 
     # ----------------------------------------------------------------- used by the peer
     def last_completed(self, rank: int) -> int:
@@ -255,7 +212,7 @@ class SharedBuffer:
 
 def find(directories: Iterable[Path], gid: str, ranks: int) -> SharedBuffer | None:
     """Open a group's buffer in the first of ``directories`` that has it, or return None."""
-    for directory in directories:
+    for directory in directories if supported() else ():
         with suppress(OSError):
             return SharedBuffer(path_of(directory, gid), ranks)
     return None

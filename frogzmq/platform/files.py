@@ -8,6 +8,7 @@ user, the system and administrators. All functions raise ``OSError`` on failure.
 from __future__ import annotations
 
 import os
+import stat
 import sys
 import time
 from collections.abc import Callable, Mapping
@@ -64,8 +65,9 @@ def make_private_dir(directory: Path) -> None:
         make_private_dir(directory.parent)
     try:
         _implementation.create_private_dir(directory)
-    except OSError:
-        if not directory.is_dir():  # otherwise another process has just created it
+    except FileExistsError:
+        # Another process may have just created it. If it is gone again, this raises FileNotFoundError.
+        if not stat.S_ISDIR(directory.stat().st_mode):
             raise
 
 
@@ -119,6 +121,15 @@ def remove(path: Path) -> None:
         _retry_while_busy(lambda: os.unlink(path))
 
 
+def remove_while_open(path: Path) -> None:
+    """Delete a file that processes may have opened with ``open_file`` and mapped. They can keep using it.
+
+    Its name is free at once, and its space after the last process has closed it.
+    """
+    with suppress(FileNotFoundError):
+        _retry_while_busy(lambda: _implementation.remove_while_open(path))
+
+
 def _retry_while_busy(operation: Callable[[], None]) -> None:
     """Windows refuses to rename, replace or delete a file while another program has it open."""
     deadline = time.monotonic() + BUSY_TIMEOUT_S
@@ -154,7 +165,7 @@ def lock(fd: int, timeout_s: float) -> bool:
 def lock_for_process(fd: int, timeout_s: float) -> bool:
     """Like ``lock``, but forked children do not share the lock, and it may not exclude other threads.
 
-    The file must be open for reading and writing. The two kinds of lock may not exclude each other.
+    The file must be open for writing. The two kinds of lock may not exclude each other.
     """
     return _poll(lambda: _implementation.try_lock_for_process(fd), timeout_s)
 
@@ -162,12 +173,25 @@ def lock_for_process(fd: int, timeout_s: float) -> bool:
 def open_directory_lock(directory: Path, *, follow_symlinks: bool = True) -> int:
     """Return a descriptor with which ``lock`` locks a directory.
 
-    Windows cannot lock directories, so there it refers to the file ``DIRECTORY_LOCK_NAME`` inside.
+    Windows cannot lock directories, so there it refers to a file inside.
     """
     return _implementation.open_directory_lock(directory, follow_symlinks)
 
 
-DIRECTORY_LOCK_NAME: str | None = _implementation.DIRECTORY_LOCK_NAME
+def is_directory_lock(directory: Path, fd: int) -> bool:
+    """Return whether ``fd`` still locks ``directory``, which may have been removed and created again."""
+    try:
+        return os.path.samestat(os.stat(_implementation.directory_lock_path(directory)), os.fstat(fd))
+    except FileNotFoundError:
+        return False
+
+
+def remove_locked_directory(directory: Path) -> None:
+    """Remove an empty directory whose lock the caller holds."""
+    lock_path = _implementation.directory_lock_path(directory)
+    if lock_path != directory:
+        remove_while_open(lock_path)
+    directory.rmdir()
 
 
 def _poll(attempt: Callable[[], bool], timeout_s: float) -> bool:

@@ -29,7 +29,7 @@ from support.labs import lab_name
 from support.ports import free_port
 from support.screens import Terminal, browser_page, web_dashboard
 
-from frogzmq.memory.arena import SHARED_MEMORY, arena_directory, remove_stale_arena
+from frogzmq.memory.arena import arena_directories, remove_stale_arena
 from frogzmq.workbench.lab.lab import Lab, unavailable_reason
 from frogzmq.workbench.lab.layout import load_layout
 from frogzmq.workbench.lab.run import common_environment
@@ -74,9 +74,7 @@ def job() -> Iterator[Job]:
 
         for host in range(4):
             job.runtime_dirs.append(base / str(host))
-            stack.callback(
-                remove_stale_arena, arena_directory(job.runtime_dirs[host], Path(SHARED_MEMORY)), 1.0
-            )
+            stack.callback(remove_stale_arena, arena_directories(job.runtime_dirs[host])[0], 1.0)
             start(host, "-m", "frogzmq", "peer")
             job.ranks.append(start(host, ROOT / "examples" / "stats.py", "--steps", "100000"))
         while not (job.runtime_dirs[0] / "pub.sock").exists():

@@ -15,8 +15,9 @@ import pytest
 from frogzmq.errors import DuplicateIdentity, PeerUnreachable, StoreFull, WireError
 from frogzmq.memory import arena as arena_module
 from frogzmq.memory.allocator import PAGE_BYTES, Extent
-from frogzmq.memory.arena import Arena, arena_directory, remove_stale_arena
+from frogzmq.memory.arena import Arena, arena_directories, remove_stale_arena
 from frogzmq.memory.client import ArenaMap
+from frogzmq.platform import PORTABLE, files, shared_memory
 
 MIB = 1 << 20
 
@@ -112,6 +113,7 @@ def test_reclaim_frees_all_leases_of_an_owner_except_pinned_ones(small: ArenaSet
     assert small.arena.lease("other", MIB) == kept
 
 
+@pytest.mark.skipif(PORTABLE, reason="only the Linux implementation punches holes in files")
 def test_idle_bytes_over_the_limit_are_returned_to_the_os(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -137,8 +139,8 @@ def test_idle_bytes_over_the_limit_are_returned_to_the_os(
 def test_files_are_private_and_removed_on_close(small: ArenaSetup) -> None:
     extent = small.arena.lease("a", MIB)
     view = small.arena.view(*extent)
-    assert small.first.stat().st_mode & 0o777 == 0o700
-    assert Path(small.arena.paths[0]).stat().st_mode & 0o777 == 0o600
+    assert files.access_of(small.first).is_private
+    assert files.access_of(Path(small.arena.paths[0])).is_private
     small.arena.close()
     assert not small.first.exists()
     assert not small.second.exists()
@@ -185,7 +187,7 @@ def test_segments_of_a_crashed_peer_are_removed_at_the_next_start(tmp_path: Path
 def test_startup_removes_stale_arenas_of_other_runtime_directories(tmp_path: Path) -> None:
     """This includes arenas of earlier releases, but not arenas in use or unrelated directories."""
     base = tmp_path / "shm"
-    prefix = f"frogzmq-{os.getuid()}-"
+    prefix = f"frogzmq-{files.current_user()}-"
     stale_dir, active_dir, unrelated_dir = (
         base / f"{prefix}{name}" for name in ("0123456789ab", "ba9876543210", "with-more")
     )
@@ -242,7 +244,7 @@ def test_directory_accessible_to_other_users_is_not_used(tmp_path: Path) -> None
     extent = setup.arena.lease("a", 10)
     assert Path(setup.arena.paths[extent.seg]).parent == setup.second
     assert len(setup.warnings) == 1
-    assert "0755" in setup.warnings[0]
+    assert files.access_of(setup.first).permissions in setup.warnings[0]
     setup.arena.close()
 
 
@@ -262,27 +264,27 @@ def test_full_file_system_causes_a_fallback_and_one_warning(
     setup = ArenaSetup(tmp_path)
 
     def fail_in_first_directory(fd: int, off: int, size: int) -> None:
-        if "first" in os.readlink(f"/proc/self/fd/{fd}"):
+        if any(os.path.samestat(path.stat(), os.fstat(fd)) for path in setup.first.iterdir()):
             raise OSError(errno.ENOSPC, "No space left on device")
         allocate(fd, off, size)
 
-    allocate = arena_module.allocate
-    monkeypatch.setattr(arena_module, "allocate", fail_in_first_directory)
+    allocate = shared_memory.allocate
+    monkeypatch.setattr(shared_memory, "allocate", fail_in_first_directory)
     extents = [setup.arena.lease("a", MIB) for _ in range(3)]
     assert {Path(setup.arena.paths[e.seg]).parent for e in extents} == {setup.second}
     assert len(setup.warnings) == 1
     assert str(setup.second) in setup.warnings[0]
-    assert "--shm-size" in setup.warnings[0]
+    assert ("free up memory" if PORTABLE else "--shm-size") in setup.warnings[0]
     setup.arena.close()
 
 
 def test_arena_directory_is_derived_from_the_runtime_directory(tmp_path: Path) -> None:
-    one = arena_directory(tmp_path / "a", tmp_path)
-    two = arena_directory(tmp_path / "b", tmp_path)
-    assert one == arena_directory(tmp_path / "a", tmp_path)
+    one = arena_directories(tmp_path / "a", tmp_path)[0]
+    two = arena_directories(tmp_path / "b", tmp_path)[0]
+    assert one == arena_directories(tmp_path / "a", tmp_path)[0]
     assert one != two
     assert one.parent == tmp_path
-    assert str(os.getuid()) in one.name
+    assert files.current_user() in one.name
 
 
 def test_extent_larger_than_the_segment_size_gets_its_own_segment(

@@ -16,13 +16,13 @@ from pathlib import Path
 import numpy as np
 from frogzmq.memory.arena import Arena
 from frogzmq.memory.client import ArenaMap
-from frogzmq.memory.arena import arena_directory
+from frogzmq.memory.arena import arena_directories
 
 shm, fallback, filled = Path(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3])
 if filled:
     (shm / "other").write_bytes(bytes(filled))
 warnings = []
-arena = Arena(arena_directory(fallback, shm), fallback=fallback, warn=warnings.append)
+arena = Arena(arena_directories(fallback, shm)[0], fallback=fallback, warn=warnings.append)
 ranks = [ArenaMap(arena.paths) for _ in range(2)]
 size = 256 << 20
 for step in range(3):

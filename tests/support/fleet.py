@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import signal
 import socket
@@ -19,6 +18,7 @@ from support.forked import COLD
 from support.local import Local
 
 from frogzmq.compat import SAFE_PATH
+from frogzmq.memory.arena import arena_directories
 
 ROOT = Path(__file__).resolve().parents[2]
 START_S = 60.0
@@ -112,8 +112,7 @@ class PeerProcess:
     @property
     def shared_memory(self) -> Path:
         """The directory that holds the peer's arena."""
-        name = hashlib.sha256(os.fsencode(self.runtime_dir.resolve())).hexdigest()[:12]
-        return Path("/dev/shm") / f"frogzmq-{os.getuid()}-{name}"
+        return arena_directories(self.runtime_dir)[0]
 
 
 class Fleet:

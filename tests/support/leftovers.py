@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import time
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
+
+from frogzmq.memory.arena import arena_directories
 
 PERSISTENT = {"start.lock", "peer.lock", "peer.log", "events.jsonl", "events.1.jsonl", "keys"}
 """Files in a runtime directory that are meant to remain after its peer exits."""
@@ -56,9 +57,8 @@ def wait_until_exited(runtime_dirs: Iterable[Path], seconds: float, *, ignore: I
 
 
 def shared_memory(runtime_dir: Path) -> Path:
-    """Return the directory in /dev/shm that holds the arena of a runtime directory."""
-    name = hashlib.sha256(os.fsencode(runtime_dir.resolve())).hexdigest()[:12]
-    return Path("/dev/shm") / f"frogzmq-{os.getuid()}-{name}"
+    """Return the directory that holds the arena of a runtime directory."""
+    return arena_directories(runtime_dir)[0]
 
 
 def assert_nothing_left_behind(runtime_dir: Path) -> None:

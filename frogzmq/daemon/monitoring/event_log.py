@@ -16,6 +16,7 @@ from typing import Any
 from frogzmq.core import effects, events
 from frogzmq.core.connections.contact import AMPLE_BPS, State
 from frogzmq.daemon.driver import Driver
+from frogzmq.platform import files
 from frogzmq.wire import limits, local
 from frogzmq.wire.messages import Heartbeat, TeamPhase
 from frogzmq.wire.reports import LogEntry, printable
@@ -218,11 +219,15 @@ class EventFile:
         if self._recent is not None:
             self._recent.append(entry)
         path = self._directory / CURRENT_FILE
-        with suppress(OSError), open(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "ab") as file:
-            size = file.tell()
-            truncated = size > 0 and os.pread(file.fileno(), 1, size - 1) != b"\n"
-            file.write(b"\n" * truncated + entry.model_dump_json().encode() + b"\n")
-            if file.tell() >= FILE_BYTES:
+        with suppress(OSError):
+            with open(files.open_file(path, os.O_RDWR | os.O_CREAT, private=True), "r+b", 0) as file:
+                size = file.seek(0, os.SEEK_END)
+                truncated = size > 0 and files.read_at(file.fileno(), 1, size - 1) != b"\n"
+                line = b"\n" * truncated + entry.model_dump_json().encode() + b"\n"
+                files.write_at(file.fileno(), line, size)
+            if size + len(line) >= FILE_BYTES:
+                # Windows refuses while a reader has a file open. The peer must not wait, so the next entry
+                # tries again.
                 path.replace(self._directory / ROTATED_FILE)
 
     def entries_after(self, at: float) -> list[LogEntry]:

@@ -10,7 +10,6 @@ import stat
 from collections.abc import Mapping
 from pathlib import Path
 
-DIRECTORY_LOCK_NAME = None
 # CIFS, 9p and FUSE cannot sync directories.
 _NO_DIRECTORY_SYNC_ERRNOS = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF, errno.EACCES)
 
@@ -68,6 +67,10 @@ def rename_unless_exists(source: Path, target: Path) -> None:
     os.unlink(source)
 
 
+def remove_while_open(path: Path) -> None:
+    os.unlink(path)
+
+
 def is_busy(error: OSError) -> bool:
     return False  # open files can be renamed and deleted
 
@@ -94,6 +97,10 @@ def try_lock_for_process(fd: int) -> bool:
             raise
         return False
     return True
+
+
+def directory_lock_path(directory: Path) -> Path:
+    return directory
 
 
 def open_directory_lock(directory: Path, follow_symlinks: bool) -> int:

@@ -17,7 +17,6 @@ from frogzmq.platform.portable import acl_windows as acl
 
 assert sys.platform == "win32"  # tells mypy to skip this module elsewhere
 
-DIRECTORY_LOCK_NAME = ".lock"
 # Windows locks are mandatory. Locking a byte far beyond the end of the file leaves the content accessible.
 _LOCKED_OFFSET = 1 << 40
 _LOCK_EXCLUSIVE_WITHOUT_WAITING = 0x3
@@ -152,6 +151,16 @@ def rename_unless_exists(source: Path, target: Path) -> None:
     os.rename(source, target)
 
 
+def remove_while_open(path: Path) -> None:
+    """Windows cannot delete a mapped file, but it can rename it, and delete it when its last handle closes.
+
+    The file moves to the parent of its directory, so that the directory can be removed in the meantime.
+    """
+    doomed = path.parent.with_name(f"frogzmq-deleted-{os.urandom(8).hex()}")
+    os.rename(path, doomed)
+    os.close(open_file(doomed, os.O_RDONLY | os.O_TEMPORARY, False, True))
+
+
 def is_busy(error: OSError) -> bool:
     return error.winerror in (_ERROR_ACCESS_DENIED, _ERROR_SHARING_VIOLATION)
 
@@ -175,7 +184,11 @@ def try_lock(fd: int) -> bool:
 try_lock_for_process = try_lock  # Windows cannot fork
 
 
+def directory_lock_path(directory: Path) -> Path:
+    return directory / ".lock"
+
+
 def open_directory_lock(directory: Path, follow_symlinks: bool) -> int:
     if not follow_symlinks and os.lstat(directory).st_reparse_tag:
         raise OSError(errno.ELOOP, "It is a symbolic link or a junction", os.fspath(directory))
-    return open_file(directory / DIRECTORY_LOCK_NAME, os.O_RDWR | os.O_CREAT, True, False)
+    return open_file(directory_lock_path(directory), os.O_RDWR | os.O_CREAT, True, False)

@@ -9,6 +9,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from frogzmq.platform.shared_memory import map_private
+
 
 class BucketMemory:
     """Allocates buckets, and keeps the memory of at most one unused copy of each.
@@ -30,7 +32,7 @@ class BucketMemory:
             return torch.empty(0, dtype=dtype, device="cpu")
         memory = self._unused.pop(index, None)
         if memory is None or len(memory) != nbytes:
-            memory = mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE)
+            memory = map_private(nbytes)
         owner = np.frombuffer(memory, np.uint8)  # the tensor's storage keeps it alive
         weakref.finalize(owner, self._unused.__setitem__, index, memory).atexit = False
         return torch.frombuffer(owner, dtype=dtype)

@@ -13,11 +13,9 @@ failure at any moment therefore leaves a complete checkpoint.
 from __future__ import annotations
 
 import errno
-import fcntl
 import logging
 import os
 import re
-import tempfile
 import threading
 import time
 from collections import deque
@@ -31,7 +29,7 @@ from pydantic import ValidationError
 from frogzmq.backend.tensors import Bytes
 from frogzmq.errors import ConfigError, DeadlineExceeded, IntegrityError
 from frogzmq.files import describe_os_error, write_atomic
-from frogzmq.platform import forks
+from frogzmq.platform import files, forks
 from frogzmq.team.state.content import Assembly, Content
 from frogzmq.team.state.finite import ChunkReader
 from frogzmq.wire.team import StateManifest
@@ -40,14 +38,11 @@ logger = logging.getLogger("frogzmq")
 
 KEPT_CHECKPOINTS = 2
 DISK_TIMEOUT_S = 600.0  # for one save, by this process or by another that shares the directory
-LOCK_POLL_INTERVAL_S = 0.02
 CONCURRENT_WRITES = 32  # the threads mostly wait for fsync, which file systems can batch
 LOAD_ATTEMPTS = 5
 _MANIFEST_STEM = re.compile(r"step-\d{12}")
 _CHUNK_NAME = re.compile(r"[0-9a-f]{64}")
-_UNSUPPORTED_ERRNOS = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS)
-_NO_DIRECTORY_SYNC_ERRNOS = (*_UNSUPPORTED_ERRNOS, errno.EBADF, errno.EACCES)  # CIFS, 9p and FUSE
-_NO_LOCK_ERRNOS = (*_UNSUPPORTED_ERRNOS, errno.ENOLCK)
+_NO_LOCK_ERRNOS = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.ENOLCK)
 
 _thread_locks: dict[str, threading.Lock] = {}  # by directory; a record lock excludes only other processes
 
@@ -71,7 +66,7 @@ class CheckpointFiles:
         try:
             self._chunk_directory.mkdir(parents=True, exist_ok=True)
             for directory in (self._directory, self._chunk_directory):
-                tempfile.TemporaryFile(dir=directory).close()
+                _check_writable(directory)
         except OSError as error:
             if isinstance(error, FileExistsError) or not os.path.isdir(self._directory):
                 raise self._cannot("store", error) from None
@@ -162,15 +157,15 @@ class CheckpointFiles:
                     _run_concurrently(
                         lambda name: self._store(name, content.chunks[name].data), content.chunks
                     )
-                    _sync_directory(self._chunk_directory)
+                    files.sync_directory(self._chunk_directory)
                     for each in damaged:
                         with suppress(FileNotFoundError):
-                            each.replace(each.with_suffix(".damaged"))
+                            files.replace(each, each.with_suffix(".damaged"))
                     self._damaged = {}
                     write_atomic(path, text, "checkpoint")
                     if step < self._last_step:
                         self._supersede_after(path)
-                    _sync_directory(self._directory)
+                    files.sync_directory(self._directory)
                 except Exception:
                     if exclusive:
                         with suppress(OSError, ConfigError):  # free the space that the partial save took
@@ -190,10 +185,10 @@ class CheckpointFiles:
             return
         found = self.read_chunk(digest)
         if found is not None and np.array_equal(found, data):
-            _sync(path)  # the process that wrote it may have crashed before its own fsync
+            files.sync_file(path)  # the process that wrote it may have crashed before its own fsync
             return
         # Truncate last: without file locks, another process may have written the same bytes in the meantime.
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o666), "wb") as file:
+        with open(files.open_file(path, os.O_WRONLY | os.O_CREAT), "wb") as file:
             file.write(data.data)
             file.truncate()
             os.fsync(file.fileno())
@@ -203,7 +198,8 @@ class CheckpointFiles:
         for path in self.manifest_paths():
             if path > saved:
                 with suppress(FileNotFoundError):
-                    renamed = path.replace(path.with_suffix(".superseded"))
+                    renamed = path.with_suffix(".superseded")
+                    files.replace(path, renamed)
                     logger.warning(
                         "Training was rolled back to before the checkpoint %s, which is now named %s. It is "
                         "deleted when training reaches that step again. To use it, restore its name.",
@@ -214,10 +210,10 @@ class CheckpointFiles:
     def _prune_manifests(self, saved: Path) -> None:
         for path in self.manifest_paths()[KEPT_CHECKPOINTS:]:
             if path != saved:  # it is not the newest if another process that shares the directory is ahead
-                path.unlink(missing_ok=True)
+                files.remove(path)
         for rank, path in enumerate(self.manifest_paths(".superseded")):
             if path.stem <= saved.stem or rank >= KEPT_CHECKPOINTS:
-                path.unlink(missing_ok=True)
+                files.remove(path)
 
     def _prune_chunks(self, previously_used: set[str] | None) -> None:
         """Delete the chunks that no manifest names.
@@ -233,7 +229,7 @@ class CheckpointFiles:
             with suppress(FileNotFoundError):
                 is_safe = previously_used is None or path.name in previously_used
                 if is_safe or time.time() - path.stat().st_mtime > DISK_TIMEOUT_S:
-                    path.unlink()
+                    files.remove(path)
 
     @contextmanager
     def _locked(self) -> Iterator[bool]:
@@ -255,21 +251,24 @@ class CheckpointFiles:
 
 def _lock_file(fd: int, path: Path, deadline: float) -> bool:
     """Take a record lock, which forked DataLoader workers do not inherit. Return False if unsupported."""
-    while True:
-        try:
-            fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return True
-        except OSError as error:
-            if error.errno in _NO_LOCK_ERRNOS:
-                return False
-            if error.errno not in (errno.EAGAIN, errno.EACCES):
-                raise
-        if time.monotonic() > deadline:
-            raise DeadlineExceeded(
-                f"Another process has held the checkpoint lock {path} for {DISK_TIMEOUT_S:g} s. "
-                "End that process."
-            )
-        time.sleep(LOCK_POLL_INTERVAL_S)
+    try:
+        is_locked = files.lock_for_process(fd, deadline - time.monotonic())
+    except OSError as error:
+        if error.errno in _NO_LOCK_ERRNOS:
+            return False
+        raise
+    if not is_locked:
+        raise DeadlineExceeded(
+            f"Another process has held the checkpoint lock {path} for {DISK_TIMEOUT_S:g} s. End that process."
+        )
+    return True
+
+
+def _check_writable(directory: Path) -> None:
+    """On Windows, ``tempfile`` would retry almost forever in a directory that denies access."""
+    path = directory / f".probe-{os.urandom(8).hex()}"
+    os.close(files.open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
+    files.remove(path)
 
 
 def _parse(texts: Iterable[bytes]) -> list[StateManifest]:
@@ -316,19 +315,3 @@ def _run_concurrently(function: Callable[[str], None], items: Iterable[str]) -> 
     if errors:
         del errors[1:]
         raise errors.pop()  # a reference from the list would keep the snapshot alive through the traceback
-
-
-def _sync(path: Path) -> None:
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
-
-
-def _sync_directory(path: Path) -> None:
-    try:
-        _sync(path)
-    except OSError as error:
-        if error.errno not in _NO_DIRECTORY_SYNC_ERRNOS:
-            raise

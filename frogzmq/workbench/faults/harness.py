@@ -19,7 +19,7 @@ from frogzmq.addresses import DEFAULT_PORT, tcp_endpoint
 from frogzmq.config import set_for_children
 from frogzmq.keys import keys
 from frogzmq.keys.known_hosts import KnownHosts
-from frogzmq.memory.arena import arena_directory, remove_stale_arena
+from frogzmq.memory.arena import arena_directories, remove_stale_arena
 from frogzmq.workbench.faults.records import StepRecord, TrainingConfig
 from frogzmq.workbench.lab.emulator import LabError
 from frogzmq.workbench.lab.lab import Lab
@@ -170,9 +170,7 @@ class TeamHarness:
 
     def arenas(self) -> list[Path]:
         return [
-            path
-            for runtime_dir in self._runtime_dirs
-            if (path := arena_directory(runtime_dir, Path("/dev/shm"))).exists()
+            path for runtime_dir in self._runtime_dirs if (path := arena_directories(runtime_dir)[0]).exists()
         ]
 
     def close(self) -> None:
