@@ -1,4 +1,4 @@
-"""Find this machine's network namespace and the addresses at which other machines can reach it.
+"""Find the addresses at which other machines can reach this one.
 
 The host name is not used, because many systems resolve their own name to 127.0.1.1, which other machines
 cannot dial. Addresses come from the kernel's route to the other machine and from the interfaces that are up.
@@ -9,12 +9,10 @@ from __future__ import annotations
 import functools
 import ipaddress
 import logging
-import os
 import re
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
 import psutil
@@ -41,6 +39,15 @@ CONTAINER_INTERFACE_PREFIXES = (
     "cali",
     "vboxnet",
     "vmnet",
+    "bridge10",  # macOS numbers the bridges of VMs from 100; bridge0 is Thunderbolt networking
+    "vmenet",
+    "vnic",
+    "vEthernet (WSL",  # Windows; another "vEthernet" interface may be a Hyper-V switch with the real uplink
+    "vEthernet (Default Switch",
+    "vEthernet (nat",
+    "vEthernet (Docker",
+    "VirtualBox",
+    "VMware Network Adapter",
 )
 """Name prefixes of interfaces that lead to local containers and VMs, and rarely to another machine."""
 TUNNEL_INTERFACE_PREFIXES = (
@@ -55,6 +62,13 @@ TUNNEL_INTERFACE_PREFIXES = (
     "vxlan",
     "gre",
     "sit",
+    "utun",  # macOS
+    "feth",  # ZeroTier on macOS
+    "Tailscale",  # Windows
+    "ZeroTier",
+    "OpenVPN",
+    "WireGuard",
+    "Teredo",
 )
 """Name prefixes of VPN and tunnel interfaces."""
 VIRTUAL_MBPS = 10  # software interfaces report this speed, whatever their real bandwidth is
@@ -62,8 +76,6 @@ DEFAULT_PORT = 29650  # the only port of a peer that other machines must be able
 # The bulk port is a second port that receives large chunks from machines on the same LAN. Its number is
 # one lower than the main port, because a second peer on the same machine often uses DEFAULT_PORT + 1.
 BULK_PORT = DEFAULT_PORT - 1
-_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-_NET_NAMESPACE = Path("/proc/self/ns/net")
 _HOST = re.compile(r"\[[0-9A-Fa-f:.%\w]+\]|[A-Za-z0-9_.-]+")
 IpNetwork: TypeAlias = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -72,17 +84,6 @@ class InterfaceAddress(NamedTuple):
     interface: str
     address: str  # without the IPv6 zone suffix
     netmask: str | None = None
-
-
-def netns_id() -> str:
-    """Identify this network namespace by boot id and inode, or return "" if the system does not expose them.
-
-    Two processes with the same id can reach each other over loopback.
-    """
-    try:
-        return f"{_BOOT_ID.read_text().strip()}:{os.stat(_NET_NAMESPACE).st_ino}"
-    except OSError:
-        return ""
 
 
 def candidate_addresses(destination: str | None = None) -> list[str]:
@@ -159,7 +160,9 @@ def _warn_once(text: str) -> None:
     logger.warning("%s", text)
 
 
-def _network(address: str, netmask: str) -> IpNetwork:
+def _network(address: str, netmask: str | None) -> IpNetwork:
+    if not netmask:  # psutil reports none for IPv6 on Windows
+        return ipaddress.ip_network(address)
     prefix = int(ipaddress.ip_address(netmask)).bit_count()
     return ipaddress.ip_network((address, prefix), strict=False)
 
@@ -220,7 +223,7 @@ class Routes:
                 _interface_route(row.interface, states.get(row.interface)),
             )
             for row in interface_addresses()
-            if row.netmask and is_dialable(row.address)
+            if is_dialable(row.address)
         }
         return self._interfaces != previous
 

@@ -19,11 +19,11 @@ from frogzmq.addresses import (
     InterfaceAddress,
     candidate_addresses,
     is_dialable,
-    netns_id,
     order_addresses,
     source_addresses,
     tcp_endpoint,
 )
+from frogzmq.platform.network import netns_id
 
 INTERFACES = [
     InterfaceAddress("lo", "127.0.0.1"),
@@ -132,7 +132,7 @@ def test_endpoints_bracket_ipv6():
 
 
 def test_netns_id_is_the_same_in_another_process():
-    code = "from frogzmq.addresses import netns_id; print(netns_id())"
+    code = "from frogzmq.platform.network import netns_id; print(netns_id())"
     other = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True
     )
@@ -143,7 +143,10 @@ def test_netns_id_is_the_same_in_another_process():
 @pytest.mark.netns
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_netns_id_differs_in_another_namespace():
-    code = "from frogzmq.addresses import *; print(netns_id(), candidate_addresses())"
+    code = (
+        "from frogzmq.addresses import *; from frogzmq.platform.network import *; "
+        "print(netns_id(), candidate_addresses())"
+    )
     other = run("unshare", "--net", sys.executable, "-c", code)
     if other.returncode:
         pytest.skip(f"cannot create a network namespace: {other.stderr.strip()}")

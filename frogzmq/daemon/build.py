@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from frogzmq import __version__
-from frogzmq.addresses import as_endpoint, candidate_addresses, is_dialable, netns_id, tcp_endpoint
+from frogzmq.addresses import as_endpoint, candidate_addresses, is_dialable, tcp_endpoint
 from frogzmq.config import SOCKET_NAME, PeerConfig
 from frogzmq.core.peer import PeerCore
 from frogzmq.core.settings import CoreSettings, Counters
@@ -35,7 +35,6 @@ from frogzmq.daemon.ranks.messages import MessageServer
 from frogzmq.daemon.ranks.queries import QueryServer
 from frogzmq.daemon.ranks.server import RankConnection, RankServer
 from frogzmq.daemon.recovery import DirectoryRecovery
-from frogzmq.daemon.transport import aes_port
 from frogzmq.daemon.transport.link import Credentials
 from frogzmq.daemon.transport.sockets import TransportSettings
 from frogzmq.daemon.transport.transport import PeerNetwork, Transport
@@ -43,6 +42,7 @@ from frogzmq.keys.keys import KEY_FILE, KeyPair, load_or_create, peer_id_of, rea
 from frogzmq.keys.known_hosts import MAX_ADDRESSES, KnownHost, KnownHosts
 from frogzmq.memory.arena import Arena, arena_directories
 from frogzmq.platform import polling
+from frogzmq.platform.network import has_aes_instructions, netns_id
 from frogzmq.runtime import last_failure
 from frogzmq.types import PeerId
 from frogzmq.wire import local
@@ -271,7 +271,7 @@ def _transport_settings(config: PeerConfig) -> TransportSettings:
         config.encryption != "off",
         config.lanes,
         config.relay,
-        config.encryption != "off" and aes_port.has_aes_instructions(),
+        config.encryption != "off" and has_aes_instructions(),
         config.encryption == "control",
         config.bulk_port,
         config.tcp_mss,

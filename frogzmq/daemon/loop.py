@@ -15,9 +15,9 @@ from typing import Protocol
 
 from frogzmq.core.events import Tick
 from frogzmq.daemon.ranks.server import RankServer
-from frogzmq.daemon.transport.sockets import trim_heap
 from frogzmq.daemon.transport.transport import PeerNetwork
 from frogzmq.platform import polling
+from frogzmq.platform.processes import trim_heap
 
 log = logging.getLogger("frogzmq.peer")
 
@@ -240,4 +240,5 @@ class Loop:
                     conns[fd].flush()
 
     def close(self) -> None:
+        self._poller.unregister(self._wakeup.fd)
         self._wakeup.close()

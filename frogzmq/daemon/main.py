@@ -24,8 +24,8 @@ from frogzmq.config import (
 )
 from frogzmq.daemon.build import Peer
 from frogzmq.daemon.claim import PeerClaim
-from frogzmq.daemon.transport.sockets import keep_freed_buffers, raise_open_file_limit
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreachable
+from frogzmq.platform.processes import keep_freed_buffers, raise_open_file_limit
 from frogzmq.runtime import directories, last_failure, process, upgrade
 from frogzmq.runtime.control import ControlConnection
 

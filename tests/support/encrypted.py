@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import select
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -18,6 +17,7 @@ from frogzmq.daemon.transport.link import Credentials
 from frogzmq.daemon.transport.sockets import TransportSettings
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.keys.keys import peer_id_of
+from frogzmq.platform import polling
 from frogzmq.types import PeerId
 from frogzmq.wire.messages import ChunkHeader, Hello, Identity, Message, Welcome
 
@@ -34,11 +34,11 @@ class Node:
         public, secret = zmq.curve_keypair()
         peer = peer_id_of(public.decode())
         settings = TransportSettings(host, port, pub_port=free_port(), aes_chunks=False)
-        self.epoll = select.epoll()
+        self.poller = polling.create_poller()
         self.workers = WorkerThreads(1)
         directory.mkdir(exist_ok=True)
         credentials = Credentials(peer, "1-x", public, secret)
-        self.transport = Transport(credentials, settings, Counters(), self.epoll, directory, self.workers)
+        self.transport = Transport(credentials, settings, Counters(), self.poller, directory, self.workers)
         self.transport.frames.sink = self._on_event
         self.transport.frames.on_chunk = self._on_chunk
         self.endpoint = tcp_endpoint(host, self.transport.listener.port)
@@ -69,7 +69,7 @@ class Node:
 
     def poll(self, timeout: float = 0.01) -> None:
         """Process pending socket events and finished worker tasks."""
-        for fd, _ in self.epoll.poll(timeout):
+        for fd, _ in self.poller.poll(timeout):
             self.transport.sockets.mark_ready(fd)
         self.transport.sockets.drain()
         for (done, subject), value, _ in self.workers.finished():
@@ -84,7 +84,7 @@ class Node:
         """Stop the worker threads and close all sockets."""
         self.workers.close()
         self.transport.close()
-        self.epoll.close()
+        self.poller.close()
 
 
 def poll_until(done: Callable[[], object], *nodes: Node) -> None:

@@ -25,6 +25,7 @@ from frogzmq.cli.monitor.fabric import FabricState, Row
 from frogzmq.cli.monitor.feed import FIRST_REPORTS_TIMEOUT_S, FabricFeed
 from frogzmq.cli.query import PeerQuery
 from frogzmq.errors import ConfigError, PeerUnreachable
+from frogzmq.platform import tcp
 
 DEFAULT_WEB_PORT = 29660
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
@@ -89,7 +90,8 @@ class LatestOverview:
 class PageServer(ThreadingTCPServer):
     """An HTTP server with a connection limit. ``hosts`` are additional names allowed in the Host header."""
 
-    allow_reuse_address = daemon_threads = True
+    allow_reuse_address = tcp.REUSE_ADDRESS_IS_SAFE
+    daemon_threads = True
     request_queue_size = MAX_CONNECTIONS
 
     def __init__(self, bind: str, port: int, hosts: Sequence[str]) -> None:

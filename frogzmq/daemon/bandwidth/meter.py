@@ -12,15 +12,13 @@ A *lane* is one of the parallel connections that carry chunks to a peer. RTT is 
 from __future__ import annotations
 
 import math
-import socket
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, TypeAlias
 
-from frogzmq.daemon.transport.sockets import TcpInfo, borrow_socket, connections, tcp_info
+from frogzmq.platform.tcp import TcpInfo, connections, set_congestion_control, tag_of, tcp_info
 
 # ZeroMQ does not say which file descriptor belongs to which socket. Each lane is therefore labeled with a
-# unique number, its "tag". The tag is stored in the ``TCP_KEEPIDLE`` option (normally a time in seconds),
+# unique number, its "tag". The tag is stored in the keepalive option (normally a time in seconds),
 # because that option can be set through ZeroMQ and read back from the descriptor. Tags start at this value.
 FIRST_TAG = 10_000
 SAMPLE_INTERVAL_S = 0.1  # long compared with a LAN's RTT and with a single burst
@@ -279,7 +277,7 @@ class UplinkMeter:
                 and key not in self._tuned
             ):
                 self._tuned.add(key)
-                _set_congestion_control(key[0], BBR if lossy else CUBIC)
+                set_congestion_control(key[0], BBR if lossy else CUBIC)
         return infos
 
     def _refresh_connections(self) -> None:
@@ -293,12 +291,11 @@ class UplinkMeter:
         for sock, address, is_remote in connections():
             if is_remote:
                 self._connections.append((sock.fileno(), address))
-                with suppress(OSError):
-                    tag = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
-                    if tag >= FIRST_TAG:
-                        self.fd_by_tag[tag] = sock.fileno()
+                tag = tag_of(sock)
+                if tag >= FIRST_TAG:
+                    self.fd_by_tag[tag] = sock.fileno()
             elif self.tunes_congestion_control:
-                _set_congestion_control(sock.fileno(), CUBIC)
+                set_congestion_control(sock.fileno(), CUBIC)
 
 
 def _delivered_bytes(info: TcpInfo) -> int:
@@ -308,9 +305,3 @@ def _delivered_bytes(info: TcpInfo) -> int:
     RTT's worth of bytes at once.
     """
     return info.acked_bytes + info.sacked_packets * info.mss
-
-
-def _set_congestion_control(fd: int, algorithm: bytes) -> None:
-    """Set a connection's congestion control algorithm, if the kernel allows this process to use it."""
-    with suppress(OSError), borrow_socket(fd) as sock:
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, algorithm)

@@ -13,6 +13,8 @@ probably lost its NAT mapping, and is reopened.
 
 The dialer soon replaces a link that is blocked behind a large packet (``core.connections.dialer``), and the
 packet is then sent on the new link. Observations about a path are therefore kept after a connection closes.
+
+The detector finds nothing on systems without TCP statistics (see ``frogzmq.platform.tcp``).
 """
 
 from __future__ import annotations
@@ -26,8 +28,8 @@ from typing import NamedTuple, TypeAlias
 
 from frogzmq.addresses import tcp_endpoint
 from frogzmq.daemon.transport.connect import start_connect
-from frogzmq.daemon.transport.sockets import TcpInfo, connections, tcp_info
 from frogzmq.daemon.transport.transport import PeerNetwork
+from frogzmq.platform.tcp import TcpInfo, connections, mss_of, tcp_info
 from frogzmq.types import PeerId
 
 log = logging.getLogger("frogzmq.transport")
@@ -189,8 +191,7 @@ class MtuProbe:
             info = tcp_info(self.sock.fileno())
             if info is None or info.min_rtt_us / 1e6 > self.max_rtt_s:
                 raise ConnectionAbortedError("The path is congested.")
-            size = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
-            self.size = self.sock.send(bytes(size))
+            self.size = self.sock.send(bytes(mss_of(self.sock)))
             self.deadline = now + PROBE_TIMEOUT_S
             return None
         # The listener may reset the connection because the payload is invalid, which proves that it arrived.

@@ -23,7 +23,8 @@ from frogzmq.daemon.bandwidth.meter import (
     SATURATED_DELAY_S,
     UplinkMeter,
 )
-from frogzmq.daemon.transport.sockets import NOBLOCK_MORE, ZmqSocket, send_first_frame, tcp_info
+from frogzmq.daemon.transport.sockets import NOBLOCK_MORE, ZmqSocket, send_first_frame
+from frogzmq.platform.tcp import tcp_info
 from frogzmq.types import DTYPES
 from frogzmq.wire.frames import WIDTHS, compress_floats, dtype_hash
 from frogzmq.wire.messages import ChunkHeader

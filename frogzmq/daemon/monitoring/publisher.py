@@ -20,8 +20,13 @@ from typing import TYPE_CHECKING, Any
 
 import zmq
 
-from frogzmq.daemon.monitoring.subscriber import PUB_SOCKET, pub_address
+from frogzmq.daemon.monitoring.subscriber import PUB_SOCKET, TcpAccess, pub_address
+from frogzmq.daemon.transport.listener import EVENTS_DOMAIN
 from frogzmq.daemon.transport.sockets import readable
+from frogzmq.errors import FrogError
+from frogzmq.files import write_atomic
+from frogzmq.platform import files
+from frogzmq.platform.network import HAS_IPC
 from frogzmq.types import GroupId
 
 if TYPE_CHECKING:
@@ -39,6 +44,7 @@ REPORT_INTERVAL_S = 1.0  # how often reports are requested from the machines
 CURVES_INTERVAL_S = 3.0  # how often those reports include the history of the training metrics
 MAX_EVENTS_PER_POLL = 500  # operation and contribution events per poll; the rest are published by later polls
 SUBSCRIBER_HWM = 2000  # messages queued per subscriber; further ones are dropped
+MAX_SUBSCRIPTION_BYTES = 4096  # also limits the handshake of clients that are not authenticated yet
 # Topic -> field values that are published when a row (one group, machine or job) disappears from the status.
 _FINAL_FIELDS: dict[str, dict[str, Any]] = {
     "group": {"state": "over", "ops_in_flight": 0, "messages_waiting": 0},
@@ -75,6 +81,7 @@ class Publisher:
         self._local.setsockopt(zmq.SNDHWM, SUBSCRIBER_HWM)
         self._local.setsockopt(zmq.LINGER, 0)
         self._local.setsockopt(zmq.XPUB_VERBOSER, 1)
+        self._access: TcpAccess | None = None
         self.bind(directory)
         self._transport.sockets.watch(self._local, self._drain)
         self._transport.listener.on_subscribed = self._on_subscription
@@ -85,16 +92,32 @@ class Publisher:
         self._socket_file: os.stat_result | None = None
         self._transport.sockets.mark_dirty(self._local)
         try:
-            self._local.bind(pub_address(directory))
-            path.chmod(0o600)
+            if HAS_IPC:
+                self._local.bind(pub_address(directory))
+                path.chmod(0o600)
+            else:
+                self._access = self._access or self._listen_on_loopback()
+                write_atomic(path, json.dumps(self._access._asdict()), "event stream's keys", private=True)
             self._socket_file = path.stat()
-        except (OSError, zmq.ZMQError, TypeError) as error:  # pyzmq's TypeError: the directory is gone
+        except (OSError, FrogError, zmq.ZMQError, TypeError) as error:  # TypeError: the directory is gone
             log.warning("Cannot publish events at %s: %s", path, error)
+
+    def _listen_on_loopback(self) -> TcpAccess:
+        """Listen on a TCP port that accepts only one new client key, and return how to connect to it."""
+        server_public, server_secret = zmq.curve_keypair()
+        public, secret = zmq.curve_keypair()
+        self._transport.allow_list.subscriber_key = public.decode()
+        self._local.setsockopt(zmq.CURVE_SERVER, 1)
+        self._local.setsockopt(zmq.CURVE_SECRETKEY, server_secret)
+        self._local.setsockopt(zmq.ZAP_DOMAIN, EVENTS_DOMAIN)
+        self._local.setsockopt(zmq.MAXMSGSIZE, MAX_SUBSCRIPTION_BYTES)
+        port = self._local.bind_to_random_port("tcp://127.0.0.1")
+        return TcpAccess(f"tcp://127.0.0.1:{port}", server_public.decode(), public.decode(), secret.decode())
 
     def close(self) -> None:
         with suppress(OSError):  # after the directory was deleted, the file may be another peer's
             if self._socket_file is not None and os.path.samestat(self._path.stat(), self._socket_file):
-                self._path.unlink()
+                files.remove(self._path)
 
     def _drain(self) -> bool:
         while readable(self._local):

@@ -13,11 +13,12 @@ from frogzmq.core.connections.contact import AMPLE_BPS
 from frogzmq.core.effects import Effect
 from frogzmq.core.events import Received
 from frogzmq.daemon.monitoring.event_log import EventLog
-from frogzmq.daemon.monitoring.status import CACHE_TTL_S, ComputeLoad, is_stopped
+from frogzmq.daemon.monitoring.status import CACHE_TTL_S, ComputeLoad
 from frogzmq.daemon.ranks.progress import RunProgress
 from frogzmq.daemon.ranks.server import RankServer
 from frogzmq.daemon.transport.transport import PeerNetwork
 from frogzmq.errors import WireError
+from frogzmq.platform.processes import is_stopped
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.messages import ReportReply, ReportRequest

@@ -8,9 +8,6 @@ from __future__ import annotations
 
 import math
 import os
-import resource
-import socket
-import struct
 import sys
 import threading
 import time
@@ -20,31 +17,23 @@ from typing import Any
 
 from frogzmq.core.collectives.status import receipts_of
 from frogzmq.core.peer import PeerCore
-from frogzmq.daemon.monitoring.subscriber import PUB_SOCKET
+from frogzmq.core.settings import Counters
+from frogzmq.daemon.monitoring.subscriber import describe_stream
 from frogzmq.daemon.ranks.server import RankServer
-from frogzmq.daemon.transport.sockets import connections
 from frogzmq.daemon.transport.transport import PeerNetwork, Transport
+from frogzmq.platform import processes, tcp
 from frogzmq.wire.messages import PROTOCOL
-
-_PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
 def process_stats() -> dict[str, Any]:
-    usage = resource.getrusage(resource.RUSAGE_SELF)
-    try:
-        with open("/proc/self/statm") as statm:
-            fields = statm.read().split()
-        descriptors = len(os.listdir("/proc/self/fd"))
-    except OSError:  # The process is out of file descriptors.
-        fields = ["0", str(usage.ru_maxrss * 1024 // _PAGE), "0"]
-        descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    usage = processes.own_usage()
     return {
         "pid": os.getpid(),
-        "rss_bytes": int(fields[1]) * _PAGE,
-        "shared_bytes": int(fields[2]) * _PAGE,
-        "cpu_s": usage.ru_utime + usage.ru_stime,
+        "rss_bytes": usage.rss_bytes,
+        "shared_bytes": usage.shared_bytes,
+        "cpu_s": usage.cpu_s,
         "threads": threading.active_count(),
-        "descriptors": descriptors,
+        "descriptors": usage.descriptors,
         "python": sys.version.split()[0],
     }
 
@@ -129,11 +118,11 @@ def snapshot(
         "protocol": PROTOCOL,
         "me": driver.core.me.model_dump(),
         "uptime_s": now - started_at,
-        "publishes": f"ipc://{ranks.path.with_name(PUB_SOCKET)}",
+        "publishes": describe_stream(transport.relay.directory),
         "process": process_stats(),
         **core,
         "fabric": transport_stats(transport),
-        "traffic": traffic.read(now, core["peers"]),
+        "traffic": traffic.read(now, core["peers"], driver.core.stats),
         "arena": ranks.arena.usage(),
         "processes": ranks.snapshot(),
         "workers": {"threads": workers.size, "waiting": workers.num_queued, "tasks": workers.submitted},
@@ -147,26 +136,27 @@ def snapshot(
 
 RATE_WINDOW_S = 5.0  # rates are averaged over this many seconds
 CACHE_TTL_S = 0.4  # how long a reading is cached
-HEADER_BYTES = 52  # per packet: the IPv4 header plus the TCP header with timestamps
-# from ``tcp_info``: bytes acked, bytes received, packets out, packets in
-_COUNTS = struct.Struct("=120xQQII")
 
 
 class UplinkTraffic:
     """Measures the peer's network traffic from the kernel's TCP counters.
 
-    The peer's own counters do not account for compression or for data that is still queued.
+    The peer's own counters do not account for headers or for data that is still queued. They are used only
+    on systems without TCP statistics.
     """
 
     def __init__(self) -> None:
         self._counts: dict[object, tuple[int, int]] = {}
         self._totals = deque([(-math.inf, 0, 0)])  # (time, total bytes sent, total bytes received)
 
-    def read(self, now: float, links: list[dict[str, Any]]) -> dict[str, float]:
+    def read(self, now: float, links: list[dict[str, Any]], stats: Counters) -> dict[str, float]:
         """Return total bytes and rates. Without two recent readings, the rates come from ``links``."""
         totals = self._totals
         if now >= totals[-1][0] + CACHE_TTL_S:
-            self._sample(now)
+            if tcp.HAS_STATISTICS:
+                self._sample(now)
+            else:
+                totals.append((now, stats.chunk_bytes_sent - stats.bytes_saved, stats.chunk_bytes_received))
         while len(totals) > 2 and totals[0][0] < now - RATE_WINDOW_S - CACHE_TTL_S:
             totals.popleft()
         start_time, *before = totals[0]
@@ -183,12 +173,11 @@ class UplinkTraffic:
 
     def _sample(self, now: float) -> None:
         by_is_remote: dict[bool, dict[object, tuple[int, int]]] = {True: {}, False: {}}
-        for sock, address, is_remote in connections():
-            with suppress(OSError, struct.error):
-                info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _COUNTS.size)
-                acked, received_bytes, packets_out, packets_in = _COUNTS.unpack(info)
-                counts = acked + HEADER_BYTES * packets_out, received_bytes + HEADER_BYTES * packets_in
-                by_is_remote[is_remote][sock.getsockname()[1], address] = counts
+        for sock, address, is_remote in tcp.connections():
+            counts = tcp.traffic(sock)
+            if counts is not None:
+                with suppress(OSError):
+                    by_is_remote[is_remote][sock.getsockname()[1], address] = counts
         _, sent, received = self._totals[-1]
         # If there are no remote connections, the other peers are on this machine, so count the local ones.
         for key, (conn_sent, conn_received) in (by_is_remote[True] or by_is_remote[False]).items():
@@ -246,12 +235,3 @@ class ComputeLoad:
         self._gpus = gpus
         if self._nvml_initialized:
             self._query_lock.release()
-
-
-def is_stopped(pid: int) -> bool:
-    """Return whether a process is stopped by Ctrl-Z, SIGSTOP or a debugger."""
-    import psutil
-
-    with suppress(psutil.Error):
-        return psutil.Process(pid).status() in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
-    return False

@@ -21,13 +21,12 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import cache
 from typing import Any
 
 import zmq
 
 from frogzmq.addresses import BULK_PORT, is_local_network, tcp_endpoint
-from frogzmq.core.connections.contact import INBOUND_SCHEME, host_of
+from frogzmq.core.connections.contact import INBOUND_SCHEME, RELAY_SCHEME, host_of
 from frogzmq.daemon.transport.sockets import (
     NOBLOCK_MORE,
     Sockets,
@@ -50,17 +49,6 @@ log = logging.getLogger("frogzmq.fabric")
 
 NONCE = bytes(12)  # A constant nonce is safe because each key encrypts only one chunk.
 TAG_BYTES = 16  # size of the authentication tag that AES-GCM appends
-
-
-@cache
-def has_aes_instructions() -> bool:
-    """Return whether the CPU has AES instructions. Without them, AES-GCM is slower than CURVE."""
-    try:
-        with open("/proc/cpuinfo", encoding="utf-8", errors="replace") as cpuinfo:
-            flags = next((line for line in cpuinfo if line.lower().startswith(("flags", "features"))), "")
-    except OSError:
-        return False
-    return "aes" in flags.split()  # on x86 and on ARM
 
 
 # numpy and cryptography are imported on first use, so a peer that never transfers chunks does not load them.
@@ -339,7 +327,7 @@ class AesSender:
         link = AesLink(identity.peer, identity.name, "", self._settings.plaintext_chunks and identity.clear)
         if not identity.bulk_port or not (link.plaintext or (self._settings.aes_chunks and identity.sealed)):
             link.fallback_reason = f"{identity.name} and this machine do not both support the AES port"
-        elif not address.startswith("tcp://"):
+        elif endpoint.startswith(RELAY_SCHEME):
             link.fallback_reason = "the connection is relayed"
         elif not is_local_network(host):
             link.fallback_reason = f"{host} is not a LAN address"

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import errno
 import ipaddress
-import os
-import select
 import socket
 import threading
 import time
@@ -20,7 +18,7 @@ from frogzmq.addresses import tcp_endpoint
 from frogzmq.core.connections.contact import address_of, host_of
 from frogzmq.daemon.driver import WorkerThreads
 from frogzmq.daemon.transport.sockets import Sockets
-from frogzmq.platform import polling
+from frogzmq.platform import polling, tcp
 
 # At this size the set of dead addresses is cleared. They are then dialed without a probe, which only costs
 # some extra sockets.
@@ -37,27 +35,16 @@ def failure_text(code: int) -> str:
     if code == errno.ECONNREFUSED:
         # ``cli.doctor`` and the core's peer table match on "connection refused" and "refused".
         return "cannot connect: connection refused, nothing is listening on that port"
-    return f"cannot connect: {os.strerror(code)}" if code else "cannot connect"
+    return f"cannot connect: {tcp.error_text(code)}" if code else "cannot connect"
 
 
 def start_connect(endpoint: str) -> tuple[socket.socket, int]:
     """Start a non-blocking connect to ``tcp://address:port``.
 
-    Returns the socket and an errno, which is ``EINPROGRESS`` if the attempt has not finished yet.
+    Returns the socket and an errno, which is ``tcp.IN_PROGRESS`` if the attempt has not finished yet.
     """
     host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
-    family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
-    sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-    try:
-        return sock, sock.connect_ex((host.strip("[]"), int(port)))
-    except BaseException:
-        sock.close()
-        raise
-
-
-def connect_error(sock: socket.socket) -> int:
-    """Return the errno of a finished connection attempt, or 0 if it succeeded."""
-    return sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    return tcp.start_connect(host.strip("[]"), int(port))
 
 
 class ConnectProbe:
@@ -96,7 +83,7 @@ class ConnectProbe:
         except (OSError, ValueError) as error:
             callback(f"cannot connect: {error}")
             return
-        if code != errno.EINPROGRESS:
+        if code != tcp.IN_PROGRESS:
             sock.close()
             callback(failure_text(code) if code else "")
             return
@@ -104,7 +91,7 @@ class ConnectProbe:
 
         def ready() -> bool:
             if self._in_flight.get(endpoint) is sock:
-                code = connect_error(sock)
+                code = tcp.connect_error(sock)
                 self.cancel(endpoint)
                 callback(failure_text(code) if code else "")
             return False
@@ -163,7 +150,7 @@ def race_addresses(
     failures = dict.fromkeys(addresses, "timed out")
     untried = list(addresses)
     in_flight = dict[int, tuple[str, socket.socket]]()
-    poll = select.poll()
+    poller = polling.create_poller()
     started_at = next_attempt_at = time.monotonic()
     try:
         while (untried or in_flight) and time.monotonic() < started_at + timeout_s and still_needed():
@@ -175,22 +162,22 @@ def race_addresses(
                 except (OSError, ValueError) as error:
                     failures[address] = f"cannot connect: {error}"
                     continue
-                if code in (0, errno.EINPROGRESS):
+                if code in (0, tcp.IN_PROGRESS):
                     in_flight[sock.fileno()] = address, sock
-                    poll.register(sock, select.POLLOUT)
+                    poller.register(sock.fileno(), polling.WRITE)
                 else:
                     failures[address] = failure_text(code)
                     sock.close()
-            # The timeout is in milliseconds, so this waits for a tenth of ``STAGGER_S``.
-            for fd, _ in poll.poll(STAGGER_S * 100):
-                poll.unregister(fd)
+            for fd, _ in poller.poll(STAGGER_S / 10):
+                poller.unregister(fd)
                 address, sock = in_flight.pop(fd)
                 with sock:
-                    code = connect_error(sock)
+                    code = tcp.connect_error(sock)
                 if not code:
                     return address, ""
                 failures[address] = failure_text(code)
     finally:
+        poller.close()
         for _, sock in in_flight.values():
             sock.close()
     return "", "; ".join(f"{address}: {reason}" for address, reason in failures.items())

@@ -6,10 +6,7 @@ uses connections that this peer opened. A ``ReturnLink`` uses connections that t
 
 from __future__ import annotations
 
-import errno
 import itertools
-import select
-import socket
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -17,20 +14,19 @@ from typing import Any, TypeAlias
 
 import zmq
 
-from frogzmq.core.connections.contact import host_of
+from frogzmq.core.connections.contact import RELAY_SCHEME, address_of, host_of
 from frogzmq.core.events import AUTH_FAILED
 from frogzmq.daemon.bandwidth.scheduler import Lane, LaneSet
-from frogzmq.daemon.transport.connect import connect_error, failure_text, start_connect
+from frogzmq.daemon.transport.connect import failure_text, start_connect
 from frogzmq.daemon.transport.sockets import (
     CONTROL_HWM,
     NOBLOCK_MORE,
     ZmqSocket,
     apply_limits,
-    borrow_socket,
     monitor_events,
-    normalize_address,
     send_first_frame,
 )
+from frogzmq.platform import polling, tcp
 
 _MONITORED_EVENTS = (
     zmq.EVENT_HANDSHAKE_SUCCEEDED
@@ -87,14 +83,12 @@ def _diagnose_connect_failure(endpoint: str) -> str:
 
     Makes one TCP connection attempt, and blocks for at most ``PROBE_TIMEOUT_S``.
     """
-    if not endpoint.startswith("tcp://"):
-        return failure_text(0)
     try:
         probe, code = start_connect(endpoint)
         with probe:
-            if code == errno.EINPROGRESS:
-                select.select([], [probe], [], PROBE_TIMEOUT_S)
-                code = connect_error(probe)
+            if code == tcp.IN_PROGRESS:
+                polling.wait_for(probe.fileno(), polling.WRITE, PROBE_TIMEOUT_S)
+                code = tcp.connect_error(probe)
     except (OSError, ValueError) as error:
         return f"{failure_text(0)}: {error}"
     return failure_text(code)
@@ -125,7 +119,8 @@ class Link:
         self.key = key
         self.address = address or endpoint  # the resolved address that ZeroMQ connects to
         self.encrypted = bool(key)
-        self.host = host_of(self.address)
+        self.is_relayed = endpoint.startswith(RELAY_SCHEME)  # ``address`` is then the ``Relay``'s socket
+        self.host = address_of(endpoint) if self.is_relayed else host_of(self.address)
         self.lane_set = LaneSet(self.host)
         self.up: bool | None = None  # None until the first connection attempt has finished
         # Whether the last attempt established a TCP connection, even if the handshake then failed.
@@ -188,7 +183,7 @@ class Link:
             elif code in _FAILURE_REASONS:
                 reason = (
                     _diagnose_connect_failure(self.address)
-                    if code == zmq.EVENT_CONNECT_RETRIED
+                    if code == zmq.EVENT_CONNECT_RETRIED and not self.is_relayed
                     else _FAILURE_REASONS[code]
                 )
                 if code == zmq.EVENT_HANDSHAKE_FAILED_AUTH and value == _STATUS_INVITE_EXPIRED:
@@ -325,10 +320,9 @@ class ReturnLink:
         if lane is None:
             lane = Lane(self.router, route)
             self.lane_set.lanes.append(lane)
-        with suppress(OSError, zmq.ZMQError), borrow_socket(int(frame.get(zmq.SRCFD))) as sock:
-            # The keepalive time is used as a label, not as a timeout (see ``meter.FIRST_TAG``).
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, lane.tag)
-            self.lane_set.host = normalize_address(sock.getpeername()[0])
+        with suppress(zmq.ZMQError):
+            tcp.set_tag(int(frame.get(zmq.SRCFD)), lane.tag)
+            self.lane_set.host = tcp.normalize_address(str(frame.get("Peer-Address")))
 
     def send(
         self, before_send: SocketCallback, head: bytes, payload: Any = None, *, bulk: bool = False

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import socket
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -28,12 +27,12 @@ from frogzmq.daemon.transport.sockets import (
     apply_limits,
     bind,
     monitor_events,
-    normalize_address,
     readable,
     send_first_frame,
 )
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.keys.keys import format_key, peer_id_of
+from frogzmq.platform import tcp
 from frogzmq.types import PeerId
 from frogzmq.wire import frames as codec
 from frogzmq.wire.limits import clip
@@ -44,6 +43,7 @@ log = logging.getLogger("frogzmq.auth")
 # ZAP is ZeroMQ's authentication protocol. Encrypted listeners use this domain. Plaintext listeners have no
 # domain and skip ZAP.
 ZAP_DOMAIN = b"frogzmq"
+EVENTS_DOMAIN = b"events"  # the local event stream, if it uses TCP
 AUTH_GRACE_S = 3.0  # A rejected key is not logged if it becomes authorized within this time.
 _MAX_REJECTED_KEYS = 256
 _MAX_CLIENT_ADDRESSES = 4096
@@ -80,6 +80,7 @@ class AllowList:
         self.revoked_keys: frozenset[str] = frozenset()  # the denied keys that are denied on all machines
         self.open_invite_keys: frozenset[str] = frozenset()  # keys of open invite tokens
         self.spent_invite_keys: frozenset[str] = frozenset()  # keys of used or expired invite tokens
+        self.subscriber_key = ""  # the only key that may read the local event stream over TCP
         self.num_rejected = 0
         # client address -> keys that authenticated from it (LRU)
         self._keys_by_address: dict[str, set[str]] = {}
@@ -123,6 +124,8 @@ class AllowList:
         if len(frames) != 7 or frames[0] != b"1.0" or frames[5] != b"CURVE" or len(frames[6]) != 32:
             return b"400", b"only CURVE is accepted here", b""
         key = z85.encode(frames[6]).decode()
+        if frames[2] == EVENTS_DOMAIN:
+            return b"200" if key == self.subscriber_key else b"400", b"", b""
         address = _address(frames[3])
         if frames[2] == ZAP_DOMAIN and (self.is_authorized(key) or key in self.open_invite_keys):
             if self.is_authorized(key):
@@ -176,7 +179,7 @@ class AllowList:
 
 
 def _address(frame: bytes) -> str:
-    return normalize_address(frame.decode("ascii", "replace"))
+    return tcp.normalize_address(frame.decode("ascii", "replace"))
 
 
 _CHUNK = codec.CHUNK_HEAD[3:]
@@ -376,7 +379,7 @@ class Listener:
         """Log clients that expect a different server key. To them, it looks as if no peer is listening."""
         for code, value in monitor_events(monitor):
             if code == zmq.EVENT_ACCEPTED:
-                self._last_accepted_address = _remote_address(value)
+                self._last_accepted_address = tcp.remote_address(value) or "an unknown address"
             elif (
                 value == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC
                 and len(self._wrong_key_clients) < MAX_WRONG_KEY_CLIENTS
@@ -523,17 +526,6 @@ class Listener:
     def hang_up(self, link: ReturnLink) -> None:
         link.close()
         del self._return_links[link.peer]
-
-
-def _remote_address(fd: int) -> str:
-    """Return the remote address of a connection that libzmq has just accepted."""
-    try:
-        with socket.fromfd(fd, socket.AF_INET6, socket.SOCK_STREAM) as copy:
-            name = copy.getpeername()
-    except OSError:  # already closed
-        name = ""
-    # The descriptor may already have been reused, for example for a rank's socket, which has no address.
-    return normalize_address(name[0]) if isinstance(name, tuple) else "an unknown address"
 
 
 @lru_cache(maxsize=4096)

@@ -1,7 +1,8 @@
 """Relays connections between two machines that cannot dial each other, through a third that both can reach.
 
-To libzmq, a relayed link is a Unix socket in the peer's runtime directory. The bytes of each connection to
-that socket are split into *relay messages* and sent to the relay, which forwards them. The receiving peer
+To libzmq, a relayed link is a local socket: a Unix socket in the peer's runtime directory or, on systems
+without ``ipc://``, a loopback TCP port that accepts only the peer's own process. The bytes of each connection
+to that socket are split into *relay messages* and sent to the relay, which forwards them. The receiving peer
 writes the bytes to its own listening port. The two peers therefore have their usual end-to-end encrypted and
 authenticated connection, and the relay sees only ciphertext.
 
@@ -26,7 +27,6 @@ from __future__ import annotations
 import errno
 import logging
 import math
-import os
 import secrets
 import socket
 import time
@@ -36,9 +36,10 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Protocol
 
+from frogzmq.addresses import tcp_endpoint
 from frogzmq.core.connections.contact import RELAY_SCHEME, address_of, route_type_of
 from frogzmq.daemon.transport.sockets import Sockets
-from frogzmq.platform import polling
+from frogzmq.platform import network, polling, tcp
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.frames import RelayAction, RelayHeader, decode_relay_header, encode_relay_header
@@ -103,7 +104,7 @@ class Relay:
         self._socket_counter = count(1)  # numbers the Unix socket files
         self._connection_counter = count(secrets.randbits(62))
         """Numbers the connections. The random start avoids collisions with those from before a restart."""
-        self._listeners: dict[str, tuple[socket.socket, Path]] = {}
+        self._listeners: dict[str, tuple[socket.socket, Path | None]] = {}
         self._connections: dict[tuple[str, str, int, bool], RelayedConnection] = {}
         self.forwarded_bytes = 0  # bytes forwarded for other peers
         # Reports that a link carries relayed traffic. Called with the id of the peer at its other end.
@@ -111,23 +112,28 @@ class Relay:
 
     # --------------------------------------------------------------------- links
     def open(self, endpoint: str) -> str:
-        """Create a local Unix socket for ``via://RELAY/PEER``, and return its ``ipc://`` address."""
+        """Create a local socket for ``via://RELAY/PEER``, and return its ZeroMQ address."""
         self.close(endpoint)
-        path = self.directory / f"v{next(self._socket_counter)}"
-        path.unlink(missing_ok=True)
-        listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-        listener.bind(os.fspath(path))
-        listener.listen(16)
+        if network.HAS_IPC:
+            path = self.directory / f"v{next(self._socket_counter)}"
+            listener = network.listen_ipc(path)
+            address = f"ipc://{path}"
+        else:
+            path = None
+            listener = socket.create_server(("127.0.0.1", 0))
+            address = tcp_endpoint(*listener.getsockname())
+        listener.setblocking(False)
         self._listeners[endpoint] = listener, path
         self._sockets.watch_fd(listener.fileno(), lambda: self._accept_local(endpoint, listener))
-        return f"ipc://{path}"
+        return address
 
     def close(self, endpoint: str) -> None:
-        """Remove the Unix socket for ``endpoint``. libzmq closes the existing connections itself."""
+        """Remove the local socket for ``endpoint``. libzmq closes the existing connections itself."""
         listener, path = self._listeners.pop(endpoint, (None, None))
-        if listener is not None and path is not None:
+        if listener is not None:
             self._sockets.watch_fd(listener.fileno(), None)
             listener.close()
+        if path is not None:
             path.unlink(missing_ok=True)
 
     def _accept_local(self, endpoint: str, listener: socket.socket) -> bool:
@@ -142,6 +148,12 @@ class Relay:
             if error.errno in (errno.EMFILE, errno.ENFILE):
                 self.close(endpoint)
             return False
+        if not network.HAS_IPC:
+            if not tcp.is_from_this_process(sock):
+                self._sockets.stats.strangers += 1
+                sock.close()
+                return True
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         relay, _, peer = address_of(endpoint).removeprefix(RELAY_SCHEME).partition("/")
         self._start_connection(
             RelayedConnection(sock, relay, peer, next(self._connection_counter), outbound=True),

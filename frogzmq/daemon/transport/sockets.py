@@ -1,17 +1,11 @@
-"""Low-level ZeroMQ support: polling, access to its TCP connections, and heap and file limits."""
+"""ZeroMQ sockets in the event loop: polling, limits, monitors and binding."""
 
 from __future__ import annotations
 
-import ctypes
-import logging
-import os
-import resource
-import socket
 import struct
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
 import zmq
 
@@ -19,122 +13,6 @@ from frogzmq.core.settings import Counters
 from frogzmq.errors import ConfigError
 from frogzmq.platform import polling
 from frogzmq.wire import limits
-
-log = logging.getLogger("frogzmq.peer")
-
-# ----------------------------------------------------------------------------------------------------
-# Direct access to ZeroMQ's TCP connections, for statistics and options that ZeroMQ does not expose.
-
-
-class TcpInfo(NamedTuple):
-    """The fields of the kernel's ``struct tcp_info`` (Linux 4.10) that are used. Packets are TCP segments."""
-
-    retransmits: int = 0  # how often the oldest unacknowledged packet has been retransmitted
-    mss: int = 0
-    unacked_packets: int = 0
-    # packets that were selectively acknowledged because they arrived after a lost one
-    sacked_packets: int = 0
-    since_last_ack_ms: int = 0  # time since the last acknowledgment was received
-    rtt_us: int = 0
-    cwnd_packets: int = 0  # congestion window
-    total_retransmits: int = 0  # packets retransmitted over the connection's lifetime
-    pacing_rate: int = 0  # bytes per second
-    acked_bytes: int = 0
-    # bytes in the send buffer that were not sent yet; while nonzero, packets are full-sized
-    unsent_bytes: int = 0
-    min_rtt_us: int = 0  # minimum over the last few minutes
-    packets_sent: int = 0  # over the connection's lifetime
-    busy_us: int = 0  # total time with data in flight
-    rwnd_limited_us: int = 0  # the part of ``busy_us`` in which the receive window was full
-
-
-_INFO = struct.Struct("=2xB13xI4xII24xI8xI8xI16xIQ8xQ16xII4xI8xQQ")
-
-
-def tcp_info(fd: int) -> TcpInfo | None:
-    """Return a connection's TCP statistics, or None if it is closed or the kernel does not provide them."""
-    try:
-        # This runs hundreds of times per second, and the base class takes a third of the time of
-        # ``borrow_socket``.
-        sock = socket.SocketType(socket.AF_INET6, socket.SOCK_STREAM, 0, fd)
-    except OSError:
-        return None
-    try:
-        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
-    except OSError:
-        return None
-    finally:
-        sock.detach()
-    return TcpInfo._make(_INFO.unpack(info)) if len(info) == _INFO.size else None
-
-
-@contextmanager
-def borrow_socket(fd: int) -> Iterator[socket.socket]:
-    """Wrap the descriptor of one of ZeroMQ's connections in a socket object, without closing it on exit."""
-    # Declared as IPv6 so that the address buffer is large enough for both address families.
-    sock = socket.socket(socket.AF_INET6, socket.SOCK_STREAM, fileno=fd)
-    try:
-        yield sock
-    finally:
-        sock.detach()
-
-
-def tcp_sockets() -> Iterator[socket.socket]:
-    """Iterate over this process's TCP sockets. Yields nothing if the process is out of file descriptors.
-
-    Each socket is valid only until the next one is yielded, and must not be closed. ZeroMQ's I/O thread may
-    close it at any moment, so every call on it can raise ``OSError``.
-    """
-    try:
-        entries = os.listdir("/proc/self/fd")
-    except OSError:
-        return
-    for entry in entries:
-        try:
-            sock = socket.socket(fileno=int(entry))
-        except OSError:  # not a socket, or closed since it was listed
-            continue
-        try:
-            if sock.family in (socket.AF_INET, socket.AF_INET6) and sock.type == socket.SOCK_STREAM:
-                yield sock
-        finally:
-            sock.detach()
-
-
-def connections() -> Iterator[tuple[socket.socket, tuple[Any, ...], bool]]:
-    """Yield (socket, remote address, whether the remote end is another machine) for each TCP connection."""
-    for sock in tcp_sockets():
-        try:
-            local = sock.getsockname()
-            remote = sock.getpeername()
-        except OSError:
-            continue
-        yield sock, (normalize_address(remote[0]), *remote[1:]), local[0] != remote[0]
-
-
-def normalize_address(address: str) -> str:
-    """Strip the IPv4-mapped prefix, so that IPv4 and dual-stack listeners report the same address."""
-    return address.removeprefix("::ffff:")
-
-
-def set_tcp_mss(size: int, ports: set[int]) -> None:
-    """Limit the TCP MSS to ``size`` bytes on this process's listeners on ``ports``.
-
-    The MSS (maximum segment size) is the payload size of a packet. Limiting it works around path MTU black
-    holes, which silently drop large packets. ``TCP_MAXSEG`` on a listening socket applies to all connections
-    that it accepts, in both directions (RFC 9293, 3.7.1). Outbound connections are limited by the other
-    machine's listener, so both machines need the setting.
-    """
-    for sock in tcp_sockets():
-        try:
-            ours = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN) and sock.getsockname()[1] in ports
-        except OSError:
-            continue
-        if ours:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, size)
-
-
-# ------------------------------------------------------------------------ sockets in the event loop
 
 ZmqSocket = zmq.Socket[bytes]
 ZmqContext = zmq.Context[ZmqSocket]
@@ -144,6 +22,7 @@ NOBLOCK_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 _EVENTS = int(zmq.EVENTS)
 _READABLE = int(zmq.POLLIN)
 DRAIN_BUDGET = 64  # maximum number of messages read from one socket before the other sockets are served
+MAX_SOCKETS = 16_384
 CONTROL_HWM = 20_000  # high-water mark, in messages, at each end of a connection that does not carry chunks
 
 
@@ -167,7 +46,9 @@ class Sockets:
         # the descriptor that the poller last reported, or -1; a hint for ``watch_messages``
         self._last_reported_fd = -1
         self.context: ZmqContext = zmq.Context(io_threads=1)
-        self.context.set(zmq.MAX_SOCKETS, 16_384)
+        socket_limit = self.context.get(zmq.SOCKET_LIMIT)  # lower in builds of libzmq that use select()
+        assert isinstance(socket_limit, int)
+        self.context.set(zmq.MAX_SOCKETS, min(MAX_SOCKETS, socket_limit))
 
     def watch(self, socket: ZmqSocket, drain: Callable[[], bool]) -> None:
         """Call ``drain`` whenever ``socket`` may have messages. ``drain`` returns True if any remain."""
@@ -381,50 +262,3 @@ class TransportSettings:
     plaintext_chunks: bool = False  # large chunks may use the AES port in plaintext
     bulk_port: int | None = 0  # port number of the AES port; None has the same meaning as for ``port``
     tcp_mss: int = 0  # maximum payload bytes per TCP packet; 0 means the system default
-
-
-# ---------------------------------------------------------------------------------- memory and descriptors
-# from malloc.h of glibc
-M_TRIM_THRESHOLD = -1
-M_MMAP_THRESHOLD = -3
-M_ARENA_MAX = -8
-TRIM_THRESHOLD_BYTES = 256 << 20  # free heap beyond this is returned to the kernel immediately
-MMAP_THRESHOLD_BYTES = 32 << 20  # buffers up to this size (glibc's largest threshold) come from the heap
-
-
-def _glibc() -> Any:
-    libc = ctypes.CDLL(None)
-    return libc if hasattr(libc, "mallopt") and hasattr(libc, "malloc_trim") else None
-
-
-def keep_freed_buffers() -> None:
-    """Configure malloc to keep freed buffers for reuse. Must be called before any threads start.
-
-    ZeroMQ allocates a separate buffer for every received chunk. By default glibc maps and unmaps each one,
-    and the kernel zeroes every new page on first access. For a 64 MiB operation, that costs as much as
-    copying the data.
-    """
-    libc = _glibc()
-    if libc is not None:
-        libc.mallopt(M_ARENA_MAX, 1)  # one heap, shared by the threads that allocate and that free buffers
-        libc.mallopt(M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
-        libc.mallopt(M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
-
-
-def trim_heap() -> None:
-    """Return free heap memory to the kernel, for example when the peer has become idle."""
-    libc = _glibc()
-    if libc is not None:
-        libc.malloc_trim(0)
-
-
-def raise_open_file_limit() -> int:
-    """Raise the soft limit on open files to the hard limit, and return the limit now in effect."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != hard:
-        try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-        except (ValueError, OSError) as error:  # The hard limit exceeds the system-wide maximum.
-            log.info("Could not raise the limit on open files above %d: %s", soft, error)
-            return soft
-    return hard

@@ -26,8 +26,9 @@ from frogzmq.daemon.transport.connect import ConnectProbe, Resolver, host_name
 from frogzmq.daemon.transport.link import NOT_ALLOWED, Credentials, Link, ReturnLink
 from frogzmq.daemon.transport.listener import AUTH_GRACE_S, REPLY_TYPES, InboundFrames, Listener, key_owner
 from frogzmq.daemon.transport.relay import Relay
-from frogzmq.daemon.transport.sockets import Sockets, TransportSettings, ZmqSocket, set_tcp_mss, trim_heap
-from frogzmq.platform import polling
+from frogzmq.daemon.transport.sockets import Sockets, TransportSettings, ZmqSocket
+from frogzmq.platform import polling, tcp
+from frogzmq.platform.processes import trim_heap
 from frogzmq.types import GroupId, PeerId
 from frogzmq.wire import frames as codec
 from frogzmq.wire import limits
@@ -82,9 +83,12 @@ class Transport:
             self.listener = Listener(sockets, credentials, settings, self.frames)
             if settings.aes_chunks or settings.plaintext_chunks:
                 self.aes_port.listen(sockets, settings)
-            if settings.tcp_mss:
-                ports = {self.listener.port, self.listener.pub_port, self.aes_port.port}
-                set_tcp_mss(settings.tcp_mss, ports)
+            ports = {self.listener.port, self.listener.pub_port, self.aes_port.port}
+            if settings.tcp_mss and not tcp.limit_mss(settings.tcp_mss, ports):
+                log.warning(
+                    "The setting `tcp_mss` works only on Linux and is ignored. To send smaller packets, "
+                    "lower the MTU of this machine's network interface."
+                )
         except BaseException:
             sockets.context.destroy(linger=None)
             raise
@@ -417,7 +421,7 @@ class Transport:
     def _remote_host(self, link: AnyLink) -> str:
         """Return the remote IP address of ``link``, or "" if it is unknown or the link is relayed."""
         if isinstance(link, Link):
-            return link.host if link.address.startswith("tcp://") else ""
+            return "" if link.is_relayed else link.host
         host = link.lane_set.host
         return "" if tcp_endpoint(host, self.listener.port) in self.own_endpoints else host
 

@@ -2,40 +2,73 @@
 
 from __future__ import annotations
 
+import math
 import selectors
 import socket
+import sys
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 
 READ = selectors.EVENT_READ
 WRITE = selectors.EVENT_WRITE
+# On Windows, one call of select() takes at most 512 sockets, and signal handlers do not run while it blocks.
+SELECTOR_CAPACITY = 512 if sys.platform == "win32" else sys.maxsize
+MAX_BLOCK_S = 0.25 if sys.platform == "win32" else 3600.0
+ROTATION_S = 0.002  # With several selectors, this is how long one blocks before the others are checked again.
 
 
 class Poller:
+    """Spreads the descriptors over as many selectors as they need, so that their number is not limited."""
+
     def __init__(self) -> None:
-        self._selector = selectors.DefaultSelector()
+        self._selectors = [selectors.DefaultSelector()]
+        self._selector_of: dict[int, selectors.DefaultSelector] = {}  # omits descriptors without events
 
     def register(self, fd: int, events: int) -> None:
         self.modify(fd, events)
 
     def modify(self, fd: int, events: int) -> None:
-        self.unregister(fd)
-        if events:
-            self._selector.register(fd, events)
+        if not events:
+            self.unregister(fd)
+        elif fd in self._selector_of:
+            self._selector_of[fd].modify(fd, events)
+        else:
+            if all(len(selector.get_map()) >= SELECTOR_CAPACITY for selector in self._selectors):
+                self._selectors.append(selectors.DefaultSelector())
+            selector = next(each for each in self._selectors if len(each.get_map()) < SELECTOR_CAPACITY)
+            selector.register(fd, events)
+            self._selector_of[fd] = selector
 
     def unregister(self, fd: int) -> None:
-        with suppress(KeyError):  # a selector holds only the descriptors that wait for an event
-            self._selector.unregister(fd)
+        selector = self._selector_of.pop(fd, None)
+        if selector is not None:
+            selector.unregister(fd)
 
     def poll(self, timeout_s: float) -> list[tuple[int, int]]:
-        if timeout_s >= 0 and not self._selector.get_map():
-            time.sleep(timeout_s)  # Windows rejects an empty set of sockets
-            return []
-        ready = self._selector.select(None if timeout_s < 0 else timeout_s)
-        return [(key.fd, events) for key, events in ready]
+        in_use = [selector for selector in self._selectors if selector.get_map()]
+        max_block_s = ROTATION_S if len(in_use) > 1 else MAX_BLOCK_S
+        deadline = math.inf if timeout_s < 0 else time.perf_counter() + timeout_s
+        while True:
+            ready = [event for selector in in_use[1:] for event in selector.select(0)]
+            remaining_s = 0.0 if ready else max(deadline - time.perf_counter(), 0.0)
+            if in_use:
+                ready += in_use[0].select(min(remaining_s, max_block_s))
+            else:
+                time.sleep(min(remaining_s, max_block_s))  # Windows rejects an empty set of sockets
+            if ready or remaining_s <= max_block_s:
+                return _merge(ready)
 
     def close(self) -> None:
-        self._selector.close()
+        for selector in self._selectors:
+            selector.close()
+
+
+def _merge(ready: list[tuple[selectors.SelectorKey, int]]) -> list[tuple[int, int]]:
+    """Return one entry per descriptor. kqueue reports reading and writing separately."""
+    events_by_fd: dict[int, int] = {}
+    for key, events in ready:
+        events_by_fd[key.fd] = events_by_fd.get(key.fd, 0) | events
+    return list(events_by_fd.items())
 
 
 class Wakeup:
@@ -43,15 +76,12 @@ class Wakeup:
         self._reader, self._writer = socket.socketpair()
         self._reader.setblocking(False)
         self._writer.setblocking(False)
-        if self._writer.family in (
-            socket.AF_INET,
-            socket.AF_INET6,
-        ):  # Windows uses TCP for the pair
+        if self._writer.family in (socket.AF_INET, socket.AF_INET6):  # Windows uses TCP for the pair
             self._writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.fd = self._reader.fileno()
 
     def set(self) -> None:
-        with suppress(BlockingIOError):  # a full socket is already readable
+        with suppress(OSError):  # A full socket is already readable, and nothing waits for a closed one.
             self._writer.send(b"\0")
 
     def clear(self) -> bool:
@@ -66,6 +96,6 @@ class Wakeup:
 
 
 def wait_for(fd: int, events: int, timeout_s: float) -> bool:
-    with selectors.DefaultSelector() as selector:
-        selector.register(fd, events)
-        return bool(selector.select(timeout_s))
+    with closing(Poller()) as poller:
+        poller.register(fd, events)
+        return bool(poller.poll(timeout_s))

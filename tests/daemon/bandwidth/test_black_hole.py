@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.fleet import Fleet
+from support.tcp import needs_tcp_statistics
 
 from frogzmq.daemon.bandwidth.mtu import (
     MIN_LOST_PROBES,
@@ -21,7 +22,7 @@ from frogzmq.daemon.bandwidth.mtu import (
     MtuProbe,
     StallAnalyzer,
 )
-from frogzmq.daemon.transport.sockets import TcpInfo, set_tcp_mss
+from frogzmq.platform.tcp import TcpInfo, limit_mss
 
 BOB = "10.0.0.2"
 BULK = (BOB, 29650, 5001)
@@ -151,9 +152,10 @@ def test_peer_accepts_a_full_size_probe_and_keeps_running(fleet: Fleet, encrypti
         probe.sock.close()
 
 
+@needs_tcp_statistics
 def test_mss_set_on_a_listener_applies_to_both_ends_of_its_connections() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_server(("127.0.0.1", 0)) as other:
-        set_tcp_mss(1180, {server.getsockname()[1]})
+        limit_mss(1180, {server.getsockname()[1]})
         sizes = []
         for listener in (server, other):
             with (

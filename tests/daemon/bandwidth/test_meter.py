@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from frogzmq.daemon.bandwidth.meter import UplinkMeter
-from frogzmq.daemon.transport.sockets import TcpInfo
+from frogzmq.platform.tcp import TcpInfo
 
 
 @pytest.mark.parametrize(("acked_per_s", "rates"), [(0, set()), (1_000_000, {8})])

@@ -13,6 +13,7 @@ import pytest
 import zmq
 from hypothesis import given
 from hypothesis import strategies as st
+from support.tcp import needs_tcp_statistics
 
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.bandwidth.meter import BULK_BYTES, INITIAL_SAMPLES, LAN_DETECTION_S, UplinkMeter
@@ -26,8 +27,8 @@ from frogzmq.daemon.bandwidth.scheduler import (
     SendScheduler,
     choose_lane,
 )
-from frogzmq.daemon.transport.sockets import borrow_socket
 from frogzmq.daemon.transport.transport import PeerNetwork
+from frogzmq.platform.linux.tcp import borrow_socket
 
 CHUNK = 100_000
 CHUNKS = 100
@@ -293,6 +294,7 @@ def test_closing_a_link_drops_its_queued_chunks() -> None:
     assert scheduler.deadline == math.inf
 
 
+@needs_tcp_statistics
 def test_loopback_connections_are_switched_to_cubic_if_tuning_is_enabled() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, socket.socket() as client:
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
@@ -304,6 +306,7 @@ def test_loopback_connections_are_switched_to_cubic_if_tuning_is_enabled() -> No
             assert client.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0") == control
 
 
+@needs_tcp_statistics
 def test_slow_tcp_connection_gets_few_chunks() -> None:
     """The kernel's statistics are matched to each lane by the tag that was set on its ZeroMQ socket."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()

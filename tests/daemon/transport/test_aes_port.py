@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import zmq
 from support.ports import free_port
+from support.tcp import needs_tcp_statistics
 from support.wire_samples import CHUNK, IDENTITY, PAYLOAD
 from zmq.auth.thread import ThreadAuthenticator
 
@@ -24,8 +25,9 @@ from frogzmq.daemon.transport.aes_port import (
     decrypt_chunk,
     encrypt_chunk,
 )
-from frogzmq.daemon.transport.sockets import TransportSettings, tcp_sockets
+from frogzmq.daemon.transport.sockets import TransportSettings
 from frogzmq.errors import VersionMismatch, WireError
+from frogzmq.platform.linux.tcp import tcp_sockets
 from frogzmq.wire import frames
 from frogzmq.wire.frames import announce, announce_encrypted, compress_floats, decode_announcement
 from frogzmq.wire.messages import PROTOCOL, ChunkHeader
@@ -364,6 +366,7 @@ def test_port_of_a_different_peer_rejects_the_connection(context: zmq.Context) -
     port.close(0)
 
 
+@needs_tcp_statistics
 def test_tcp_timeout_exceeds_the_failure_detection_timeout(context: zmq.Context) -> None:
     """``TCP_USER_TIMEOUT`` also closes the connection if the receiver is alive but its buffers stay full."""
     sender, port = linked_sender(context, ["clear"], clear=True)
@@ -402,6 +405,7 @@ def test_connection_survives_a_receiver_that_does_not_read_for_ten_seconds(conte
     [
         ("tcp://10.0.0.1:29650", 0, "node-a and this machine do not both support the AES port"),
         ("ipc:///run/v1", 7, "the connection is relayed"),
+        ("tcp://127.0.0.1:40000", 7, "the connection is relayed"),
         ("tcp://8.8.8.8:29650", 7, "is not a LAN address"),
         ("tcp://[2001:4860:4860::8888]:29650", 7, "is not a LAN address"),
     ],
@@ -410,8 +414,9 @@ def test_fallback_reason_if_the_port_cannot_be_used(
     context: zmq.Context, address: str, port: int, reason: str
 ) -> None:
     sender = Sender(context, "sealed")
-    sender.lanes.add_link("link", address, IDENTITY.model_copy(update={"bulk_port": port}))
-    assert not sender.send(1)
-    assert reason in sender.lanes.link_status("link")["why"]
-    assert sender.lanes.link_status("link")["at"] == ""
+    endpoint = "via://relay/peer" if "relayed" in reason else "link"
+    sender.lanes.add_link(endpoint, address, IDENTITY.model_copy(update={"bulk_port": port}))
+    assert not sender.lanes.send(endpoint, b"", b"")
+    assert reason in sender.lanes.link_status(endpoint)["why"]
+    assert sender.lanes.link_status(endpoint)["at"] == ""
     assert not sender.drains, "no socket must be created"

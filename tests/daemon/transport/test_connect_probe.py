@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import select
 import socket
 from collections.abc import Callable, Iterator
 
@@ -10,25 +9,26 @@ import pytest
 from support.ports import free_port
 
 from frogzmq.daemon.transport.connect import ConnectProbe
+from frogzmq.platform import polling
 
 
-class Epoll:
+class Watcher:
     """Watches file descriptors, as the transport does."""
 
     def __init__(self) -> None:
         self.ready: dict[int, Callable[[], bool]] = {}
-        self._epoll = select.epoll()
+        self._poller = polling.create_poller()
 
-    def watch_fd(self, fd: int, ready: Callable[[], bool] | None, events: int = select.EPOLLIN) -> None:
+    def watch_fd(self, fd: int, ready: Callable[[], bool] | None, events: int = polling.READ) -> None:
         if ready is None:
             del self.ready[fd]
-            self._epoll.unregister(fd)
+            self._poller.unregister(fd)
         else:
             self.ready[fd] = ready
-            self._epoll.register(fd, events)
+            self._poller.register(fd, events)
 
     def dispatch(self) -> None:
-        for fd, _ in self._epoll.poll(5.0):
+        for fd, _ in self._poller.poll(5.0):
             self.ready[fd]()
 
 
@@ -40,13 +40,13 @@ def listener() -> Iterator[socket.socket]:
 
 
 def run_probe(endpoint: str) -> list[str]:
-    epoll = Epoll()
+    watcher = Watcher()
     results = []
-    probe = ConnectProbe(epoll)
+    probe = ConnectProbe(watcher)
     probe.start(endpoint, endpoint, results.append)
     while not results:
-        epoll.dispatch()
-    assert not epoll.ready
+        watcher.dispatch()
+    assert not watcher.ready
     return results
 
 
@@ -59,9 +59,9 @@ def test_probe_reports_success_or_the_reason_for_failure(listener: socket.socket
 
 
 def test_canceled_probe_does_not_call_back() -> None:
-    epoll = Epoll()
+    watcher = Watcher()
     results = []
-    probe = ConnectProbe(epoll)
+    probe = ConnectProbe(watcher)
     with socket.create_server(("127.0.0.1", 0), backlog=0) as full:
         endpoint = f"tcp://127.0.0.1:{full.getsockname()[1]}"
         others = [socket.socket() for _ in range(4)]  # Fill the listen backlog, so that new attempts hang.
@@ -73,12 +73,12 @@ def test_canceled_probe_does_not_call_back() -> None:
         probe.cancel(endpoint)
         for other in others:
             other.close()
-    assert not epoll.ready
+    assert not watcher.ready
     assert results == []
 
 
 def test_only_tcp_endpoints_are_remembered_as_dead() -> None:
-    probe = ConnectProbe(Epoll())
+    probe = ConnectProbe(Watcher())
     for endpoint in ("tcp://10.0.0.1:1", "via://a/b", "from://a"):
         probe.record_result(endpoint, dead=True)
     assert [probe.is_dead(e) for e in ("tcp://10.0.0.1:1", "via://a/b", "from://a")] == [True, False, False]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import select
 import socket
 import time
 from collections import deque
@@ -16,6 +15,7 @@ from typing import Any
 import pytest
 
 from frogzmq.daemon.transport.relay import MAX_MISSED_HEARTBEATS, Relay
+from frogzmq.platform import polling
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.frames import RelayAction, decode_relay_header
@@ -33,7 +33,7 @@ class Machine:
         self.name = name
         self.attached: dict[str, Any] = {}
         self.ready: dict[int, Callable[[], bool]] = {}
-        self.epoll = select.epoll()
+        self.poller = polling.create_poller()
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.listener.setblocking(False)
         directory.mkdir(exist_ok=True)
@@ -46,21 +46,21 @@ class Machine:
         self.net.send_message(self.name, peer, head, bytes(payload))
         return True
 
-    def watch_fd(self, fd: int, ready: Callable[[], bool] | None, events: int = select.EPOLLIN) -> None:
+    def watch_fd(self, fd: int, ready: Callable[[], bool] | None, events: int = polling.READ) -> None:
         known = self.ready.pop(fd, None) is not None
         if ready is None:
             if known:
-                self.epoll.unregister(fd)
+                self.poller.unregister(fd)
             return
         self.ready[fd] = ready
-        (self.epoll.modify if known else self.epoll.register)(fd, events)
+        (self.poller.modify if known else self.poller.register)(fd, events)
 
     def local_port(self) -> tuple[str, int]:
         host, port = self.listener.getsockname()
         return host, port
 
     def poll(self) -> bool:
-        ready_fds = self.epoll.poll(0)
+        ready_fds = self.poller.poll(0)
         for fd, _ in ready_fds:
             if fd in self.ready:
                 self.ready[fd]()
@@ -75,7 +75,7 @@ class Machine:
     def close(self) -> None:
         self.relay.stop()
         self.listener.close()
-        self.epoll.close()
+        self.poller.close()
 
 
 class Network:
@@ -152,8 +152,9 @@ class Transfer:
     def __init__(self, net: Network) -> None:
         self.net = net
         self.data = random.Random(1).randbytes(limits.RELAY_WINDOW_BYTES // 4 + 1)
-        client = socket.socket(socket.AF_UNIX)
-        client.connect(net.machines[A].relay.open(f"via://{MIDDLE}/{B}").removeprefix("ipc://"))
+        scheme, _, address = net.machines[A].relay.open(f"via://{MIDDLE}/{B}").partition("://")
+        client = socket.socket(socket.AF_UNIX if scheme == "ipc" else socket.AF_INET)
+        client.connect(address if scheme == "ipc" else ("127.0.0.1", int(address.rpartition(":")[2])))
         client.setblocking(False)
         self.socks = [client]
         self.received = [bytearray(), bytearray()]

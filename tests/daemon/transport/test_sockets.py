@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import select
+from contextlib import closing
 
 import pytest
 import zmq
 
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.transport.sockets import Sockets
+from frogzmq.platform import polling
 
 
 def test_error_while_draining_one_socket_does_not_starve_any_socket() -> None:
-    with select.epoll() as epoll:
-        sockets = Sockets(Counters(), epoll)
+    with closing(polling.create_poller()) as poller:
+        sockets = Sockets(Counters(), poller)
         pairs = [sockets.context.socket(0) for _ in range(3)]
         read: list[int] = []
         faults = [1, 1, 1]
@@ -38,8 +39,8 @@ def test_error_while_draining_one_socket_does_not_starve_any_socket() -> None:
 
 
 def test_socket_still_signals_messages_after_a_spurious_wakeup() -> None:
-    with select.epoll() as epoll:
-        sockets = Sockets(Counters(), epoll)
+    with closing(polling.create_poller()) as poller:
+        sockets = Sockets(Counters(), poller)
         reader = sockets.context.socket(zmq.PULL)
         writer = sockets.context.socket(zmq.PUSH)
         read: list[bytes] = []
@@ -48,7 +49,7 @@ def test_socket_still_signals_messages_after_a_spurious_wakeup() -> None:
         sockets.drain()
 
         def serve() -> None:
-            ((fd, _),) = epoll.poll(20)
+            ((fd, _),) = poller.poll(20)
             assert sockets.mark_ready(fd)
             sockets.drain()
 
@@ -61,5 +62,5 @@ def test_socket_still_signals_messages_after_a_spurious_wakeup() -> None:
                 writer.send(b"chunk")
             serve()
             assert read == [b"chunk"] * count
-        assert not epoll.poll(0)
+        assert not poller.poll(0)
         sockets.context.destroy(linger=0)
