@@ -13,6 +13,7 @@ import pytest
 from frogzmq.config import locate_runtime_dir, runtime_dir, state_dir, xdg_dir
 from frogzmq.errors import ConfigError
 from frogzmq.keys.keys import load_or_create
+from frogzmq.platform import PORTABLE
 from frogzmq.runtime import directories
 
 
@@ -123,14 +124,14 @@ def test_keys_left_in_the_runtime_directory_by_an_earlier_release_are_used(tmp_p
 def test_shared_directory_is_rejected_with_a_suggested_subdirectory(tmp_path: Path, monkeypatch) -> None:
     other_uid = tmp_path.stat().st_uid + 1
     tmp_path.chmod(0o1777)
-    monkeypatch.setattr(os, "getuid", lambda: other_uid)
+    monkeypatch.setattr(os, "geteuid", lambda: other_uid)
     with pytest.raises(ConfigError, match=f"such as {tmp_path}/frogzmq-{other_uid}"):
         runtime_dir({"FROGZMQ_RUNTIME_DIR": str(tmp_path)})
 
 
 def test_a_runtime_dir_of_another_user_is_refused(tmp_path: Path, monkeypatch) -> None:
     other_uid = tmp_path.stat().st_uid + 1
-    monkeypatch.setattr(os, "getuid", lambda: other_uid)
+    monkeypatch.setattr(os, "geteuid", lambda: other_uid)
     with pytest.raises(ConfigError, match="belongs to user"):
         runtime_dir({"FROGZMQ_RUNTIME_DIR": str(tmp_path)})
 
@@ -151,6 +152,7 @@ def test_file_at_the_directory_path_is_reported(tmp_path: Path) -> None:
             runtime_dir({"FROGZMQ_RUNTIME_DIR": str(path)})
 
 
+@pytest.mark.skipif(PORTABLE, reason="only Unix sockets have this limit")
 @pytest.mark.parametrize(("extra", "fits"), [(0, True), (1, False)])
 def test_a_path_too_long_for_a_unix_socket_is_refused(tmp_path: Path, extra: int, fits: bool) -> None:
     name_length = directories.MAX_SOCKET_PATH - len(f"{tmp_path}//{directories.SOCKET_NAME}") + extra

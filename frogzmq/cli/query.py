@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import select
 from pathlib import Path
 from typing import Any
 
 from frogzmq.config import environment
+from frogzmq.platform import polling
 from frogzmq.runtime import upgrade
 from frogzmq.runtime.control import ANSWER_TIMEOUT_S, STOP_TIMEOUT_S, ControlConnection
 from frogzmq.types import PeerId
@@ -56,7 +56,7 @@ class PeerQuery(ControlConnection):
 
         After True, the next query raises an error with the reason for the exit.
         """
-        return bool(select.select([self._socket], [], [], seconds)[0])
+        return polling.wait_for(self._socket.fileno(), polling.READ, seconds)
 
     def stop(self, timeout_s: float | None = None) -> None:
         super().stop(STOP_S if timeout_s is None else timeout_s)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 import sys
 import time
 from pathlib import Path
@@ -19,8 +18,9 @@ from frogzmq.compat import module_command
 from frogzmq.config import SOCKET_NAME, environment, load_config, locate_runtime_dir, runtime_dir, xdg_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.files import describe_os_error, expand_path, write_atomic
+from frogzmq.platform import local_socket
 from frogzmq.platform.files import make_private_dir
-from frogzmq.runtime import beacon, process
+from frogzmq.runtime import process
 
 START_TIMEOUT_S = 60.0
 # How long the service waits for another peer to exit. After that, it exits and systemd starts it again.
@@ -262,10 +262,4 @@ def _is_idle(directory: Path) -> bool:
 
 def _peer_pid(directory: Path) -> int | None:
     """Return the pid of the peer (of any release) that listens in ``directory``, or None if there is none."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
-        sock.setblocking(False)
-        try:
-            sock.connect(os.fspath(directory / SOCKET_NAME))
-        except OSError:
-            return None
-        return beacon.credentials(sock)[0]
+    return local_socket.listener_pid(directory / SOCKET_NAME)

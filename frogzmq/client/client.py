@@ -61,7 +61,8 @@ class Client(PeerSession):
 
     Args:
         runtime_dir: The directory that contains the peer's socket. Defaults to `FROGZMQ_RUNTIME_DIR`, then to
-            `$XDG_RUNTIME_DIR/frogzmq`, then to a per-user directory in the system's temporary directory.
+            `$XDG_RUNTIME_DIR/frogzmq`, then to a per-user directory in the system's temporary directory
+            (on macOS and Windows, the user's runtime directory).
         env: Environment variables to use instead of `os.environ`, both to find the peer and to start one.
 
     Attributes:

@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import math
 import os
-import select
 import socket
-import struct
 import threading
 import time
 from collections import deque
@@ -21,7 +19,7 @@ from typing import Any, Protocol, TypeVar
 
 from frogzmq.errors import DeadlineExceeded, FrogError, PeerUnreachable, WireError
 from frogzmq.memory.client import ArenaMap, BlocksInUse, Bytes, LeasePool
-from frogzmq.platform import forks
+from frogzmq.platform import forks, local_socket, polling
 from frogzmq.runtime.control import unread_datagrams
 from frogzmq.wire import limits, local
 
@@ -233,7 +231,7 @@ class QueueDrainer:
 
 # --------------------------------------------------------------------------------- the socket
 class PeerConnection:
-    """One ``SOCK_SEQPACKET`` connection to the peer, shared by all threads of a process.
+    """One connection to the peer's local socket, shared by all threads of a process.
 
     Any thread may send. Receiving uses the leader/followers pattern, in which only one thread at a time, the
     *leader*, reads the socket:
@@ -255,16 +253,13 @@ class PeerConnection:
 
     def __init__(
         self,
-        sock: socket.socket,
+        sock: local_socket.Connection,
         dispatch: Callable[[local.Datagram], None],
         on_tick: Callable[[float], None],
         on_lost: Callable[[FrogError], None],
         on_due: Callable[[float], None],
     ) -> None:
-        sock.settimeout(None)
-        for option, seconds in ((socket.SO_RCVTIMEO, TICK_INTERVAL_S), (socket.SO_SNDTIMEO, SEND_TIMEOUT_S)):
-            whole_seconds, microseconds = divmod(int(seconds * 1e6), 10**6)
-            sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", whole_seconds, microseconds))
+        local_socket.set_timeouts(sock, TICK_INTERVAL_S, SEND_TIMEOUT_S)
         self._sock = sock
         self._dispatch = dispatch
         self._on_tick = on_tick
@@ -335,7 +330,7 @@ class PeerConnection:
         if self.lost is not None or not self._leader_lock.acquire(blocking=False):
             return
         try:
-            while self._receive(socket.MSG_DONTWAIT):
+            while self._receive(local_socket.DONT_WAIT):
                 pass
         finally:
             self._release_leadership()
@@ -348,14 +343,15 @@ class PeerConnection:
             self._receive(0)
 
     def _readable(self, timeout_s: float) -> bool:
-        poller = select.poll()
-        poller.register(self._sock, select.POLLIN)
-        return bool(poller.poll(max(0, math.ceil(timeout_s * 1000))))
+        try:
+            return polling.wait_for(self._sock.fileno(), polling.READ, max(0.0, timeout_s))
+        except (OSError, ValueError):  # another thread has closed the socket, which `_receive` reports
+            return True
 
     def _receive(self, flags: int) -> bool:
         """Read and dispatch one datagram. Return False if none arrived or the connection has ended.
 
-        This blocks for up to ``TICK_INTERVAL_S``, unless ``flags`` contains ``MSG_DONTWAIT``.
+        This blocks for up to ``TICK_INTERVAL_S``, unless ``flags`` contains ``DONT_WAIT``.
         """
         size = -1
         try:
@@ -453,7 +449,7 @@ class PeerConnection:
                 # Yield to a waiting thread after the current message, so that its reply needs no handoff.
                 while self._demand > 0 and not self._followers and not self._closed and self.lost is None:
                     self._readable(self._poll_interval_s)
-                    self._receive(socket.MSG_DONTWAIT)
+                    self._receive(local_socket.DONT_WAIT)
                     self._run_due()
             finally:
                 self._release_leadership()

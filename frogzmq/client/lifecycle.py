@@ -26,7 +26,6 @@ import os
 import select
 import shlex
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -43,7 +42,7 @@ from frogzmq.compat import module_command
 from frogzmq.config import environment, load_config, locate_runtime_dir, state_dir
 from frogzmq.errors import PeerUnreachable, StoreFull, from_code
 from frogzmq.files import disk_of, expand_path, translate_disk_full_errors
-from frogzmq.platform import forks
+from frogzmq.platform import forks, local_socket
 from frogzmq.platform.files import lock
 from frogzmq.runtime import last_failure, process, upgrade
 from frogzmq.runtime.control import ControlConnection
@@ -62,7 +61,7 @@ _started_peers: list[subprocess.Popen[bytes]] = []
 
 def connect(
     directory: Path, env: Mapping[str, str] | None = None, *, persistent: bool = False
-) -> socket.socket:
+) -> local_socket.Connection:
     """Return a socket connected to the peer of ``directory``, starting the peer if none is running.
 
     A peer that is started here exits with its last rank, unless ``persistent`` is set. ``persistent`` also
@@ -188,7 +187,7 @@ def _restart_unit(unit: process.SystemdUnit, peer: ControlConnection, env: Mappi
     )
 
 
-def _start(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> socket.socket:
+def _start(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> local_socket.Connection:
     """Start a peer and connect to it. The caller holds the start lock."""
     log = directory / LOG_NAME
     log_offset = log.stat().st_size if log.exists() else 0
@@ -229,19 +228,18 @@ def _start(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> 
     )
 
 
-def _try_connect(path: Path) -> socket.socket | None:
+def _try_connect(path: Path) -> local_socket.Connection | None:
     """Connect to the peer's socket. Return None if the socket does not exist or has no listener."""
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
-        sock.settimeout(START_TIMEOUT_S)
-        sock.connect(os.fspath(path))
+        return local_socket.connect(path, START_TIMEOUT_S)
     except (FileNotFoundError, ConnectionRefusedError):
-        sock.close()
         return None
+    except TimeoutError:
+        raise PeerUnreachable(
+            f"This machine's peer ({path.parent}) did not answer. It may be suspended or overloaded."
+        ) from None
     except OSError as error:
-        sock.close()
         raise PeerUnreachable(f"Cannot connect to this machine's peer at {path}: {error.strerror}.") from None
-    return sock
 
 
 @contextmanager

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import os
-import socket
 import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.errors import DuplicateIdentity
-from frogzmq.platform import files
+from frogzmq.platform import files, local_socket
 from frogzmq.runtime import beacon, directories
-from frogzmq.runtime.directories import LOCK_NAME, STATE_LINK
+from frogzmq.runtime.directories import LOCK_NAME
 
 ATTEMPT_TIMEOUT_S = 1.0  # how long one attempt waits for the current holder
 
@@ -20,7 +19,7 @@ ATTEMPT_TIMEOUT_S = 1.0  # how long one attempt waits for the current holder
 class PeerClaim:
     """This process's exclusive claim on its identity (the beacon) and its runtime directory (the lock file).
 
-    The beacon is an abstract Unix socket named after the identity (see ``runtime.beacon``). The kernel
+    The beacon is a local socket named after the identity (see ``runtime.beacon``). The kernel
     releases the beacon and the lock when the process exits. ``beacon`` is None if another user, or a peer in
     another container, holds the name.
     """
@@ -29,8 +28,8 @@ class PeerClaim:
         self.directory = directory
         self.is_default = directories.is_default(directory, env)
         self.state_dir = directories.state_dir(directory, env)
-        self.beacon: socket.socket | None = None
-        self._beacon_name = directories.beacon_name(directory, env)
+        self.beacon: local_socket.Listener | None = None
+        self._beacon_address = directories.beacon_address(directory, env)
         self._lock_fd: int | None = None
 
     def acquire(self, timeout_s: float) -> None:
@@ -49,10 +48,10 @@ class PeerClaim:
         # exited, or may be about to listen.
         unanswered = 0
         while unanswered < 3:
-            self.beacon = beacon.bind(self._beacon_name)
+            self.beacon = local_socket.listen_as_beacon(self._beacon_address)
             if self.beacon is not None:
                 return
-            holder = beacon.ask(self._beacon_name, ATTEMPT_TIMEOUT_S)
+            holder = beacon.ask(self._beacon_address, ATTEMPT_TIMEOUT_S)
             if holder is None:
                 unanswered += 1
             elif holder.directory is not None:
@@ -62,6 +61,13 @@ class PeerClaim:
             elif time.monotonic() >= deadline:
                 raise _already_running(self.directory, holder.pid)
             time.sleep(0.01)
+
+    def restore_beacon(self) -> None:
+        """Replace a beacon whose file was deleted. If that fails, keep the old one for a later attempt."""
+        replacement = local_socket.listen_as_beacon(self._beacon_address)
+        if replacement is not None and self.beacon is not None:
+            self.beacon.close()
+        self.beacon = replacement or self.beacon
 
     @property
     def holds_lock(self) -> bool:
@@ -74,7 +80,7 @@ class PeerClaim:
 
     def lock(self, directory: Path, timeout_s: float = 0.0) -> bool:
         """Lock ``directory`` and make it the runtime directory. Return False if another peer holds it."""
-        fd = os.open(directory / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        fd = files.open_file(directory / LOCK_NAME, os.O_RDWR | os.O_CREAT, private=True)
         if not files.lock(fd, timeout_s):
             os.close(fd)
             return False
@@ -82,10 +88,9 @@ class PeerClaim:
         self._lock_fd = fd
         self.directory = directory
         os.ftruncate(fd, 0)
-        os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+        files.write_at(fd, f"{os.getpid()}\n".encode(), 0)
         if self.is_default:
-            (directory / STATE_LINK).unlink(missing_ok=True)
-            (directory / STATE_LINK).symlink_to(self.state_dir)
+            directories.record_state_dir(directory, self.state_dir)
         return True
 
     def release(self) -> None:

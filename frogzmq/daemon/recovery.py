@@ -9,10 +9,9 @@ from __future__ import annotations
 import logging
 import math
 import os
-import socket
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from frogzmq.daemon.claim import PeerClaim
@@ -23,8 +22,9 @@ from frogzmq.files import write_atomic
 from frogzmq.keys.keys import KEY_FILE
 from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.memory.arena import PREFIX, ArenaDirectory
+from frogzmq.platform import files, local_socket
 from frogzmq.platform.files import make_private_dir
-from frogzmq.runtime import beacon, directories
+from frogzmq.runtime import directories
 
 log = logging.getLogger("frogzmq.peer")
 
@@ -35,7 +35,7 @@ RESTORE_TIMEOUT_S = 10.0  # an idle peer stops if it could not restore its direc
 class DirectoryRecovery:
     """A ``PeriodicTask`` that checks the runtime directory and the arena, and restores missing files.
 
-    The check also runs before each answer on the *beacon*, the abstract Unix socket through which processes
+    The check also runs before each answer on the *beacon*, the local socket through which processes
     ask this peer for its runtime directory.
 
     The owner sets the callbacks. ``on_restored`` receives the runtime directory, which may be a new one.
@@ -66,6 +66,9 @@ class DirectoryRecovery:
 
     def run(self, now: float) -> None:
         self.deadline = now + POLL_INTERVAL_S
+        if self._claim.beacon is not None and not self._claim.beacon.is_reachable:
+            self._sockets.watch_fd(self._claim.beacon.fileno(), None)
+            self._claim.restore_beacon()
         if self._claim.beacon is not None:
             self._sockets.watch_fd(self._claim.beacon.fileno(), self._answer_beacon)
         self._check(now)
@@ -75,17 +78,17 @@ class DirectoryRecovery:
         listener = self._claim.beacon
         assert listener is not None
         try:
-            client, _ = listener.accept()
+            client = listener.accept()
         except BlockingIOError:
             return False
         except OSError:  # out of descriptors: stop watching until the next run, or the loop would spin
             self._sockets.watch_fd(listener.fileno(), None)
             return False
-        with client, suppress(OSError):
-            if beacon.credentials(client)[1] == os.getuid():
+        with closing(client), suppress(OSError):
+            if local_socket.credentials(client).is_same_user:
                 self._check(self._ranks.driver.clock())
                 if not self._ranks.closing:
-                    client.send(os.fsencode(self._claim.directory), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+                    client.send(os.fsencode(self._claim.directory), local_socket.SEND_NOW)
         return False
 
     def _check(self, now: float) -> None:
@@ -133,7 +136,7 @@ class DirectoryRecovery:
         self._restore_identity()
         if self._logs_to_file:
             flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
-            fd = os.open(claim.directory / directories.LOG_NAME, flags, 0o600)
+            fd = files.open_file(claim.directory / directories.LOG_NAME, flags, private=True)
             os.dup2(fd, sys.stdout.fileno())
             os.dup2(fd, sys.stderr.fileno())
             os.close(fd)

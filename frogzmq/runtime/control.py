@@ -11,7 +11,6 @@ import json
 import os
 import platform
 import re
-import socket
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -20,7 +19,8 @@ from typing import Any, NamedTuple, TypeVar
 import frogzmq
 from frogzmq.compat import Self
 from frogzmq.errors import DeadlineExceeded, PeerUnreachable, VersionMismatch, WireError, from_code
-from frogzmq.runtime import beacon, directories, last_failure, process
+from frogzmq.platform import local_socket, processes
+from frogzmq.runtime import directories, last_failure
 from frogzmq.wire import limits, local
 from frogzmq.wire.messages import PROTOCOL, Identity
 
@@ -109,17 +109,17 @@ class ControlConnection:
     def _await_exit(self, timeout_s: float) -> None:
         pid = self.welcome.pid
         deadline = time.monotonic() + timeout_s
-        while process.is_alive(pid):
+        while processes.is_alive(pid):
             if time.monotonic() > deadline:
                 raise DeadlineExceeded(
                     f"Peer {self.welcome.who.name} (pid {pid}) is still running {timeout_s:.0f} s after it "
-                    f"was asked to stop. To force it to exit, run: kill -9 {pid}"
+                    f"was asked to stop. To force it to exit, run: {processes.kill_command(pid)}"
                 )
             time.sleep(0.02)
 
     def _open(self) -> local.LocalWelcome:
         self._assembler = local.Assembler(local.FROM_PEER)
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._socket = self._connect()
         hello = local.LocalHello.model_construct(
             protocol=self.protocol,
             pid=os.getpid(),
@@ -128,18 +128,18 @@ class ControlConnection:
             python=platform.python_version(),
         )
         try:
-            self._socket.settimeout(self._timeout_s)
-            self._connect()
-            self.pid = beacon.credentials(self._socket)[0]
+            self.pid = local_socket.credentials(self._socket).pid
             return self._request(hello, local.LocalWelcome)
         except BaseException:
             self._socket.close()
             raise
 
-    def _connect(self) -> None:
+    def _connect(self) -> local_socket.Connection:
         path = self.directory / directories.SOCKET_NAME
         try:
-            self._socket.connect(os.fspath(path))
+            return local_socket.connect(path, self._timeout_s)
+        except TimeoutError:
+            raise self._timeout_error() from None
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
             failure = last_failure.read(directories.state_dir(self.directory, self._env))
             advice = (
@@ -182,7 +182,10 @@ class ControlConnection:
                 raise from_code(answer.code, answer.text)
             if isinstance(answer, local.PeerStopping):
                 raise self._exit_error(answer.reason)
-        raise DeadlineExceeded(
+        raise self._timeout_error()
+
+    def _timeout_error(self) -> DeadlineExceeded:
+        return DeadlineExceeded(
             f"The peer in {self.directory} has not responded for {self._timeout_s:g} s. It may be suspended "
             "(SIGSTOP), or the machine may be overloaded."
         )
@@ -213,12 +216,12 @@ class ControlConnection:
         return PeerUnreachable(f"The peer in {self.directory} has exited: {reason}")
 
 
-def unread_datagrams(sock: socket.socket) -> list[bytes]:
+def unread_datagrams(sock: local_socket.Connection) -> list[bytes]:
     """The datagrams that a peer sent before it closed the connection. Call it only after sending failed."""
     datagrams: list[bytes] = []
     for _ in range(2):
         try:
-            while datagram := sock.recv(limits.DATAGRAM_BYTES + 1, socket.MSG_DONTWAIT):
+            while datagram := sock.recv(limits.DATAGRAM_BYTES + 1, local_socket.DONT_WAIT):
                 datagrams.append(datagram)
         except ConnectionResetError:
             continue  # the kernel reports the reset once; the second attempt reads the datagrams

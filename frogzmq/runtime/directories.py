@@ -4,7 +4,8 @@ A peer's *identity* is its key. A user has one *default identity* per machine, w
 ``$XDG_STATE_HOME/frogzmq``. If the peer with that identity is running, its directory is the default runtime
 directory. A new peer uses ``$XDG_RUNTIME_DIR/frogzmq``, or a directory under the system's temporary directory
 if that variable is not set (cron, ``su``, system units). Any other runtime directory has its own identity,
-whose key is stored in that directory.
+whose key is stored in that directory. On macOS and Windows, the system's own per-user directories replace
+the defaults of both XDG variables.
 
 Relative paths in XDG variables are ignored, as the specification requires. ``frogzmq.config`` calls these
 functions with the process's environment.
@@ -14,8 +15,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import platform
-import socket
 import stat
 import tempfile
 from collections.abc import Mapping
@@ -23,16 +22,18 @@ from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import describe_os_error, expand_path, read_json
-from frogzmq.platform.files import home_dir
-from frogzmq.runtime import beacon, process
+from frogzmq.files import describe_os_error, expand_path, read_json, write_atomic
+from frogzmq.platform import files, local_socket, processes
+from frogzmq.platform.directories import machine_id, native_runtime_dir, native_state_dir
+from frogzmq.runtime import beacon
 
 SOCKET_NAME = "peer.sock"
 LOCK_NAME = "peer.lock"  # holds the pid of the running peer
 LOG_NAME = "peer.log"
 STATE_LINK = "state"  # in a runtime directory of the default identity: a link to the state directory in use
+STATE_FILE = "state.path"  # replaces the link if links cannot be created, as on Windows
 PRIVATE_SUBDIR = "frogzmq-private"  # used inside a runtime directory that other users can enter
-MAX_SOCKET_PATH = 107  # bytes that fit into `sockaddr_un.sun_path` on Linux, without the closing zero
+MAX_SOCKET_PATH = local_socket.MAX_PATH_BYTES
 LOGIN_RUNTIME_ROOT = Path("/run/user")  # systemd-logind sets XDG_RUNTIME_DIR to a subdirectory of this
 
 _TEMPORARY = "temporary directory"
@@ -49,14 +50,14 @@ def locate(env: Mapping[str, str], explicit: Path | None = None) -> tuple[Path, 
     default = is_default(path, env)
     if is_listening(path) if default else os.path.exists(path / SOCKET_NAME):
         return path, source
-    answer = beacon.ask_until_settled(beacon_name(path, env))
+    answer = beacon.ask_until_settled(beacon_address(path, env))
     if answer is not None and answer.directory is not None and is_listening(answer.directory):
         return answer.directory, source
     return (_peer_without_beacon(env) if default else None) or path, source
 
 
 def create(path: Path, source: str) -> Path:
-    """Create a runtime directory with mode 0700 if it is missing, and return it.
+    """Create a runtime directory if it is missing, private to this user, and return it.
 
     ``source`` names the setting that selected the directory, for error messages.
 
@@ -70,15 +71,18 @@ def create(path: Path, source: str) -> Path:
             f"allow only {MAX_SOCKET_PATH}. Set FROGZMQ_RUNTIME_DIR to a shorter path."
         )
     try:
-        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not path.is_dir():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            files.make_private_dir(path)
         # In a world-writable parent, another user could have planted a symbolic link.
-        info = path.lstat() if path == _temporary_default() or path.name == PRIVATE_SUBDIR else path.stat()
+        may_be_link = path != _temporary_default() and path.name != PRIVATE_SUBDIR
+        access = files.access_of(path, follow_symlinks=may_be_link)
     except OSError as error:
         raise ConfigError(
             f"{source}: Cannot create the directory {path}: {describe_os_error(error, path)}. "
             "Set FROGZMQ_RUNTIME_DIR to a writable directory."
         ) from None
-    _check_private(path, info, source)
+    _check_private(path, access, source)
     return path
 
 
@@ -98,12 +102,7 @@ def recreate(path: Path, *, movable: bool) -> Path:
 
 def is_listening(directory: Path) -> bool:
     """Whether a peer accepts connections in ``directory``."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK) as sock:
-        try:
-            sock.connect(os.fspath(directory / SOCKET_NAME))
-        except OSError as error:
-            return isinstance(error, BlockingIOError)  # its backlog is full
-    return True
+    return local_socket.listener_pid(directory / SOCKET_NAME) is not None
 
 
 def locking_pid(directory: Path) -> int | None:
@@ -134,23 +133,23 @@ def _session_default(env: Mapping[str, str]) -> tuple[Path, str]:
 
 
 def _temporary_default() -> Path:
-    return Path(tempfile.gettempdir()).absolute() / f"frogzmq-{os.getuid()}"
+    return native_runtime_dir() or Path(tempfile.gettempdir()).absolute() / f"frogzmq-{files.current_user()}"
 
 
 def _usual_defaults() -> list[Path]:
     """Where a login shell and a cron job of this user usually have their runtime directories."""
-    return [_private_dir(LOGIN_RUNTIME_ROOT / str(os.getuid()) / "frogzmq"), _temporary_default()]
+    return [_private_dir(LOGIN_RUNTIME_ROOT / files.current_user() / "frogzmq"), _temporary_default()]
 
 
 def _peer_without_beacon(env: Mapping[str, str]) -> Path | None:
     """Find the directory of a default-identity peer that runs a release before 0.3.0 and has no beacon."""
     for path in _usual_defaults():
         try:
-            _check_private(path, path.lstat(), _TEMPORARY)
+            _check_private(path, files.access_of(path, follow_symlinks=False), _TEMPORARY)
         except (OSError, ConfigError):
             continue
         pid = locking_pid(path)
-        peer_env = process.environment_of(pid) if pid else {}
+        peer_env = processes.environment_of(pid) if pid else {}
         same_identity = peer_env and _state_root(peer_env) == _state_root(env) and is_default(path, env)
         if same_identity and is_listening(path):
             return path
@@ -168,31 +167,30 @@ def _private_dir(path: Path) -> Path:
     Once the subdirectory exists, it stays in use even if ``path`` is made private later.
     """
     try:
-        info = path.stat()
+        access = files.access_of(path)
     except OSError:
         return path
-    owned = stat.S_ISDIR(info.st_mode) and info.st_uid == os.getuid()
-    return (
-        path / PRIVATE_SUBDIR
-        if owned and (info.st_mode & 0o077 or (path / PRIVATE_SUBDIR).is_dir())
-        else path
-    )
+    owned = access.is_directory and access.is_own
+    if owned and (not access.is_private or (path / PRIVATE_SUBDIR).is_dir()):
+        return path / PRIVATE_SUBDIR
+    return path
 
 
-def _check_private(path: Path, info: os.stat_result, source: str) -> None:
-    if not stat.S_ISDIR(info.st_mode):
+def _check_private(path: Path, access: files.Access, source: str) -> None:
+    if not access.is_directory:
         raise ConfigError(f"{source}: {path} is not a directory. Set FROGZMQ_RUNTIME_DIR to a directory.")
-    if info.st_uid != os.getuid():
-        shared = info.st_mode & stat.S_ISVTX  # like /tmp
-        example = f", such as {path}/frogzmq-{os.getuid()}" if shared else ""
+    if not access.is_own:
+        user = files.current_user()
+        shared = path.stat().st_mode & stat.S_ISVTX  # like /tmp
+        example = f", such as {path}/frogzmq-{user}" if shared else ""
         raise ConfigError(
-            f"{source}: {path} belongs to user {info.st_uid}, but you are user {os.getuid()}. "
+            f"{source}: {path} belongs to user {access.owner}, but you are user {user}. "
             f"Set FROGZMQ_RUNTIME_DIR to a directory that you own{example}."
         )
-    if info.st_mode & 0o077:
+    if not access.is_private:
         raise ConfigError(
-            f"{source}: {path} is accessible to other users (mode {stat.S_IMODE(info.st_mode):04o}). "
-            f"To fix this, run: chmod 700 {path}"
+            f"{source}: {path} is accessible to other users ({access.permissions}). "
+            f"To fix this, run: {files.make_private_command(path)}"
         )
 
 
@@ -203,16 +201,38 @@ def is_default(runtime: Path, env: Mapping[str, str]) -> bool:
     This depends on the directory, not on how it was selected: FROGZMQ_RUNTIME_DIR may name the default one.
     """
     runtime = runtime.absolute()
-    if runtime == _session_default(env)[0] or os.path.islink(runtime / STATE_LINK):
+    if runtime == _session_default(env)[0] or _recorded_state_dir(runtime) is not None:
         return True
     return runtime in _usual_defaults() and not _has_keys(_own_state(runtime))
 
 
-def beacon_name(runtime: Path, env: Mapping[str, str]) -> bytes:
-    """The name of the beacon of the identity that ``runtime`` belongs to."""
-    if is_default(runtime, env):
-        return beacon.name_for(f"default {_state_root(env)} {_machine_id()}")
-    return beacon.name_for(os.path.realpath(_outer(runtime)))
+def beacon_address(runtime: Path, env: Mapping[str, str]) -> Path:
+    """Return the address of the beacon of the identity that ``runtime`` belongs to.
+
+    The default identity's beacon is next to its key if possible, so that it does not depend on ``TMPDIR``.
+    """
+    if not is_default(runtime, env):
+        return _temporary_default().parent / beacon.name_for(os.path.realpath(_outer(runtime)))
+    root = _state_root(env)
+    return (root or _temporary_default().parent) / beacon.name_for(f"default {root} {_machine_id()}")
+
+
+def record_state_dir(runtime: Path, state: Path) -> None:
+    """Mark a runtime directory as the default identity's, and record the state directory that is in use."""
+    link = runtime / STATE_LINK
+    link.unlink(missing_ok=True)
+    with suppress(OSError):
+        link.symlink_to(state)
+    if not os.path.islink(link):
+        write_atomic(runtime / STATE_FILE, os.fspath(state), "path of the state directory", private=True)
+
+
+def _recorded_state_dir(runtime: Path) -> Path | None:
+    with suppress(OSError, ValueError):
+        return (runtime / STATE_LINK).readlink()
+    with suppress(OSError, ValueError):
+        return Path((runtime / STATE_FILE).read_text("utf-8"))
+    return None
 
 
 def state_dir(runtime: Path, env: Mapping[str, str]) -> Path:
@@ -220,10 +240,9 @@ def state_dir(runtime: Path, env: Mapping[str, str]) -> Path:
     own = _own_state(runtime)
     if not is_default(runtime, env):
         return own
-    with suppress(OSError):
-        in_use = (runtime / STATE_LINK).readlink()
-        if is_listening(runtime):  # commands must edit the files that the running peer reads
-            return in_use
+    in_use = _recorded_state_dir(runtime)
+    if in_use is not None and is_listening(runtime):  # commands must edit the files that the peer reads
+        return in_use
     candidates = default_state_dirs(env)
     with_keys = [path for path in candidates if _has_keys(path)]
     if with_keys:
@@ -260,7 +279,7 @@ def xdg_dir(variable: str, fallback: str, env: Mapping[str, str]) -> Path | None
     The directory may not exist yet. Returns None if this user cannot write there.
     """
     configured = env.get(variable, "")
-    home = home_dir(env)
+    home = files.home_dir(env)
     if os.path.isabs(configured):
         existing = Path(configured)
         while not os.path.exists(existing):  # also False inside a directory that this user may not enter
@@ -270,6 +289,9 @@ def xdg_dir(variable: str, fallback: str, env: Mapping[str, str]) -> Path | None
 
 
 def _state_root(env: Mapping[str, str]) -> Path | None:
+    native = native_state_dir()
+    if native is not None and not os.path.isabs(env.get("XDG_STATE_HOME", "")):
+        return native
     base = xdg_dir("XDG_STATE_HOME", ".local/state", env)
     return None if base is None else base / "frogzmq"
 
@@ -284,9 +306,5 @@ def _has_keys(state: Path) -> bool:
 
 
 def _machine_id() -> str:
-    """A stable identifier of this machine: a hash of its machine id, or of its host name if it has none."""
-    try:
-        machine_id = Path("/etc/machine-id").read_text("ascii").strip()
-    except (OSError, UnicodeDecodeError):
-        machine_id = ""
-    return hashlib.sha256((machine_id or platform.node()).encode()).hexdigest()[:16]
+    """A short, stable identifier of this machine."""
+    return hashlib.sha256(machine_id().encode()).hexdigest()[:16]

@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ import frogzmq
 from frogzmq.cli import hosts, query
 from frogzmq.config import SOCKET_NAME
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable, VersionMismatch
+from frogzmq.platform import local_socket, polling
 from frogzmq.wire import local, messages
 
 ROOT = Path(__file__).parents[2]
@@ -37,27 +38,23 @@ class FakePeer:
         self.error_reply: local.Error | None = None
         self.protocol = messages.PROTOCOL
         self.received: list[str] = []
-        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._listener.bind(os.fspath(directory / SOCKET_NAME))
-        self._listener.listen()
+        self._listener = local_socket.listen(directory / SOCKET_NAME)
+        self._is_closing = False
         self._thread = threading.Thread(target=self._serve)
         self._thread.start()
 
     def close(self) -> None:
-        self._listener.shutdown(socket.SHUT_RDWR)
+        self._is_closing = True
         self._thread.join(10)
         self._listener.close()
 
     def _serve(self) -> None:
-        while True:
-            try:
-                connection, _ = self._listener.accept()
-            except OSError:
-                return
-            with connection:
-                self._answer(connection)
+        while not self._is_closing:
+            if polling.wait_for(self._listener.fileno(), polling.READ, 0.02):
+                with closing(self._listener.accept()) as connection:
+                    self._answer(connection)
 
-    def _answer(self, connection: socket.socket) -> None:
+    def _answer(self, connection: local_socket.Connection) -> None:
         assembler = local.Assembler(local.FROM_RANK)
         while datagram := connection.recv(1 << 17):
             message = assembler.feed(datagram)
@@ -79,7 +76,7 @@ class FakePeer:
         return local.LocalWelcome.model_construct(protocol=self.protocol, **fields)
 
     @staticmethod
-    def _send(connection: socket.socket, message: local.Json) -> None:
+    def _send(connection: local_socket.Connection, message: local.Json) -> None:
         for datagram in local.encode_json(message):
             connection.send(datagram)
 
@@ -136,8 +133,9 @@ def test_missing_peer_error_names_the_directory_and_the_fix(directory: Path) -> 
 
 
 def test_stale_socket_is_reported_as_no_peer(directory: Path) -> None:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as stale_socket:
-        stale_socket.bind(os.fspath(directory / SOCKET_NAME))
+    code = "import sys, pathlib, frogzmq.platform.local_socket as s; s.listen(pathlib.Path(sys.argv[1]))"
+    subprocess.run([sys.executable, "-c", code, directory / SOCKET_NAME], check=True, timeout=60)
+    assert (directory / SOCKET_NAME).exists()
     with pytest.raises(PeerUnreachable, match="No peer is running"):
         query.PeerQuery(directory)
 

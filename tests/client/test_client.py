@@ -6,7 +6,6 @@ import logging
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import textwrap
@@ -18,6 +17,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from support.fakepeer import FakePeer, join_request
+from support.local import connected_pair
 from support.ranks import ROOT, machine_dirs
 
 from frogzmq.client import Client, GroupHandle
@@ -34,6 +34,7 @@ from frogzmq.errors import (
     RankLost,
     StoreFull,
 )
+from frogzmq.platform import polling
 from frogzmq.types import Descriptor, OpKind, Order, ReduceOp
 from frogzmq.wire import local as w
 from frogzmq.wire.limits import OPS_IN_FLIGHT
@@ -502,9 +503,9 @@ def test_options_are_resolved_and_errors_list_the_valid_choices() -> None:
         options_from(None).resolve({"FROGZMQ_ORDER": "ring"})
 
 
-def test_closing_the_connection_during_a_handler_does_not_raise_in_the_reader() -> None:
+def test_closing_the_connection_during_a_handler_does_not_raise_in_the_reader(tmp_path: Path) -> None:
     """The background thread may be about to reply when another thread closes the connection."""
-    client_socket, peer_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    client_socket, peer_socket = connected_pair(tmp_path)
     lost: list[FrogError] = []
 
     def on_message(_: object) -> None:
@@ -513,6 +514,7 @@ def test_closing_the_connection_during_a_handler_does_not_raise_in_the_reader() 
 
     connection = PeerConnection(client_socket, on_message, lambda now: None, lost.append, lambda now: None)
     peer_socket.send(w.encode_freed(1, 1))
+    assert polling.wait_for(client_socket.fileno(), polling.READ, 20)
     connection.pump()
     assert [str(error) for error in lost] == ["closed"]
     peer_socket.close()

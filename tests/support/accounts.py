@@ -16,11 +16,13 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 from support.fleet import ROOT
+
+from frogzmq.platform import local_socket
 
 T = TypeVar("T")
 Env = Mapping[str, str]
@@ -63,14 +65,12 @@ def is_running(pid: int) -> bool:
 
 def accepts(directory: Path) -> bool:
     """Return whether a peer of any release accepts connections in ``directory``."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
-        sock.settimeout(DEADLINE_S)
-        try:
-            sock.connect(os.fspath(directory / "peer.sock"))
+    try:
+        with closing(local_socket.connect(directory / "peer.sock", DEADLINE_S)) as sock:
             sock.shutdown(socket.SHUT_WR)
             sock.recv(1)  # returns when the peer's event loop is running and closes the connection
-        except OSError:
-            return False
+    except OSError:
+        return False
     return True
 
 

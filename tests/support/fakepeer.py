@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import os
 import selectors
-import socket
 import threading
 import time
 from pathlib import Path
 
 import numpy as np
 
+from frogzmq.platform import local_socket
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import limits
 from frogzmq.wire import local as w
@@ -58,9 +58,7 @@ class FakePeer:
         self.hold = False
         self.explanation = ""
         self.log: list[object] = []
-        self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.sock.bind(os.fspath(directory / "peer.sock"))
-        self.sock.listen(64)
+        self.sock = local_socket.listen(directory / "peer.sock")
         self.path = directory / "arena.0"
         with open(self.path, "wb") as file:
             file.truncate(ARENA_BYTES)
@@ -69,9 +67,9 @@ class FakePeer:
         self.leased = 0
         self.sizes: dict[int, int] = {}
         self.free: dict[int, list[int]] = {}
-        self.conns: dict[socket.socket, w.Assembler] = {}
-        self.groups: dict[str, dict[int, tuple[socket.socket, int]]] = {}
-        self.joins: dict[tuple[socket.socket, int], w.LocalJoin] = {}
+        self.conns: dict[local_socket.Connection, w.Assembler] = {}
+        self.groups: dict[str, dict[int, tuple[local_socket.Connection, int]]] = {}
+        self.joins: dict[tuple[local_socket.Connection, int], w.LocalJoin] = {}
         self.ops: dict[tuple[str, int], _Op] = {}
         self.held: list[tuple[str, int]] = []
         self.selector = selectors.DefaultSelector()
@@ -94,7 +92,6 @@ class FakePeer:
             conn.close()
         self.conns.clear()
         self.selector.close()
-        (self.directory / "peer.sock").unlink(missing_ok=True)
 
     def received(self, kind: type) -> list:
         """Return the received messages of one type, waiting up to five seconds for the first."""
@@ -120,7 +117,7 @@ class FakePeer:
         while self.running:
             for key, _ in self.selector.select(0.05):
                 if key.fileobj is self.sock:
-                    conn, _ = self.sock.accept()
+                    conn = self.sock.accept()
                     self.conns[conn] = w.Assembler(w.FROM_RANK)
                     self.selector.register(conn, selectors.EVENT_READ)
                 else:
@@ -129,7 +126,7 @@ class FakePeer:
                     except OSError:  # the client has closed its end
                         self._disconnect(key.fileobj)
 
-    def _read(self, conn: socket.socket) -> None:
+    def _read(self, conn: local_socket.Connection) -> None:
         data = conn.recv(limits.DATAGRAM_BYTES + 1)
         if not data:
             self._disconnect(conn)
@@ -141,23 +138,23 @@ class FakePeer:
             if handler is not None:
                 handler(conn, message)
 
-    def _disconnect(self, conn: socket.socket) -> None:
+    def _disconnect(self, conn: local_socket.Connection) -> None:
         self.selector.unregister(conn)
         del self.conns[conn]
         conn.close()
 
-    def _send_json(self, conn: socket.socket, message: object) -> None:
+    def _send_json(self, conn: local_socket.Connection, message: object) -> None:
         for piece in w.encode_json(message):
             conn.send(piece)
 
-    def _on_hello(self, conn: socket.socket, message: w.LocalHello) -> None:
+    def _on_hello(self, conn: local_socket.Connection, message: w.LocalHello) -> None:
         arena = [os.fspath(self.path)]
         self._send_json(
             conn,
             w.LocalWelcome(who=IDENTITY, pid=os.getpid(), arena=arena, protocol=PROTOCOL, ephemeral=False),
         )
 
-    def _on_join(self, conn: socket.socket, message: w.LocalJoin) -> None:
+    def _on_join(self, conn: local_socket.Connection, message: w.LocalJoin) -> None:
         group = self.groups.setdefault(message.gid, {})
         group[message.rank] = (conn, message.handle)
         self.joins[conn, message.handle] = message
@@ -166,19 +163,19 @@ class FakePeer:
             for rank_conn, handle in group.values():
                 self._send_json(rank_conn, w.LocalJoined(handle=handle))
 
-    def _on_leave(self, conn: socket.socket, message: w.Leave) -> None:
+    def _on_leave(self, conn: local_socket.Connection, message: w.Leave) -> None:
         self.joins.pop((conn, message.handle), None)
 
-    def _on_peek(self, conn: socket.socket, message: w.Peek) -> None:
+    def _on_peek(self, conn: local_socket.Connection, message: w.Peek) -> None:
         self._send_json(conn, w.PeekReply(snapshot={"groups": len(self.groups), "filler": "x" * 100_000}))
 
-    def _on_explain(self, conn: socket.socket, message: w.Explain) -> None:
+    def _on_explain(self, conn: local_socket.Connection, message: w.Explain) -> None:
         if self.explanation:
             self._send_json(
                 conn, w.ExplainReply(handle=message.handle, seq=message.seq, text=self.explanation)
             )
 
-    def _on_lease(self, conn: socket.socket, message: w.Lease) -> None:
+    def _on_lease(self, conn: local_socket.Connection, message: w.Lease) -> None:
         pool = self.free.setdefault(message.size, [])
         if not pool and self.leased + message.size > self.max_lease:
             self._send_json(conn, w.Error(code="StoreFull", text="the arena is full", req=message.req))
@@ -191,12 +188,12 @@ class FakePeer:
         self.sizes[off] = message.size
         conn.send(w.encode_lease_reply(message.req, 0, off, message.size))
 
-    def _on_unlease(self, conn: socket.socket, message: w.ReleaseLease) -> None:
+    def _on_unlease(self, conn: local_socket.Connection, message: w.ReleaseLease) -> None:
         size = self.sizes[message.off]
         self.leased -= size
         self.free.setdefault(size, []).append(message.off)
 
-    def _on_post(self, conn: socket.socket, message: w.Post) -> None:
+    def _on_post(self, conn: local_socket.Connection, message: w.Post) -> None:
         join = self.joins.get((conn, message.handle))
         if join is None:
             return
@@ -211,7 +208,7 @@ class FakePeer:
             op.data[join.rank] = self.arena[message.off : message.off + message.nbytes]
         self._finish_if_complete(join, message.seq)
 
-    def _on_ready(self, conn: socket.socket, message: w.Ready) -> None:
+    def _on_ready(self, conn: local_socket.Connection, message: w.Ready) -> None:
         join = self.joins[conn, message.handle]
         self.ops[join.gid, message.seq].ready[join.rank] = message.ready
         self._finish_if_complete(join, message.seq)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -19,6 +18,7 @@ from support.local import Local
 
 from frogzmq.compat import SAFE_PATH
 from frogzmq.memory.arena import arena_directories
+from frogzmq.platform import local_socket
 
 ROOT = Path(__file__).resolve().parents[2]
 START_S = 60.0
@@ -50,12 +50,7 @@ class PeerProcess:
 
     def accepts_connections(self) -> bool:
         """Return whether the local socket accepts connections."""
-        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
-            try:
-                sock.connect(os.fspath(self.socket_path))
-            except OSError:
-                return False
-            return True
+        return local_socket.listener_pid(self.socket_path) is not None
 
     def wait_ready(self) -> PeerProcess:
         """Wait until the local socket accepts connections. Fails with the peer's log on exit or timeout."""

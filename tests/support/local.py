@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-import socket
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+from frogzmq.platform import local_socket, polling
 from frogzmq.types import Descriptor
 from frogzmq.wire import limits, local
 from frogzmq.wire.messages import PROTOCOL, GroupOptions, Identity, Member
@@ -21,9 +22,7 @@ class Local:
     """
 
     def __init__(self, path: Path, *, torch: str = "", hello: bool = True) -> None:
-        self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.sock.settimeout(WAIT_S)
-        self.sock.connect(os.fspath(path))
+        self.sock = local_socket.connect(path, WAIT_S)
         self._assembler = local.Assembler(local.FROM_PEER)
         self.seen: list[local.Datagram] = []
         if hello:
@@ -115,3 +114,11 @@ class Local:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def connected_pair(directory: Path) -> tuple[local_socket.Connection, local_socket.Connection]:
+    """Return the client's and the server's end of a new connection."""
+    with closing(local_socket.listen(directory / "pair.sock")) as listener:
+        client = local_socket.connect(directory / "pair.sock", WAIT_S)
+        assert polling.wait_for(listener.fileno(), polling.READ, WAIT_S)
+        return client, listener.accept()

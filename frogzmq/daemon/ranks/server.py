@@ -1,9 +1,9 @@
 """The server for the local socket, through which this machine's ranks talk to their peer.
 
-The socket is an ``AF_UNIX`` ``SOCK_SEQPACKET`` socket, and command-line tools use it too. If a connection
-closes without ``LocalBye``, its process has died. Its ranks then leave their groups immediately, and its
-arena leases are reclaimed once no op uses them. A process that sends invalid data receives an error and is
-counted and disconnected, without affecting other connections.
+Command-line tools use the socket too (see ``platform.local_socket``). If a connection closes without
+``LocalBye``, its process has died. Its ranks then leave their groups immediately, and its arena leases are
+reclaimed once no op uses them. A process that sends invalid data receives an error and is counted and
+disconnected, without affecting other connections.
 
 A *lease* is a range of the arena (an ``Extent``) that a process has reserved for its tensors. A lease is
 *pinned* while an op uses it, so that it cannot be reused. This is unrelated to CUDA's pinned memory. Small
@@ -13,14 +13,14 @@ local rank in one process group (``GroupMembership``), not a member of a ``Team`
 
 from __future__ import annotations
 
+import errno
 import logging
 import math
 import os
-import resource
 import socket
 from collections import deque
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
@@ -32,10 +32,10 @@ from frogzmq.daemon.ranks.intranode import SharedBuffers
 from frogzmq.daemon.ranks.progress import RunProgress
 from frogzmq.digests import digest_chunk
 from frogzmq.errors import ConfigError, FrogError, InternalError, StoreFull, VersionMismatch, WireError
+from frogzmq.files import describe_os_error
 from frogzmq.memory.allocator import Extent
 from frogzmq.memory.arena import Arena
-from frogzmq.platform import polling
-from frogzmq.runtime.beacon import credentials
+from frogzmq.platform import local_socket, polling, processes
 from frogzmq.types import ConnId, Descriptor, GroupId, OpKind, dtype_of, unsupported_reason
 from frogzmq.wire import limits, local
 from frogzmq.wire.local import Assembler, Json
@@ -49,19 +49,19 @@ log = logging.getLogger("frogzmq.ranks")
 MAX_OUTBOX_BYTES = 32 << 20  # a process with a larger backlog is not reading, and is disconnected
 OUTBOX_BYTES_PER_GROUP = 2 * limits.OPS_IN_FLIGHT * (limits.INLINE_BYTES + 64)
 """Additional backlog allowed for each group, because a rank does not read its socket while it computes."""
-MAX_CONNECTIONS = 1024
+MAX_CONNECTIONS = local_socket.MAX_CONNECTIONS
 RESERVED_FDS = 64  # file descriptors kept free for connections to other machines and for reading files
 # How long to wait for the first datagram of a process that is being refused. The process would miss an error
 # that was sent before that datagram.
 REFUSAL_WAIT_S = 0.05
 # How long to stop accepting if no file descriptor is free. Even refusing a process requires one.
 ACCEPT_PAUSE_S = 1.0
+EXIT_POLL_INTERVAL_S = 0.5  # for processes whose exit the poller cannot report
 WARNING_INTERVAL_S = 60.0  # minimum time between two warnings about refused processes
 # Limit on remembered process exits. The oldest are evicted first, and an entry is dropped if its pid is
 # reused.
 MAX_EXITED_PROCESSES = 4096
-# Precomputed, because combining the flags takes a quarter of the time of a send call.
-_SEND_FLAGS = int(socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+_SEND_FLAGS = local_socket.SEND_NOW
 # Collectives in which all ranks contribute the same number of bytes.
 _EQUAL_INPUT_KINDS = frozenset((OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.BARRIER))
 
@@ -100,12 +100,12 @@ class GroupMembership:
 class RankConnection:
     """The connection to one local process, with its bounded send queue, group memberships and leases."""
 
-    def __init__(self, conn_id: int, sock: socket.socket, poller: polling.Poller) -> None:
+    def __init__(self, conn_id: int, sock: local_socket.Connection, poller: polling.Poller) -> None:
         self.id = ConnId(conn_id)
         self.sock = sock
         self.fd = sock.fileno()
         self._poller = poller
-        self.pid, self.uid = credentials(sock)
+        self.pid, self.uid, self.is_same_user = local_socket.credentials(sock)
         self.owner = f"connection {conn_id} of process {self.pid}"
         self.handshake_done = self.is_rank = self.open = False
         self.versions: dict[str, str] = {}  # the process's versions of frogzmq, torch and Python
@@ -118,14 +118,15 @@ class RankConnection:
         self.outbox: deque[bytes] = deque()
         self._outbox_bytes = 0
         self._writing = False
-        sock.setblocking(False)
+        self.is_stalled = False  # it is not reading, and is about to be dropped
+        sock.settimeout(0.0)
         poller.register(self.fd, polling.READ)
         # Also watch the process itself, because a forked child keeps the socket open after the parent dies.
-        try:
-            self.pidfd = os.pidfd_open(self.pid)
+        self.pidfd = processes.open_exit_descriptor(self.pid)
+        if self.pidfd >= 0:
             poller.register(self.pidfd, polling.READ)
-        except (OSError, AttributeError):  # another pid namespace or an old kernel, so rely on end of file
-            self.pidfd = -1
+        # A process in another pid namespace is not visible, so only end of file reveals its exit.
+        self.needs_exit_polling = self.pidfd < 0 and processes.is_alive(self.pid)
         self.open = True
 
     def receive(self) -> bytes | None:
@@ -195,13 +196,7 @@ class RankConnection:
             if self.pidfd >= 0:
                 self._poller.unregister(self.pidfd)
                 os.close(self.pidfd)
-            # Drain the socket first. Closing it with unread datagrams would reset the connection, and the
-            # process would never read the last messages sent to it.
-            with suppress(OSError):
-                self.sock.shutdown(socket.SHUT_RD)
-                while self.sock.recv(1):
-                    pass
-            self.sock.close()
+            local_socket.drain_and_close(self.sock)
             self.outbox.clear()
 
 
@@ -261,19 +256,14 @@ def _decode_supported(encoded: bytes) -> Descriptor:
     return descriptor
 
 
-def _create_listener(path: Path) -> socket.socket:
+def _create_listener(path: Path) -> local_socket.Listener:
     # A killed peer may have left the file behind. This peer holds the lock, so no other peer is using it.
-    path.unlink(missing_ok=True)
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
-        listener.bind(os.fspath(path))
-        path.chmod(0o600)
-        listener.listen(128)
+        return local_socket.listen(path)
     except OSError as error:
-        listener.close()
-        raise ConfigError(f"Cannot listen on {path}: {error.strerror}.") from None
-    listener.setblocking(False)
-    return listener
+        if error.errno == errno.EMFILE:
+            raise
+        raise ConfigError(f"Cannot listen on {path}: {describe_os_error(error, path)}.") from None
 
 
 class RankServer:
@@ -310,9 +300,9 @@ class RankServer:
         handshake a rank relies on this peer and publishes its address. A rank whose handshake is cut off
         looks for a peer again and finds this peer's successor."""
         self.total_ranks = self.connected_ranks = 0  # connections of command-line tools are not counted
-        self.deadline = math.inf  # when `run` resumes accepting connections
+        self.deadline = math.inf  # of the next `run`
         # Closed temporarily to free a file descriptor with which a connection can be accepted and refused.
-        self._spare_fd = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
+        self._spare_fd = os.open(os.devnull, os.O_RDONLY)
         self._last_conn_id = 0
         self._warned_at = -math.inf
         self._poller = poller
@@ -354,13 +344,14 @@ class RankServer:
     # ------------------------------------------------------------------ connections
     def _bind(self, path: Path) -> None:
         self.listener = _create_listener(path)
-        self._socket_file = path.stat()
         self.path = path
         self.fd = self.listener.fileno()
         self._poller.register(self.fd, polling.READ)
 
     def listen(self, path: Path) -> None:
         """Accept connections at ``path`` instead of the current socket. Open connections are kept."""
+        if path == self.path and self.is_reachable:
+            return
         old_listener = self.listener
         self._bind(path)
         self._poller.unregister(old_listener.fileno())
@@ -374,31 +365,27 @@ class RankServer:
     @property
     def is_reachable(self) -> bool:
         """Whether ``path`` still leads to this server's socket."""
-        try:
-            return os.path.samestat(self.path.stat(), self._socket_file)
-        except OSError:
-            return False
+        return self.listener.is_reachable
 
     def accept(self, now: float) -> None:
         """Accept the pending connections, or refuse one if the peer is running out of file descriptors."""
-        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        limit = processes.open_file_limits()[0]
         try:
-            lowest_free_fd = os.dup(self.fd)
+            lowest_free_fd = os.open(os.devnull, os.O_RDONLY)
             os.close(lowest_free_fd)
         except OSError:
             lowest_free_fd = limit
-        if lowest_free_fd >= limit - min(RESERVED_FDS, limit // 4):
+        if limit != processes.UNLIMITED and lowest_free_fd >= limit - min(RESERVED_FDS, limit // 4):
             self._refuse(limit, now)
             return
         while True:
             try:
-                sock, _ = self.listener.accept()
+                sock = self.listener.accept()
             except OSError:  # no connection is pending, or no descriptor is free, which the next call handles
                 return
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
             self._last_conn_id += 1
             conn = RankConnection(self._last_conn_id, sock, self._poller)
-            if conn.uid not in (os.getuid(), 0) or len(self.conns) >= MAX_CONNECTIONS:
+            if not (conn.is_same_user or conn.uid == 0) or len(self.conns) >= MAX_CONNECTIONS:
                 self.stats.strangers += 1
                 log.warning(
                     "Refused a connection from process %d of user %d on %s.", conn.pid, conn.uid, self.path
@@ -407,6 +394,8 @@ class RankServer:
                 continue
             self.conns[conn.fd] = conn
             self._conns_by_pidfd[conn.pidfd] = conn
+            if conn.needs_exit_polling:
+                self._schedule_run(now + EXIT_POLL_INTERVAL_S)
 
     def _refuse(self, limit: int, now: float) -> None:
         """Accept one connection only to send it an error about the open-file limit."""
@@ -421,8 +410,8 @@ class RankServer:
         if self._spare_fd >= 0:
             os.close(self._spare_fd)
         try:
-            sock, _ = self.listener.accept()
-            with sock, suppress(OSError):
+            sock = self.listener.accept()
+            with closing(sock), suppress(OSError):
                 sock.settimeout(REFUSAL_WAIT_S)
                 with suppress(TimeoutError):
                     sock.recv(limits.DATAGRAM_BYTES)
@@ -431,17 +420,30 @@ class RankServer:
         except BlockingIOError:  # the process has already disconnected
             pass
         except OSError:
-            self.deadline = now + ACCEPT_PAUSE_S
+            self._schedule_run(now + ACCEPT_PAUSE_S)
             self._poller.modify(self.fd, 0)
         try:
-            self._spare_fd = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
+            self._spare_fd = os.open(os.devnull, os.O_RDONLY)
         except OSError:  # another thread took the free descriptor
             self._spare_fd = -1
 
+    def _schedule_run(self, at: float) -> None:
+        self.deadline = min(self.deadline, at)
+        self.driver.deadline_dirty = True
+
     def run(self, now: float) -> None:
-        """Resume accepting connections after ``_refuse`` paused it. The loop calls this at ``deadline``."""
+        """Resume accepting after ``_refuse`` paused it, and disconnect dead or stalled processes.
+
+        The loop calls this at ``deadline``.
+        """
         self.deadline = math.inf
         self._poller.modify(self.fd, polling.READ)
+        for conn in list(self.conns.values()):
+            has_exited = conn.needs_exit_polling and not processes.is_alive(conn.pid)
+            if conn.is_stalled or (has_exited and not conn.has_pending_input()):
+                self._on_process_exit(conn)
+            elif conn.needs_exit_polling:
+                self.deadline = now + EXIT_POLL_INTERVAL_S
 
     def handle_event(self, fd: int, mask: int) -> bool:
         """Handle a poller event for a connection or a process exit. Return False if ``fd`` is unknown."""
@@ -753,9 +755,12 @@ class RankServer:
 
     def _disconnect_stalled(self, conn: RankConnection) -> None:
         self.stats.drops += 1
-        if conn.open:
+        if conn.open and not conn.is_stalled:
             log.warning("Disconnecting process %d, because it is not reading its socket.", conn.pid)
-            # Only shut the socket down. The loop drops the connection at end of file, not during an effect.
+            # Only shut the socket down. The connection is dropped at end of file or in `run`, not during an
+            # effect.
+            conn.is_stalled = True
+            self._schedule_run(self.driver.clock())
             with suppress(OSError):
                 conn.sock.shutdown(socket.SHUT_RDWR)
 
@@ -858,8 +863,6 @@ class RankServer:
             conn.close()
         self.conns.clear()
         self.buffers.close_all()
-        if self.is_reachable:  # If the path no longer leads to this socket, it may be another peer's.
-            self.path.unlink(missing_ok=True)
         self.listener.close()
         if self._spare_fd >= 0:
             os.close(self._spare_fd)

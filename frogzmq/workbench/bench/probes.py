@@ -8,12 +8,14 @@ import socket
 import struct
 import time
 from collections.abc import Iterable, Mapping
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import frogzmq
 from frogzmq.errors import WireError
+from frogzmq.platform import local_socket
 from frogzmq.wire import limits, local, messages
 
 # ----------------------------------------------------------------------------------------------------
@@ -116,7 +118,7 @@ def arena_files(directories: Iterable[str]) -> list[Path]:
 
 
 # ----------------------------------------------------------------------------------------------------
-# Querying a local peer for its status over its Unix socket, as the command-line tools do.
+# Querying a local peer for its status over its local socket, as the command-line tools do.
 
 SOCKET_NAME = "peer.sock"
 
@@ -139,10 +141,8 @@ def query_peer(runtime_dir: Path, *, stop: bool = False, timeout_s: float = 2.0)
     If ``stop`` is true, ask the peer to stop instead and return None.
     """
     deadline = time.monotonic() + timeout_s
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
-        connection.settimeout(timeout_s)
-        try:
-            connection.connect(os.fspath(runtime_dir / SOCKET_NAME))
+    try:
+        with closing(local_socket.connect(runtime_dir / SOCKET_NAME, timeout_s)) as connection:
             hello = local.LocalHello(
                 protocol=messages.PROTOCOL,
                 pid=os.getpid(),
@@ -154,11 +154,11 @@ def query_peer(runtime_dir: Path, *, stop: bool = False, timeout_s: float = 2.0)
                 for datagram in local.encode_json(message):
                     connection.send(datagram)
             return None if stop else _read_snapshot(connection, deadline)
-        except (OSError, WireError):
-            return None
+    except (OSError, WireError):
+        return None
 
 
-def _read_snapshot(connection: socket.socket, deadline: float) -> PeerStatus | None:
+def _read_snapshot(connection: local_socket.Connection, deadline: float) -> PeerStatus | None:
     assembler = local.Assembler(local.FROM_PEER)
     welcome: local.LocalWelcome | None = None
     while time.monotonic() < deadline:

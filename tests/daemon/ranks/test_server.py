@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import os
-import select
 import signal
-import socket
 import subprocess
 import sys
+from contextlib import closing
+from pathlib import Path
 
 import numpy as np
+import pytest
 from support.fleet import ROOT, Fleet, PeerProcess
-from support.local import Local
+from support.local import Local, connected_pair
 
 from frogzmq.daemon.ranks.server import RankConnection
 from frogzmq.memory.client import ArenaMap
+from frogzmq.platform import PORTABLE, local_socket, polling
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import limits
 from frogzmq.wire import local as ranks
@@ -240,7 +242,7 @@ def test_client_that_never_reads_does_not_block_the_others(fleet: Fleet) -> None
     stalled = peer.local()
     for _ in range(20_000):
         try:
-            stalled.sock.send(ranks.encode_json(ranks.Peek())[0], 0x40)
+            stalled.sock.send(ranks.encode_json(ranks.Peek())[0], local_socket.SEND_NOW)
         except BlockingIOError:
             break
     a, b = form_group(peer)
@@ -267,6 +269,7 @@ def test_ranks_are_notified_when_the_peer_stops(fleet: Fleet) -> None:
     assert "alpha is stopping: SIGTERM" in failed.text
 
 
+@pytest.mark.skipif(PORTABLE, reason="connecting to a suspended peer needs a Unix socket")
 def test_new_client_is_not_confused_with_a_process_that_exits_at_the_same_time(fleet: Fleet) -> None:
     """One poll reports a closed connection, new connections, and the exit of the first process."""
     peer = fleet.start()
@@ -299,10 +302,10 @@ def test_new_client_is_not_confused_with_a_process_that_exits_at_the_same_time(f
             assert client.peek()["me"]["name"]
 
 
-def test_sending_to_a_closed_connection_is_not_reported_as_a_full_queue() -> None:
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with select.epoll() as epoll:
-        conn = RankConnection(1, ours, epoll)
+def test_sending_to_a_closed_connection_is_not_reported_as_a_full_queue(tmp_path: Path) -> None:
+    theirs, ours = connected_pair(tmp_path)
+    with closing(polling.create_poller()) as poller:
+        conn = RankConnection(1, ours, poller)
         theirs.close()
         assert conn.send(b"too late")
         conn.close()
