@@ -16,6 +16,7 @@ from typer.core import TyperGroup
 import frogzmq
 from frogzmq.errors import FrogError
 from frogzmq.files import translate_disk_full_errors
+from frogzmq.platform import check_selection, terminal
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -30,8 +31,13 @@ _UNLIMITED_WIDTH = 100_000  # console width for files and pipes, so that lines a
 class Commands(TyperGroup):
     """A command group that prints a ``FrogError`` as one line instead of a traceback."""
 
+    def main(self, *args: Any, **kwargs: Any) -> Any:
+        terminal.use_utf8_output()
+        return super().main(*args, **kwargs)
+
     def invoke(self, ctx: Any) -> Any:
         try:
+            check_selection()
             with translate_disk_full_errors(Path()):
                 return super().invoke(ctx)
         except FrogError as error:

@@ -1,20 +1,17 @@
 """Forwards the output of the ranks of ``frogzmq run``, with the rank as a prefix.
 
 On a terminal, each rank writes to a pseudo-terminal, and the progress bars of all ranks are redrawn below the
-finished lines. Otherwise, the ranks write to pipes, and a progress bar is logged only occasionally.
+finished lines. Otherwise, the ranks write to pipes, and a progress bar is logged only occasionally. On
+Windows, which has no pseudo-terminals, the ranks always write to pipes.
 """
 
 from __future__ import annotations
 
-import errno
 import math
 import os
-import selectors
 import sys
-import termios
 import threading
 import time
-import tty
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -23,9 +20,9 @@ from typing import NamedTuple, TextIO
 
 from frogzmq.cli.rank_screen import MAX_LIVE_ROWS, RankScreen, Row, visible_width
 from frogzmq.config import environment
+from frogzmq.platform import terminal
 
 LOG_INTERVAL_S = 30.0  # between the lines that a log gets for a progress bar
-READ_BYTES = 64 << 10
 # The space keeps tmux from copying the screen to its history if the cursor is in the first row.
 _ERASE_BELOW = "\r \x1b[J\r"
 _WRAP_OFF = "\x1b[?7l"
@@ -141,14 +138,15 @@ _active_terminal: Terminal | None = None  # set while the ranks' progress bars m
 
 def print_status(text: str) -> None:
     """Print a message of the launcher to stderr, without disturbing the progress bars."""
-    if terminal := _active_terminal:
-        terminal.print(f"frogzmq run: {text}")
+    if display := _active_terminal:
+        display.print(f"frogzmq run: {text}")
     else:
         print(f"frogzmq run: {text}", file=sys.stderr, flush=True)
 
 
 def _open_display(target: TextIO) -> Log | Terminal:
-    return Terminal(target) if target.isatty() and environment().get("TERM") != "dumb" else Log(target)
+    can_redraw = environment().get("TERM") != "dumb" and terminal.enable_escape_sequences(target)
+    return Terminal(target) if can_redraw else Log(target)
 
 
 class RankFiles(NamedTuple):
@@ -174,7 +172,7 @@ class _Stream:
             self.screen.columns = max(1, columns - len(self.screen.prefix))
             if self.size != (lines, self.screen.columns):
                 self.size = (lines, self.screen.columns)
-                termios.tcsetwinsize(self.fd, self.size)
+                terminal.resize_pseudo_terminal(self.fd, *self.size)
 
 
 class RankOutput:
@@ -182,13 +180,13 @@ class RankOutput:
 
     def __init__(self) -> None:
         global _active_terminal
-        self._selector = selectors.DefaultSelector()
-        self._streams: list[_Stream] = []
+        self._reader = terminal.create_output_reader()
+        self._streams: dict[int, _Stream] = {}  # by file descriptor
         self._stdout = _open_display(sys.stdout)
         self._stderr = _open_display(sys.stderr)
         if isinstance(self._stderr, Terminal):
             _active_terminal = self._stderr
-            if os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno()):
+            if sys.stdout.isatty() and os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno()):
                 self._stdout = self._stderr  # tqdm.write() depends on the order between the two streams
 
     @property
@@ -211,21 +209,18 @@ class RankOutput:
 
     def _open_stream(self, prefix: str, display: Log | Terminal) -> int:
         """Create a stream, and return the rank's end of it."""
-        ours, theirs = os.openpty() if isinstance(display, Terminal) else os.pipe()
-        if isinstance(display, Terminal):
-            tty.setraw(theirs)  # otherwise, every newline arrives with a carriage return
-        os.set_blocking(ours, False)
+        ours, theirs = terminal.open_pseudo_terminal() if isinstance(display, Terminal) else os.pipe()
         stream = _Stream(ours, RankScreen(prefix), display)
         stream.follow_terminal_size()
-        self._streams.append(stream)
-        self._selector.register(ours, selectors.EVENT_READ, stream)
+        self._streams[ours] = stream
+        self._reader.add(ours)
         return theirs
 
     def forward(self, timeout_s: float) -> None:
         """Wait up to ``timeout_s`` for output from any rank, and print it."""
-        for key, _ in self._selector.select(timeout_s):
-            self._read(key.data)
-        for stream in self._streams:
+        for fd, data in self._reader.read(timeout_s):
+            self._receive(self._streams[fd], data)
+        for stream in self._streams.values():
             stream.follow_terminal_size()
             stream.display.add(stream.screen.take_finished(time.monotonic()))
         self._show_live_rows()
@@ -234,20 +229,12 @@ class RankOutput:
         """Print the unfinished rows, and close all streams."""
         global _active_terminal
         _active_terminal = None
-        for stream in list(self._streams):
+        for stream in list(self._streams.values()):
             self._close_stream(stream)
         self._show_live_rows()
-        self._selector.close()
+        self._reader.close()
 
-    def _read(self, stream: _Stream) -> None:
-        try:
-            data = os.read(stream.fd, READ_BYTES)
-        except BlockingIOError:
-            return
-        except OSError as error:
-            if error.errno != errno.EIO:  # how a pseudo-terminal reports its end
-                raise
-            data = b""
+    def _receive(self, stream: _Stream, data: bytes) -> None:
         if not data:
             self._close_stream(stream)
             return
@@ -256,20 +243,20 @@ class RankOutput:
         if reopened := stream.screen.take_reopened():
             stream.display.remove(reopened)
         if rows := stream.screen.take_finished(now):
-            for other in self._streams:  # a bar that has ended on the rank's other stream comes first
+            # A bar that has ended on the rank's other stream comes first.
+            for other in self._streams.values():
                 if other is not stream and other.screen.prefix == stream.screen.prefix:
                     other.display.add(other.screen.take_finished(now, hold_s=0.0))
             stream.display.add(rows)
 
     def _close_stream(self, stream: _Stream) -> None:
-        self._streams.remove(stream)
-        self._selector.unregister(stream.fd)
-        os.close(stream.fd)
+        del self._streams[stream.fd]
+        self._reader.remove(stream.fd)
         now = time.monotonic()
         stream.screen.close(now)
         stream.display.add(stream.screen.take_finished(now, hold_s=0.0))
 
     def _show_live_rows(self) -> None:
         for display in dict.fromkeys((self._stdout, self._stderr)):
-            screens = [stream.screen for stream in self._streams if stream.display is display]
+            screens = [stream.screen for stream in self._streams.values() if stream.display is display]
             display.show([row for screen in screens for row in screen.live_rows])

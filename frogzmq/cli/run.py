@@ -5,7 +5,6 @@ The same command is run on every machine, in any order. The job starts when all 
 
 from __future__ import annotations
 
-import ctypes
 import functools
 import itertools
 import json
@@ -13,7 +12,6 @@ import math
 import os
 import signal
 import socket
-import subprocess
 import sys
 import time
 from collections import deque
@@ -33,6 +31,7 @@ from frogzmq.config import environment, locate_runtime_dir, store_variable
 from frogzmq.core.connections.contact import host_of
 from frogzmq.core.jobs.kv_store import owner_of
 from frogzmq.errors import FrogError
+from frogzmq.platform import children, signals, terminal
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import VALUE_BYTES
 from frogzmq.wire.local import JobFormed, JobJoin, ParticipantGone
@@ -106,29 +105,14 @@ def describe_stragglers(rows: Sequence[Straggler]) -> str:
 # ----------------------------------------------------------------------------------------------------
 # The local rank processes: starting and stopping them.
 
-PR_SET_PDEATHSIG = 1  # the prctl(2) option that sets the signal to receive when the parent dies
-_libc = ctypes.CDLL(None)
-
-
-def _die_with_launcher() -> None:
-    """Ask the kernel to send SIGTERM to this child process if the launcher dies for any reason."""
-    _libc.prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
-
 
 class RankProcess:
-    """A rank's process. It has its own Unix process group, so that signals also reach its children."""
+    """A rank's process. It has its own group of processes, so that signals also reach its children."""
 
     def __init__(self, rank: int, command: Sequence[str], files: RankFiles) -> None:
         self.rank = rank
-        self.process = subprocess.Popen(
-            command,
-            stdin=subprocess.DEVNULL,
-            stdout=files.stdout,
-            stderr=files.stderr,
-            env=files.env,
-            process_group=0,
-            preexec_fn=_die_with_launcher,  # noqa: PLW1509  # no threads are running yet
-        )
+        self.group = children.start_group(command, files.env, stdout=files.stdout, stderr=files.stderr)
+        self.process = self.group.process
         self.stopped_by_launcher = self._exit_seen = False
 
     def exit_code(self) -> int | None:
@@ -137,21 +121,19 @@ class RankProcess:
         The first call that sees a failure also kills the processes that the rank had started.
         """
         code = self.process.poll()
-        if code and not self._exit_seen:
-            self.send_signal(signal.SIGKILL)  # immediately, before the process group id can be reused
-        self._exit_seen = code is not None
+        if code is not None and not self._exit_seen:
+            self._exit_seen = True
+            if code:
+                self.group.send_signal(signals.KILL)  # immediately, before the group's id can be reused
+            self.group.close()
         return code
-
-    def send_signal(self, signum: int) -> None:
-        with suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signum)
 
     def describe(self) -> str:
         """Describe how the process ended, as a fragment such as ``exited with code 1``."""
         code = self.process.returncode
         if not code:
             return "still running" if code is None else "done"
-        text = f"killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
+        text = signals.describe_exit(code)
         return f"{text} (stopped by the launcher)" if self.stopped_by_launcher else text
 
 
@@ -187,12 +169,13 @@ class RankProcesses:
         """
         for rank_process in self.running:
             rank_process.stopped_by_launcher |= by_launcher
-            rank_process.send_signal(signum)
+            rank_process.group.send_signal(signum)
 
     def close(self) -> None:
-        self.signal(signal.SIGKILL, by_launcher=True)
+        self.signal(signals.KILL, by_launcher=True)
         for rank_process in self.all:
             rank_process.process.wait()
+            rank_process.group.close()
         self.output.close()
 
 
@@ -223,8 +206,8 @@ SCRIPT_TIMEOUT_S = 10.0
 INTERRUPTED = 130  # exit code
 FAILURE_KEY = "failed"
 RankOutcome = tuple[int, str, float]  # rank, how it ended, fraction of the time that the others waited for it
-_TERMINATING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_FORWARDED_SIGNALS = (*_TERMINATING_SIGNALS, signal.SIGUSR1, signal.SIGUSR2)
+_TERMINATING_SIGNALS = (*signals.STOP_REQUESTS, *signals.HANGUP)
+_FORWARDED_SIGNALS = (*_TERMINATING_SIGNALS, *signals.USER_DEFINED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,7 +228,9 @@ class LaunchSpec:
 
 def _rank_environment(spec: LaunchSpec, runtime: Path | None) -> dict[str, str]:
     threads = max(1, (os.cpu_count() or 1) // spec.nproc)
-    env = {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": str(threads)} | dict(environment())
+    env = {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": str(threads), **terminal.UTF8_ENVIRONMENT} | dict(
+        environment()
+    )
     env |= {"LOCAL_WORLD_SIZE": str(spec.nproc), "TORCHELASTIC_RUN_ID": spec.job}
     if runtime is not None:
         env["FROGZMQ_RUNTIME_DIR"] = os.fspath(runtime.absolute())
@@ -257,6 +242,7 @@ def _handle_signals(handler: Callable[[int, FrameType | None], None]) -> Iterato
     """Install ``handler`` for the forwarded signals, except ignored ones such as SIGHUP under nohup."""
     handled = [signum for signum in _FORWARDED_SIGNALS if signal.getsignal(signum) != signal.SIG_IGN]
     previous_handlers = {signum: signal.signal(signum, handler) for signum in handled}
+    signals.accept_from_other_processes()
     try:
         yield
     finally:
@@ -312,7 +298,7 @@ class Shutdown:
             self._terminate_at = math.inf
             self._kill_at = max(self._kill_at, now + TERMINATE_GRACE_S)  # the launcher may have been paused
         elif now >= self._kill_at:
-            self._ranks.signal(signal.SIGKILL, by_launcher=True)
+            self._ranks.signal(signals.KILL, by_launcher=True)
 
 
 def _has_team_member(ranks: RankProcesses, runtime: Path | None) -> bool:
@@ -322,13 +308,13 @@ def _has_team_member(ranks: RankProcesses, runtime: Path | None) -> bool:
             snapshot = peer.snapshot()
     except FrogError:
         return False
-    process_groups = set()
-    for row in snapshot["jobs"]:
-        for participant in row["parties"]:
-            if row["machine"] == snapshot["me"]["name"] and participant["state"] == "member":
-                with suppress(OSError):
-                    process_groups.add(os.getpgid(participant["pid"]))
-    return any(rank_process.process.pid in process_groups for rank_process in ranks.all)
+    return any(
+        participant["pid"] in rank_process.group
+        for row in snapshot["jobs"]
+        for participant in row["parties"]
+        if row["machine"] == snapshot["me"]["name"] and participant["state"] == "member"
+        for rank_process in ranks.all
+    )
 
 
 def run_members(spec: LaunchSpec, max_nodes: int, runtime: Path | None) -> int:
@@ -339,14 +325,14 @@ def run_members(spec: LaunchSpec, max_nodes: int, runtime: Path | None) -> int:
     env = _rank_environment(spec, runtime) | {"FROGZMQ_NNODES": f"{spec.nnodes}:{max_nodes}"}
     ranks = RankProcesses(prefix_width=len(str(spec.nproc - 1)))
     shutdown = Shutdown(ranks, lambda: True)
-    signals: deque[int] = deque()
-    with _handle_signals(lambda signum, _: signals.append(signum)), closing(ranks):
+    received: deque[int] = deque()
+    with _handle_signals(lambda signum, _: received.append(signum)), closing(ranks):
         for local_rank in range(spec.nproc):
             ranks.start(local_rank, spec.command, env | {"LOCAL_RANK": str(local_rank)})
         while ranks.running:
             ranks.output.forward(POLL_INTERVAL_S)
-            if signals:
-                shutdown.forward(signals.popleft())
+            if received:
+                shutdown.forward(received.popleft())
             shutdown.escalate()
         ranks.drain(1.0)
     for rank_process in ranks.all:
@@ -354,8 +340,7 @@ def run_members(spec: LaunchSpec, max_nodes: int, runtime: Path | None) -> int:
     code = next(
         (rank_process.process.returncode for rank_process in ranks.all if rank_process.process.returncode), 0
     )
-    # As in a shell, a process that was killed by signal N (code -N) gives the exit code 128 + N.
-    return INTERRUPTED if shutdown.was_signaled else code if code >= 0 else 128 - code
+    return INTERRUPTED if shutdown.was_signaled else signals.exit_status(code)
 
 
 class Interrupted(BaseException):
@@ -534,7 +519,7 @@ class Launcher:
         for rank_process in ranks.all:
             code = rank_process.exit_code()
             if code:
-                self._exit_code = code if code > 0 else 128 - code  # signal N gives 128 + N, as in a shell
+                self._exit_code = signals.exit_status(code)
                 outcome = rank_process.describe() if code > 0 else f"was {rank_process.describe()}"
                 self._fail(f"rank {rank_process.rank} on {self._machine_name} {outcome}")
                 return True

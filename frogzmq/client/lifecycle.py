@@ -23,9 +23,8 @@ import atexit
 import logging
 import math
 import os
-import select
-import shlex
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -42,7 +41,7 @@ from frogzmq.compat import module_command
 from frogzmq.config import environment, load_config, locate_runtime_dir, state_dir
 from frogzmq.errors import PeerUnreachable, StoreFull, from_code
 from frogzmq.files import disk_of, expand_path, translate_disk_full_errors
-from frogzmq.platform import forks, local_socket
+from frogzmq.platform import check_selection, children, forks, local_socket, processes, signals
 from frogzmq.platform.files import lock
 from frogzmq.runtime import last_failure, process, upgrade
 from frogzmq.runtime.control import ControlConnection
@@ -72,6 +71,7 @@ def connect(
         PeerUnreachable: The peer did not start. The message quotes its output.
         StoreFull: The disk that holds ``directory`` is full.
     """
+    check_selection()
     if persistent:
         replace_outdated(directory, env)
     with translate_disk_full_errors(directory):
@@ -148,11 +148,11 @@ def _replace(peer: ControlConnection, env: Mapping[str, str], *, persistent: boo
 
 def _restart_unit(unit: process.SystemdUnit, peer: ControlConnection, env: Mapping[str, str]) -> None:
     """Have systemd restart the peer. A peer started from here would compete with the service."""
-    command = shlex.join(unit.restart_command)
+    command = processes.shell_command(unit.restart_command)
     if not unit.is_user_unit:
         raise PeerUnreachable(f"The system service {unit.name} runs this peer. Restart it with: {command}")
     # Cron jobs lack the variable that systemctl needs to find the user's service manager.
-    xdg_runtime_dir = process.environment_of(peer.pid).get("XDG_RUNTIME_DIR")
+    xdg_runtime_dir = processes.environment_of(peer.pid).get("XDG_RUNTIME_DIR")
     systemctl_env = {**env, "XDG_RUNTIME_DIR": xdg_runtime_dir} if xdg_runtime_dir else env
     try:
         subprocess.run(
@@ -258,7 +258,7 @@ def _start_lock(directory: Path) -> Iterator[None]:
 
 
 def _spawn(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> subprocess.Popen[bytes]:
-    """Start ``python -m frogzmq.daemon`` in its own session, out of reach of signals such as Ctrl-C."""
+    """Start ``python -m frogzmq.daemon`` detached, out of reach of signals such as Ctrl-C."""
     child_env = dict(environment(env))
     package_root = os.fspath(Path(frogzmq.__file__).resolve().parent.parent)
     python_path = child_env.get("PYTHONPATH")
@@ -268,13 +268,12 @@ def _spawn(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> 
     if config:  # the peer has a different working directory, so a relative path would not work
         child_env["FROGZMQ_CONFIG"] = os.path.abspath(expand_path(config, child_env, "FROGZMQ_CONFIG"))
     with open(directory / LOG_NAME, "ab") as log:
-        child = subprocess.Popen(
+        child = children.start_detached(
             # -P prevents importing a file such as zmq.py or queue.py from the user's script directory.
             [*module_command("frogzmq.daemon"), *(() if persistent else ("--ephemeral",))],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
-            start_new_session=True,
             env=child_env,
             cwd="/",
         )
@@ -309,7 +308,7 @@ _clients: list[ClosableClient] = []
 _lock = forks.lock()
 _hooks_installed = False
 _previous_hook = sys.excepthook
-_launcher_watch: LauncherWatch | None = None
+_launcher_watch: children.ExitWatch | None = None
 
 
 @forks.in_child
@@ -329,9 +328,11 @@ def register_client(client: ClosableClient, env: Mapping[str, str] | None) -> No
         if not _hooks_installed:
             _hooks_installed = True
             atexit.register(_at_exit)
+            signals.accept_from_other_processes()
             _previous_hook, sys.excepthook = sys.excepthook, _on_uncaught
         if _launcher_watch is None and environment(env).get("TORCHELASTIC_RUN_ID"):
-            _launcher_watch = LauncherWatch(os.getppid())
+            pid = children.parent_pid()
+            _launcher_watch = children.ExitWatch(pid, lambda: _terminate_orphan(pid), "frogzmq-launcher")
 
 
 def unregister_client(client: ClosableClient) -> None:
@@ -373,46 +374,49 @@ class InterruptDetector:
     """Detects a Ctrl-C that the main thread cannot handle because it is blocked in torch's C++ code.
 
     DDP blocks like this while it waits for its buckets. Python runs signal handlers only in the main thread,
-    between bytecode instructions. With ``signal.set_wakeup_fd``, the signal number is also written to a pipe
-    that another thread can read. If the main thread is still at the same instruction as before the signal, it
-    has missed the signal.
+    between bytecode instructions. With ``signal.set_wakeup_fd``, the signal number is also written to a
+    socket that another thread can read. If the main thread is still at the same instruction as before the
+    signal, it has missed the signal.
 
     The detector stays inactive if the process has its own SIGINT handler or already uses a wakeup fd.
     """
 
     def __init__(self) -> None:
-        self._read_fd = self._write_fd = -1  # -1 while the detector is inactive
+        self._sockets: tuple[socket.socket, socket.socket] | None = None  # reader and writer, if active
         self._main_position: tuple[int, int] | None = None  # (frame id, instruction offset) at the last check
         self._interrupted_at = math.inf  # when SIGINT was seen with the main thread at that position
 
     def install(self) -> None:
-        """Install the wakeup pipe. This only has an effect in the main thread."""
-        if self._read_fd >= 0 or threading.current_thread() is not threading.main_thread():
+        """Install the wakeup socket. This only has an effect in the main thread."""
+        if self._sockets is not None or threading.current_thread() is not threading.main_thread():
             return
         if signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
             return
-        read_fd, write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        previous_fd = signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
-        self._read_fd = read_fd
-        self._write_fd = write_fd
+        reader, writer = socket.socketpair()  # Windows does not accept a pipe
+        reader.setblocking(False)
+        writer.setblocking(False)
+        previous_fd = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+        self._sockets = reader, writer
         if previous_fd != -1:
             self.uninstall(previous_fd)
 
     def uninstall(self, previous_fd: int = -1) -> None:
-        """Remove the wakeup pipe and restore ``previous_fd``. This only has an effect in the main thread."""
-        if self._read_fd < 0 or threading.current_thread() is not threading.main_thread():
+        """Remove the wakeup socket and restore ``previous_fd``. Only has an effect in the main thread."""
+        if self._sockets is None or threading.current_thread() is not threading.main_thread():
             return
+        reader, writer = self._sockets
+        self._sockets = None
         current_fd = signal.set_wakeup_fd(previous_fd)
         # other code has installed its own wakeup fd in the meantime
-        if current_fd not in (-1, self._write_fd):
+        if current_fd not in (-1, writer.fileno()):
             signal.set_wakeup_fd(current_fd)
-        os.close(self._read_fd)
-        os.close(self._write_fd)
-        self._read_fd = self._write_fd = -1
+        reader.close()
+        writer.close()
 
     def was_missed(self, now: float) -> bool:
         """Return whether the main thread has been stuck since a Ctrl-C. Called a few times a second."""
-        if self._read_fd < 0:
+        sockets = self._sockets
+        if sockets is None:
             return False
         main = threading.main_thread()
         frame = sys._current_frames().get(main.ident or 0)
@@ -422,7 +426,7 @@ class InterruptDetector:
         is_stuck = position is not None and position == self._main_position
         self._main_position = position
         try:
-            pressed = signal.SIGINT in os.read(self._read_fd, 64)
+            pressed = signal.SIGINT in sockets[0].recv(64)
         except OSError:
             pressed = False
         if not is_stuck:
@@ -435,53 +439,11 @@ class InterruptDetector:
 interrupts = InterruptDetector()
 
 
-class LauncherWatch:
-    """A thread that ends this process if its launcher dies.
-
-    It waits on a pidfd (a file descriptor that becomes readable when the launcher exits). If pidfds are
-    unavailable, it polls the parent pid every 2 s.
-    """
-
-    def __init__(self, parent_pid: int) -> None:
-        self._parent_pid = parent_pid
-        self._pid = os.getpid()
-        try:
-            self._pidfd = os.pidfd_open(parent_pid)
-        except (OSError, AttributeError):  # an old kernel, or a Python built without it (conda-forge's)
-            self._pidfd = -1
-        self._wake_read, self._wake_write = os.pipe()
-        self._thread = threading.Thread(target=self._run, name="frogzmq-launcher", daemon=True)
-        self._thread.start()
-
-    def stop(self) -> None:
-        if os.getpid() != self._pid or self._wake_write < 0:
-            return
-        os.write(self._wake_write, b"x")  # closing is not enough, because a forked child may hold a copy
-        os.close(self._wake_write)
-        self._wake_write = -1
-        if self._thread is not threading.current_thread():
-            self._thread.join(timeout=5)
-
-    def _run(self) -> None:
-        poller = select.poll()
-        poller.register(self._wake_read, select.POLLIN | select.POLLHUP)
-        if self._pidfd >= 0:
-            poller.register(self._pidfd, select.POLLIN)
-        while os.getppid() == self._parent_pid:
-            if any(fd == self._wake_read for fd, _ in poller.poll(2000)):
-                break
-        else:  # the loop ended without `break`: the parent pid has changed, so the launcher has died
-            _terminate_orphan(self._parent_pid)
-        for fd in (self._wake_read, self._pidfd):
-            if fd >= 0:
-                os.close(fd)
-
-
 def _terminate_orphan(parent_pid: int) -> None:
     """Report that the launcher has died, send SIGTERM to this process, and force an exit if it survives."""
     logger.error("The launcher (process %d) has died, so this rank is exiting.", parent_pid)
     for client in tuple(_clients):
         client.goodbye(False, f"its launcher (process {parent_pid}) died")
-    os.kill(os.getpid(), signal.SIGTERM)
+    signals.send(os.getpid(), signal.SIGTERM)
     time.sleep(TERMINATE_GRACE_S)
     os._exit(1)

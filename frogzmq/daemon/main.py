@@ -6,7 +6,6 @@ import argparse
 import errno
 import gc
 import logging
-import resource
 import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -25,7 +24,7 @@ from frogzmq.config import (
 from frogzmq.daemon.build import Peer
 from frogzmq.daemon.claim import PeerClaim
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreachable
-from frogzmq.platform.processes import keep_freed_buffers, raise_open_file_limit
+from frogzmq.platform import check_selection, processes, signals, terminal
 from frogzmq.runtime import directories, last_failure, process, upgrade
 from frogzmq.runtime.control import ControlConnection
 
@@ -48,6 +47,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="frogzmq peer", description="Run this machine's peer.")
     parser.add_argument("--config", type=Path, help="TOML file with settings (default: FROGZMQ_CONFIG)")
     parser.add_argument("--ephemeral", action="store_true", help="exit after the last rank has disconnected")
+    terminal.use_utf8_output()
     args = parser.parse_args(argv)
     try:
         return run(args.config, ephemeral=args.ephemeral)
@@ -58,6 +58,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def run(config_path: Path | None = None, *, ephemeral: bool = False, directory: Path | None = None) -> int:
     """Run a peer in this process's main thread until it stops, and return the exit status."""
+    check_selection()
     directory = runtime_dir(explicit=directory)
     with _recording_failure(directory), files.translate_disk_full_errors(directory):
         config = load_config(config_path)
@@ -93,7 +94,7 @@ def _recording_failure(directory: Path) -> Iterator[None]:
 
 
 def _open_file_limit_error() -> ConfigError:
-    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    limit = processes.open_file_limits()[0]
     return ConfigError(
         f"The limit of {limit} open files is too low for a peer. Raise it to 4096 or more with `ulimit -n`, "
         "or with LimitNOFILE= in the systemd unit."
@@ -108,8 +109,8 @@ def _prepare_process(config: PeerConfig) -> None:
     )
     logging.captureWarnings(True)
     warn_unknown_variables()
-    keep_freed_buffers()
-    if 0 <= raise_open_file_limit() < MIN_OPEN_FILES:
+    processes.keep_freed_buffers()
+    if 0 <= processes.raise_open_file_limit() < MIN_OPEN_FILES:
         raise _open_file_limit_error()
 
 
@@ -126,19 +127,19 @@ def _stop_outdated_peer(directory: Path) -> None:
 
 def _serve(config: PeerConfig, claim: PeerClaim, ephemeral: bool) -> bool:
     """Run the peer until it stops, rebuilding it if it requests a restart. Return whether it failed."""
-    signals: list[str] = []
+    received: list[str] = []
     while True:
-        _stop_on_signals(signals.append)
+        _stop_on_signals(received.append)
         peer = Peer(config, claim, ephemeral)
 
         def stop(name: str, peer: Peer = peer) -> None:
-            signals.append(name)
+            received.append(name)
             peer.loop.stop(name)
 
         try:
             _tune_interpreter()
             _stop_on_signals(stop)
-            for name in signals:  # received while the peer was being built
+            for name in received:  # while the peer was being built
                 peer.loop.stop(name)
             peer.run()
         finally:
@@ -146,15 +147,17 @@ def _serve(config: PeerConfig, claim: PeerClaim, ephemeral: bool) -> bool:
         log.log(
             logging.ERROR if peer.loop.failed else logging.INFO, "Peer stopped: %s", peer.loop.stop_reason
         )
-        if signals or not peer.wants_restart:
+        if received or not peer.wants_restart:
             return peer.loop.failed
 
 
 def _stop_on_signals(stop: Callable[[str], None]) -> None:
     """Call ``stop`` with the signal's name on SIGTERM and SIGINT. Ignore SIGHUP (a closed terminal)."""
-    for signum in (signal.SIGTERM, signal.SIGINT):
+    for signum in signals.STOP_REQUESTS:
         signal.signal(signum, lambda signum, _: stop(signal.Signals(signum).name))
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    for signum in signals.HANGUP:
+        signal.signal(signum, signal.SIG_IGN)
+    signals.accept_from_other_processes()
 
 
 def _tune_interpreter() -> None:

@@ -15,20 +15,26 @@ import sys
 
 from frogzmq.errors import ConfigError
 
+IS_LINUX = sys.platform == "linux"
+"""Whether the system is Linux, whichever implementation is selected."""
 
-def _select(requested: str) -> str:
-    """Return the name of the implementation to use, given the value of FROGZMQ_PLATFORM."""
-    available = ("linux", "portable") if sys.platform == "linux" else ("portable",)
-    name = requested.strip().lower() or available[0]
-    if name not in available:
-        raise ConfigError(
-            f"FROGZMQ_PLATFORM is {requested!r}, but this system supports only {' or '.join(available)}. "
-            "Correct the variable, or unset it to use the default."
-        )
-    return name
+_AVAILABLE = ("linux", "portable") if IS_LINUX else ("portable",)
+_REQUESTED = os.environ.get("FROGZMQ_PLATFORM", "")
+_REQUESTED_NAME = _REQUESTED.strip().lower() or _AVAILABLE[0]
 
-
-NAME = _select(os.environ.get("FROGZMQ_PLATFORM", ""))
+NAME = _REQUESTED_NAME if _REQUESTED_NAME in _AVAILABLE else _AVAILABLE[0]
 """The selected implementation: ``"linux"`` or ``"portable"``."""
 
 PORTABLE = NAME == "portable"
+
+
+def check_selection() -> None:
+    """Raise ``ConfigError`` if FROGZMQ_PLATFORM is invalid.
+
+    Commands, peers and clients call this when they start. Raising during the import would give a traceback.
+    """
+    if _REQUESTED_NAME != NAME:
+        raise ConfigError(
+            f"FROGZMQ_PLATFORM is {_REQUESTED!r}, but this system supports only {' or '.join(_AVAILABLE)}. "
+            "Correct the variable, or unset it to use the default."
+        )

@@ -58,6 +58,12 @@ def command_line_of(pid: int) -> list[str]:
     return _query(pid, psutil.Process.cmdline, [])
 
 
+def interpreter_of(pid: int) -> str:
+    """Return what ``sys.executable`` is in a Python process, or an empty string if it is unknown."""
+    # On Windows and macOS, a launcher may start the real interpreter and pass its own path in this variable.
+    return environment_of(pid).get("__PYVENV_LAUNCHER__") or next(iter(command_line_of(pid)), "")
+
+
 def working_directory_of(pid: int) -> str:
     """Return the working directory, or an empty string if it is unknown."""
     return _query(pid, psutil.Process.cwd, "")

@@ -6,6 +6,7 @@ This needs no cooperation from the peer, so it works regardless of the release t
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,10 +29,10 @@ class SystemdUnit(NamedTuple):
         return [*systemctl, "restart", self.name]
 
 
-def interpreter_of(pid: int) -> Path:
-    """The interpreter's path from ``argv[0]``, with symlinks unresolved. It identifies the virtual
-    environment."""
-    return Path(next(iter(processes.command_line_of(pid)), ""))
+def is_same_installation(pid: int) -> bool:
+    """Whether the process runs in this process's Python environment."""
+    # Symlinks stay unresolved, because a virtual environment's interpreter is a link that leads out of it.
+    return Path(processes.interpreter_of(pid)).parent == Path(sys.executable).parent
 
 
 def config_file_of(pid: int) -> str:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import re
-import shlex
-import sys
 import time
 from collections.abc import Mapping
-from pathlib import Path
 
 import frogzmq
 from frogzmq.errors import FrogError, from_code
+from frogzmq.platform import processes
 from frogzmq.runtime import directories, process
 from frogzmq.runtime.control import ControlConnection
 from frogzmq.wire.messages import PROTOCOL
@@ -40,7 +38,7 @@ def should_replace(peer: ControlConnection, env: Mapping[str, str]) -> bool:
     unit = process.systemd_unit_of(peer.pid)
     replaceable = process.is_replaceable(peer.pid) and (unit is None or unit.is_user_unit)
     if peer.protocol == PROTOCOL:
-        same_installation = process.interpreter_of(peer.pid).parent == Path(sys.executable).parent
+        same_installation = process.is_same_installation(peer.pid)
         return (
             replaceable
             and same_installation
@@ -78,8 +76,8 @@ def restart_command(peer: ControlConnection, env: Mapping[str, str]) -> str:
     """The shell command that restarts the peer."""
     unit = process.systemd_unit_of(peer.pid)
     if unit is not None:
-        return shlex.join(unit.restart_command)
+        return processes.shell_command(unit.restart_command)
     command = ["frogzmq", "peer", "--restart"]
     if not directories.is_default(peer.directory, env):
         command += ["--runtime-dir", str(peer.directory)]
-    return shlex.join(command)
+    return processes.shell_command(command)

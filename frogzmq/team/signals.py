@@ -9,6 +9,7 @@ import time
 from types import FrameType
 from typing import Any
 
+from frogzmq.platform import signals
 from frogzmq.team.member import TeamMember
 
 DEFERRAL_S = 20.0  # how long a signal waits for the current step to be applied
@@ -34,7 +35,7 @@ class SignalGuard:
         self._deferred: int | None = None
         self._deferred_at = 0.0
         self._deferral_s = DEFERRAL_S if member.has_checkpoint else SHORT_DEFERRAL_S
-        self._child_handler: Any = None  # the handler of SIGCHLD, while it is suspended
+        self._child_handlers: dict[int, Any] = {}  # the handler of SIGCHLD, while it is suspended
         self._timer: threading.Timer | None = None
         self._is_saving = False
         self.interrupted = False
@@ -42,7 +43,7 @@ class SignalGuard:
     def install(self) -> None:
         if threading.current_thread() is not threading.main_thread():
             return
-        for signum in (signal.SIGINT, signal.SIGTERM):
+        for signum in signals.STOP_REQUESTS:
             previous = signal.getsignal(signum)
             # A Python handler does not run while C code blocks, so SIGTERM is wrapped only for a checkpoint.
             is_needed = self._member.has_checkpoint or callable(previous)
@@ -90,8 +91,9 @@ class SignalGuard:
 
     def _suspend_child_handler(self) -> None:
         """SIGTERM often kills the DataLoader's workers too, and torch's handler would then abort the save."""
-        if self._child_handler is None and callable(signal.getsignal(signal.SIGCHLD)):
-            self._child_handler = signal.signal(signal.SIGCHLD, lambda *_: None)
+        for signum in signals.CHILD_EXITED:
+            if signum not in self._child_handlers and callable(signal.getsignal(signum)):
+                self._child_handlers[signum] = signal.signal(signum, lambda *_: None)
 
     def _log(self, text: str) -> None:
         if self._member.has_checkpoint:
@@ -100,7 +102,7 @@ class SignalGuard:
     def _defer(self, signum: int) -> None:
         self._deferred = signum
         self._deferred_at = time.monotonic()
-        self._timer = threading.Timer(self._deferral_s, signal.pthread_kill, [threading.get_ident(), signum])
+        self._timer = threading.Timer(self._deferral_s, signals.raise_in_main_thread, [signum])
         self._timer.daemon = True
         self._timer.start()
         self._log("Finishing the current step to save a checkpoint. Press Ctrl-C again to exit without one.")
@@ -112,9 +114,8 @@ class SignalGuard:
         self.interrupted = True
         previous = self._previous[signum]
         if callable(previous):
-            if self._child_handler is not None:
-                signal.signal(signal.SIGCHLD, self._child_handler)
-                self._child_handler = None
+            while self._child_handlers:
+                signal.signal(*self._child_handlers.popitem())
             previous(signum, frame)
             return
         if os.getpid() == self._pid:

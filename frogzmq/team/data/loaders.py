@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
@@ -12,12 +11,13 @@ from typing import Any, NoReturn
 import torch
 from torch.utils.data import DataLoader, TensorDataset, get_worker_info
 
+from frogzmq.platform import signals
 from frogzmq.team.data.base import BatchRequest
 from frogzmq.team.data.orders import SampleOrder
 from frogzmq.team.data.seeding import derive_seed, seed_generators
 
 # The worker is running, has exited normally, or was stopped together with the main process.
-_NOT_A_CRASH = (None, 0, -signal.SIGINT, -signal.SIGTERM, -signal.SIGHUP)
+_NOT_A_CRASH = (None, 0, *signals.STOPPED_EXIT_CODES)
 # Indexing with a tensor is not implemented for all dtypes.
 _INDEXABLE_DTYPES = (
     torch.float64,

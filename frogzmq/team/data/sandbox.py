@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
 from collections.abc import Callable
@@ -13,14 +12,13 @@ import torch
 from torch.utils.data import DataLoader
 from torch.utils.data._utils import worker as torch_worker
 
+from frogzmq.platform import children
 from frogzmq.team.data.inspection import SampleInspector
 from frogzmq.team.data.seeding import seed_generators
 
 STARTUP_TIMEOUT_S = 120.0  # the spawn start method imports the user's script again
 CALL_TIMEOUT_S = 60.0  # unless the DataLoader has a timeout
-_PR_SET_PDEATHSIG = 1  # the prctl(2) option that sets the signal to receive when the parent dies
 _EXIT_TIMEOUT_S = 5.0
-_PARENT_POLL_INTERVAL_S = 1.0
 
 Result = TypeVar("Result")
 
@@ -71,6 +69,7 @@ class InspectorProcess:
                 target=_serve,
                 args=(
                     child_end,
+                    os.getpid(),
                     loader.dataset,
                     loader.collate_fn,
                     loader.worker_init_fn,
@@ -110,15 +109,16 @@ class InspectorProcess:
 
 def _serve(
     connection: Connection,
+    parent_pid: int,
     dataset: Any,
     collate: Callable[[Any], Any],
     worker_init_fn: Callable[[int], None] | None,
     num_workers: int,
 ) -> None:
     """Answer calls until the parent process exits."""
-    parent_pid = os.getppid()
-    if prctl := getattr(ctypes.CDLL(None), "prctl", None):
-        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # the loop below cannot end a call that hangs
+    # The pipe does not always reveal that exit: a call may hang, and forked siblings hold the other end too.
+    children.ExitWatch(parent_pid, lambda: os._exit(1), "frogzmq-parent")
+    children.kill_with_parent()  # also ends a call that hangs while it holds the GIL
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a forked process inherits the parent's handler
     torch.set_num_threads(1)
@@ -131,11 +131,9 @@ def _serve(
         if worker_init_fn is not None:
             worker_init_fn(0)
         connection.send(None)
-        # Forked siblings hold the other end of the pipe too, so the parent's exit does not always close it.
-        while os.getppid() == parent_pid:
-            if connection.poll(_PARENT_POLL_INTERVAL_S):
-                method, arguments = connection.recv()
-                connection.send(method(inspector, *arguments))
+        while True:
+            method, arguments = connection.recv()
+            connection.send(method(inspector, *arguments))
     except (EOFError, ConnectionError):
         return
     except Exception as error:  # from worker_init_fn or set_epoch
