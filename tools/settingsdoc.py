@@ -47,6 +47,14 @@ DIRECTORIES = """## Directories and identity
 | Runtime | `$XDG_RUNTIME_DIR/frogzmq`, else `$TMPDIR/frogzmq-UID` | The peer's sockets, lock and `peer.log` |
 | State | `~/.local/state/frogzmq/MACHINE` | The key, known hosts and event log |
 
+macOS and Windows have their own defaults. `XDG_RUNTIME_DIR` and `XDG_STATE_HOME` override them if they are
+set.
+
+| System | Runtime | State |
+|---|---|---|
+| macOS | `~/Library/Caches/TemporaryItems/frogzmq` | `~/Library/Application Support/frogzmq/MACHINE` |
+| Windows | `%LOCALAPPDATA%\\Temp\\frogzmq` | `%LOCALAPPDATA%\\frogzmq\\MACHINE` |
+
 A user has one identity and one peer per machine. A job started from cron, `su` or a system unit has no
 `XDG_RUNTIME_DIR`, but it uses the same key as a login shell, and each finds a peer that the other started.
 `XDG_STATE_HOME` replaces `~/.local/state`; if you set it, set it for cron jobs too.

@@ -29,8 +29,8 @@ INTRO = f"""# Wire protocol, version {messages.PROTOCOL}
 This page is generated from `frogzmq/wire/` by `python tools/wiredoc.py`. To change it, edit the source.
 
 frogzmq has two protocols, which share one version number. The [peer-to-peer protocol](#peer-to-peer) runs
-over ZeroMQ between machines. The [rank-to-peer protocol](#rank-to-peer) runs over a Unix `SOCK_SEQPACKET`
-socket within one machine. These rules apply to both:
+over ZeroMQ between machines. The [rank-to-peer protocol](#rank-to-peer) runs over a local socket
+within one machine. These rules apply to both:
 
 - Integers are little-endian, structs have no padding, and JSON is UTF-8.
 - In JSON, every field is required unless it has a default, numbers must be finite, and bytes are base64.
@@ -71,6 +71,17 @@ versions. A **control message** is one frame: the prefix, followed by one JSON o
 frames, or one if it is small.
 """
 RANK = """## Rank to peer
+
+On Linux, `peer.sock` in the runtime directory is a Unix `SOCK_SEQPACKET` socket. In the portable
+implementation (macOS and Windows), it is a private JSON file with the `port`, `pid` and `secret` of a TCP
+listener on 127.0.0.1. Each datagram is then preceded by its length as a 32-bit integer, after this handshake:
+
+1. The client sends a greeting (32 random bytes and its pid as a 32-bit integer) and `MAC(1, greeting)`.
+2. The peer sends a challenge (32 random bytes) and `MAC(2, greeting + challenge)`.
+3. The client sends `MAC(3, greeting + challenge)`.
+
+`MAC(n, data)` is HMAC-SHA256 of the text `frogzmq local socket n`, a space and `data`. The key is the text of
+the secret.
 
 Byte 0 of a datagram is its kind. Ranks send kinds below 64, and the peer sends kinds 64 and above. A rank's
 first datagram is `LocalHello`, which carries the protocol version. The peer replies with `LocalWelcome` or
