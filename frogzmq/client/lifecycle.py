@@ -42,7 +42,7 @@ from frogzmq.config import environment, load_config, locate_runtime_dir, state_d
 from frogzmq.errors import PeerUnreachable, StoreFull, from_code
 from frogzmq.files import disk_of, expand_path, translate_disk_full_errors
 from frogzmq.platform import check_selection, children, forks, local_socket, processes, signals
-from frogzmq.platform.files import lock
+from frogzmq.platform.files import lock, open_file
 from frogzmq.runtime import last_failure, process, upgrade
 from frogzmq.runtime.control import ControlConnection
 from frogzmq.runtime.directories import LOG_NAME, SOCKET_NAME
@@ -245,7 +245,7 @@ def _try_connect(path: Path) -> local_socket.Connection | None:
 @contextmanager
 def _start_lock(directory: Path) -> Iterator[None]:
     """Hold ``start.lock``. The kernel releases it if the holder dies."""
-    fd = os.open(directory / "start.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    fd = open_file(directory / "start.lock", os.O_RDWR | os.O_CREAT, private=True)
     try:
         if not lock(fd, START_TIMEOUT_S):
             raise PeerUnreachable(
