@@ -20,8 +20,9 @@ from statistics import mean, median, stdev
 from playwright.sync_api import Page, sync_playwright
 
 from frogzmq.cli.monitor.web import serve
+from frogzmq.platform.probes import cpu_seconds
+from frogzmq.platform.processes import descendants_of
 from frogzmq.workbench.bench.launch import Ranks, free_port
-from frogzmq.workbench.bench.probes import children_of, cpu_seconds
 from frogzmq.workbench.bench.spec import RankLayout
 
 INTERVAL_S = 3.0
@@ -43,7 +44,7 @@ Measurement = dict[str, float]  # the measurements of one interval, by label
 
 def process_tree(pid: int) -> list[int]:
     """Return ``pid`` and all its descendants."""
-    return [pid, *(descendant for child in children_of(pid) for descendant in process_tree(child))]
+    return [pid, *descendants_of(pid)]
 
 
 def serve_quietly(directory: Path, port: int) -> None:

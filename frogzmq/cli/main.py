@@ -13,6 +13,7 @@ from typing import Annotated
 
 import typer
 
+from frogzmq import platform
 from frogzmq.commands import EXIT_CHECK_FAILED, new_app, show_version
 from frogzmq.config import as_range, locate_runtime_dir, unknown_variables
 from frogzmq.errors import ConfigError
@@ -506,6 +507,11 @@ def peers(
 @app.command(context_settings=DELEGATED_COMMAND)
 def service(ctx: typer.Context) -> None:
     """Install or uninstall the systemd user service that keeps this machine's peer running."""
+    if not platform.IS_LINUX:
+        raise ConfigError(
+            "`frogzmq service` needs Linux with systemd. On this system, have Task Scheduler (Windows) or "
+            "launchd (macOS) run `frogzmq peer` at login."
+        )
     from frogzmq.cli.service import app as command
 
     command(args=ctx.args, prog_name="frogzmq service")
@@ -522,6 +528,11 @@ def bench(ctx: typer.Context) -> None:
 @app.command(context_settings=DELEGATED_COMMAND)
 def lab(ctx: typer.Context) -> None:
     """Emulate several machines on this one, using network namespaces connected by emulated links."""
+    if not platform.IS_LINUX:
+        raise ConfigError(
+            "`frogzmq lab` needs Linux's network namespaces. Run it on a Linux machine or in WSL 2, or use "
+            "`frogzmq bench`, `frogzmq plan` or `frogzmq sim` here."
+        )
     from frogzmq.workbench.bench.lab.main import bench as measure
     from frogzmq.workbench.faults.main import team
     from frogzmq.workbench.lab.main import app as command

@@ -18,9 +18,8 @@ from frogzmq.compat import module_command
 from frogzmq.config import SOCKET_NAME, environment, load_config, locate_runtime_dir, runtime_dir, xdg_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.files import describe_os_error, expand_path, write_atomic
-from frogzmq.platform import local_socket
-from frogzmq.platform.files import make_private_dir
-from frogzmq.runtime import process
+from frogzmq.platform import local_socket, processes
+from frogzmq.platform.files import current_user, make_private_dir
 
 START_TIMEOUT_S = 60.0
 # How long the service waits for another peer to exit. After that, it exits and systemd starts it again.
@@ -199,7 +198,7 @@ def _set_up_lingering(enable: bool) -> None:
             return
     print(
         f"frogzmq: warning: {problem}, so the peer runs only while you are logged in. To keep it running: "
-        f"sudo loginctl enable-linger {os.getuid()}",
+        f"sudo loginctl enable-linger {current_user()}",
         file=sys.stderr,
     )
 
@@ -247,7 +246,7 @@ def _service_is_busy() -> bool:
     pid = systemd.main_pid()
     if not pid:
         return False
-    directory = locate_runtime_dir(process.environment_of(pid))[0]  # may differ from this shell's
+    directory = locate_runtime_dir(processes.environment_of(pid))[0]  # may differ from this shell's
     return _peer_pid(directory) == pid and not _is_idle(directory)
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import shlex
 import subprocess
 from collections.abc import Mapping, Sequence
 
 from frogzmq.errors import ConfigError, DeadlineExceeded
+from frogzmq.platform.files import current_user
+from frogzmq.platform.processes import shell_command
 from frogzmq.runtime.process import USER_UNIT
 
 UNIT_NAME = USER_UNIT
@@ -112,18 +112,18 @@ def _property(name: str) -> str:
 def is_lingering() -> bool:
     """Whether this user's services start at boot and keep running after logout."""
     try:
-        return _run("loginctl", "show-user", str(os.getuid()), "--property=Linger", "--value") == "yes"
+        return _run("loginctl", "show-user", current_user(), "--property=Linger", "--value") == "yes"
     except (ConfigError, DeadlineExceeded):
         return False
 
 
 def enable_lingering() -> None:
     """Turn on lingering for this user. Raises ``ConfigError`` if only an administrator may do that."""
-    _run("loginctl", "--no-ask-password", "enable-linger", str(os.getuid()))
+    _run("loginctl", "--no-ask-password", "enable-linger", current_user())
 
 
 def _run(*command: str, check: bool = True) -> str:
-    shown = shlex.join(command)
+    shown = shell_command(command)
     try:
         done = subprocess.run(
             command,

@@ -69,6 +69,11 @@ def working_directory_of(pid: int) -> str:
     return _query(pid, psutil.Process.cwd, "")
 
 
+def descendants_of(pid: int) -> list[int]:
+    """Return the pids of the process's children, their children, and so on."""
+    return _query(pid, lambda process: [child.pid for child in process.children(recursive=True)], [])
+
+
 def control_groups_of(pid: int) -> list[str]:
     """Return the lines of the process's cgroup file, which name its systemd unit. Only Linux has any."""
     return _implementation.control_groups_of(pid)

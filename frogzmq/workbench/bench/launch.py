@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import shutil
 import signal
 import socket
@@ -29,6 +28,9 @@ from typing import Any
 
 from frogzmq.config import environment
 from frogzmq.errors import FrogError
+from frogzmq.platform import children, signals, terminal
+from frogzmq.platform.probes import GLOO_ON_LOOPBACK, private_bytes
+from frogzmq.platform.processes import descendants_of, is_alive
 from frogzmq.workbench.bench import probes
 from frogzmq.workbench.bench.measure import (
     BackendStats,
@@ -39,7 +41,7 @@ from frogzmq.workbench.bench.measure import (
     select,
     summarize,
 )
-from frogzmq.workbench.bench.probes import PeerStatus, children_of, query_peer
+from frogzmq.workbench.bench.probes import PeerStatus, query_peer
 from frogzmq.workbench.bench.spec import DDP, RESULT_PREFIX, RankLayout, Spec, labels_of, tensor_bytes
 
 _GRACE_S = 3.0
@@ -124,19 +126,19 @@ class Ranks:
             "LOCAL_WORLD_SIZE": str(len(local_ranks)),
             "FROGZMQ_RUNTIME_DIR": str(self.runtime_dirs[host]),
             "OMP_NUM_THREADS": "1",
-            "GLOO_SOCKET_IFNAME": "lo",
             "PYTHONUNBUFFERED": "1",
+            **GLOO_ON_LOOPBACK,
+            **terminal.UTF8_ENVIRONMENT,
         } | self._env
-        # Use a new session so that Ctrl-C reaches only this process, which then shuts the ranks down.
-        process = subprocess.Popen(
+        # Detach the rank so that Ctrl-C reaches only this process, which then shuts the ranks down.
+        process = children.start_detached(
             self.command,
             env=env,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
-            text=True,
+            encoding="utf-8",
             errors="replace",
-            start_new_session=True,
         )
         self.processes.append(process)
         reader = threading.Thread(target=self._read_output, args=(rank, process), daemon=True)
@@ -171,8 +173,9 @@ class Ranks:
         while True:
             codes = [process.poll() for process in self.processes]
             for rank, code in enumerate(codes):
-                if code not in (None, 0):
-                    raise RankFailed(self._failure_message(rank, f"exited with {_exit_text(code)}"))
+                if code:
+                    outcome = signals.describe_exit(code)
+                    raise RankFailed(self._failure_message(rank, outcome if code > 0 else f"was {outcome}"))
             if all(code == 0 for code in codes):
                 self._join_readers()
                 return
@@ -201,7 +204,7 @@ class Ranks:
             self.peers()
             running = [process.pid for process in self.processes if process.poll() is None]
             # A peer that is still starting does not respond yet, but it can be found as a child of a rank.
-            self._peer_pids.update(child for pid in running for child in children_of(pid))
+            self._peer_pids.update(child for pid in running for child in descendants_of(pid))
             _terminate(running, self.processes)
             self._stop_peers()
             self._join_readers()
@@ -214,9 +217,9 @@ class Ranks:
         for path in self.runtime_dirs:
             query_peer(path, stop=True)
         deadline = time.monotonic() + _GRACE_S
-        while any(_alive(pid) for pid in self._peer_pids) and time.monotonic() < deadline:
+        while any(is_alive(pid) for pid in self._peer_pids) and time.monotonic() < deadline:
             time.sleep(0.05)
-        _terminate([pid for pid in self._peer_pids if _alive(pid)], [])
+        _terminate([pid for pid in self._peer_pids if is_alive(pid)], [])
 
 
 @contextlib.contextmanager
@@ -235,36 +238,18 @@ def _signals_ignored() -> Iterator[None]:
             signal.signal(signum, handler)
 
 
-def _alive(pid: int) -> bool:
-    """Return whether the process is running. A zombie counts as exited."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
-    except (OSError, IndexError):
-        return False
-
-
-def _terminate(pids: Sequence[int], children: Sequence[subprocess.Popen[str]]) -> None:
-    """Send SIGTERM, then SIGKILL after a grace period, and reap the child processes in ``children``."""
-    for signum in (signal.SIGTERM, signal.SIGKILL):
+def _terminate(pids: Sequence[int], to_reap: Sequence[subprocess.Popen[str]]) -> None:
+    """Send SIGTERM, then SIGKILL after a grace period, and reap the child processes in ``to_reap``."""
+    for signum in (signal.SIGTERM, signals.KILL):
         for pid in pids:
-            if _alive(pid):
-                with contextlib.suppress(ProcessLookupError, PermissionError):
-                    os.kill(pid, signum)
+            if is_alive(pid):
+                signals.send(pid, signum)
         deadline = time.monotonic() + _GRACE_S
-        while any(_alive(pid) for pid in pids) and time.monotonic() < deadline:
+        while any(is_alive(pid) for pid in pids) and time.monotonic() < deadline:
             time.sleep(0.02)
-    for process in children:
+    for process in to_reap:
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(1.0)
-
-
-def _exit_text(code: int | None) -> str:
-    if code is not None and code < 0:
-        try:
-            return f"signal {signal.Signals(-code).name}"
-        except ValueError:
-            return f"signal {-code}"
-    return f"status {code}"
 
 
 # ----------------------------------------------------------------------------------------------------
@@ -326,8 +311,8 @@ class Collector:
                 return
             ready_reports = list(self.ready.values())
         now = time.monotonic()
-        rank_bytes = sum(probes.private_bytes(row["pid"]) for row in ready_reports)
-        peer_bytes = sum(probes.private_bytes(row["peer"]) for row in ready_reports if row["peer"])
+        rank_bytes = sum(private_bytes(row["pid"]) for row in ready_reports)
+        peer_bytes = sum(private_bytes(row["peer"]) for row in ready_reports if row["peer"])
         arena_bytes = sum(probes.allocated_bytes(probes.arena_files(row["arena"])) for row in ready_reports)
         if self.baseline is None:
             self.baseline = MemorySample(now, rank_bytes, peer_bytes, 0)

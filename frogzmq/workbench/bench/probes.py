@@ -1,11 +1,9 @@
-"""Reads the CPU time, memory usage and bytes sent of a running benchmark from Linux and from its peers."""
+"""Reads the CPU time, memory usage and bytes sent of a running benchmark from the system and its peers."""
 
 from __future__ import annotations
 
 import os
 import platform
-import socket
-import struct
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import closing
@@ -16,42 +14,11 @@ from typing import Any
 import frogzmq
 from frogzmq.errors import WireError
 from frogzmq.platform import local_socket
+from frogzmq.platform.probes import tcp_sockets
 from frogzmq.wire import limits, local, messages
 
 # ----------------------------------------------------------------------------------------------------
-# Process and socket statistics from Linux: CPU time, private memory and bytes sent over TCP.
-
-_BYTES_SENT_OFFSET = 200
-_BYTES_RETRANS_OFFSET = 208
-_MIN_TCP_INFO_BYTES = 216
-"""The offsets of tcpi_bytes_sent and tcpi_bytes_retrans in struct tcp_info (Linux 4.19), and the minimum size
-of a struct that includes both."""
-
-
-def cpu_seconds(pid: int) -> float:
-    """Return the CPU time of a process, including its finished threads, or 0.0 if it no longer exists.
-
-    This reads the process's CPU clock, which has nanosecond resolution. /proc/PID/stat counts 10 ms ticks.
-    """
-    clock = (~pid << 3) | 2  # The process's CPUCLOCK_SCHED clock id, as computed by clock_getcpuclockid(3).
-    try:
-        return time.clock_gettime(clock)
-    except OSError:
-        return 0.0
-
-
-def private_bytes(pid: int) -> int:
-    """Return the resident anonymous memory of a process, or 0 if it no longer exists.
-
-    This excludes mapped files, and therefore the arena.
-    """
-    try:
-        for line in Path(f"/proc/{pid}/status").read_text().splitlines():
-            if line.startswith("RssAnon:"):
-                return int(line.split()[1]) * 1024
-    except (OSError, ValueError, IndexError):
-        pass
-    return 0
+# The size of the arena, and the bytes that a rank has sent over TCP.
 
 
 def allocated_bytes(files: Iterable[str | Path]) -> int:
@@ -59,49 +26,11 @@ def allocated_bytes(files: Iterable[str | Path]) -> int:
     total = 0
     for path in files:
         try:
-            total += os.stat(path).st_blocks * 512
+            info = os.stat(path)
         except OSError:
             continue
+        total += info.st_blocks * 512 if hasattr(info, "st_blocks") else info.st_size  # not on Windows
     return total
-
-
-def children_of(pid: int) -> list[int]:
-    """Return the pids of the direct children of a process."""
-    found: list[int] = []
-    try:
-        for task in Path(f"/proc/{pid}/task").iterdir():
-            found += [int(child) for child in (task / "children").read_text().split()]
-    except (OSError, ValueError):
-        pass
-    return found
-
-
-def tcp_sockets() -> list[tuple[int, int, int]]:
-    """Return (local port, remote port, bytes sent) for each connected TCP socket of this process.
-
-    Retransmitted bytes are not counted.
-    """
-    rows: list[tuple[int, int, int]] = []
-    for name in os.listdir("/proc/self/fd"):
-        try:
-            if not os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
-                continue
-            probe = socket.socket(fileno=os.dup(int(name)))
-        except OSError:
-            continue
-        with probe:
-            try:
-                if probe.family not in (socket.AF_INET, socket.AF_INET6) or probe.type != socket.SOCK_STREAM:
-                    continue
-                local_port = probe.getsockname()[1]
-                remote_port = probe.getpeername()[1]
-                info = probe.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
-            except OSError:
-                continue
-        if len(info) >= _MIN_TCP_INFO_BYTES:
-            sent, retransmitted = struct.unpack_from("=QQ", info, _BYTES_SENT_OFFSET)
-            rows.append((local_port, remote_port, sent - retransmitted))
-    return rows
 
 
 def bytes_sent_to_other_hosts(ports: Mapping[int, int], host: int) -> int:

@@ -21,7 +21,7 @@ NOTES = (
     "ms: The median over iterations of the slowest rank's time. p10-p90: Its 10th to 90th percentile. "
     "speedup: The first backend's time divided by this backend's. Above 1, this backend is faster.",
     "sent/host: Bytes sent to other machines per operation, by the machine that sent the most. This comes "
-    "from the peers' counters for frogzmq, and from the ranks' TCP sockets for other backends.",
+    "from the peers' counters for frogzmq, and from the ranks' TCP sockets for other backends (Linux only).",
     "CPU s/GB: CPU seconds of all ranks and of frogzmq's peers, per 1e9 bytes of tensor.",
     "memory: Peak usage above the idle baseline, excluding the tensors. For frogzmq, it includes the peers "
     "and the arena. The backends share the rank processes, so memory retained by one also counts for the "
@@ -62,7 +62,7 @@ def layout_table(result: LayoutResult) -> Table:
                 _ms(stats.median_s),
                 f"{_ms(stats.p10_s)}-{_ms(stats.p90_s)}",
                 "" if index == 0 else _ratio_text(ratio(cell[0], stats)),
-                format_size(max(stats.sent_per_op)) if result.layout.peers > 1 else "-",
+                format_size(max(stats.sent_per_op)) if any(stats.sent_per_op) else "-",
                 "-" if stats.cpu_s_per_gb is None else f"{stats.cpu_s_per_gb:.2f}",
                 "-" if stats.memory_bytes is None else format_size(stats.memory_bytes),
                 end_section=index == len(cell) - 1,

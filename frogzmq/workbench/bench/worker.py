@@ -24,6 +24,7 @@ import torch.distributed as dist
 
 import frogzmq
 from frogzmq.config import runtime_dir
+from frogzmq.platform.probes import cpu_seconds, tcp_sockets
 from frogzmq.workbench.bench import probes
 from frogzmq.workbench.bench.collectives import CollectiveCase, DdpCase, make_case
 from frogzmq.workbench.bench.probes import bytes_sent, query_peer
@@ -72,7 +73,7 @@ class BenchRank:
 
     def _exchange_ports(self) -> dict[int, int]:
         """Return a map from each local TCP port of each rank to that rank's machine."""
-        local_ports = [local_port for local_port, _, _ in probes.tcp_sockets()]
+        local_ports = [local_port for local_port, _, _ in tcp_sockets()]
         ports_by_rank: list[Any] = [None] * self.layout.ranks
         dist.all_gather_object(ports_by_rank, local_ports)
         return {port: self.layout.host_of(rank) for rank, ports in enumerate(ports_by_rank) for port in ports}
@@ -87,7 +88,7 @@ class BenchRank:
     def cpu_seconds(self, contender: Contender) -> float:
         """Return this rank's CPU seconds. For frogzmq, each machine's first rank adds those of the peer."""
         include_peer = contender.backend == "frogzmq" and self.peer_pid
-        return time.process_time() + (probes.cpu_seconds(self.peer_pid) if include_peer else 0.0)
+        return time.process_time() + (cpu_seconds(self.peer_pid) if include_peer else 0.0)
 
     def _sent_by_rank(self, contender: Contender) -> int:
         """Return the bytes that this process has sent to other machines.

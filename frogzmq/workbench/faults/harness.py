@@ -5,11 +5,9 @@ from __future__ import annotations
 import ctypes
 import multiprocessing
 import os
-import signal
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
@@ -22,9 +20,8 @@ from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.memory.arena import arena_directories, remove_stale_arena
 from frogzmq.workbench.faults.records import StepRecord, TrainingConfig
 from frogzmq.workbench.lab.emulator import LabError
-from frogzmq.workbench.lab.lab import Lab
+from frogzmq.workbench.lab.lab import Lab, enter_machine
 
-CLONE_NEWNET = 0x40000000
 # The team is considered hung after this long without a step. This is also the default timeout for waiting.
 STALL_TIMEOUT_S = 240.0
 
@@ -74,10 +71,7 @@ def _run_member(
     """The entry point of a member process: enter the machine's network namespace and train."""
     from frogzmq.workbench.faults.worker import train, train_diloco
 
-    os.setsid()  # Ctrl-C should reach only the harness.
-    with open(f"/run/netns/{netns_name}") as namespace:
-        if ctypes.CDLL(None).setns(namespace.fileno(), CLONE_NEWNET):
-            raise LabError(f"Cannot enter the network namespace {netns_name}.")
+    enter_machine(netns_name)
     set_for_children("FROGZMQ_RUNTIME_DIR", os.fspath(runtime_dir))
     set_for_children("FROGZMQ_CONFIG", os.fspath(runtime_dir / "peer.toml"))
     lock = threading.Lock()
@@ -139,18 +133,12 @@ class TeamHarness:
             self._pipes.append(receiver)
 
     # --------------------------------------------------------------------------------- faults
-    def signal(self, host: int, signum: int) -> None:
-        """Send a signal to all processes on a machine."""
-        for pid in self.lab.pids(host):
-            with suppress(ProcessLookupError):
-                os.kill(pid, signum)
-
     def kill(self, *hosts: int) -> None:
         """Kill all processes on the given machines."""
         # Stop all processes first, so that no member starts a new peer in the meantime.
-        for signum in (signal.SIGSTOP, signal.SIGKILL):
+        for action in (self.lab.pause, self.lab.kill):
             for host in hosts:
-                self.signal(host, signum)
+                action(host)
         for host in set(hosts) & self.running.keys():
             process = self.running.pop(host)
             process.kill()

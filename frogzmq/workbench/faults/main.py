@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import random
-import signal
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -24,6 +23,7 @@ import psutil
 import typer
 
 from frogzmq.errors import ConfigError
+from frogzmq.platform import signals
 from frogzmq.workbench.campaign.systems import WorkloadName
 from frogzmq.workbench.faults.harness import MemberEvent, TeamHarness
 from frogzmq.workbench.faults.records import StepRecord, TrainingConfig, history, verify
@@ -170,14 +170,14 @@ class FaultTests:
         if fault == "kill":
             harness.kill(victim)
         elif fault == "peer":
-            os.kill(harness.peer_pid(victim), signal.SIGKILL)
+            signals.send(harness.peer_pid(victim), signals.KILL)
         else:
-            # "cut" only disconnects the machine. Signal 0 has no effect on its processes.
-            harness.signal(victim, signal.SIGSTOP if fault == "sleep" else 0)
+            if fault == "sleep":  # "cut" only disconnects the machine
+                harness.lab.pause(victim)
             harness.isolate(victim)
             harness.pause(injected_at + OUTAGE_S - time.monotonic())
             harness.isolate(None)
-            harness.signal(victim, signal.SIGCONT)
+            harness.lab.resume(victim)
         harness.wait_until("the interrupted step", lambda: harness.step_records[-1].step > step)
         if fault == "kill":
             harness.start(victim)

@@ -6,6 +6,7 @@ can clean up after a command that was killed.
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import re
@@ -24,9 +25,11 @@ from typing import cast
 from frogzmq.config import as_settings
 from frogzmq.errors import ConfigError
 from frogzmq.files import read_json, write_atomic
+from frogzmq.platform import IS_LINUX
 from frogzmq.workbench.lab.emulator import Emulator, LabError
 from frogzmq.workbench.lab.layout import MTU, Congestion, Layout
 
+CLONE_NEWNET = 0x40000000
 STATE_DIR = Path("/run/frogzmq-lab")
 COMMAND_TIMEOUT_S = 20.0
 TERMINATE_GRACE_S = 3.0
@@ -102,6 +105,8 @@ class LabManifest:
 
 def unavailable_reason() -> str:
     """Return why a lab cannot be created on this machine, as a sentence fragment, or "" if it can."""
+    if not IS_LINUX:
+        return "the network emulator needs Linux, so run the command on a Linux machine or in WSL 2"
     if os.geteuid() != 0:
         return "network namespaces and TUN devices need root, so run the command with sudo"
     if not Path("/dev/net/tun").exists():
@@ -261,10 +266,35 @@ class Lab:
         """Return the pids of all processes on a machine."""
         return _pids(self.manifest.namespaces[host_index])
 
+    def pause(self, host_index: int) -> None:
+        """Suspend all processes on a machine, as if it had gone to sleep."""
+        self._signal(host_index, signal.SIGSTOP)
+
+    def resume(self, host_index: int) -> None:
+        """Undo ``pause``."""
+        self._signal(host_index, signal.SIGCONT)
+
+    def kill(self, host_index: int) -> None:
+        """Kill all processes on a machine."""
+        self._signal(host_index, signal.SIGKILL)
+
+    def _signal(self, host_index: int, signum: int) -> None:
+        for pid in self.pids(host_index):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signum)
+
     def command(self, host_index: int, command: Sequence[str]) -> list[str]:
         """Wrap ``command`` so that it runs on a machine. The wrapper execs it, so the pid stays the same."""
         name = self.layout.hosts[host_index].name
         return ["ip", "netns", "exec", self.manifest.namespaces[host_index], *WITH_HOSTNAME, name, *command]
+
+
+def enter_machine(netns_name: str) -> None:
+    """Move this process into a machine's network namespace, and out of the reach of Ctrl-C."""
+    os.setsid()
+    with open(f"/run/netns/{netns_name}") as namespace:
+        if ctypes.CDLL(None).setns(namespace.fileno(), CLONE_NEWNET):
+            raise LabError(f"Cannot enter the network namespace {netns_name}.")
 
 
 def interrupt_on_signals() -> None:

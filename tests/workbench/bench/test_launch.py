@@ -56,7 +56,7 @@ def test_error_names_the_failed_rank_and_includes_its_output() -> None:
     with pytest.raises(RankFailed) as caught, Ranks(RankLayout(2, 1), python_command(code)) as ranks:
         ranks.wait(60)
     text = str(caught.value)
-    assert "Rank 1 (2 ranks on 1 peer) exited with status 1" in text
+    assert "Rank 1 (2 ranks on 1 peer) exited with code 1" in text
     assert "out of cheese" in text
     assert not any(is_alive(process.pid) for process in ranks.processes)
     assert not ranks.directory.exists()
@@ -65,7 +65,7 @@ def test_error_names_the_failed_rank_and_includes_its_output() -> None:
 def test_error_names_the_signal_that_killed_a_rank() -> None:
     code = "import os, signal; os.kill(os.getpid(), signal.SIGKILL)"
     with (
-        pytest.raises(RankFailed, match="signal SIGKILL"),
+        pytest.raises(RankFailed, match="killed by SIGKILL"),
         Ranks(RankLayout(1, 1), python_command(code)) as ranks,
     ):
         ranks.wait(60)

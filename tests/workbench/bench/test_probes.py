@@ -10,6 +10,11 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
+from frogzmq.platform import tcp
+from frogzmq.platform.probes import cpu_seconds, private_bytes
+from frogzmq.platform.processes import descendants_of
 from frogzmq.workbench.bench import probes
 
 NONEXISTENT_PID = 2**22 + 1
@@ -17,20 +22,20 @@ NONEXISTENT_PID = 2**22 + 1
 
 
 def test_cpu_seconds_match_the_process_time() -> None:
-    before = probes.cpu_seconds(os.getpid())
+    before = cpu_seconds(os.getpid())
     deadline = time.process_time() + 0.05
     while time.process_time() < deadline:
         pass
-    assert probes.cpu_seconds(os.getpid()) - before >= 0.05
-    assert abs(probes.cpu_seconds(os.getpid()) - time.process_time()) < 0.05
-    assert probes.cpu_seconds(NONEXISTENT_PID) == 0.0
+    assert cpu_seconds(os.getpid()) - before >= 0.05
+    assert abs(cpu_seconds(os.getpid()) - time.process_time()) < 0.05
+    assert cpu_seconds(NONEXISTENT_PID) == 0.0
 
 
 def test_cpu_seconds_of_another_process() -> None:
     with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy:
         try:
             deadline = time.monotonic() + 20
-            while probes.cpu_seconds(busy.pid) < 0.05:
+            while cpu_seconds(busy.pid) < 0.05:
                 assert time.monotonic() < deadline
                 time.sleep(0.01)
         finally:
@@ -39,20 +44,20 @@ def test_cpu_seconds_of_another_process() -> None:
 
 def test_private_bytes_count_anonymous_memory_only(tmp_path: Path) -> None:
     size = 32 << 20
-    before = probes.private_bytes(os.getpid())
+    before = private_bytes(os.getpid())
     anonymous = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     anonymous.write(b"x" * size)
-    with_anonymous = probes.private_bytes(os.getpid())
+    with_anonymous = private_bytes(os.getpid())
     assert size * 0.8 < with_anonymous - before < size * 2.5
     with open(tmp_path / "arena.0", "w+b") as file:
         file.truncate(size)
         shared = mmap.mmap(file.fileno(), size)
         for offset in range(0, size, 4096):
             shared[offset] = 1
-        assert probes.private_bytes(os.getpid()) - with_anonymous < size / 2
+        assert private_bytes(os.getpid()) - with_anonymous < size / 2
         shared.close()
     anonymous.close()
-    assert probes.private_bytes(NONEXISTENT_PID) == 0
+    assert private_bytes(NONEXISTENT_PID) == 0
 
 
 def test_allocated_bytes_exclude_holes_in_sparse_files(tmp_path: Path) -> None:
@@ -75,6 +80,7 @@ def test_arena_files_lists_the_segments_in_all_directories(tmp_path: Path) -> No
     assert found == sorted([first / "arena.0", first / "arena.2", second / "arena.1"])
 
 
+@pytest.mark.skipif(not tcp.HAS_STATISTICS, reason="needs TCP_INFO")
 def test_sent_tcp_bytes_are_attributed_by_destination_machine() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
@@ -99,8 +105,8 @@ def test_sent_tcp_bytes_are_attributed_by_destination_machine() -> None:
                 assert probes.bytes_sent_to_other_hosts({}, 0) == 0
 
 
-def test_children_of_lists_running_child_processes() -> None:
+def test_descendants_of_lists_running_child_processes() -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as child:
-        assert child.pid in probes.children_of(os.getpid())
+        assert child.pid in descendants_of(os.getpid())
         child.communicate(b"\n")
-    assert child.pid not in probes.children_of(os.getpid())
+    assert child.pid not in descendants_of(os.getpid())

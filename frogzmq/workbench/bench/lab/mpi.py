@@ -19,6 +19,7 @@ from pathlib import Path
 
 from frogzmq.compat import SAFE_PATH
 from frogzmq.errors import ConfigError
+from frogzmq.platform import children
 from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab
 from frogzmq.workbench.lab.run import common_environment, terminate_processes
 
@@ -64,7 +65,7 @@ def launch(
         " ".join([sys.executable, *SAFE_PATH, "-m", "frogzmq.workbench.bench.lab.mpi"]),
         *command,
     ]
-    process = subprocess.Popen(
+    process = children.start_detached(
         on_machine(machines[0], argv),
         env=common_environment(lab),
         stdin=subprocess.DEVNULL,
@@ -72,7 +73,6 @@ def launch(
         stderr=subprocess.STDOUT,
         text=True,
         errors="replace",
-        start_new_session=True,
     )
     try:
         assert process.stdout is not None

@@ -1,0 +1,76 @@
+"""Facts about processes, in both implementations."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from frogzmq import platform
+from frogzmq.platform import processes
+
+WAITING = "import os; print(os.getpid(), flush=True); input()"
+
+
+@pytest.fixture(autouse=True, params=sorted({platform.NAME, "portable"}))
+def implementation(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    module = importlib.import_module(f"frogzmq.platform.{request.param}.processes")
+    monkeypatch.setattr(processes, "_implementation", module)
+    monkeypatch.setattr(processes, "TICKS_PER_S", module.TICKS_PER_S)
+
+
+def test_a_running_process_is_described_and_an_exited_one_is_not(tmp_path: Path) -> None:
+    before = processes.kernel_clock()
+    with subprocess.Popen(
+        [sys.executable, "-S", "-c", WAITING, "two words"],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        cwd=tmp_path,
+        env={**os.environ, "MARKER": "a=b"},
+    ) as child:
+        pid = int(child.stdout.readline())
+        assert processes.is_alive(pid)
+        assert not processes.is_stopped(pid)
+        assert processes.shares_network_namespace(pid)
+        assert pid in processes.descendants_of(os.getpid())
+        assert processes.command_line_of(pid)[-1] == "two words"
+        assert processes.environment_of(pid)["MARKER"] == "a=b"
+        assert tmp_path.samefile(processes.working_directory_of(pid))
+        assert (
+            before - 2 <= processes.start_ticks(pid) / processes.TICKS_PER_S <= processes.kernel_clock() + 2
+        )
+        child.stdin.write(b"\n")
+        child.stdin.flush()
+        deadline = time.monotonic() + 60
+        while processes.is_alive(pid):  # it has not been waited for, so it becomes a zombie
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+    assert processes.start_ticks(pid) == 0
+    assert (processes.command_line_of(pid), processes.environment_of(pid)) == ([], {})
+
+
+@pytest.mark.parametrize("pid", [0, -1])
+def test_a_number_that_is_no_pid_is_not_alive(pid: int) -> None:
+    assert not processes.is_alive(pid)
+    assert processes.environment_of(pid) == {}
+
+
+@pytest.mark.cold_start
+def test_another_process_computes_the_same_kernel_id_and_start_time() -> None:
+    module = processes._implementation.__name__
+    code = f"import {module} as p; print(p.kernel_id(), p.start_ticks({os.getpid()}))"
+    output = subprocess.check_output([sys.executable, "-c", code], stdin=subprocess.DEVNULL, text=True)
+    assert processes.kernel_id()
+    assert output.strip() == f"{processes.kernel_id()} {processes.start_ticks(os.getpid())}"
+
+
+def test_own_usage_and_limits() -> None:
+    usage = processes.own_usage()
+    assert 0 <= usage.shared_bytes < usage.rss_bytes
+    assert usage.cpu_s > 0
+    assert 1 <= processes.usable_cpu_count() <= os.cpu_count()
