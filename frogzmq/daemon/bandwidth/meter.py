@@ -5,16 +5,25 @@ every connection, how many bytes were acknowledged and how many are still queued
 every machine that is receiving chunks, the uplink is the bottleneck, and their combined throughput is its
 bandwidth.
 
-A *sample* is one reading of all connections. A *measurement* combines the samples of one window of busy time.
-A *lane* is one of the parallel connections that carry chunks to a peer. RTT is the round-trip time.
+A *sample* is one reading of all connections (see ``measurement``). A *lane* is one of the parallel
+connections that carry chunks to a peer. RTT is the round-trip time. Systems without TCP statistics use
+``ack_meter`` instead.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from typing import Any, TypeAlias
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Container
+from typing import Any, NamedTuple, TypeAlias
 
+from frogzmq.daemon.bandwidth.measurement import (
+    BULK_BYTES,
+    MIN_PROGRESS_BYTES,
+    SATURATED_DELAY_S,
+    RateEstimator,
+    Sample,
+)
 from frogzmq.platform.tcp import TcpInfo, connections, set_congestion_control, tag_of, tcp_info
 
 # ZeroMQ does not say which file descriptor belongs to which socket. Each lane is therefore labeled with a
@@ -23,21 +32,9 @@ from frogzmq.platform.tcp import TcpInfo, connections, set_congestion_control, t
 FIRST_TAG = 10_000
 SAMPLE_INTERVAL_S = 0.1  # long compared with a LAN's RTT and with a single burst
 CONNECTION_LIST_TTL_S = 1.0  # how long the cached list of connections is used
-WINDOW_S = 1.0  # Busy time per measurement. Acknowledgments arrive in bursts, and some of them are late.
-# The first measurement is shorter. Plans need a rate for every uplink, and fast ones are only briefly busy.
-FIRST_WINDOW_S = 0.4
-# The first samples of a backlog are skipped, because the start of a transfer is latency-bound.
-WARMUP_SAMPLES = 2
-# The uplink has spare capacity if it was the bottleneck in less than this fraction of the initial samples.
-MIN_BOTTLENECK_FRACTION = 0.3
-INITIAL_SAMPLES = 15
 MIN_BUSY_FRACTION = 0.8  # fraction of a sample during which a connection must have had data in flight
 # The uplink is the bottleneck only if every machine that received chunks within this time has a backlog.
 RECENT_RECEIVER_S = 3.0
-# A machine that acknowledges this many bytes in one sample is receiving chunks, not just control traffic.
-BULK_BYTES = 1 << 16
-MIN_PROGRESS_BYTES = 1 << 12  # A lower threshold, which chunks reach even on a very slow uplink.
-SATURATED_DELAY_S = 0.025  # queueing delay at which the uplink counts as saturated
 # A low-latency machine without queueing for this long is on the LAN, not behind the uplink.
 LAN_DETECTION_S = 10.0
 # A path is lossy if at least this fraction of its packets was retransmitted, once it has sent enough packets.
@@ -54,33 +51,89 @@ CUBIC = b"cubic"
 Connection: TypeAlias = tuple[int, tuple[Any, ...]]  # (file descriptor, remote socket address)
 
 
-class UplinkMeter:
-    """Estimates the uplink's bandwidth, and selects each connection's congestion control algorithm.
+class LaneState(NamedTuple):
+    """A meter's view of one lane."""
+
+    unsent_bytes: int
+    in_flight_bytes: int  # sent but not yet acknowledged
+    rate: float  # bytes per second; always positive
+
+
+class Meter(ABC):
+    """Estimates the uplink's bandwidth, and the state of the paths and lanes that the scheduler needs.
 
     Call ``start_sampling`` when chunks are sent, and ``sample`` once ``deadline`` has passed. Machines are
-    identified by IP address.
+    identified by IP address, and lanes by tag (see ``FIRST_TAG``).
     """
 
     def __init__(self) -> None:
         self.deadline = math.inf
-        # whether to set each connection's congestion control to suit its path
+        # whether to set each connection's congestion control to suit its path, if the system can
         self.tunes_congestion_control = True
         # returns the machines with chunks queued in the scheduler
         self.backlogged_hosts: Callable[[], set[str]] = set
-        self.fd_by_tag: dict[int, int] = {}  # lane tag (see ``FIRST_TAG``) -> file descriptor
         self.lossy_hosts: set[str] = set()  # machines on lossy, high-latency paths
         self.rtt_s: dict[str, float] = {}  # minimum RTT to each machine
+        self._estimator = RateEstimator()
 
         # State as of the last sample
         self.sampled_at = 0.0
         # bytes that each machine acknowledged since the previous sample
         self.acked_bytes: dict[str, int] = {}
-        # The part of those bytes on connections without a backlog. Control traffic to other machines
-        # continues during one machine's outage, and must not hide that outage.
-        self._acked_without_backlog = 0
         self.total_acked_bytes: dict[str, int] = {}  # bytes that each machine acknowledged over all samples
         self.queue_delay_s: dict[str, float] = {}  # queueing delay in seconds, for machines with a backlog
         self._queued_at: dict[str, float] = {}  # when a machine's queueing delay last indicated saturation
+
+    @property
+    def saturated(self) -> bool:
+        """Whether the uplink was saturated throughout the last completed measurement."""
+        return self._estimator.saturated
+
+    def start_sampling(self, now: float) -> None:
+        """Start sampling if the meter is idle."""
+        if self.deadline == math.inf:
+            self._begin(now)
+            # The absence of queueing while idle says nothing about a path, so skip the idle time for the
+            # purposes of ``bypasses_uplink``.
+            self._queued_at = {machine: at + now - self.sampled_at for machine, at in self._queued_at.items()}
+            self.sampled_at = now
+            self.deadline = now + SAMPLE_INTERVAL_S
+
+    def bypasses_uplink(self, machine: str) -> bool:
+        """Return whether ``machine`` is on the LAN, so that traffic to it does not use the uplink."""
+        near = self.rtt_s.get(machine, math.inf) < LAN_RTT_S
+        return near and self.sampled_at - self._queued_at.get(machine, -math.inf) > LAN_DETECTION_S
+
+    @abstractmethod
+    def _begin(self, now: float) -> None:
+        """Prepare for the first sample after an idle period."""
+
+    @abstractmethod
+    def sample(self, now: float) -> float | None:
+        """Take a sample, set the next ``deadline``, and return the result of ``RateEstimator.add``."""
+
+    @property
+    @abstractmethod
+    def progressing_hosts(self) -> frozenset[str]:
+        """The machines that chunk data is reaching, even if no chunk was completed in the last sample."""
+
+    @property
+    @abstractmethod
+    def known_lanes(self) -> Container[int]:
+        """The lanes that the meter can observe."""
+
+    @abstractmethod
+    def lane_state(self, tag: int) -> LaneState | None:
+        """Return the current state of a lane, or None if it is unknown."""
+
+
+class UplinkMeter(Meter):
+    """A ``Meter`` that reads TCP statistics, and selects each connection's congestion control algorithm."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.fd_by_tag: dict[int, int] = {}  # lane tag (see ``FIRST_TAG``) -> file descriptor
+        self._acked_without_backlog = 0  # see ``Sample``
         # when a machine last received chunks, or received data without delay (see ``_bypassing``)
         self._sent_at: dict[str, float] = {}
         # Machines whose queueing delay indicates saturation. Empty unless that is true of every machine that
@@ -92,87 +145,22 @@ class UplinkMeter:
         self._listed_at = -math.inf
         self._tuned: set[Connection] = set()  # congestion control has been set, or setting it failed
 
-        # State of the current measurement
-        self.saturated = False  # whether the uplink was saturated throughout the last completed measurement
-        self._min_delay_s = math.inf  # shortest queueing delay so far
-        # Bytes acknowledged while the uplink was the bottleneck, and the duration of those samples.
-        self._window_bytes = 0
-        self._window_elapsed_s = 0.0
-        # Bytes acknowledged and time elapsed since the last significant progress, for detecting an outage.
-        self._stalled_bytes = 0
-        self._stalled_s = 0.0
-        self._window_s = FIRST_WINDOW_S  # busy time that this measurement needs
-        self._backlog_streak = 0  # consecutive samples with a backlog
-        # Samples taken before the first result, and how many of them found the uplink to be the bottleneck.
-        self._num_samples = self._num_bottleneck_samples = 0
-
-    def start_sampling(self, now: float) -> None:
-        """Start sampling if the meter is idle."""
-        if self.deadline == math.inf:
-            self._infos = self._read_all(now)
-            # The absence of queueing while idle says nothing about a path, so skip the idle time for the
-            # purposes of ``bypasses_uplink``.
-            self._queued_at = {machine: at + now - self.sampled_at for machine, at in self._queued_at.items()}
-            self.sampled_at = now
-            self.deadline = now + SAMPLE_INTERVAL_S
+    def _begin(self, now: float) -> None:
+        self._infos = self._read_all(now)
 
     def sample(self, now: float) -> float | None:
-        """Take a sample. If it completes a measurement, return the rate in bits per second, otherwise None.
-
-        Returns infinity at most once, if no rate could be measured because the bottleneck is elsewhere.
-        """
         elapsed_s = now - self.sampled_at
         is_bottleneck = self._update_stats(now, elapsed_s)
-        # Samples that contain only control traffic are ignored, because it cannot saturate an uplink.
-        informative = is_bottleneck or max(self.acked_bytes.values(), default=0) >= BULK_BYTES
-        if self._num_samples < INITIAL_SAMPLES and informative:
-            self._num_samples += 1
-            self._num_bottleneck_samples += is_bottleneck
-            if (
-                self._num_samples == INITIAL_SAMPLES
-                and self._num_bottleneck_samples < MIN_BOTTLENECK_FRACTION * INITIAL_SAMPLES
-            ):
-                return math.inf
-        # Without a backlog, the limit was another machine's link or the supply of data to send.
-        self._backlog_streak = self._backlog_streak + 1 if is_bottleneck else 0
-        if not is_bottleneck or (self._backlog_streak <= WARMUP_SAMPLES and not self._queued):
-            return None
-        acked_bytes = sum(self.acked_bytes.values())
-        if self._is_outage(acked_bytes - self._acked_without_backlog, elapsed_s):
-            self._backlog_streak = 0
-            self._window_bytes = 0
-            self._window_elapsed_s = 0.0
-            self._min_delay_s = math.inf
-            return None
-        self._window_bytes += acked_bytes
-        self._window_elapsed_s += elapsed_s
-        self._min_delay_s = (
-            min(self._min_delay_s, *self.queue_delay_s.values()) if self.queue_delay_s else 0.0
+        return self._estimator.add(
+            Sample(
+                elapsed_s,
+                is_bottleneck,
+                bool(self._queued),
+                self.acked_bytes,
+                self._acked_without_backlog,
+                self.queue_delay_s,
+            )
         )
-        # Wait until the window is complete, and also while a stall could still turn into an outage.
-        if self._window_elapsed_s < self._window_s or self._stalled_s:
-            return None
-        self._num_samples = INITIAL_SAMPLES
-        self._window_s = WINDOW_S
-        rate = self._window_bytes * 8 / self._window_elapsed_s
-        self._window_bytes = 0
-        self._window_elapsed_s = 0.0
-        self.saturated = self._min_delay_s >= SATURATED_DELAY_S
-        self._min_delay_s = math.inf
-        return rate
-
-    def _is_outage(self, acked_bytes: int, elapsed_s: float) -> bool:
-        """Return whether almost nothing has been acknowledged for a whole measurement window.
-
-        That is an outage, which says nothing about the uplink's bandwidth.
-        """
-        self._stalled_bytes = self._stalled_bytes + acked_bytes
-        self._stalled_s = self._stalled_s + elapsed_s
-        stalled = self._stalled_bytes < MIN_PROGRESS_BYTES
-        if not stalled:
-            self._stalled_bytes = 0
-            self._stalled_s = 0.0
-        return stalled and self._stalled_s >= WINDOW_S
 
     def _update_stats(self, now: float, elapsed_s: float) -> bool:
         """Update the per-machine statistics. Return whether the uplink was the bottleneck in this sample."""
@@ -238,10 +226,17 @@ class UplinkMeter:
             and self.rtt_s[machine] >= LAN_RTT_S
         ]
 
-    def bypasses_uplink(self, machine: str) -> bool:
-        """Return whether ``machine`` is on the LAN, so that traffic to it does not use the uplink."""
-        near = self.rtt_s.get(machine, math.inf) < LAN_RTT_S
-        return near and self.sampled_at - self._queued_at.get(machine, -math.inf) > LAN_DETECTION_S
+    @property
+    def known_lanes(self) -> Container[int]:
+        return self.fd_by_tag
+
+    def lane_state(self, tag: int) -> LaneState | None:
+        fd = self.fd_by_tag.get(tag)
+        info = None if fd is None else tcp_info(fd)
+        if info is None:
+            return None
+        rate = min(info.pacing_rate, info.cwnd_packets * info.mss * 1e6 / max(info.rtt_us, 1))
+        return LaneState(info.unsent_bytes, info.unacked_packets * info.mss, max(rate, 1.0))
 
     @property
     def progressing_hosts(self) -> frozenset[str]:

@@ -1,13 +1,13 @@
 """Schedules outgoing chunks: their order and pacing, the choice of lane, and lossless compression.
 
 A *lane* is one of the parallel TCP connections that carry chunks to a peer. A *sample* is one reading of all
-connections' TCP statistics by the ``UplinkMeter``. RTT is the round-trip time.
+connections by the ``Meter``. RTT is the round-trip time.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import count, cycle
 from typing import Any, TypeAlias
@@ -16,15 +16,15 @@ import zmq
 
 from frogzmq.core.connections.contact import AMPLE_BPS
 from frogzmq.core.settings import Counters
+from frogzmq.daemon.bandwidth.measurement import MIN_PROGRESS_BYTES, SATURATED_DELAY_S
 from frogzmq.daemon.bandwidth.meter import (
     FIRST_TAG,
     LAN_RTT_S,
-    MIN_PROGRESS_BYTES,
-    SATURATED_DELAY_S,
+    LaneState,
+    Meter,
     UplinkMeter,
 )
 from frogzmq.daemon.transport.sockets import NOBLOCK_MORE, ZmqSocket, send_first_frame
-from frogzmq.platform.tcp import tcp_info
 from frogzmq.types import DTYPES
 from frogzmq.wire.frames import WIDTHS, compress_floats, dtype_hash
 from frogzmq.wire.messages import ChunkHeader
@@ -102,7 +102,7 @@ class Pacer:
         self._min_rate = min(self._min_rate, self.rate)
 
 
-POLL_INTERVAL_S = 0.005  # how often the kernel's TCP statistics are polled while chunks are queued
+POLL_INTERVAL_S = 0.005  # how often the lanes' state is polled while chunks are queued
 # A lane accepts a chunk if its backlog is within the larger of these two limits. That is enough data to keep
 # the lane busy until the next poll.
 LANE_BACKLOG_S = 0.01
@@ -143,16 +143,11 @@ class Lane:
         self.last_send_at = 0.0
         self.rate = 0.0  # bytes per second; 0 if unknown
 
-    def refresh(self, fd: int | None, now: float) -> None:
-        """Refresh the estimates from the kernel. ``fd`` is None if the descriptor is not known yet."""
+    def refresh(self, state: LaneState | None, now: float) -> None:
+        """Refresh the estimates. ``state`` is None if the meter does not know this lane yet."""
         self.rate = 0.0
-        info = None if fd is None else tcp_info(fd)
-        if info is not None:
-            self.unsent_bytes = info.unsent_bytes
-            self.in_flight_bytes = info.unacked_packets * info.mss
-            self.rate = max(
-                min(info.pacing_rate, info.cwnd_packets * info.mss * 1e6 / max(info.rtt_us, 1)), 1.0
-            )
+        if state is not None:
+            self.unsent_bytes, self.in_flight_bytes, self.rate = state
             if now - self.last_send_at > KERNEL_HANDOFF_S:
                 self.handoff_bytes = 0
 
@@ -167,6 +162,12 @@ class Lane:
         self.handoff_bytes += len(payload)
         self.last_send_at = now
 
+    def send_message(self, frame: bytes) -> None:
+        """Send a control message in order with this lane's chunks. Raises the same errors as ``send``."""
+        if self.route:
+            send_first_frame(self.socket, self.route, NOBLOCK_MORE)
+        send_first_frame(self.socket, frame, zmq.NOBLOCK)
+
     def completion_time_s(self, size: int) -> float:
         """Estimate how long this lane needs to send its backlog plus ``size`` bytes."""
         return (self.unsent_bytes + self.handoff_bytes + size) / (self.rate or DEFAULT_LANE_RATE)
@@ -176,6 +177,10 @@ class Lane:
         return self.unsent_bytes + self.handoff_bytes <= max(
             LANE_BACKLOG_BYTES, (self.rate or DEFAULT_LANE_RATE) * LANE_BACKLOG_S
         )
+
+
+# Sends (header frame, payload) on a lane at the given time, like ``Lane.send``.
+LaneSender: TypeAlias = Callable[[Lane, bytes, Any, float], None]
 
 
 def choose_lane(lanes: Sequence[Lane], size: int, queued: int) -> Lane | None:
@@ -239,17 +244,23 @@ class LaneSet:
         heappush(self._heap, (priority, next(self._count), cost, head, payload, build_frames))
         self.queued_bytes += len(payload)
 
-    def refresh(self, fds: Mapping[int, int], now: float) -> None:
-        """Refresh the estimates of all lanes. ``fds`` maps lane tags to file descriptors."""
+    def refresh(self, meter: Meter, now: float) -> None:
+        """Refresh the estimates of all lanes."""
         if now - self._refreshed_at >= POLL_INTERVAL_S / 2:
             self._refreshed_at = now
             for lane in self.lanes:
-                lane.refresh(fds.get(lane.tag), now)
+                lane.refresh(meter.lane_state(lane.tag), now)
 
-    def send_next(self, now: float, mark_dirty: Callable[[ZmqSocket], None] = lambda socket: None) -> int:
+    def send_next(
+        self,
+        now: float,
+        mark_dirty: Callable[[ZmqSocket], None] = lambda socket: None,
+        send: LaneSender | None = None,
+    ) -> int:
         """Send the next chunk if a lane has capacity. Return the number of bytes sent, or 0 if none.
 
-        ``mark_dirty`` is called with the socket before it is used (see ``Sockets.mark_dirty``).
+        ``mark_dirty`` is called with the socket before it is used (see ``Sockets.mark_dirty``). ``send``
+        replaces ``Lane.send``.
         """
         lanes = [lane for lane in self.lanes if lane.rate] or self.lanes
         size = len(self._heap[0][4])
@@ -263,7 +274,10 @@ class LaneSet:
             self.saved_bytes += size - len(payload)
         mark_dirty(chosen.socket)
         try:
-            chosen.send(head, payload, now)
+            if send is None:
+                chosen.send(head, payload, now)
+            else:
+                send(chosen, head, payload, now)
         except zmq.Again:
             self.dropped_cost += cost
             raise
@@ -380,10 +394,13 @@ class SendScheduler:
     hundreds of packets. ``mark_dirty`` is called with each socket before it is used.
     """
 
-    def __init__(self, stats: Counters, mark_dirty: Callable[[ZmqSocket], None]) -> None:
+    def __init__(
+        self, stats: Counters, mark_dirty: Callable[[ZmqSocket], None], meter: Meter | None = None
+    ) -> None:
         self.deadline = math.inf  # when to call ``dispatch`` next
         self.uplink_rate: Callable[[], float] = lambda: 0.0  # bits per second; 0 if unknown
-        self.uplink = UplinkMeter()
+        self.send_on_lane: LaneSender | None = None  # replaces ``Lane.send``
+        self.uplink = meter or UplinkMeter()
         self.uplink.backlogged_hosts = self.backlogged_hosts
         self.stats = stats
         self.mark_dirty = mark_dirty
@@ -417,7 +434,8 @@ class SendScheduler:
         Returns False if the caller must send the chunk directly, because the peer is on the LAN or the meter
         has not found any of its lanes yet.
         """
-        known = any(lane.tag in self.uplink.fd_by_tag for lane in peer.lanes)
+        known_lanes = self.uplink.known_lanes
+        known = any(lane.tag in known_lanes for lane in peer.lanes)
         if not known or self.uplink.bypasses_uplink(peer.host):
             return False
         priority = self._op_priorities.get(op)
@@ -447,7 +465,7 @@ class SendScheduler:
             self._tokens = 1.0 if eligible else self._tokens
         while eligible and self._tokens > 0:
             peer = min(eligible, key=lambda peer: peer.sort_key)
-            peer.refresh(self.uplink.fd_by_tag, now)
+            peer.refresh(self.uplink, now)
             size = self._send_next(peer, now)
             self._tokens -= size
             if size:
@@ -463,7 +481,7 @@ class SendScheduler:
             self.deadline = now + POLL_INTERVAL_S if self._backlogged else math.inf
 
     def _is_idle(self, peer: LaneSet, now: float) -> bool:
-        peer.refresh(self.uplink.fd_by_tag, now)
+        peer.refresh(self.uplink, now)
         return not any(lane.unsent_bytes or lane.in_flight_bytes for lane in peer.lanes)
 
     def update_rate(self, now: float) -> None:
@@ -507,7 +525,7 @@ class SendScheduler:
 
     def _send_next(self, peer: LaneSet, now: float) -> int:
         try:
-            return peer.send_next(now, self.mark_dirty)
+            return peer.send_next(now, self.mark_dirty, self.send_on_lane)
         except zmq.Again:
             self.stats.drops += 1
             self._dropped = True

@@ -225,7 +225,8 @@ class Link:
     def make_bidirectional(self) -> None:
         """Start receiving on all current and future lanes.
 
-        This is needed if the remote peer cannot dial this one, and so sends its chunks over this link too.
+        This is needed if the remote peer cannot dial this one, and so sends its chunks over this link too,
+        or if it acknowledges chunks on their lanes (see ``acks``).
         """
         if not self.bidirectional:
             self.bidirectional = True

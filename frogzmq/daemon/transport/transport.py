@@ -18,9 +18,10 @@ from frogzmq.core.connections.contact import INBOUND_SCHEME, RELAY_SCHEME, addre
 from frogzmq.core.connections.flow_control import cost_of
 from frogzmq.core.events import AUTH_FAILED, OWN_ADDRESS, LinkDown, LinkReceived, LinkUp, Received
 from frogzmq.core.settings import Counters
-from frogzmq.daemon.bandwidth.meter import MIN_PROGRESS_BYTES, SATURATED_DELAY_S
+from frogzmq.daemon.bandwidth.measurement import MIN_PROGRESS_BYTES, SATURATED_DELAY_S
 from frogzmq.daemon.bandwidth.scheduler import Compressor, FrameBuilder, SendScheduler, is_slow_link
 from frogzmq.daemon.driver import Driver, WorkerThreads
+from frogzmq.daemon.transport.acks import AckRequester
 from frogzmq.daemon.transport.aes_port import AesPort, AesSender
 from frogzmq.daemon.transport.connect import ConnectProbe, Resolver, host_name
 from frogzmq.daemon.transport.link import NOT_ALLOWED, Credentials, Link, ReturnLink
@@ -94,7 +95,10 @@ class Transport:
             raise
         self.allow_list = self.listener.allow_list
         self.aes_sender = AesSender(sockets, settings)
-        self.scheduler = SendScheduler(stats, sockets.mark_dirty)
+        # Without TCP statistics, the uplink is measured with acknowledgments from the other peers.
+        self.acks = None if tcp.HAS_STATISTICS else AckRequester(self._send, sockets.mark_dirty)
+        self.scheduler = SendScheduler(stats, sockets.mark_dirty, self.acks.meter if self.acks else None)
+        self.scheduler.send_on_lane = self.acks.send_on_lane if self.acks else None
         self.relay = Relay(self, sockets, directory, forwards=settings.relay)
         self.frames.on_relay_message = self.relay.on_relay_message
         self._probe = ConnectProbe(sockets)
@@ -154,6 +158,8 @@ class Transport:
         link.on_drop = self.sockets.unwatch
         link.watch_lane = lambda sock: self._watch_socket(link, sock)
         self._watch_socket(link, link.control)
+        if self.acks is not None:
+            link.make_bidirectional()  # The acknowledgments arrive on the lanes.
         self.sockets.watch(link.monitor, lambda: self._drain_monitor(link))
 
     def _open_return_link(self, endpoint: str) -> None:
@@ -377,6 +383,9 @@ class Transport:
         if not width and len(payload) <= limits.SINGLE_FRAME_BYTES:
             return self._send(link, codec.encode_single_frame(header, payload), defer_read=True)
         head = codec.encode_chunk(header, width)
+        acks = self.acks
+        if acks is not None and acks.observe(link, len(payload)) and len(payload) <= SMALL_CHUNK_BYTES:
+            return acks.send_on_control(link, head, payload)
         if len(payload) <= SMALL_CHUNK_BYTES:
             return self._send(link, head, payload)
         now = time.monotonic()
@@ -464,7 +473,7 @@ class PeerNetwork:
             events.PeerUp: self._on_peer_up,
             events.PeerDown: self._on_peer_down,
         }
-        transport.frames.sink = driver.feed
+        transport.frames.sink = driver.feed if transport.acks is None else self._feed_with_acks
         transport.frames.on_chunk = driver.on_chunk
         transport.frames.on_mismatch = self._on_version_mismatch
         transport.scheduler.uplink_rate = lambda: self.core.me.uplink or self.core.measured_uplink
@@ -478,6 +487,11 @@ class PeerNetwork:
     def name_of(self, peer: PeerId) -> str:
         identity = self.core.peers.identity_of(peer)
         return f"{identity.name} ({peer})" if identity is not None else str(peer)
+
+    def _feed_with_acks(self, event: events.Event) -> None:
+        if self.transport.acks and isinstance(event, LinkReceived) and isinstance(event.message, Pong):
+            self.transport.acks.on_pong(event.message)
+        self.driver.feed(event)
 
     def _reply(self, effect: effects.ReplyOn) -> None:
         message = effect.message
@@ -567,6 +581,8 @@ class PeerNetwork:
         transport.scheduler.dispatch(now)
         if now < uplink.deadline:
             return
+        if transport.acks is not None:
+            transport.acks.poll(transport.attached.values(), now)
         previous_sample_at = uplink.sampled_at
         rate = uplink.sample(now)
         transport.scheduler.update_rate(now)

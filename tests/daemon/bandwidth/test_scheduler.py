@@ -16,7 +16,8 @@ from hypothesis import strategies as st
 from support.tcp import needs_tcp_statistics
 
 from frogzmq.core.settings import Counters
-from frogzmq.daemon.bandwidth.meter import BULK_BYTES, INITIAL_SAMPLES, LAN_DETECTION_S, UplinkMeter
+from frogzmq.daemon.bandwidth.measurement import BULK_BYTES, INITIAL_SAMPLES
+from frogzmq.daemon.bandwidth.meter import LAN_DETECTION_S, UplinkMeter
 from frogzmq.daemon.bandwidth.scheduler import (
     BURST_S,
     LANE_BACKLOG_BYTES,
@@ -338,7 +339,7 @@ def test_slow_tcp_connection_gets_few_chunks() -> None:
         while sum(received) < CHUNKS:
             assert time.monotonic() < deadline, f"only {received} chunks arrived"
             now = time.monotonic()
-            lanes.refresh(meter.fd_by_tag, now)
+            lanes.refresh(meter, now)
             while lanes.has_backlog and lanes.send_next(now):
                 pass
             for number, receiver in enumerate(receivers):

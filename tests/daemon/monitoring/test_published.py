@@ -27,6 +27,7 @@ from frogzmq.config import MAX_SOCKET_PATH, SOCKET_NAME
 from frogzmq.daemon.monitoring import publisher
 from frogzmq.daemon.monitoring.publisher import Publisher
 from frogzmq.daemon.monitoring.subscriber import PUB_SOCKET, Subscriber
+from frogzmq.platform.network import HAS_IPC
 from frogzmq.wire.published import TOPICS
 
 Events = list[tuple[str, dict[str, Any]]]
@@ -187,6 +188,7 @@ def test_slow_subscriber_sees_a_gap_in_sequence_numbers(harness: PublisherHarnes
             numbers += [message["n"] for topic, message in slow.pending_events() if topic == "peer"]
 
 
+@pytest.mark.skipif(not HAS_IPC, reason="only Unix sockets limit the length of a path")
 def test_longest_allowed_socket_path_works_even_after_a_peer_was_killed(fleet: Fleet, tmp_path: Path) -> None:
     name_length = MAX_SOCKET_PATH - len(os.fsencode(tmp_path / SOCKET_NAME)) - 1
     if name_length < 1:

@@ -251,9 +251,10 @@ def test_resumed_machine_learns_that_its_connection_was_closed(net: Network) -> 
     one, two = net.streams()
     assert (len(one), len(two)) == (1, 0)
     net.heartbeat()
-    while net.streams() != (set(), set()):
+    deadline = time.monotonic() + 20
+    while net.streams() != (set(), set()) or not transfer.closed:
+        assert time.monotonic() < deadline, net.streams()
         transfer.step()  # Read the data that arrived before the close.
-    assert transfer.closed
     transfer.close()
     check_recovery(net)
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import zmq
 from support.encrypted import Node
+from support.tcp import needs_tcp_statistics
 
 from frogzmq.addresses import tcp_endpoint
 from frogzmq.daemon.bandwidth.meter import UplinkMeter
@@ -48,6 +49,7 @@ def socket_tags() -> set[int]:
     return set(meter.fd_by_tag)
 
 
+@needs_tcp_statistics
 def test_lane_is_registered_by_its_first_message_and_again_after_a_reconnect(context: ZmqContext) -> None:
     router = context.socket(zmq.ROUTER)
     router.setsockopt(zmq.ROUTER_HANDOVER, 1)
@@ -70,7 +72,7 @@ def test_lane_is_registered_by_its_first_message_and_again_after_a_reconnect(con
 
     for number in range(8):
         link.lane_set.put(number, b"head %d" % number, b"payload")
-    link.lane_set.refresh({}, time.monotonic())
+    link.lane_set.refresh(UplinkMeter(), time.monotonic())
     while link.lane_set.has_backlog:
         assert link.lane_set.send_next(time.monotonic())
     received = []
