@@ -28,6 +28,7 @@ from torch._C._distributed_c10d import (
 )
 
 from frogzmq.backend import NAME
+from frogzmq.backend.accelerator import available_accelerator
 from frogzmq.backend.errors import (
     BadTensor,
     GroupBroken,
@@ -39,6 +40,7 @@ from frogzmq.backend.errors import (
     untraced,
 )
 from frogzmq.backend.reconfigure import GroupParticipant, parse_handles, update_rank_maps
+from frogzmq.backend.staging import overwrite, wait_for_queued_work
 from frogzmq.backend.tensors import (
     Bytes,
     as_bytes,
@@ -447,8 +449,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             works.append(FrogWork(message, [outs[r]], "all_to_all"))
         for r, block in blocks.items():
             works.append(FrogWork(messages.send(r, tag, name, block, timeout_s), [ins[r]], "all_to_all"))
-        with torch.no_grad():
-            outs[rank].copy_(ins[rank].view_as(outs[rank]))
+        overwrite(outs[rank], ins[rank].view_as(outs[rank]))
+        wait_for_queued_work(outs[rank])
         return self._track_work(CompositeWork(works, outputs, "all_to_all"))
 
     # -------------------------------------------------------------------------- barriers
@@ -715,7 +717,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         Callers such as FSDP take any other name to mean that there is a GPU. A machine without a GPU
         therefore reports "gloo".
         """
-        return self.requested_backend if torch.cuda.is_available() else "gloo"
+        return self.requested_backend if available_accelerator() else "gloo"
 
     def name(self) -> str:
         return self.requested_backend
@@ -746,7 +748,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
 
     @property
     def _device_types(self) -> list[torch.device]:
-        return [_CPU, torch.device("cuda")] if torch.cuda.is_available() else [_CPU]
+        accelerator = available_accelerator()
+        return [_CPU] if accelerator is None else [_CPU, accelerator]
 
     def _get_backend(self, device: torch.device) -> FrogProcessGroup:
         return self
@@ -974,7 +977,7 @@ def all_reduce_sparse(
     works: list[FrogWork] = []
 
     def post_all_gather(rows: torch.Tensor) -> torch.Tensor:
-        out = torch.empty((sum(counts), *rows.shape[1:]), dtype=rows.dtype)
+        out = torch.empty((sum(counts), *rows.shape[1:]), dtype=rows.dtype, device="cpu")
         splits = tuple(count * math.prod(rows.shape[1:]) for count in counts)
         name = dtype_name(rows)
         descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, name, (sum(splits),), splits=splits)
@@ -988,11 +991,11 @@ def all_reduce_sparse(
     all_values = post_all_gather(values)
 
     def add() -> None:
-        with torch.no_grad():
-            total = torch.sparse_coo_tensor(
-                all_indices.t(), all_values, tensor.shape, device=tensor.device, check_invariants=False
-            )
-            tensor.copy_(total.coalesce())
+        total = torch.sparse_coo_tensor(
+            all_indices.t(), all_values, tensor.shape, device=tensor.device, check_invariants=False
+        )
+        overwrite(tensor, total.coalesce())
+        wait_for_queued_work(tensor)
 
     return CompositeWork(works, [tensor], "all_reduce", add)
 

@@ -149,7 +149,7 @@ def fingerprint(what: Any) -> dict[str, str]:
 
     Raises:
         TypeError: If a tensor is sparse, nested or quantized, has an unsupported dtype, or is on a device
-            other than CPU or CUDA.
+            without data, such as ``meta``.
 
     Example:
         ```python

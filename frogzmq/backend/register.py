@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def register() -> None:
-    """Register the backend for CPU and CUDA tensors.
+    """Register the backend for tensors on the CPU and on accelerators.
 
     Does nothing if the backend is already registered or ``torch.distributed`` is unavailable.
     """
@@ -26,6 +26,7 @@ def register() -> None:
 
     if not dist.is_available() or NAME.upper() in dist.Backend._plugins:
         return
+    # `_create` corrects these devices. Naming others here would make frogzmq their default backend.
     dist.Backend.register_backend(NAME, _create, extended_api=True, devices=["cpu", "cuda"])
     _register_rendezvous()
     if not hasattr(dist, "set_timeout"):
@@ -131,11 +132,12 @@ def _create(options: Any, pg_options: object) -> ProcessGroup:
     """Create a group. torch calls this with its ``_DistributedBackendOptions`` and the user's options."""
     import torch
 
+    from frogzmq.backend.accelerator import available_accelerator
     from frogzmq.backend.create import create_group
 
     # Probe for a GPU only now, because a process that forks after the probe cannot use CUDA in the child.
-    # If there is no GPU, remove "cuda" from the registered devices. ShardedTensor and others would otherwise
-    # place tensors on a GPU that does not exist.
-    if not torch.cuda.is_available():
-        torch.distributed.Backend.backend_capability[NAME] = ["cpu"]
+    # ShardedTensor and others place tensors on the registered devices, so those must exist.
+    accelerator = available_accelerator()
+    devices = ["cpu"] if accelerator is None else ["cpu", accelerator.type]
+    torch.distributed.Backend.backend_capability[NAME] = devices
     return create_group(options, pg_options)

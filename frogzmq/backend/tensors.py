@@ -1,4 +1,4 @@
-"""Converts between tensors and byte arrays, staging CUDA and non-contiguous tensors through host memory.
+"""Converts between tensors and byte arrays, staging device and non-contiguous tensors in host memory.
 
 A tensor is *plain* if its memory can be used directly as its bytes (see ``is_plain``).
 """
@@ -6,14 +6,15 @@ A tensor is *plain* if its memory can be used directly as its bytes (see ``is_pl
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
 from typing import Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
+from frogzmq.backend.accelerator import is_accelerator
 from frogzmq.backend.errors import BadTensor, UnsupportedType
+from frogzmq.backend.staging import HostTransfer, OutputStaging
 from frogzmq.types import DTYPES, DType
 
 Tensor = torch.Tensor
@@ -33,68 +34,6 @@ _CARRIER_DTYPES: dict[torch.dtype, torch.dtype] = {
 An *opaque* dtype, such as ``bits8`` or ``uint4``, is one that torch can store but not compute with. For some
 of them, torch cannot even copy between tensors with different strides.
 """
-
-
-# ------------------------------------------------------------------------------------ GPU staging
-class Gpu:
-    """The CUDA calls that staging needs. Tests substitute a fake that runs without a GPU.
-
-    CUDA tensors are staged through pinned host memory, synchronized with the caller's stream. An input has
-    reached the host before its op is posted, and a result has reached the GPU before its op completes. After
-    waiting for the op, the caller can therefore use the tensor on any stream.
-    """
-
-    def empty_pinned(self, like: Tensor) -> Tensor:
-        """Allocate a contiguous tensor with the shape and dtype of ``like`` in pinned host memory."""
-        return torch.empty(like.shape, dtype=like.dtype, pin_memory=True)
-
-    def record_event(self, device: torch.device) -> Any:
-        """Record an event that completes after all work queued so far on the caller's current stream."""
-        return torch.cuda.current_stream(device).record_event()
-
-    def side_stream(self, device: torch.device) -> Any:
-        """Return a stream from torch's pool that is separate from the caller's."""
-        return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-
-    def use_stream(self, stream: Any) -> AbstractContextManager[object]:
-        return torch.cuda.stream(stream)
-
-
-GPU = Gpu()
-
-
-def copy_to_host(tensor: Tensor, gpu: Gpu = GPU) -> Tensor:
-    """Copy a CUDA tensor to pinned memory and wait for the copy.
-
-    The copy runs on the caller's current stream, so it follows the kernels that compute the tensor.
-    """
-    # Apply any lazy conjugation or negation on the GPU. Otherwise `copy_` would conjugate on the host without
-    # waiting for the transfer.
-    tensor = tensor.detach().resolve_conj().resolve_neg()
-    staged = gpu.empty_pinned(tensor)
-    staged.copy_(tensor, non_blocking=True)
-    gpu.record_event(tensor.device).synchronize()
-    return staged
-
-
-class GpuStaging:
-    """A pinned host buffer (``staged``) that receives the result for a CUDA tensor."""
-
-    def __init__(self, tensor: Tensor, gpu: Gpu = GPU) -> None:
-        self._tensor = tensor.detach()
-        self._gpu = gpu
-        # Kernels that the caller has already queued may still use the tensor's old contents.
-        self._caller_event = gpu.record_event(tensor.device)
-        self.staged = gpu.empty_pinned(tensor)
-
-    def write_back(self) -> None:
-        """Copy the staged result to the GPU and wait for the copy. May be called from any thread."""
-        # Use a side stream, because the thread that completes the op does not have the caller's stream.
-        stream = self._gpu.side_stream(self._tensor.device)
-        stream.wait_event(self._caller_event)
-        with self._gpu.use_stream(stream):
-            self._tensor.copy_(self.staged, non_blocking=True)
-        stream.synchronize()
 
 
 # --------------------------------------------------------------------------- from tensor to bytes
@@ -122,8 +61,10 @@ def dtype_name(tensor: Tensor) -> str:
         raise UnsupportedType(
             f"The dtype {tensor.dtype} is not supported. The supported dtypes are {', '.join(DTYPES)}."
         )
-    if tensor.device.type not in ("cpu", "cuda"):
-        raise UnsupportedType(f"Tensors on {tensor.device} are not supported. Use a CPU or CUDA tensor.")
+    if not (tensor.is_cpu or is_accelerator(tensor.device)):
+        raise UnsupportedType(
+            f"Tensors on {tensor.device} are not supported. Use a tensor on the CPU or on an accelerator."
+        )
     return dtype.name
 
 
@@ -158,8 +99,8 @@ def read_bytes(tensor: Tensor) -> Bytes:
     if is_plain(tensor):
         return as_bytes(tensor)
     tensor = as_carrier_dtype(tensor.detach())
-    if tensor.is_cuda:
-        return as_bytes(copy_to_host(tensor))
+    if not tensor.is_cpu:
+        return as_bytes(HostTransfer(tensor).wait())
     return as_bytes(tensor.resolve_conj().resolve_neg().contiguous())
 
 
@@ -229,7 +170,7 @@ def premultiplied(tensor: Tensor, opts: Any) -> Tensor:
             "torch.distributed._make_nccl_premul_sum(factor)."
         ) from None
     if not isinstance(factor, Tensor):
-        factor = torch.tensor(factor, dtype=torch.float64)
+        factor = torch.tensor(factor, dtype=torch.float64, device="cpu")
     if factor.numel() != 1 or factor.is_complex():
         raise BadTensor(
             f"The PREMUL_SUM factor must be a single real number, but got a tensor of shape "
@@ -237,7 +178,8 @@ def premultiplied(tensor: Tensor, opts: Any) -> Tensor:
         )
     tensor = tensor.detach()
     real_view = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
-    scale = factor.detach().reshape(()).to(tensor.device, real_view.dtype)
+    # Round the factor before moving it, because MPS has no float64.
+    scale = factor.detach().reshape(()).to(real_view.dtype).to(tensor.device)
     if real_view.dtype in (torch.float32, torch.float64):
         product = real_view * scale
     else:
@@ -285,8 +227,7 @@ def output_buffers(tensors: Sequence[Tensor]) -> tuple[list[Bytes], Callable[[],
             sinks.append(as_bytes(tensor))
             continue
         check_output(tensor)
-        target = as_carrier_dtype(tensor.detach())
-        staging = GpuStaging(target) if target.is_cuda else HostStaging(target)
+        staging = OutputStaging(as_carrier_dtype(tensor.detach()))
         write_backs.append(staging.write_back)
         sinks.append(as_bytes(staging.staged))
     if not write_backs:
@@ -299,19 +240,6 @@ def output_buffers(tensors: Sequence[Tensor]) -> tuple[list[Bytes], Callable[[],
     return sinks, finish
 
 
-class HostStaging:
-    """A contiguous buffer (``staged``) that receives the result for a CPU tensor that is not plain."""
-
-    def __init__(self, tensor: Tensor) -> None:
-        self._tensor = tensor
-        self.staged = torch.empty(tensor.shape, dtype=tensor.dtype)
-
-    def write_back(self) -> None:
-        # An inference tensor can be written only in inference mode.
-        with torch.inference_mode(self._tensor.is_inference()):
-            self._tensor.copy_(self.staged)
-
-
 def host_copy(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a contiguous copy of ``tensor`` in host memory."""
+    """Return a contiguous copy of ``tensor`` in host memory. The copy follows the current stream."""
     return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor.detach())

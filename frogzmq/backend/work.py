@@ -33,6 +33,7 @@ from torch.autograd.graph import _engine_run_backward
 from torch.distributed import Work
 from torch.utils._pytree import tree_leaves
 
+from frogzmq.backend.accelerator import accelerator_of
 from frogzmq.backend.errors import (
     FrogError,
     in_nested_backward,
@@ -61,7 +62,7 @@ class ErrorTensor(torch.Tensor):
 
     @staticmethod
     def of(error: BaseException) -> ErrorTensor:
-        self: ErrorTensor = torch.Tensor._make_subclass(ErrorTensor, torch.empty(0))
+        self: ErrorTensor = torch.Tensor._make_subclass(ErrorTensor, torch.empty(0, device="cpu"))
         self.error = error
         return self
 
@@ -84,8 +85,8 @@ class ErrorTensor(torch.Tensor):
 
 
 _BUCKET_READ_SUBSTITUTES: dict[Any, Callable[..., torch.Tensor]] = {
-    torch.ops.aten.as_strided.default: lambda _, size, *where: torch.zeros(size),
-    torch.ops.aten.slice.Tensor: lambda _, dim, start, end, *step: torch.zeros(end - start),
+    torch.ops.aten.as_strided.default: lambda _, size, *where: torch.zeros(size, device="cpu"),
+    torch.ops.aten.slice.Tensor: lambda _, dim, start, end, *step: torch.zeros(end - start, device="cpu"),
     torch.ops.aten.copy_.default: lambda target, *_: target,
 }
 """Substitutes for the ops with which DDP reads a bucket.
@@ -109,15 +110,23 @@ class FrogFuture(torch.futures.Future[Any]):
     """A future that preserves the type of its error, also through ``then``. See the module docstring."""
 
     def __init__(self, tensors: Sequence[torch.Tensor] = (), devices: Sequence[torch.device] = ()) -> None:
-        """Create a future for a value on ``devices`` or on the CUDA devices of ``tensors``.
+        """Create a future for a value on ``devices`` or on the devices of ``tensors``.
 
-        torch synchronizes the streams of those devices.
+        torch synchronizes the streams of those devices if it can. Otherwise ``then`` waits for the device.
         """
-        self._devices = [*devices, *dict.fromkeys(t.device for t in tensors if t.is_cuda)]
-        super().__init__(devices=list(self._devices))
+        self._devices = [*devices, *dict.fromkeys(t.device for t in tensors if not t.is_cpu)]
+        super().__init__(devices=[each for each in self._devices if accelerator_of(each).supports_futures])
 
     def complete_with(self, compute: Callable[[], Any]) -> None:
         """Complete the future with the result of ``compute()``, or with the error that it raises."""
+        if not self._devices:
+            self._complete(compute)
+            return
+        # torch runs the callbacks with the current device of the completing thread.
+        with accelerator_of(self._devices[0]).select():
+            self._complete(compute)
+
+    def _complete(self, compute: Callable[[], Any]) -> None:
         try:
             # torch rejects a result on a GPU that is not among the future's devices.
             self.set_result(compute())
@@ -131,7 +140,11 @@ class FrogFuture(torch.futures.Future[Any]):
 
         def run() -> Any:
             try:
-                return callback(self)
+                result = callback(self)
+                for accelerator in map(accelerator_of, self._devices):
+                    if not accelerator.supports_futures:
+                        accelerator.synchronize()
+                return result
             except PlainError:
                 raise
             except BaseException as error:

@@ -33,7 +33,7 @@ def use_gloo_alias(rank: int, size: int) -> tuple[str, str, float]:
     assert isinstance(aliased_by_device, FrogProcessGroup)
     assert not isinstance(real_gloo, FrogProcessGroup)
     # Without a GPU, every group reports "gloo", so pretend that there is one.
-    with mock.patch("torch.cuda.is_available", return_value=True):
+    with mock.patch("torch.accelerator.current_accelerator", return_value=torch.device("cuda")):
         assert [aliased.name(), aliased._get_backend_name(), aliased.getBackendName()] == [
             "gloo",
             "gloo",

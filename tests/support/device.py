@@ -1,71 +1,310 @@
-"""A PrivateUse1 device whose tensors wrap CPU tensors. Autograd gives it a thread of its own, like a GPU.
+"""A simulated accelerator: a PrivateUse1 device whose tensors wrap CPU tensors.
+
+Autograd gives it a thread of its own, like a GPU. Its work is as late as a GPU's may be, so a missing
+synchronization gives wrong numbers:
+
+- In-place kernels and non-blocking copies wait in their stream's queue until something depends on them.
+- A non-blocking copy reaches the host only when the host waits for it. Until then the target holds garbage.
 
 ``register`` cannot be undone, so call it only in a process that the test has started.
 """
 
 from __future__ import annotations
 
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
+import pytest
 import torch
-from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
-from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
+from torch import Tensor
+from torch.utils import backend_registration
+from torch.utils._pytree import tree_leaves, tree_map_only
 
-from frogzmq.team.state import content
+from frogzmq.backend import accelerator
 
 NAME = "testdevice"
+required = pytest.mark.skipif(
+    not hasattr(backend_registration, "_setup_privateuseone_for_python_backend"),
+    reason="this release of torch cannot define a device in Python",
+)
+aten = torch.ops.aten
+_lock = threading.RLock()
+_generator = torch.Generator()
+_libraries: list[Any] = []  # torch removes the kernels of a library that is garbage collected
 
 
+class _ThreadState(threading.local):
+    index = 0
+    stream: Stream | None = None
+
+
+class State:
+    """The settings of the device in this process, and what has happened on it."""
+
+    like_mps = False
+    is_fast = False  # whether an event has completed by the time it is queried
+    thread = _ThreadState()
+    streams: list[Stream]
+    contexts: set[int]  # the indices of the devices on which a driver would have created a context
+    pinned: set[int]  # the addresses of pinned storages
+    copies_in_flight = 0  # to the host
+    max_copies_in_flight = 0
+
+
+# --------------------------------------------------------------------------------- streams and events
+class Stream:
+    def __init__(self) -> None:
+        self.queued = 0
+        self._executed = 0
+        self._kernels: deque[Callable[[], object]] = deque()
+        self._deliveries: deque[tuple[int, Tensor, Tensor]] = deque()
+        State.streams.append(self)
+
+    def enqueue(self, kernel: Callable[[], object]) -> None:
+        with _lock:
+            self._kernels.append(kernel)
+            self.queued += 1
+
+    def copy_to_host(self, target: Tensor, source: Tensor) -> None:
+        with _lock:
+            target.untyped_storage().fill_(0x7B)
+            position = self.queued + 1
+            self.enqueue(lambda: self._deliveries.append((position, target, source.clone())))
+            State.copies_in_flight += 1
+            State.max_copies_in_flight = max(State.max_copies_in_flight, State.copies_in_flight)
+
+    def execute(self, position: int) -> None:
+        """Run the queue up to ``position``, without letting the host see the results."""
+        with _lock, torch.inference_mode():
+            while self._executed < position:
+                self._executed += 1
+                self._kernels.popleft()()
+
+    def synchronize(self, position: int | None = None) -> None:
+        with _lock, torch.inference_mode():
+            position = self.queued if position is None else position
+            self.execute(position)
+            while self._deliveries and self._deliveries[0][0] <= position:
+                _, target, values = self._deliveries.popleft()
+                target.copy_(values)
+                State.copies_in_flight -= 1
+
+    def wait_event(self, event: Event) -> None:
+        self.enqueue(partial(event.stream.execute, event.position))
+
+    def record_event(self) -> Event:
+        return Event(self)
+
+
+class Event:
+    def __init__(self, stream: Stream) -> None:
+        self.stream = stream
+        self.position = stream.queued
+
+    def query(self) -> bool:
+        if State.is_fast:
+            self.synchronize()
+        return State.is_fast
+
+    def synchronize(self) -> None:
+        self.stream.synchronize(self.position)
+
+
+def current_stream(_: object = None) -> Stream:
+    return State.thread.stream or State.streams[0]
+
+
+def set_stream(stream: Stream) -> None:
+    State.contexts.add(State.thread.index)
+    State.thread.stream = stream
+
+
+@contextmanager
+def device_index(index: int) -> Iterator[None]:
+    previous, State.thread.index = State.thread.index, index
+    try:
+        yield
+    finally:
+        State.thread.index = previous
+
+
+@contextmanager
+def on_side_stream(where: torch.device, wait: bool = True) -> Iterator[None]:
+    """Use a new stream, as a script might. With ``wait``, it is ordered with the current stream."""
+    if where.type == "cpu" or State.like_mps:
+        yield
+        return
+    outer, previous = current_stream(), State.thread.stream
+    stream = State.thread.stream = Stream()
+    if wait:
+        stream.wait_event(outer.record_event())
+    try:
+        yield
+    finally:
+        State.thread.stream = previous
+        outer.wait_event(stream.record_event())
+
+
+class DeferringAccelerator(accelerator.Accelerator):
+    """Supplies the streams and the pinned memory that torch cannot give a device written in Python."""
+
+    def empty_pinned(self, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor:
+        with self.select():
+            State.contexts.add(State.thread.index)
+        tensor = torch.empty(shape, dtype=dtype, device="cpu")
+        State.pinned.add(tensor.untyped_storage().data_ptr())
+        return tensor
+
+    def side_stream(self) -> Any:
+        return Stream()
+
+
+# -------------------------------------------------------------------------------------------- tensors
 class DeviceTensor(Tensor):
     __torch_function__ = torch._C._disabled_torch_function_impl
+    host: Tensor
 
     @staticmethod
-    def __new__(cls, host: Tensor) -> DeviceTensor:
-        tensor = Tensor._make_wrapper_subclass(
-            cls, host.shape, strides=host.stride(), dtype=host.dtype, device=torch.device(NAME, 0)
-        )
+    def __new__(cls, host: Tensor, device: torch.device) -> DeviceTensor:
+        if State.like_mps and host.dtype in (torch.float64, torch.complex128):
+            raise TypeError(f"{NAME} does not support float64.")
+        with torch.inference_mode(host.is_inference()):
+            tensor = Tensor._make_wrapper_subclass(
+                cls, host.shape, host.stride(), host.storage_offset(), dtype=host.dtype, device=device
+            )
         tensor.host = host
         return tensor
 
+    def __repr__(self) -> str:
+        return f"DeviceTensor({self.host})"
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:
+        copy = self.detach().clone()
+        return torch.nn.Parameter(copy, self.requires_grad) if isinstance(self, torch.nn.Parameter) else copy
+
     def tolist(self) -> Any:
-        return self.host.tolist()
+        return self.cpu().tolist()
+
+    def data_ptr(self) -> int:
+        return self.host.data_ptr() + (1 << 60)  # distinct, and not readable from the host
+
+    def untyped_storage(self) -> Any:
+        return self.host.untyped_storage()
 
     @classmethod
     def __torch_dispatch__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        host_args, host_kwargs = tree_map_only(cls, on_host, (args, dict(kwargs or {})))
-        target = host_kwargs.pop("device", None)
-        result = function(*host_args, **host_kwargs)
-        if function._schema.is_mutable:
-            return args[0]
-        return result if target == torch.device("cpu") else tree_map_only(Tensor, cls, result)
+        with _lock, torch._C.DisableTorchFunction():
+            return _dispatch(function, args, dict(kwargs or {}))
 
 
-def on_host(tensor: Tensor) -> Tensor:
-    return tensor.host if isinstance(tensor, DeviceTensor) else tensor
+def _dispatch(function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    leaves = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
+    device = next(leaf.device for leaf in leaves if isinstance(leaf, DeviceTensor))
+    if function is aten.copy_.default:
+        return _copy(*args, **kwargs)
+    _check_devices(function, leaves)
+    target = kwargs.get("device") or device
+    if "device" in kwargs:
+        kwargs["device"] = torch.device("cpu")
+    if torch.Tag.nondeterministic_seeded in function.tags and any(
+        each.name == "generator" for each in function._schema.arguments
+    ):
+        kwargs["generator"] = _generator
+    # A kernel gets the values of CPU scalars when it is launched.
+    host_args, host_kwargs = tree_map_only(
+        Tensor, lambda each: each.host if isinstance(each, DeviceTensor) else each.clone(), (args, kwargs)
+    )
+    kernel = partial(function, *host_args, **host_kwargs)
+    stream = current_stream()
+    if function._schema.name.endswith("_") and function._schema.is_mutable:
+        if torch.Tag.inplace_view in function.tags:
+            raise NotImplementedError(f"{NAME} cannot change a tensor's shape in place: {function}.")
+        stream.enqueue(kernel)
+        if "generator" in kwargs:  # random numbers are determined when the kernel is launched
+            stream.execute(stream.queued)
+        return args[0] if function._schema.returns else None
+    if target.type == "cpu" or function is aten._local_scalar_dense.default:
+        stream.synchronize()
+        return kernel()
+    if not function.is_view:
+        stream.execute(stream.queued)
+    result = kernel()
+    if function._schema.is_mutable and "out" in kwargs:
+        return kwargs["out"]
+    return tree_map_only(Tensor, lambda each: DeviceTensor(each, _indexed(target)), result)
 
 
-class ToHost(torch.autograd.Function):
-    """A differentiable ``tensor.cpu()``."""
+def _check_devices(function: Any, tensors: list[Tensor]) -> None:
+    accepts_cpu_indices = function in (aten.index.Tensor, aten.index_put_.default)
+    if not accepts_cpu_indices and any(tensor.is_cpu and tensor.dim() for tensor in tensors):
+        raise RuntimeError(f"{function}: Expected all tensors to be on the same device.")
+
+
+def _copy(target: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
+    stream = current_stream()
+    if target.is_inference() and not torch.is_inference_mode_enabled():
+        raise RuntimeError("Inplace update to inference tensor outside InferenceMode is not allowed.")
+    if State.like_mps and {target.dtype, source.dtype} & {torch.float64, torch.complex128}:
+        raise TypeError(f"{NAME} does not support float64.")
+    host = target if target.is_cpu else source if source.is_cpu else None
+    is_deferred = non_blocking and host is not None and host.untyped_storage().data_ptr() in State.pinned
+    if target.is_cpu and is_deferred:
+        stream.copy_to_host(target, source.host)
+        return target
+    stream.enqueue(partial(getattr(target, "host", target).copy_, getattr(source, "host", source)))
+    if host is not None and not is_deferred:
+        stream.synchronize()
+    return target
+
+
+def _indexed(device: torch.device) -> torch.device:
+    return torch.device(NAME, State.thread.index if device.index is None else device.index)
+
+
+def _allocate(function: Any, *args: Any, device: torch.device, **kwargs: Any) -> Tensor:
+    with torch._C.DisableTorchFunction():
+        return DeviceTensor(function(*args, device="cpu", **kwargs), _indexed(device))
+
+
+# --------------------------------------------------------------------------------------- registration
+class _Module:
+    """The equivalent of ``torch.cuda``."""
+
+    is_available = is_initialized = staticmethod(lambda: True)
+    _is_in_bad_fork = staticmethod(lambda: False)
+    device_count = staticmethod(lambda: 1)
+    current_device = staticmethod(lambda: State.thread.index)
+    manual_seed = manual_seed_all = staticmethod(_generator.manual_seed)
+    get_rng_state = staticmethod(lambda *_: _generator.get_state())
+    set_rng_state = staticmethod(lambda state, *_: _generator.set_state(state))
+    get_amp_supported_dtype = staticmethod(lambda: [torch.float16, torch.bfloat16])
+    get_device_name = staticmethod(lambda *_: "Simulated accelerator")
 
     @staticmethod
-    def forward(context: Any, tensor: DeviceTensor) -> Tensor:
-        return tensor.host.clone()
-
-    @staticmethod
-    def backward(context: Any, gradient: Tensor) -> DeviceTensor:
-        return DeviceTensor(gradient.clone())
+    def synchronize(_: object = None) -> None:
+        State.contexts.add(State.thread.index)
+        for stream in list(State.streams):
+            stream.synchronize()
 
 
-def register() -> None:
-    """Create the device, and let a team accept its tensors as it accepts CUDA tensors."""
-    _setup_privateuseone_for_python_backend(NAME)
-    dtype_name = content.dtype_name
-    content.dtype_name = lambda tensor: dtype_name(on_host(tensor))
-
-
-def move(model: nn.Module) -> nn.Module:
-    for module in model.modules():
-        for name, parameter in list(module.named_parameters(recurse=False)):
-            setattr(module, name, nn.Parameter(DeviceTensor(parameter.detach().clone())))
-    return model
+def register(like_mps: bool = False) -> torch.device:
+    """Create the device and return it. With ``like_mps``, it has no float64, pinned memory or events."""
+    State.like_mps = like_mps
+    State.streams, State.contexts, State.pinned = [], set(), set()
+    Stream()  # the default stream
+    backend_registration._setup_privateuseone_for_python_backend(NAME, _Module())
+    library = torch.library.Library("aten", "IMPL")
+    _libraries.append(library)
+    library.impl("empty.memory_format", partial(_allocate, aten.empty.memory_format), "PrivateUse1")
+    library.impl("empty_strided", partial(_allocate, aten.empty_strided.default), "PrivateUse1")
+    library.impl("_copy_from", lambda source, target, *more: _copy(target, source, *more), "PrivateUse1")
+    torch.accelerator.device_index = device_index
+    if not like_mps:
+        torch.accelerator.current_stream = current_stream
+        torch.accelerator.set_stream = set_stream
+        accelerator.ADAPTERS[NAME] = DeferringAccelerator
+    return torch.device(NAME, 0)

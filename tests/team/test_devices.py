@@ -1,14 +1,17 @@
-"""Models on a device, for which autograd can call gradient hooks from a thread of its own."""
+"""Teams on the simulated accelerator, for which autograd can call gradient hooks from a thread of its own."""
 
 from __future__ import annotations
 
 import os
+import re
 import signal
 import threading
 import time
 from contextlib import nullcontext
 from copy import deepcopy
 from functools import partial
+from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -16,21 +19,24 @@ from support import device
 from support.members import Members, note
 from torch import nn
 
-from frogzmq import Team
+from frogzmq import Checkpoint, Team
+from frogzmq.diloco import DiLoCo
+from frogzmq.hooks import QuantizedState
 from frogzmq.team.gradients import exchange, replica
 from frogzmq.team.protocol.states import State
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, device.required]
 ROWS = torch.randn(64, 8, generator=torch.Generator().manual_seed(0))
 
 
 def train_two_towers(slow_thread: int) -> dict[bool, int]:
     """Check each step's gradient. Return how many threads ran hooks, with and without multithreading."""
-    device.register()
+    where = device.register()
     torch.manual_seed(0)
     model = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(6)))
     reference = deepcopy(model)
-    device.move(model[3:])
+    model[3:].to(where)
+    device.State.is_fast = True
     replica.BUCKET_BYTES = 1  # Each layer is a bucket. All have one size, so a wrong order raises no error.
     post = exchange.GradientExchange._post
 
@@ -47,12 +53,12 @@ def train_two_towers(slow_thread: int) -> dict[bool, int]:
     for x in team.batches(ROWS, 4, steps=16):
         multithreaded = team.step >= 4
         with torch.autograd.set_multithreading_enabled(True) if multithreaded else nullcontext():
-            loss = (model[:3](x) * device.ToHost.apply(model[3:](device.DeviceTensor(x)))).sum(1).mean()
+            loss = (model[:3](x) * model[3:](x.to(where)).cpu()).sum(1).mean()
             team.backward(loss) if team.step % 2 else loss.backward()
         rows = ROWS[team.global_indices]
         (reference[:3](rows) * reference[3:](rows)).sum(1).mean().backward()
         for ours, expected in zip(model.parameters(), reference.parameters(), strict=True):
-            torch.testing.assert_close(device.on_host(ours.grad), expected.grad)
+            torch.testing.assert_close(ours.grad.cpu(), expected.grad)
         assert team.size == 2
         model.zero_grad()
         reference.zero_grad()
@@ -66,9 +72,9 @@ def test_buckets_are_sent_in_order_from_two_device_threads(members: Members) -> 
 
 
 def wait_in_backward(plain: bool, multithreaded: bool) -> None:
-    device.register()
+    where = device.register()
     torch.manual_seed(0)
-    model = device.move(nn.Linear(8, 1))
+    model = nn.Linear(8, 1).to(where)
     team = Team(model, torch.optim.SGD(model.parameters(), foreach=False))
 
     def report_waiting() -> None:
@@ -79,7 +85,7 @@ def wait_in_backward(plain: bool, multithreaded: bool) -> None:
     for x in team.batches(ROWS, 4):
         threading.Thread(target=report_waiting, daemon=True).start()
         with torch.autograd.set_multithreading_enabled(True) if multithreaded else nullcontext():
-            loss = model(device.DeviceTensor(x)).mean()
+            loss = model(x.to(where)).mean()
             loss.backward() if plain else team.backward(loss)
 
 
@@ -96,3 +102,133 @@ def test_ctrl_c_interrupts_a_wait_in_backward(members: Members, plain: bool, mul
     os.kill(waiting.pid, signal.SIGINT)
     members.finish(waiting)
     assert waiting.error.startswith("KeyboardInterrupt")
+
+
+def select(kind: str) -> torch.device:
+    return torch.device("cpu") if kind == "cpu" else device.register(like_mps=kind == "mps")
+
+
+def state_of(model: nn.Module) -> dict[str, Any]:
+    return {name: tensor.tolist() for name, tensor in model.state_dict().items()}
+
+
+def check_gradients(kind: str) -> tuple[int, int]:
+    """Return the most buckets sent before the first layer's backward, and the most copies in flight."""
+    where = select(kind)
+    torch.manual_seed(0)
+    reference = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(8)))
+    model = deepcopy(reference).to(where)
+    with torch.inference_mode():  # as a layer may do during an evaluation
+        model.register_buffer("cache", torch.ones(2, device=where))
+    replica.BUCKET_BYTES = 1
+    team = Team(model, torch.optim.SGD(model.parameters(), foreach=False))
+    sent = []
+    model[0].weight.register_hook(lambda _: sent.append(len(team._loop._exchange._ops)))
+    with device.on_side_stream(where):
+        for x in team.batches(ROWS, 8, steps=6):
+            team.backward(model(x.to(where)).square().mean())
+            reference(ROWS[team.global_indices]).square().mean().backward()
+            for ours, expected in zip(model.parameters(), reference.parameters(), strict=True):
+                torch.testing.assert_close(ours.grad.cpu(), expected.grad, rtol=1e-4, atol=1e-8)
+            model.zero_grad(set_to_none=False)  # the next gradients are added by kernels that are queued
+            reference.zero_grad()
+    return max(sent), device.State.max_copies_in_flight
+
+
+def test_copies_and_sends_overlap_the_backward_pass(members: Members) -> None:
+    team = members.start(partial(check_gradients, "gpu"), partial(check_gradients, "mps"))
+    members.finish()
+    pending = exchange.MAX_BUCKETS_IN_TRANSFER
+    assert [member.error or member.value for member in team] == [(7 - pending, pending + 1), (7, 0)]
+
+
+def train_until_joined(kind: str, checkpoint: Path, size: int, bits: int | None = None) -> Any:
+    """Train with the device as the default, until the team has had ``size`` members for three steps."""
+    where = select(kind)
+    model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Dropout(), nn.Linear(8, 1)).to(where)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, foreach=False)
+    rows = list(ROWS)
+    torch.set_default_device(where)
+    quantization = QuantizedState(bits=bits) if bits else None
+    team = Team(model, optimizer, checkpoint=Checkpoint(checkpoint, steps=5), exchange=quantization)
+    history = {}
+    with device.on_side_stream(where):
+        for x in team.batches(rows, 16, epochs=1000, sampler=torch.utils.data.RandomSampler(rows)):
+            own_noise = torch.rand(()).item()
+            loss = model(x.to(where)).square().mean()
+            team.log(square=loss.detach() ** 2)
+            team.backward(loss)
+            shared_noise = torch.rand(()).item()
+            optimizer.step()
+            optimizer.zero_grad()
+            note(team.step)
+            if len(team.shares) == size:
+                score = team.evaluate(rows, lambda batch: model(batch.to(where)).mean())
+                history[team.step] = own_noise, shared_noise, state_of(model), team.metrics, score
+                if len(history) == 3:
+                    break
+            time.sleep(0.02)
+    return history
+
+
+@pytest.mark.parametrize(("first_kind", "second_kind", "bits"), [("gpu", "mps", None), ("mps", "gpu", 8)])
+def test_a_member_joins_and_resumes(
+    members: Members, tmp_path: Path, first_kind: str, second_kind: str, bits: int | None
+) -> None:
+    (first,) = members.start(partial(train_until_joined, first_kind, tmp_path / "first", 2, bits))
+    members.wait_until(lambda: len(first.notes) > 5 or first.has_exited)
+    assert first.error is None
+    (second,) = members.start(partial(train_until_joined, second_kind, tmp_path / "second", 2, bits))
+    members.finish(second)
+    assert second.error is None
+    members.finish()
+    assert first.error is None
+    step = max(first.value.keys() & second.value.keys())
+    assert first.value[step][0] != second.value[step][0]
+    assert first.value[step][1:] == second.value[step][1:]
+    assert "square" in first.value[step][3]
+    (resumed,) = members.start(partial(train_until_joined, second_kind, tmp_path / "first", 1, bits))
+    members.finish()
+    assert resumed.error is None
+    assert resumed.notes[0] >= 5
+
+
+def train_locally(kind: str) -> tuple[float, dict[str, Any]]:
+    where = select(kind)
+    model = nn.Linear(8, 1).to(where)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False)
+    torch.set_default_device(where)
+    team = Team(model, optimizer, exchange=DiLoCo(model, every=4, fragments=1, bits=8))
+    with device.on_side_stream(where):
+        for x in team.batches(ROWS, 8, epochs=10):
+            team.backward((model(x.to(where)) - 1).square().mean())
+            optimizer.step()
+            optimizer.zero_grad()
+    return model.bias.item(), state_of(model)
+
+
+def test_diloco_members_end_with_equal_parameters(members: Members) -> None:
+    team = members.start(*(partial(train_locally, kind) for kind in ("gpu", "mps", "cpu")))
+    members.finish()
+    assert [member.error or member.value for member in team] == [team[0].value] * 3
+    assert team[0].value[0] == pytest.approx(1, abs=0.4)
+
+
+def train_in_bfloat16(fused: bool) -> None:
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(8, 64), nn.LayerNorm(64), nn.GELU(), nn.Linear(64, 8)).bfloat16()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, fused=fused)
+    team = Team(model, optimizer)
+    for x in team.batches(ROWS.bfloat16(), 16, steps=100):
+        (model(x) - x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if team.step == 85 and fused:
+            model[0].weight.detach().mul_(1.2)
+
+
+def test_rounding_in_bfloat16_is_not_divergence(members: Members) -> None:
+    team = members.start(partial(train_in_bfloat16, False), partial(train_in_bfloat16, True))
+    members.finish()
+    assert [member.error for member in team] == [None, None]
+    assert re.findall(r"differ from the team's at step (\d+)", team[0].log) == ["90"]

@@ -14,8 +14,8 @@ from support.teams import make_exchange
 from torch import nn
 
 from frogzmq import Checkpoint, Team
+from frogzmq.team.gradients.drift import diverged_ranks
 from frogzmq.team.gradients.loop import GradientLoop
-from frogzmq.team.gradients.replica import diverged_ranks
 
 pytestmark = pytest.mark.torch
 ROWS = torch.randn(96, 3, generator=torch.Generator().manual_seed(0))
@@ -149,6 +149,6 @@ def test_a_diverged_run_keeps_its_finite_checkpoint(tmp_path: Path, caplog: pyte
 
 
 def test_divergence_is_attributed_to_the_minority_the_newer_member_or_nan() -> None:
-    assert diverged_ranks([[2.0], [1.0], [1.000001]]) == [0]
-    assert diverged_ranks([[2.0], [1.0]]) == [1]
-    assert diverged_ranks([[math.nan], [1.0]]) == [0]
+    assert diverged_ranks([[2.0], [1.0], [1.000001]], []) == [0]
+    assert diverged_ranks([[2.0], [1.0]], []) == [1]
+    assert diverged_ranks([[math.nan], [1.0]], []) == [0]

@@ -88,7 +88,7 @@ class TrainingMetrics:
         for key, name in self._team_names.items():
             result = self._results[key]
             if result.meta.on_step and name in means:
-                result._forward_cache = torch.tensor(means[name])
+                result._forward_cache = torch.tensor(means[name], device="cpu")
             if result.meta.on_epoch and _is_mean(result) and name in totals:
                 result.value = result.value.new_tensor(totals[name][0])
                 result.cumulated_batch_size = result.cumulated_batch_size.new_tensor(totals[name][1])

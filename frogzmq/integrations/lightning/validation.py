@@ -82,4 +82,4 @@ def _values(result: dict[str, float], kind: str) -> dict[str, float]:
 
 
 def _tensors(result: dict[str, float], kind: str) -> dict[str, torch.Tensor]:
-    return {name: torch.tensor(value) for name, value in _values(result, kind).items()}
+    return {name: torch.tensor(value, device="cpu") for name, value in _values(result, kind).items()}

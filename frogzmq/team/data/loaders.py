@@ -77,7 +77,8 @@ class BatchLoader:
         self._unfinished = request
         if self._iterator is None:
             self._generator.manual_seed(derive_seed("workers", request.seed))
-            self._iterator = iter(self.dataloader)
+            with torch.device(self.dataloader.generator.device):  # torch draws a seed on the default device
+                self._iterator = iter(self.dataloader)
         if self.dataloader.num_workers:
             batch = self._load_from_workers(request, upcoming)
         else:

@@ -92,6 +92,8 @@ class SamplerOrder(ShuffledOrder):
         with (
             isolated_generators(derive_seed("sampler", self._seed, epoch)),
             _seeded(generator, derive_seed("sampler.generator", self._seed, epoch)),
+            # The order must not depend on the default device, which may differ between members.
+            torch.device(generator.device if isinstance(generator, torch.Generator) else "cpu"),
         ):
             if hasattr(self._sampler, "set_epoch"):
                 self._sampler.set_epoch(epoch)

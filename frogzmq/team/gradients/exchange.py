@@ -11,6 +11,7 @@ estimate that all of them share, and the sum is corrected afterward. With weight
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -21,6 +22,7 @@ from frogzmq.algorithms.all_reduce import GroupTransport, QuantizedAllReduce
 from frogzmq.algorithms.buffers import share_buffers
 from frogzmq.algorithms.diloco.non_finite import became_non_finite
 from frogzmq.algorithms.quantize import decode_into
+from frogzmq.backend.staging import HostTransfer, mark_queued_work
 from frogzmq.backend.tensors import Bytes, as_bytes, dtype_name, host_copy
 from frogzmq.client.group import GroupHandle, OpHandle, Series
 from frogzmq.errors import ConfigError, FrogError
@@ -31,6 +33,9 @@ from frogzmq.wire.team import StepReport
 
 # If the estimate of the total weight is off by more than this factor, float16 buckets are sent again.
 FLOAT16_ESTIMATE_TOLERANCE = 4.0
+# The backward pass waits if more buckets than this are being copied from an accelerator. That bounds the
+# pinned memory, and the device stays busy with the kernels of the later buckets.
+MAX_BUCKETS_IN_TRANSFER = 2
 
 Buckets = dict[tuple[str, ...], Tensor]  # flat real tensors, by the names of their parameters
 
@@ -53,6 +58,13 @@ class Quantizer:
             decode_into(
                 flat, all_reduce.run(GroupTransport(group), all_reduce.quantize(), weights), self._bits
             )
+
+
+class _PendingBucket(NamedTuple):
+    """A bucket that has not been sent, with the gradients that are on their way from an accelerator."""
+
+    flat: Tensor
+    transfers: list[tuple[HostTransfer, Tensor]]  # each with its view of the bucket
 
 
 class Exchanged(NamedTuple):
@@ -99,19 +111,36 @@ class GradientExchange:
         self._ops: list[OpHandle | Series] = []
         self._buckets: Buckets = {}
         self._gradients: dict[str, Tensor] = {}  # views of the buckets
-        self._ready: set[str] = set()
+        self._pending: deque[_PendingBucket] = deque()
+        self._ready: dict[str, torch.Event | None] = {}  # on an accelerator, the event after each gradient
         self._is_finite = True
         self._must_resend = False
         self._error: FrogError | None = None
 
     def on_gradient(self, name: str) -> None:
         """Send the buckets that are complete, in order. The last one and any error wait for ``finish``."""
-        self._ready.add(name)
+        self._ready[name] = mark_queued_work(self._replica.parameters[name])
         # A layer that is used in several reentrant checkpoints adds to its gradient after it was sent.
         self._must_resend |= name in self._gradients
         buckets = self._replica.buckets
-        while len(self._buckets) < len(buckets) - 1 and self._ready.issuperset(buckets[len(self._buckets)]):
-            self._send_next_bucket()
+        while len(self._buckets) < len(buckets) - 1 and self._is_ready(buckets[len(self._buckets)]):
+            self._fill_next_bucket()
+        if self._pending:
+            self.send_copied_buckets(MAX_BUCKETS_IN_TRANSFER)
+
+    def _is_ready(self, names: list[str]) -> bool:
+        return all(map(self._ready.__contains__, names))
+
+    def send_copied_buckets(self, max_pending: int = 0) -> None:
+        """Send the buckets that are on the host, in order. Wait until at most ``max_pending`` remain."""
+        while self._pending:
+            flat, transfers = self._pending[0]
+            if len(self._pending) <= max_pending and not all(each.is_done() for each, _ in transfers):
+                return
+            self._pending.popleft()
+            for transfer, target in transfers:
+                torch.mul(transfer.wait(), self._factor, out=target)
+            self._send(flat)
 
     def finish(self, gatherer: ReportGatherer, fields: dict[str, Any]) -> Exchanged:
         """Send the remaining buckets and a ``StepReport`` with these fields, and wait for the result."""
@@ -177,14 +206,18 @@ class GradientExchange:
         return is_off and any(flat.dtype == torch.float16 for flat in self._buckets.values())
 
     def _send_remaining_buckets(self) -> None:
+        self._ready.clear()  # autograd has made the current stream wait for all gradients
         while len(self._buckets) < len(self._replica.buckets):
-            self._send_next_bucket()
+            self._fill_next_bucket()
+        self.send_copied_buckets()
 
-    def _send_next_bucket(self) -> None:
+    def _fill_next_bucket(self) -> None:
+        """Copy a bucket's gradients to the host. It is sent once it and all earlier buckets are there."""
         names = self._replica.buckets[len(self._buckets)]
         parameters = [self._replica.parameters[name] for name in names]
         sizes = [parameter.numel() for parameter in parameters]
         flat = self._replica.bucket_memory.empty(len(self._buckets), sum(sizes), parameters[0].dtype)
+        transfers = []
         for name, parameter, part in zip(names, parameters, flat.split_with_sizes(sizes), strict=True):
             target = self._gradients[name] = part.view(parameter.shape)
             gradient = parameter.grad
@@ -197,12 +230,16 @@ class GradientExchange:
             elif gradient.is_cpu:
                 torch.mul(gradient.detach(), self._factor, out=target)
             else:
-                target.copy_(gradient.detach() * self._factor)
-        real = self._buckets[tuple(names)] = torch.view_as_real(flat).view(-1) if flat.is_complex() else flat
+                transfers.append((HostTransfer(gradient.detach(), self._ready.get(name)), target))
+        self._buckets[tuple(names)] = real = torch.view_as_real(flat).view(-1) if flat.is_complex() else flat
+        self._pending.append(_PendingBucket(real, transfers))
+        self.send_copied_buckets(MAX_BUCKETS_IN_TRANSFER)
+
+    def _send(self, flat: Tensor) -> None:
         if self._excludes_non_finite and self._factor:
-            self._is_finite &= _is_finite(real)
+            self._is_finite &= _is_finite(flat)
         if self._group.size > 1 and self._quantizer is None:
-            descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, dtype_name(real), (real.numel(),))
+            descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, dtype_name(flat), (flat.numel(),))
             self._post(descriptor, as_bytes(flat), [as_bytes(flat)])
 
     def _post(self, descriptor: Descriptor, data: Bytes | None, outputs: list[Bytes]) -> None:

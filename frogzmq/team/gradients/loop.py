@@ -21,9 +21,10 @@ from frogzmq.errors import ConfigError, Mismatch
 from frogzmq.team import schedule
 from frogzmq.team.backward_hooks import BackwardHooks
 from frogzmq.team.evaluation import Evaluation
+from frogzmq.team.gradients.drift import Probe, diverged_ranks
 from frogzmq.team.gradients.exchange import GradientExchange, Quantizer
 from frogzmq.team.gradients.messages import StepLogger
-from frogzmq.team.gradients.replica import Replica, diverged_ranks
+from frogzmq.team.gradients.replica import Replica
 from frogzmq.team.gradients.selection import SampleSelector
 from frogzmq.team.gradients.view import StepResult, ViewSteps
 from frogzmq.team.loop import LoopPlan, TrainingLoop
@@ -212,13 +213,14 @@ class GradientLoop(TrainingLoop):
 
     def _restore_buffers(self) -> None:
         """Undo the forward passes of a step that gets no result. They may have put NaN into the buffers."""
-        for name, buffer in self._replica.buffers().items():
-            buffer.detach().copy_(self._replica.saved_buffers[name])
+        self._replica.set_buffers(self._replica.saved_buffers)
 
     def _complete_gradient(self) -> None:
         self._accumulator.is_complete = True
         if self._held:
-            self._replica.synchronize()
+            if self._exchange is not None:
+                self._exchange.send_copied_buckets()  # the device may still be computing the later ones
+            self._replica.synchronize()  # to time the device's work
             self._speeds.append(count(self.loaded) / max(time.monotonic() - self._started_at, 1e-6))
         result = self._obtain_result(skipped=False)
         if result is None:  # the state will be replaced, so this iteration has no effect
@@ -291,6 +293,7 @@ class GradientLoop(TrainingLoop):
         check = int(after.lineage[:10], 16) + after.epoch + self.source.order_digest(position.epoch)
         contributed = self._contributed(skipped)
         has_probe = after.step % PROBE_INTERVAL_STEPS == 0
+        probe = self._replica.probe() if has_probe else Probe([], [])
         fields = {
             "check": check,
             "speed": self._speed,
@@ -300,7 +303,7 @@ class GradientLoop(TrainingLoop):
             "updates": not skipped,
             "stop": self.member.machine.stop_request,
             "metrics": self._metrics.pending,
-            "probe": self._replica.probe() if has_probe else [],
+            "probe": probe.values,
         }
         exchanged = self._start_exchange(skipped).finish(steps.gatherer(has_probe), fields)
         if any(report.check != check for report in exchanged.reports):
@@ -310,16 +313,18 @@ class GradientLoop(TrainingLoop):
             )
         self.member.exchange_s = time.monotonic() - started_at
         result = steps.conclude(exchanged)
-        self._inspect_reports(steps, exchanged.reports, after.step)
+        self._inspect_reports(steps, exchanged.reports, after.step, probe)
         return Content(after, result)
 
-    def _inspect_reports(self, steps: ViewSteps, reports: list[StepReport], next_step: int) -> None:
+    def _inspect_reports(
+        self, steps: ViewSteps, reports: list[StepReport], next_step: int, probe: Probe
+    ) -> None:
         self._logger.log_shares(steps, next_step)
         self._logger.log_skipped(
             steps, reports, self.step, lambda spans: self.source.indices(self.epoch, spans)
         )
         if reports[0].probe and len(reports) > 1:
-            for rank in diverged_ranks([report.probe for report in reports]):
+            for rank in diverged_ranks([report.probe for report in reports], probe.parameters):
                 self._logger.log_diverged(steps.names[rank], next_step)
                 self._diverged |= rank == steps.view.rank
 

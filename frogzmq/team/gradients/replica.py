@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from frogzmq.algorithms.quantized_layers import is_quantized
+from frogzmq.backend.accelerator import accelerator_of
 from frogzmq.backend.errors import untraced
+from frogzmq.backend.staging import overwrite
 from frogzmq.errors import ConfigError
 from frogzmq.team.gradients.buckets import BucketMemory
+from frogzmq.team.gradients.drift import Probe
 from frogzmq.team.state.shared import SharedState
 from frogzmq.team.state.tensor_digests import sample_values
 
 BUCKET_BYTES = 25 << 20  # as in DDP
 PROBED_PARAMETERS = 8
 PROBED_VALUES = 8  # per parameter
-DRIFT_TOLERANCE = 1e-3  # different processors round an optimizer step differently, but by far less than this
 
 
 @untraced
@@ -44,7 +44,7 @@ class Replica:
         self.trainable: list[str] = []
         self.buckets: list[list[str]] = []
         self.bucket_memory = BucketMemory()
-        self._cuda_devices = {each.device for each in self.parameters.values() if each.is_cuda}
+        self._devices = {each.device for each in self.parameters.values() if not each.is_cpu}
         self._has_result = False  # no backward pass has run since the last result was applied
         self._leftover_hook: Any = None
         self._nan_guards: list[Any] = []
@@ -53,6 +53,7 @@ class Replica:
 
     # ------------------------------------------------------------------------------- the shared state
     def read(self) -> dict[str, Any]:
+        self.synchronize()  # the optimizer may have run on a stream other than this thread's
         state = self._state.read()
         state["model"].update(self.saved_buffers)
         return state
@@ -114,9 +115,9 @@ class Replica:
         self.bucket_memory = BucketMemory()  # the script may keep its Team long after the loop
 
     def synchronize(self) -> None:
-        """Wait for the GPUs to finish their work, so that it can be timed."""
-        for device in self._cuda_devices:
-            torch.cuda.synchronize(device)
+        """Wait for the accelerators to finish their work on all streams."""
+        for device in self._devices:
+            accelerator_of(device).synchronize()
 
     def apply(self, gradients: dict[str, Tensor], buffers: dict[str, Tensor]) -> None:
         """Apply a step's result. A parameter that no member used gets no gradient, as in a single process."""
@@ -130,8 +131,11 @@ class Replica:
                     parameter.grad = torch.empty_like(parameter).copy_(gradients[name])
                 else:
                     parameter.grad.copy_(gradients[name])
-            for name, buffer in self.buffers().items():
-                buffer.copy_(buffers[name])
+        self.set_buffers(buffers)
+
+    def set_buffers(self, values: dict[str, Tensor]) -> None:
+        for name, buffer in self.buffers().items():
+            overwrite(buffer, values[name])
 
     def fill_gradients_with_nan(self) -> None:
         """Make a scaler skip this step. If an optimizer runs anyway, it finds no gradients."""
@@ -147,7 +151,7 @@ class Replica:
         while self._nan_guards:
             self._nan_guards.pop().remove()
 
-    def probe(self) -> list[float]:
+    def probe(self) -> Probe:
         """Return a few values of the parameters, by which members check that they still agree."""
         # Packed integers would dwarf the other values, and their layout can differ between members.
         numeric = [
@@ -160,17 +164,4 @@ class Replica:
             for candidates in (self.trainable, numeric)
             for index in range(PROBED_PARAMETERS)
         ]
-        samples = [sample_values(self.parameters[name], PROBED_VALUES) for name in names]
-        return [value for sample in samples for value in sample.real.tolist()]
-
-
-def diverged_ranks(probes: Sequence[Sequence[float]]) -> list[int]:
-    """Return the ranks that differ from the majority, or in a tie from the lowest rank. NaN never wins."""
-    values = np.array(probes)
-    rows = np.nan_to_num(values, posinf=0.0, neginf=0.0)
-    agreeing = [
-        np.abs(rows - row).max(axis=1, initial=0) <= DRIFT_TOLERANCE * np.abs(row).max(initial=0)
-        for row in rows
-    ]
-    best = max(range(len(rows)), key=lambda rank: (np.isfinite(values[rank]).all(), agreeing[rank].sum()))
-    return [int(rank) for rank in np.flatnonzero(~agreeing[best])]
+        return Probe.of([sample_values(self.parameters[name], PROBED_VALUES) for name in names])

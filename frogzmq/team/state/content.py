@@ -82,7 +82,7 @@ def decode(tree: Any, tensors: list[torch.Tensor]) -> Any:
         "tensor": tensors.__getitem__,
         "array": lambda node: read(node).numpy(),
         "scalar": lambda node: read(node).numpy()[()],
-        "dtype": lambda name: torch.empty(0, dtype=getattr(torch, name)).dtype,
+        "dtype": lambda name: torch.empty(0, dtype=getattr(torch, name), device="cpu").dtype,
         "deque": lambda node: deque(*read(node)),
         "list": lambda items: list(map(read, items)),
         "tuple": lambda items: tuple(map(read, items)),

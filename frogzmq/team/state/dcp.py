@@ -202,7 +202,7 @@ class CheckpointWriter(_StorageDefaults, StorageWriter):
 
     def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
         flat: dict[str, Any] = {
-            name: torch.empty(entry.size, dtype=entry.properties.dtype)
+            name: torch.empty(entry.size, dtype=entry.properties.dtype, device="cpu")
             for name, entry in metadata.state_dict_metadata.items()
             if isinstance(entry, TensorStorageMetadata)
         }

@@ -1,94 +1,54 @@
-"""Staging of CUDA tensors through pinned memory, on a fake GPU that records its calls and on a real GPU."""
+"""Staging of tensors in host memory. ``tests/backend/test_accelerators.py`` uses a simulated accelerator."""
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator
-from typing import Any
+import ast
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
+from support.fleet import ROOT
+from torch.utils._device import _device_constructors
 
-from frogzmq.backend import tensors
-from frogzmq.backend.tensors import output_buffers, read_bytes
+from frogzmq.backend.tensors import output_buffers, premultiplied, read_bytes
 
 pytestmark = pytest.mark.torch
 
 
-class FakeGpu:
-    """A fake ``Gpu`` that uses host memory. It logs each call with the first element of ``watched``."""
-
-    def __init__(self, watched: torch.Tensor) -> None:
-        self.log: list[str] = []
-        self.watched = watched
-
-    def record(self, entry: str) -> None:
-        self.log.append(f"{entry} {self.watched.flatten()[0].item():g}")
-
-    def empty_pinned(self, like: torch.Tensor) -> torch.Tensor:
-        self.record("empty_pinned")
-        return torch.zeros(like.shape, dtype=like.dtype)
-
-    def record_event(self, device: torch.device) -> Any:
-        self.record("record_event")
-        return FakeStreamOrEvent(self, "event")
-
-    def side_stream(self, device: torch.device) -> Any:
-        return FakeStreamOrEvent(self, "side")
-
-    @contextlib.contextmanager
-    def use_stream(self, stream: Any) -> Iterator[None]:
-        self.record("begin")
-        yield
-        self.record("end")
-
-
-class FakeStreamOrEvent:
-    """A fake CUDA stream or event."""
-
-    def __init__(self, gpu: FakeGpu, name: str) -> None:
-        self.gpu = gpu
-        self.name = name
-
-    def wait_event(self, event: FakeStreamOrEvent) -> None:
-        self.gpu.record(f"{self.name} waits for {event.name}")
-
-    def synchronize(self) -> None:
-        self.gpu.record(f"host waits for {self.name}")
-
-
-def test_copy_to_host_waits_for_the_transfer() -> None:
-    tensor = torch.arange(1.0, 7.0).reshape(2, 3).t()
-    gpu = FakeGpu(tensor)
-    staged = tensors.copy_to_host(tensor, gpu)
-    assert torch.equal(staged, tensor)
-    assert staged.is_contiguous()
-    assert gpu.log == ["empty_pinned 1", "record_event 1", "host waits for event 1"]
-
-
-def test_conjugation_happens_before_the_transfer() -> None:
-    tensor = torch.tensor([1 + 2j, 3 - 1j]).conj()
-    staged = tensors.copy_to_host(tensor, FakeGpu(torch.zeros(1)))
-    assert not staged.is_conj()
-    assert torch.equal(staged, tensor)
-
-
-def test_write_back_follows_queued_kernels_and_waits_for_the_transfer() -> None:
-    tensor = torch.ones(3, 2).t()
-    gpu = FakeGpu(tensor)
-    staging = tensors.GpuStaging(tensor, gpu)
-    staging.staged.fill_(5.0)
-    assert tensor[0, 0] == 1
-    staging.write_back()
-    assert (tensor == 5).all()
-    assert gpu.log == [
-        "record_event 1",
-        "empty_pinned 1",
-        "side waits for event 1",
-        "begin 1",
-        "end 5",
-        "host waits for side 5",
+def test_no_tensor_is_created_on_the_default_device() -> None:
+    factories = {f"torch.{each.__name__}" for each in _device_constructors()}
+    assert {"torch.empty", "torch.tensor"} <= factories
+    calls = [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path in (ROOT / "frogzmq").rglob("*.py")
+        if "workbench" not in path.relative_to(ROOT).parts
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if isinstance(node, ast.Call)
+        and isinstance(node.func, ast.Attribute)
+        and ast.unparse(node.func) in factories
+        and not any(keyword.arg == "device" for keyword in node.keywords)
     ]
+    assert not calls, "These calls follow torch.set_default_device(). Pass device=."
+
+
+def test_staging_ignores_the_default_device() -> None:
+    tensor = torch.zeros(2, 3).t()
+    values = torch.arange(6.0).view(3, 2)
+    with torch.device("meta"):
+        sinks, finish = output_buffers([tensor])
+        sinks[0][:] = read_bytes(premultiplied(values, torch.distributed._make_nccl_premul_sum(2.0)))
+        finish()
+    assert torch.equal(tensor, values * 2)
+
+
+def test_another_thread_can_write_to_an_inference_tensor() -> None:
+    with torch.inference_mode():
+        tensor = torch.zeros(2, 3).t()
+        sinks, finish = output_buffers([tensor])
+    sinks[0][:] = read_bytes(torch.ones(6))
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(finish).result()
+    assert tensor.sum() == 6
 
 
 @pytest.mark.cuda

@@ -1,0 +1,207 @@
+"""Collectives, DDP, the hooks and DiLoCo on the simulated accelerator, compared with the CPU."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, nullcontext
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from support import device
+from support.fleet import Fleet
+from support.members import Members
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from frogzmq import hooks
+from frogzmq.backend import staging
+from frogzmq.backend.accelerator import accelerator_of
+from frogzmq.backend.tensors import output_buffers, read_bytes
+from frogzmq.diloco import DiLoCo
+
+pytestmark = [pytest.mark.torch, device.required]
+CPU = torch.device("cpu")
+
+
+@pytest.fixture
+def members(fleet: Fleet, tmp_path: Path) -> Iterator[Members]:
+    with closing(Members(fleet.start().runtime_dir, tmp_path)) as started:
+        yield started
+
+
+def run(members: Members, *functions: Callable[[], Any]) -> list[Any]:
+    started = members.start(*functions)
+    members.finish()
+    assert [member.error for member in started] == [None] * len(started)
+    return [member.value for member in started]
+
+
+def compare_with_cpu(name: str, rank: int, store: Path) -> int:
+    """Run the named workload on the CPU and on the device. Rank 1's device is like MPS."""
+    workload = globals()[name]
+    accelerator = device.register(like_mps=rank == 1)
+    assert accelerator_of(accelerator).is_asynchronous == (rank == 0)
+    dist.init_process_group(
+        "frogzmq", init_method=store.as_uri(), rank=rank, world_size=2, timeout=timedelta(seconds=60)
+    )
+    assert dist.group.WORLD._device_types == [CPU, torch.device(device.NAME)]
+    expected = workload(rank, CPU)
+    torch.testing.assert_close(workload(rank, accelerator), expected, rtol=0, atol=0)
+    with device.on_side_stream(accelerator), accelerator:  # the latter sets the default device
+        torch.testing.assert_close(workload(rank, accelerator), expected, rtol=0, atol=0)
+    dist.destroy_process_group()
+    return len(expected)
+
+
+def collectives(rank: int, where: torch.device) -> dict[str, Tensor]:
+    results = {}
+
+    def values(dtype: torch.dtype = torch.float32) -> Tensor:
+        """Return a tensor whose last kernel is still queued."""
+        return torch.arange(12, device=CPU).view(4, 3).to(where, dtype).mul_(rank + 2)
+
+    def record(name: str, tensor: Tensor, call: Callable[[Tensor], object]) -> None:
+        call(tensor)
+        with device.on_side_stream(where, wait=False):  # after a wait, any stream may use the result
+            results[name] = tensor.cpu()
+
+    def zeros(*shape: int) -> Tensor:
+        return torch.zeros(shape, device=where)
+
+    for dtype in (torch.float32, torch.bfloat16, torch.int64, torch.complex64):
+        record(f"all_reduce {dtype}", values(dtype), dist.all_reduce)
+    record("transposed", values().t(), dist.all_reduce)
+    record("premul", values(), lambda t: dist.all_reduce(t, dist._make_nccl_premul_sum(0.1)))
+    record("broadcast", values(), lambda t: dist.broadcast(t, 1))
+    record("all_gather", zeros(2, 4, 3), lambda t: dist.all_gather(list(t), values()))
+    record("reduce_scatter", zeros(2, 3), lambda t: dist.reduce_scatter(t, list(values().chunk(2))))
+    record("all_to_all", zeros(4, 3), lambda t: dist.all_to_all_single(t, values()))
+    splits = [1 + rank * 2] * 2
+    record("uneven", zeros(sum(splits), 3), lambda t: dist.all_to_all_single(t, values(), splits, [1, 3]))
+    record("send", values(), lambda t: dist.recv(t, 0) if rank else dist.send(t, 1))
+    future = dist.all_reduce(values(), async_op=True).get_future()
+    results["future"] = future.then(lambda done: done.value()[0].mul_(2)).wait().cpu()
+    with torch.inference_mode():
+        inference = values()
+    record("inference", inference, lambda t: dist.all_reduce(t, async_op=True).get_future().wait())
+    with torch.inference_mode():
+        inference = zeros(sum(splits), 3)
+    record("inference, uneven", inference, lambda t: dist.all_to_all_single(t, values(), splits, [1, 3]))
+    return results
+
+
+def train(rank: int, where: torch.device, wrap: Callable[[nn.Module], Any]) -> Tensor:
+    """Train for a few steps. ``wrap`` returns the module to call and an outer optimizer or None."""
+    torch.manual_seed(0)
+    with CPU:
+        model = nn.Sequential(nn.Linear(6, 50), nn.BatchNorm1d(50), nn.Tanh(), nn.Linear(50, 2)).to(where)
+        batches = torch.randn(2, 4, 5, 6)[rank].to(where)
+    module, outer = wrap(model)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5, foreach=False)
+    for batch in batches:
+        optimizer.zero_grad(set_to_none=False)
+        module(batch).square().mean().backward()
+        optimizer.step()
+        if outer is not None:
+            outer.step()
+    if outer is not None:
+        outer.finish()
+    return torch.cat([parameter.detach().cpu().view(-1) for parameter in model.parameters()])
+
+
+def ddp_and_hooks(rank: int, where: torch.device) -> dict[str, Tensor]:
+    def wrap(state: Any, hook: Any, model: nn.Module) -> Any:
+        ddp = DistributedDataParallel(model)
+        if hook is not None:
+            ddp.register_comm_hook(state, hook)
+        return ddp, None
+
+    variants = {
+        "plain": (None, None),
+        "every_k": (hooks.EveryKState(2), hooks.every_k),
+        "fresh_only": (hooks.FreshState(grace_s=60), hooks.fresh_only),
+        "8 bits": (hooks.QuantizedState(), hooks.quantized),
+        "4 bits": (hooks.QuantizedState(bits=4), hooks.quantized),
+    }
+    # Autograd's device thread cannot take over a simulated stream from the caller.
+    with torch.autograd.set_multithreading_enabled(device.State.thread.stream is None):
+        return {name: train(rank, where, partial(wrap, *each)) for name, each in variants.items()}
+
+
+def diloco(rank: int, where: torch.device) -> dict[str, Tensor]:
+    def wrap(options: dict[str, Any], model: nn.Module) -> Any:
+        return model, DiLoCo(model, every=2, **options)
+
+    variants = {"blocking": {}, "overlap": {"overlap": True}, "streaming": {"bits": 8, "delay": 0}}
+    with torch.autograd.set_multithreading_enabled(device.State.thread.stream is None):
+        return {name: train(rank, where, partial(wrap, each)) for name, each in variants.items()}
+
+
+@pytest.mark.parametrize("workload", ["collectives", "ddp_and_hooks", "diloco"])
+def test_results_equal_those_of_the_cpu(members: Members, tmp_path: Path, workload: str) -> None:
+    counts = run(members, *(partial(compare_with_cpu, workload, rank, tmp_path / "store") for rank in (0, 1)))
+    assert min(counts) >= 3
+
+
+def round_trip(where: torch.device) -> tuple[bool, bool]:
+    """Return whether a tensor reaches the host correctly, and whether a result reaches the tensor."""
+    tensor = torch.ones(4, device=where).mul_(2)
+    was_read = read_bytes(tensor).view("float32").tolist() == [2.0] * 4
+    tensor.mul_(3)  # must not apply to the result
+    sinks, finish = output_buffers([tensor])
+    sinks[0].view("float32")[:] = 5
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(finish).result()
+    return was_read, tensor.tolist() == [5.0] * 4
+
+
+def remove_each_synchronization() -> dict[str, tuple[bool, bool]]:
+    where = device.register()
+    removals = {
+        "none": nullcontext(),
+        "host waits for the input": mock.patch.object(
+            staging.HostTransfer, "wait", lambda self: self._staged
+        ),
+        "host waits for any copy": mock.patch.object(device.Event, "synchronize"),
+        "copies wait for the caller": mock.patch.object(device.Stream, "wait_event"),
+    }
+    results = {}
+    for name, removal in removals.items():
+        with removal:
+            results[name] = round_trip(where)
+        accelerator_of(where).synchronize()
+    return results
+
+
+def test_a_missing_synchronization_gives_wrong_numbers(members: Members) -> None:
+    assert run(members, remove_each_synchronization)[0] == {
+        "none": (True, True),
+        "host waits for the input": (False, True),
+        "host waits for any copy": (False, False),
+        "copies wait for the caller": (False, False),
+    }
+
+
+def use_the_second_device() -> tuple[set[int], int]:
+    device.register()
+    second = torch.device(device.NAME, 1)
+    dist.init_process_group("frogzmq", store=dist.HashStore(), rank=0, world_size=1)
+    assert round_trip(second) == (True, True)
+    accelerator_of(second).synchronize()
+    receiving = dist.irecv(torch.ones(3, device=second), 0).get_future()
+    in_callback = receiving.then(lambda _: device.State.thread.index)
+    dist.isend(torch.ones(3, device=second), 0).wait()
+    index = in_callback.wait()
+    dist.destroy_process_group()
+    return device.State.contexts, index
+
+
+def test_no_context_is_created_on_another_device(members: Members) -> None:
+    assert run(members, use_the_second_device) == [({1}, 1)]
