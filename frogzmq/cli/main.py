@@ -472,9 +472,13 @@ def doctor(
         str,
         typer.Argument(
             metavar="PEER",
-            help="Name, peer id or public key of another machine. If given, test the connection to it.",
+            help="Name, peer id or public key of another machine. If given, test the connection to it. With "
+            "--device, the name of a device instead, such as cuda:1.",
         ),
     ] = "",
+    device: Annotated[
+        bool, typer.Option("--device", help="Check this machine's GPU or other accelerator.")
+    ] = False,
     runtime: RuntimeDir = None,
 ) -> None:
     """Diagnose problems on this machine or on the connection to another one, and suggest fixes.
@@ -483,8 +487,15 @@ def doctor(
     connections. With PEER, check the versions, the route in each direction, the delivery of large messages
     (MTU problems) and the bandwidth.
 
-    Each result is marked ok, note or BAD. The exit code is 1 if any result is BAD.
+    With --device, run collectives, DDP and a Team on the accelerator, compare the results with the CPU's, and
+    print a report for a bug tracker. This takes less than a minute and does not use the running peer.
+
+    Each result is marked ok, note or BAD. The exit code is 1 if any result is BAD or the device is missing.
     """
+    if device:
+        from frogzmq.cli.device_report import report_device
+
+        raise typer.Exit(EXIT_CHECK_FAILED if report_device(other) else 0)
     from frogzmq.cli.doctor import doctor as diagnose
 
     raise typer.Exit(EXIT_CHECK_FAILED if diagnose(runtime, other) else 0)

@@ -1,0 +1,143 @@
+"""``frogzmq doctor --device``: checks an accelerator, and prints a report for a bug tracker.
+
+The checks are in ``frogzmq.workbench.device_checks``. They run in two subprocesses, so a driver that crashes
+or hangs cannot prevent the report. Those use a temporary peer on loopback, which no other job can see.
+"""
+
+from __future__ import annotations
+
+import json
+import platform
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import frogzmq
+from frogzmq.compat import module_command
+from frogzmq.config import environment
+from frogzmq.errors import FrogError
+from frogzmq.runtime.control import ControlConnection
+
+DEADLINE_S = 50.0  # leaves time to stop the processes within a minute
+EXIT_TIMEOUT_S = 2.0  # for each process
+POLL_INTERVAL_S = 0.05
+QUOTED_LOG_LINES = 12
+_PEER_SETTINGS = 'bind = "127.0.0.1"\nadvertise = ["127.0.0.1"]\nport = 0\ndiscover = false\n'
+_JOB_VARIABLES = ("FROGZMQ_", "TORCHELASTIC_", "MASTER_", "RANK", "WORLD_SIZE", "LOCAL_", "GROUP_")
+_RANK = "frogzmq.workbench.device_checks"
+
+
+def report_device(name: str) -> bool:
+    """Check the named device, or the default accelerator if ``name`` is empty. Return whether it failed."""
+    started_at = time.monotonic()
+    _print_fact("frogzmq", frogzmq.__version__)
+    _print_fact("Python", platform.python_version())
+    _print_fact("System", platform.platform())
+    with ExitStack() as stack:
+        temporary = tempfile.TemporaryDirectory(prefix="frogzmq-", ignore_cleanup_errors=True)
+        directory = Path(stack.enter_context(temporary))
+        (directory / "peer.toml").write_text(_PEER_SETTINGS, encoding="utf-8")
+        (directory / "results").touch()
+        stack.callback(_stop_peer, directory / "peer")
+        ranks = [_start_rank(stack, directory, rank, device) for rank, device in enumerate([name, "cpu"])]
+        failed = _print_results(directory, ranks[0], started_at + DEADLINE_S)
+    if failed is None:
+        return True
+    seconds = time.monotonic() - started_at
+    if failed:
+        print(f"\nThe device failed the check ({seconds:.0f} s). Include all of this output in a bug report.")
+    else:
+        print(f"\nThe device passed all checks ({seconds:.0f} s).")
+    return failed
+
+
+def _start_rank(stack: ExitStack, directory: Path, rank: int, device: str) -> subprocess.Popen[bytes]:
+    env = {
+        name: value
+        for name, value in environment().items()
+        if name == "FROGZMQ_PLATFORM" or not name.startswith(_JOB_VARIABLES)
+    }
+    env["FROGZMQ_RUNTIME_DIR"] = str(directory / "peer")
+    env["FROGZMQ_CONFIG"] = str(directory / "peer.toml")
+    command = [*module_command(_RANK), str(directory), str(rank), device]
+    with open(directory / f"rank{rank}.log", "wb") as log:
+        process = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=log, stderr=log)
+    stack.callback(_stop_rank, process)
+    return process
+
+
+def _stop_rank(process: subprocess.Popen[bytes]) -> None:
+    process.kill()
+    with suppress(subprocess.TimeoutExpired):  # a process that is stuck in a driver may survive
+        process.communicate(timeout=EXIT_TIMEOUT_S)
+
+
+def _stop_peer(runtime: Path) -> None:
+    """Stop the peer that the ranks have started, before its directory is removed."""
+    with suppress(FrogError), ControlConnection(runtime, {}, EXIT_TIMEOUT_S) as peer:
+        peer.stop(EXIT_TIMEOUT_S)
+
+
+def _read_records(path: Path, process: subprocess.Popen[bytes], deadline: float) -> Iterator[dict[str, Any]]:
+    """Yield the lines of JSON that the process appends to the file, until it exits or the deadline passes."""
+    count = 0
+    while True:
+        is_over = process.poll() is not None or time.monotonic() > deadline
+        lines = path.read_bytes().split(b"\n")[:-1]
+        yield from map(json.loads, lines[count:])
+        count = len(lines)
+        if is_over:
+            return
+        time.sleep(POLL_INTERVAL_S)
+
+
+def _print_results(directory: Path, process: subprocess.Popen[bytes], deadline: float) -> bool | None:
+    """Print the records as they arrive. Return whether a check failed, or None if there is no device."""
+    failed = False
+    running = "Startup"
+    for record in _read_records(directory / "results", process, deadline):
+        match record:
+            case {"fact": label, "value": value}:
+                _print_fact(label, value)
+            case {"unavailable": reason}:
+                print(f"\n{reason}")
+                return None
+            case {"started": check}:
+                if running == "Startup":
+                    print()
+                running = check
+            case {"passed": summary}:
+                print(f"ok   {running}: {summary}", flush=True)
+            case {"failed": summary, "details": details}:
+                failed = True
+                _print_failure(running, summary, details)
+            case {"finished": True}:
+                return failed
+    code = process.poll()
+    reason = "It did not finish in time." if code is None else f"The process exited with code {code}."
+    _print_failure(running, reason, _log_tail(directory / "rank0.log"))
+    if partner_log := _log_tail(directory / "rank1.log"):
+        _print_details(f"Output of the rank on the CPU:\n{partner_log}")
+    return True
+
+
+def _log_tail(path: Path) -> str:
+    return "\n".join(path.read_text("utf-8", errors="replace").splitlines()[-QUOTED_LOG_LINES:])
+
+
+def _print_fact(label: str, value: str) -> None:
+    print(f"{label + ':':<10}{value}", flush=True)
+
+
+def _print_failure(check: str, summary: str, details: str) -> None:
+    print(f"BAD  {check}: {summary}", flush=True)
+    _print_details(details)
+
+
+def _print_details(text: str) -> None:
+    for line in text.splitlines():
+        print(f"     | {line}".encode("ascii", "backslashreplace").decode(), flush=True)

@@ -1,0 +1,105 @@
+"""``frogzmq doctor --device`` on the simulated accelerator, which the ranks load as a torch extension."""
+
+from __future__ import annotations
+
+import os
+import re
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+import torch
+from support import device
+from support.commands import frogzmq
+from support.fleet import ROOT
+
+from frogzmq.cli import device_report
+from frogzmq.errors import ConfigError
+from frogzmq.workbench.device_checks import find_device
+
+pytestmark = [pytest.mark.torch, pytest.mark.cold_start]
+
+EXTENSION = """
+import os, sys, time
+
+def load():
+    if sys.orig_argv[-2] == "0":  # only in rank 0
+        from support import device
+        device.register()
+        {fault}
+"""
+
+
+@pytest.fixture
+def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], None]]:
+    """Provide a function that installs the device with a fault. Check that the command leaves nothing."""
+
+    def install_with(fault: str) -> None:
+        (tmp_path / "extension.py").write_text(EXTENSION.format(fault=fault))
+        package = tmp_path / "extension-1.dist-info"
+        package.mkdir()
+        (package / "METADATA").write_text("Name: extension\nVersion: 1\n")
+        (package / "entry_points.txt").write_text("[torch.backends]\nextension = extension:load\n")
+        for path in (ROOT / "tests", tmp_path):
+            monkeypatch.setenv("PYTHONPATH", str(path), prepend=os.pathsep)
+
+    monkeypatch.setattr(device_report, "DEADLINE_S", 240.0)
+    with tempfile.TemporaryDirectory(prefix="frz-") as temporary:
+        monkeypatch.setattr(tempfile, "tempdir", temporary)
+        yield install_with
+        assert not list(Path(temporary).glob("frogzmq-*"))
+        assert not [each for each in psutil.Process().children() if temporary in " ".join(each.cmdline())]
+
+
+def results(output: str) -> list[str]:
+    return [" ".join(each) for each in re.findall(r"^(ok|BAD) +(\w+):", output, re.MULTILINE)]
+
+
+@device.required
+def test_a_working_device_passes_without_using_the_running_peer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, install: Callable[[str], None]
+) -> None:
+    install("")
+    monkeypatch.setenv("FROGZMQ_NNODES", "4")  # as in the shell of a job
+    output = frogzmq(tmp_path / "runtime", "doctor", "--device")
+    assert results(output) == ["ok Collectives", "ok DDP", "ok Team"]
+    assert f"torch:    {torch.__version__}" in output
+    assert "Device:   testdevice:0 (Simulated accelerator)\nCopies:   asynchronous" in output
+    assert not (tmp_path / "runtime").exists()
+
+
+@device.required
+def test_a_device_whose_events_do_not_wait_fails(tmp_path: Path, install: Callable[[str], None]) -> None:
+    install("device.Event.synchronize = lambda self: None")
+    output = frogzmq(tmp_path, "doctor", "--device", "testdevice:0", code=1)
+    assert results(output) == ["BAD Collectives", "BAD DDP", "BAD Team"]
+    assert "The result of all_reduce in torch.float16 differs from the CPU's" in output
+    assert "bug report" in output
+
+
+@device.required
+def test_a_crash_is_reported(tmp_path: Path, install: Callable[[str], None]) -> None:
+    install("device.Event.synchronize = lambda self: (print('driver error', flush=True), os._exit(7))")
+    output = frogzmq(tmp_path, "doctor", "--device", code=1)
+    assert "BAD  Collectives: The process exited with code 7.\n     | driver error" in output
+
+
+def test_a_hang_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, install: Callable[[str], None]
+) -> None:
+    install("time.sleep(600)")
+    monkeypatch.setattr(device_report, "DEADLINE_S", 0.5)
+    assert "BAD  Startup: It did not finish in time." in frogzmq(tmp_path, "doctor", "--device", code=1)
+
+
+@pytest.mark.skipif(torch.accelerator.is_available(), reason="needs a machine without an accelerator")
+def test_a_missing_device_is_explained(tmp_path: Path, install: Callable[[str], None]) -> None:
+    output = frogzmq(tmp_path, "doctor", "--device", code=1)
+    assert "No accelerator was found, so nothing was checked." in output
+    assert not results(output)
+    with pytest.raises(ConfigError, match=r"cuda:1 is not available\. torch finds 0 cuda device"):
+        find_device("cuda:1")
+    with pytest.raises(ConfigError, match="'gpu' is not a device"):
+        find_device("gpu")
