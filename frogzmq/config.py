@@ -295,8 +295,8 @@ class PeerConfig(BaseModel):
     arena_bytes: Annotated[Size, Field(ge=1 << 20, le=1 << 48)] = 1 << 33
     """Limit on the shared memory (the arena) for tensors in flight. It is not allocated in advance."""
     arena_dir: str = ""
-    """Directory for the arena's files. Defaults to `/dev/shm` if it has enough space, and otherwise to the
-    temporary directory. A relative path is relative to the directory of the settings file."""
+    """Directory for the arena's files. Defaults to `/dev/shm` on Linux if it has enough space, and otherwise
+    to the runtime directory. A relative path is relative to the directory of the settings file."""
     log_level: Annotated[LogLevel, BeforeValidator(as_lowercase)] = "info"
     """Minimum severity of the messages that the peer logs to stderr."""
 

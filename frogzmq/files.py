@@ -107,6 +107,8 @@ def _quote_error_line(text: str, message: str) -> str:
         hint = "Replace the typographic quotes with straight quotes"
     elif "\u00a0" in line:
         hint = "Replace the no-break space with a regular space"
+    elif '"' in line and "\\" in line:
+        hint = r"Put a path with backslashes in single quotes, as in 'D:\data'"
     else:
         hint = 'Valid lines look like name = "text", port = 29650 or relay = true'
     return f": {line[:MAX_QUOTED_CHARS]!r}. {hint}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from support.commands import frogzmq
 from frogzmq import files
 from frogzmq.config import load_config
 from frogzmq.errors import ConfigError, StoreFull
+from frogzmq.platform.files import access_of
 
 TEXT = 'name = "Größe"\nuplink = "8Mbit"\n'
 
@@ -33,8 +35,15 @@ def test_invalid_utf8_is_rejected_with_its_line_number(tmp_path: Path) -> None:
         load_config(path, {})
 
 
+def test_windows_path_in_double_quotes_gets_a_hint(tmp_path: Path) -> None:
+    path = tmp_path / "peer.toml"
+    path.write_text(r'arena_dir = "C:\Users\ann"')
+    with pytest.raises(ConfigError, match="backslashes in single quotes"):
+        load_config(path, {})
+
+
 def test_paths_are_expanded_like_in_a_shell(tmp_path: Path) -> None:
-    env = {"HOME": "/home/ann", "XDG_DATA_HOME": "/data"}
+    env = {"HOME": "/home/ann", "USERPROFILE": "/home/ann", "XDG_DATA_HOME": "/data"}
     assert files.expand_path("~", env) == Path("/home/ann")
     assert files.expand_path("~/x/$XDG_DATA_HOME", env) == Path("/home/ann/x//data")
     assert files.expand_path("plain/~", env) == Path("plain/~")
@@ -52,6 +61,7 @@ def test_toml_file_is_found_by_name_or_path_case_insensitively(tmp_path: Path) -
     (builtin_dir / "homes.toml").touch()
     user_file.touch()
     (tmp_path / "plain").touch()
+    env = dict.fromkeys(("HOME", "USERPROFILE"), str(tmp_path))
     for name, path in (
         ("homes", builtin_dir / "homes.toml"),
         ("Homes", builtin_dir / "homes.toml"),
@@ -59,7 +69,7 @@ def test_toml_file_is_found_by_name_or_path_case_insensitively(tmp_path: Path) -
         ("~/Mine.TOML", user_file),
         (tmp_path / "plain", tmp_path / "plain"),
     ):
-        assert files.find_toml(name, [builtin_dir], "layout", {"HOME": str(tmp_path)}) == path
+        assert files.find_toml(name, [builtin_dir], "layout", env) == path
     with pytest.raises(
         ConfigError, match="Unknown layout 'home'. Use the path of a .toml file, or a known name: homes"
     ):
@@ -69,25 +79,26 @@ def test_toml_file_is_found_by_name_or_path_case_insensitively(tmp_path: Path) -
 def test_failed_atomic_write_keeps_the_old_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "record.json"
     files.write_atomic(path, "old", "record", private=True)
-    assert path.stat().st_mode & 0o777 == 0o600
+    assert access_of(path).is_private
 
     def fail_with_enospc(fd: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(files.os, "fsync", fail_with_enospc)
     with pytest.raises(
-        ConfigError, match=r"Cannot write the record to .*record\.json: No space .*on the disk /"
+        ConfigError, match=r"Cannot write the record to .*record\.json: No space .*on the disk "
     ):
         files.write_atomic(path, "new", "record")
     monkeypatch.setattr(files, "disk_of", lambda _: files.Disk(Path("/home"), 4096, 1 << 30, True))
     with pytest.raises(
-        ConfigError, match=r"the disk /home is full \(0 of 1024 MiB free\)\. Free up space on it"
+        ConfigError, match=r"the disk .home is full \(0 of 1024 MiB free\)\. Free up space on it"
     ):
         files.write_atomic(path, "new", "record")
     assert path.read_text() == "old"
     assert os.listdir(tmp_path) == ["record.json"]
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
 def test_full_disk_errors_name_the_path(tmp_path: Path) -> None:
     raises_store_full = pytest.raises(StoreFull, match=r"^Cannot write to /dev/full: No space")
     with (
@@ -166,5 +177,5 @@ def test_strings_and_comments_do_not_count_as_nesting(tmp_path: Path) -> None:
     path = tmp_path / "peer.toml"
     lines = ["# it's X", 'a = "\\"X"', "b = 'X'", 'c = """\n"X""""', "d = '''\nX'''", ""]
     text = "\n".join(lines).replace("X", noise)
-    path.write_text(f"{text}e = [{'0.5, ' * 40}]\n".ljust(files.MAX_TOML_BYTES, "#"))
+    path.write_text(f"{text}e = [{'0.5, ' * 40}]\n".ljust(files.MAX_TOML_BYTES, "#"), newline="")
     assert list(files.read_toml(path)) == ["a", "b", "c", "d", "e"]

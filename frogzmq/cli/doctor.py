@@ -7,17 +7,17 @@ A *snapshot* here is the local peer's status as JSON values (``PeerQuery.snapsho
 from __future__ import annotations
 
 import platform
-import resource
-import shutil
 import socket
 import time
 from collections.abc import Iterator
 from importlib import metadata
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any
 
 import frogzmq
-from frogzmq.addresses import DEFAULT_PORT
+from frogzmq.addresses import BULK_PORT, DEFAULT_PORT
+from frogzmq.cli import doctor_system
+from frogzmq.cli.findings import Finding, print_findings
 from frogzmq.cli.hosts import locate_peer_files
 from frogzmq.cli.machines import NamedMachine, find_machine, list_machines
 from frogzmq.cli.monitor.feed import read_state_once
@@ -31,19 +31,17 @@ from frogzmq.cli.view import (
     peer_names,
     spell_out_routes,
 )
-from frogzmq.config import environment, runtime_dir, state_dir, unknown_variables
+from frogzmq.config import environment, load_config, runtime_dir, state_dir, unknown_variables
 from frogzmq.core.names import base_name
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import disk_of
 from frogzmq.keys.keys import KEY_FILE, load, peer_id_of
-from frogzmq.memory.arena import remove_stale_arenas
+from frogzmq.platform import system
 from frogzmq.runtime import directories, last_failure, process
 from frogzmq.runtime.control import NoPeerRunning
 from frogzmq.wire import limits
 from frogzmq.wire.messages import PROTOCOL
 
-MIN_OPEN_FILES = 4096  # a lower open-file limit is reported
-MIN_SHM_BYTES = 1 << 30  # less free space in /dev/shm is reported
 MIN_DISK_BYTES = 16 << 20  # less free disk space is reported
 # Test data for detecting an MTU (maximum packet size) problem. It is large enough to need full-size packets,
 # and takes seconds on a slow uplink.
@@ -54,38 +52,26 @@ QUERY_TIMEOUT_S = 15.0  # for each query to the local peer while testing a conne
 RECENT_FAILURE_S = 86400.0  # an older failure is not reported once a peer is running again
 
 
-class Finding(NamedTuple):
-    """The result of one check. ``fix`` is advice for the user, or empty if there is none."""
-
-    state: Literal["ok", "note", "bad"]
-    message: str
-    fix: str = ""
-
-
 def doctor(runtime: Path | None, other: str) -> bool:
     """Print each finding as soon as it is known, and return whether any was bad.
 
     ``other`` names the machine to test the connection to. If it is empty, this machine is checked.
     """
-    bad = False
-    for finding in check_connection(runtime, other) if other else check_local_machine(runtime):
-        bad |= finding.state == "bad"
-        print({"ok": "ok   ", "note": "note ", "bad": "BAD  "}[finding.state] + finding.message, flush=True)
-        if finding.fix:
-            print(f"     -> {finding.fix}")
-    return bad
+    return print_findings(check_connection(runtime, other) if other else check_local_machine(runtime))
 
 
 # ---------------------------------------------------------------------- this machine
 def check_local_machine(runtime: Path | None) -> Iterator[Finding]:
     """Check this machine's software, limits, keys and disks, and its peer if one is running."""
     yield _check_software()
+    yield doctor_system.describe_system()
     for text in unknown_variables():
         yield Finding("note", text)
-    yield from _check_system()
+    yield doctor_system.check_open_file_limit()
     yield from _check_permissions(runtime)
     yield from _check_disks(runtime)
     directory = locate_peer_files(runtime)[0]
+    yield doctor_system.check_shared_memory(directory)
     yield from _check_duplicate_keys(directory)
     failure = last_failure.read(state_dir(directory))
     try:
@@ -93,6 +79,7 @@ def check_local_machine(runtime: Path | None) -> Iterator[Finding]:
             snapshot = peer.snapshot()
     except NoPeerRunning:
         yield from _explain_missing_peer(directory, failure)
+        yield from _check_configured_ports()
         return
     except FrogError as error:
         yield Finding("bad", str(error))
@@ -100,6 +87,8 @@ def check_local_machine(runtime: Path | None) -> Iterator[Finding]:
     if failure is not None and time.time() - failure.at < RECENT_FAILURE_S:
         yield Finding("note", f"An earlier peer {failure}")
     yield from _check_running_peer(snapshot)
+    ports = [snapshot["fabric"]["port"], snapshot["fabric"].get("bulk_port")]
+    yield from doctor_system.check_inbound_connections([port for port in ports if port])
     yield from _check_internal_errors(snapshot, directory)
     yield from _check_links(snapshot)
 
@@ -113,37 +102,15 @@ def _check_software() -> Finding:
     return Finding("ok", f"frogzmq {frogzmq.__version__}, protocol {PROTOCOL}, Python {python}, {torch}")
 
 
-def _check_system() -> Iterator[Finding]:
-    """Check the open-file limit and the free space in /dev/shm, after removing arenas of dead peers."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= soft < MIN_OPEN_FILES:
-        text = (
-            f"The open-file limit is {soft}, which is enough for about {max(soft // 12, 1)} other machines."
-        )
-        suggested_limit = min(hard, 65536) if hard > 0 else 65536
-        yield Finding(
-            "note", text, f"Raise it with `ulimit -n {suggested_limit}`, or LimitNOFILE= in the systemd unit."
-        )
-    else:
-        yield Finding("ok", f"The open-file limit is {soft if soft >= 0 else 'unlimited'}.")
-    remove_stale_arenas(Path("/dev/shm"))
+def _check_configured_ports() -> Iterator[Finding]:
+    """Check the ports that the next peer will use. For "any free port", the advice names the default."""
     try:
-        total, _, free = shutil.disk_usage("/dev/shm")
-    except OSError:
-        text = "/dev/shm does not exist, so tensors are passed through a regular file, which is slower."
-        yield Finding("note", text, "Mount a tmpfs at /dev/shm.")
+        config = load_config()
+    except ConfigError as error:
+        yield Finding("bad", str(error))
         return
-    text = f"/dev/shm has {format_bytes(free)} free of {format_bytes(total)}."
-    if free < MIN_SHM_BYTES:
-        fix = (
-            "In Docker, use `docker run --shm-size=8g` (or --ipc=host). Otherwise, run "
-            "`mount -o remount,size=8G /dev/shm`."
-        )
-        yield Finding(
-            "note", f"{text} Larger tensors are passed through a regular file, which is slower.", fix
-        )
-    else:
-        yield Finding("ok", text)
+    ports = [config.port or DEFAULT_PORT, config.bulk_port or BULK_PORT]
+    yield from doctor_system.check_inbound_connections(ports)
 
 
 def _check_permissions(runtime: Path | None) -> Iterator[Finding]:
@@ -196,7 +163,7 @@ def _explain_missing_peer(directory: Path, failure: last_failure.PeerFailure | N
     if lock_pid is not None and not process.is_alive(lock_pid):
         text = f"A peer (pid {lock_pid}) was killed or crashed."
         yield Finding(
-            "note", text, f"Check {directory / directories.LOG_NAME}, and `dmesg` for the OOM killer."
+            "note", text, f"Check {directory / directories.LOG_NAME}, and {system.advice().crash_reports}."
         )
     if failure is not None:
         fix = "Fix the cause, then run your job again or start a peer with `frogzmq peer`."
@@ -212,7 +179,7 @@ def _check_disks(runtime: Path | None) -> Iterator[Finding]:
     for disk in {disk.mount: disk for disk in map(disk_of, (directory, hosts.path))}.values():
         free_text = f"{format_bytes(disk.free)} free of {format_bytes(disk.total)}"
         if disk.full:
-            fix = "Free some space on it. `df -h` shows the bytes in use, and `df -i` the inodes."
+            fix = f"Free some space on it. {system.advice().disk_usage}"
             yield Finding("bad", f"No peer can start: {disk}.", fix)
         elif disk.free < MIN_DISK_BYTES:
             yield Finding(
@@ -261,10 +228,8 @@ def _check_internal_errors(snapshot: dict[str, Any], directory: Path) -> Iterato
         text = (
             f"The peer has had {count} internal error(s). Each ended only the affected group, job or process."
         )
-        log = directory / "peer.log"
-        yield Finding(
-            "bad", text, f"Please report this bug with the output of: grep -A30 'internal error' {log}"
-        )
+        search = system.advice().search_log.format(text="internal error", path=directory / "peer.log")
+        yield Finding("bad", text, f"Please report this bug with the output of: {search}")
 
 
 def _check_links(snapshot: dict[str, Any], rows: list[dict[str, Any]] | None = None) -> Iterator[Finding]:
@@ -279,7 +244,7 @@ def _check_links(snapshot: dict[str, Any], rows: list[dict[str, Any]] | None = N
             if row.get("bulk"):
                 yield from _check_bulk_port(str(name), **row["bulk"])
             if describe_skew(row):
-                fix = "Synchronize the clocks of both machines with `timedatectl set-ntp true`."
+                fix = f"Synchronize the clocks of both machines with `{system.advice().synchronize_clock}`."
                 yield Finding("note", f"{name}: {describe_skew(row)}.", fix)
         elif row["state"] not in ("self", "known"):  # these two are not connection failures
             tried = "; ".join(
@@ -453,7 +418,7 @@ def _mtu_finding(direction: str) -> Finding:
         f"Small messages arrive, but large messages {direction} do not. Part of the route has a smaller MTU "
         "(a path MTU black hole).",
         "Set `tcp_mss = 1180` in the peer's settings on both machines. Alternatively, lower the MTU of the "
-        "outgoing interface (for example, `ip link set dev eth0 mtu 1280`), or clamp the MSS in the tunnel.",
+        f"outgoing interface (for example, `{system.advice().lower_mtu}`), or clamp the MSS in the tunnel.",
     )
 
 

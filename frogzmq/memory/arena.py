@@ -143,6 +143,8 @@ class ArenaDirectory:
         deadline = time.monotonic() + LOCK_TIMEOUT_S
         try:
             while not self._try_lock(max(0.0, deadline - time.monotonic())):
+                if time.monotonic() > deadline + LOCK_TIMEOUT_S:
+                    raise OSError("it keeps being deleted")
                 time.sleep(0.005)  # Another process's cleanup has just removed the directory.
         except OSError as error:
             self.unusable_reason = f"{self.directory} cannot hold shared memory: {error.strerror or error}"
@@ -162,9 +164,7 @@ class ArenaDirectory:
                 )
             fd = files.open_directory_lock(self.directory, follow_symlinks=False)
         except FileNotFoundError:
-            if lock_timeout_s:
-                return False
-            raise OSError("it keeps being deleted") from None
+            return False
         try:
             if not files.lock(fd, lock_timeout_s):
                 raise DuplicateIdentity(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 
 import pytest
@@ -12,6 +13,7 @@ from hypothesis import strategies as st
 
 from frogzmq.errors import ConfigError
 from frogzmq.keys.keys import KEY_FILE, KeyPair, is_key, load, load_or_create, peer_id_of
+from frogzmq.platform.files import access_of
 
 
 def test_key_pair_is_created_once_and_then_loaded(tmp_path):
@@ -20,8 +22,9 @@ def test_key_pair_is_created_once_and_then_loaded(tmp_path):
     assert first == again
     assert zmq.curve_public(first.secret.encode()).decode() == first.public
     path = tmp_path / "run" / KEY_FILE
-    assert path.stat().st_mode & 0o777 == 0o600
-    assert path.parent.stat().st_mode & 0o777 == 0o700
+    assert access_of(path).is_private
+    assert access_of(path.parent).is_private
+    assert b"\r" not in path.read_bytes()
     assert os.listdir(path.parent) == ["peer.key"]
 
 
@@ -42,6 +45,7 @@ def test_concurrent_callers_get_the_same_key_pair(tmp_path):
     assert len(set(pairs)) == 1
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no mode bits")
 @pytest.mark.parametrize(("name", "mode"), [("peer.key", 0o644), ("peer.key", 0o620), (".", 0o755)])
 def test_key_accessible_to_other_users_is_rejected(tmp_path, name, mode):
     load_or_create(tmp_path)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.keys import known_hosts
 from frogzmq.keys.keys import format_key, peer_id_of, read_key
 from frogzmq.keys.known_hosts import KnownHosts, KnownHostsData
+from frogzmq.platform.files import access_of
 
 
 def new_key() -> str:
@@ -27,7 +29,7 @@ def test_entries_round_trip_through_a_private_file(tmp_path: Path) -> None:
     with hosts.edit() as contents:
         contents.allow(bob, "bob", ["tcp://10.0.0.2:29650"], "by hand")
     first = hosts.fingerprint()
-    assert hosts.path.stat().st_mode & 0o777 == 0o600
+    assert access_of(hosts.path).is_private
     with hosts.edit() as contents:
         contents.allow(bob)
     assert hosts.fingerprint() == first
@@ -85,6 +87,7 @@ def test_corrupt_file_is_rejected_and_named(tmp_path: Path, text: str) -> None:
         hosts.read()
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no mode bits")
 def test_file_readable_by_other_users_is_rejected(tmp_path: Path) -> None:
     hosts = KnownHosts(tmp_path)
     with hosts.edit() as contents:
@@ -102,6 +105,7 @@ def test_keys_are_displayed_and_parsed_as_hex() -> None:
         read_key("abc")
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems do not use the XDG directories")
 def test_state_is_stored_separately_only_for_the_default_runtime_directory(tmp_path: Path) -> None:
     env = {"XDG_RUNTIME_DIR": str(tmp_path), "HOME": str(tmp_path)}
     kept = state_dir(tmp_path / "frogzmq", env)

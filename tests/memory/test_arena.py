@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import os
 import subprocess
 import sys
 import threading
@@ -262,9 +261,11 @@ def test_full_file_system_causes_a_fallback_and_one_warning(
 ) -> None:
     """Space that was free at startup may be gone by the time it is needed."""
     setup = ArenaSetup(tmp_path)
+    descriptors: list[int] = []
 
     def fail_in_first_directory(fd: int, off: int, size: int) -> None:
-        if any(os.path.samestat(path.stat(), os.fstat(fd)) for path in setup.first.iterdir()):
+        descriptors.append(fd)
+        if fd == descriptors[0]:  # the first segment is created in the first directory
             raise OSError(errno.ENOSPC, "No space left on device")
         allocate(fd, off, size)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import math
 import os
 import pickle
@@ -27,6 +26,7 @@ from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
 from frogzmq import Checkpoint, ConfigError, DeadlineExceeded, IntegrityError
+from frogzmq.platform import files as platform_files
 from frogzmq.team.state.checkpoint_files import CheckpointFiles
 from frogzmq.team.state.content import METADATA_KEY, Assembly, Content
 from frogzmq.team.state.dcp import restore_keys
@@ -36,6 +36,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("ignore:torch.distri
 FORMAT_1 = Path(__file__).parent / "checkpoint-format-1"  # both were written by a Team of release fedf5f8
 FORMAT_1_DILOCO = Path(__file__).parent / "checkpoint-format-1-diloco"
 DEADLINE_S = 30.0
+IS_WINDOWS = sys.platform == "win32"
 
 
 def snapshot(step: int, value: Any = None) -> Content:
@@ -186,6 +187,7 @@ def test_waiting_has_a_deadline(tmp_path: Path, disk: BlockedDisk, monkeypatch: 
     checkpoint.wait()
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="identifies files through /proc")
 def test_chunks_are_synced_concurrently_and_before_the_manifest(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -205,6 +207,7 @@ def test_chunks_are_synced_concurrently_and_before_the_manifest(
 
 
 @pytest.mark.parametrize("method", ["is_due", "wait", "save_behind"])
+@pytest.mark.skipif(IS_WINDOWS, reason="Windows has no SIGUSR1")
 def test_a_signal_handler_can_save_at_any_line(tmp_path: Path, method: str) -> None:
     checkpoint = Checkpoint(tmp_path)
     content = snapshot(1)
@@ -255,6 +258,7 @@ save("main")
 
 
 @pytest.mark.cold_start
+@pytest.mark.skipif(IS_WINDOWS, reason="Windows cannot fork")
 def test_pending_writes_finish_when_the_process_exits(tmp_path: Path) -> None:
     run_python(EXITING_SCRIPT, tmp_path)
     assert [steps_in(tmp_path / name)[-1:] for name in ("main", "child", "late")] == [[2]] * 3
@@ -262,6 +266,8 @@ def test_pending_writes_finish_when_the_process_exits(tmp_path: Path) -> None:
 
 # ------------------------------------------------------------------------------ unusual file systems
 def fail_directory_fsync(monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+    if IS_WINDOWS:
+        pytest.skip("Windows does not sync directories")
     monkeypatch.setattr(os, "fsync", lambda fd: stat.S_ISDIR(os.fstat(fd).st_mode) and failing(code)())
 
 
@@ -279,7 +285,9 @@ def test_io_errors_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
     if call == "directory fsync":
         fail_directory_fsync(monkeypatch, errno.EIO)
     else:
-        monkeypatch.setattr(*((fcntl, "lockf") if call == "lock" else (os, "fsync")), failing(errno.EIO))
+        monkeypatch.setattr(
+            *((platform_files, "lock_for_process") if call == "lock" else (os, "fsync")), failing(errno.EIO)
+        )
     with pytest.raises(ConfigError, match="Input/output error"):
         checkpoint.save(snapshot(2))
     assert checkpoint.load().position.step == 1
@@ -288,7 +296,7 @@ def test_io_errors_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
 
 @pytest.mark.parametrize("code", [errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS])
 def test_file_locks_are_optional(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
-    monkeypatch.setattr(fcntl, "lockf", failing(code))
+    monkeypatch.setattr(platform_files, "lock_for_process", failing(code))
     checkpoint = Checkpoint(tmp_path)
     assert checkpoint.load() is None
     being_saved, abandoned = (tmp_path / "chunks" / (digit * 64) for digit in "ab")
