@@ -21,7 +21,7 @@ import frogzmq
 from frogzmq.cli import hosts, query
 from frogzmq.config import SOCKET_NAME
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable, VersionMismatch
-from frogzmq.platform import local_socket, polling
+from frogzmq.platform import PORTABLE, local_socket, polling
 from frogzmq.wire import local, messages
 
 ROOT = Path(__file__).parents[2]
@@ -228,7 +228,12 @@ def test_peer_stop(peer: FakePeer, directory: Path, process: subprocess.Popen[by
         (["peer", "--stop", "--ephemeral"], {}, ["--stop can only be combined with --runtime-dir"]),
         (["peer", "--config", "nowhere.toml"], {}, ["Cannot read the configuration from nowhere.toml"]),
         (["peer"], {"FROGZMQ_CONFIG": "/nowhere.toml"}, ["Cannot read the configuration from /nowhere.toml"]),
-        (["peer"], {"FROGZMQ_RUNTIME_DIR": "/" + "x" * 200}, ["107", "FROGZMQ_RUNTIME_DIR"]),
+        pytest.param(
+            ["peer"],
+            {"FROGZMQ_RUNTIME_DIR": "/" + "x" * 200},
+            ["107", "FROGZMQ_RUNTIME_DIR"],
+            marks=pytest.mark.skipif(PORTABLE, reason="only Unix sockets have this limit"),
+        ),
         (["peek"], {"FROGZMQ_MOED": "shard"}, ["FROGZMQ_MOED (did you mean FROGZMQ_MODE?)"]),
         (["peek", "--onec"], {}, ["--onec"]),
         (["peak"], {}, ["peak"]),

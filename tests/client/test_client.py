@@ -351,7 +351,8 @@ def test_close_stops_all_threads_and_disconnects_cleanly(runtime_dir: Path, peer
     with pytest.raises(GroupBroken, match="destroyed"):
         post_all_reduce(groups[0], 10, 1.0)
     groups[0].client.close()
-    assert not [t for t in threading.enumerate() if t.name.startswith("frogzmq")]
+    threads = {t.name for t in threading.enumerate() if t.name.startswith("frogzmq")}
+    assert not threads - {"frogzmq-accept"}  # that one belongs to the fake peer
     time.sleep(0.1)
     assert peer.received(w.Leave)[0].clean
     assert peer.received(w.LocalBye)[0].clean

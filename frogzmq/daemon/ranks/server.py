@@ -32,7 +32,7 @@ from frogzmq.daemon.ranks.intranode import SharedBuffers
 from frogzmq.daemon.ranks.progress import RunProgress
 from frogzmq.digests import digest_chunk
 from frogzmq.errors import ConfigError, FrogError, InternalError, StoreFull, VersionMismatch, WireError
-from frogzmq.files import describe_os_error
+from frogzmq.files import DISK_FULL_ERRNOS
 from frogzmq.memory.allocator import Extent
 from frogzmq.memory.arena import Arena
 from frogzmq.platform import local_socket, polling, processes
@@ -261,9 +261,9 @@ def _create_listener(path: Path) -> local_socket.Listener:
     try:
         return local_socket.listen(path)
     except OSError as error:
-        if error.errno == errno.EMFILE:
+        if error.errno == errno.EMFILE or error.errno in DISK_FULL_ERRNOS:  # the caller explains these
             raise
-        raise ConfigError(f"Cannot listen on {path}: {describe_os_error(error, path)}.") from None
+        raise ConfigError(f"Cannot listen on {path}: {error.strerror}.") from None
 
 
 class RankServer:

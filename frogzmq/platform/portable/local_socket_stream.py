@@ -121,6 +121,10 @@ class DatagramStream:
                 sent_sizes.extend(map(self._sock.send, [unsent], [_NO_SIGPIPE]))
             except BlockingIOError:
                 self._wait(polling.WRITE, deadline, flags)
+            except OSError as error:
+                if error.errno == errno.EPROTOTYPE:  # macOS reports this while the other end is closing
+                    raise BrokenPipeError(errno.EPIPE, "Broken pipe") from None
+                raise
 
     def _peek(self) -> None:
         """Copy the unread bytes before sending.

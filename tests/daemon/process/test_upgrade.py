@@ -18,7 +18,7 @@ from support.local import Local
 import frogzmq
 from frogzmq.client import Client
 from frogzmq.errors import VersionMismatch
-from frogzmq.platform import processes
+from frogzmq.platform import PORTABLE, processes
 from frogzmq.runtime import directories, process
 from frogzmq.runtime.control import ControlConnection
 from frogzmq.wire.messages import PROTOCOL
@@ -35,6 +35,8 @@ PYTHONPATH="{source}" "{python}" -P -m frogzmq.daemon < /dev/null > /dev/null 2>
 @pytest.fixture(scope="module")
 def sources(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, str]]:
     """For each release, the environment variables that make Python import it."""
+    if PORTABLE:
+        pytest.skip("older releases have only the Linux implementation")
     environments = {}
     for version, commit in RELEASES.items():
         archive = subprocess.run(

@@ -10,6 +10,7 @@ import numpy as np
 from support.fleet import Fleet
 
 from frogzmq.client import Client, GroupHandle
+from frogzmq.platform import PORTABLE
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
 
@@ -75,7 +76,7 @@ def test_groups_use_no_file_descriptors(fleet: Fleet) -> None:
     clients = [Client(peer.runtime_dir) for _ in range(2)]
     try:
         kept = [join_both(clients, 1)]
-        assert kept[0][0].intranode is not None
+        assert PORTABLE or kept[0][0].intranode is not None
         check_all_reduce(kept[0])
         before = count_fds(os.getpid()), count_fds(peer.pid)
         kept += [join_both(clients, number) for number in range(2, GROUPS)]
