@@ -57,7 +57,8 @@ def kernel_clock() -> float:
 
 def start_ticks(pid: int) -> int:
     try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
+        # qemu-user emulates a process's own /proc/PID/stat, with a start time that differs for each thread.
+        with open(f"/proc/{pid}/task/{pid}/stat", "rb") as file:
             fields = file.read().rpartition(b")")[2].split()  # The process name may contain any character.
         # Field 0 is the state, where Z and X mean that the process has exited. Field 19 is the start time.
         return 0 if fields[0] in (b"Z", b"X") else max(1, int(fields[19]))
