@@ -175,7 +175,10 @@ def __getattr__(name: str) -> Any:
 
     if name == "integrations":
         return import_module("frogzmq.integrations")
-    return getattr(import_module(_LAZY_MODULES.get(name, "frogzmq.errors")), name)
+    module = _LAZY_MODULES.get(name, "frogzmq.errors")
+    if module.startswith(("frogzmq.algorithms.", "frogzmq.backend.", "frogzmq.team.")):
+        import_module("frogzmq.backend.torch_version").require_supported()
+    return getattr(import_module(module), name)
 
 
 def __dir__() -> list[str]:

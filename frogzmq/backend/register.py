@@ -11,7 +11,7 @@ from functools import partial, wraps
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from frogzmq.backend import NAME, backend_names, caller_local
+from frogzmq.backend import NAME, backend_names, caller_local, torch_version
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -28,6 +28,8 @@ def register() -> None:
         return
     # `_create` corrects these devices. Naming others here would make frogzmq their default backend.
     dist.Backend.register_backend(NAME, _create, extended_api=True, devices=["cpu", "cuda"])
+    if not torch_version.is_supported():
+        return  # `_create` reports this, so that programs that do not use frogzmq are unaffected
     _register_rendezvous()
     if not hasattr(dist, "set_timeout"):
         _patch_barrier_and_timeout()
@@ -130,6 +132,7 @@ def _open_store(original: Any, *args: Any, **kwargs: Any) -> Any:
 
 def _create(options: Any, pg_options: object) -> ProcessGroup:
     """Create a group. torch calls this with its ``_DistributedBackendOptions`` and the user's options."""
+    torch_version.require_supported()  # before the imports, which would fail
     import torch
 
     from frogzmq.backend.accelerator import available_accelerator
