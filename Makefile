@@ -3,11 +3,15 @@
 #   make test ARGS='-k wire'                 passes arguments to the command
 #   make test JOBS=4                         runs that many test files at a time (default: 3, and 2 for soak)
 #   make test ARGS=--cold-start              starts a new interpreter for every process instead of forking
+#   make platforms ARGS=windows              runs one job: arm64, windows, versions or lowest
 PYTHON ?= python3
 VENV ?= .venv
 ARGS ?=
 JOBS ?=
+PLATFORMS_CACHE ?= .platforms
 BIN = $(VENV)/bin
+# Some pinned versions need Python 3.11. On Python 3.10, pip chooses the versions.
+PINS = $$($(BIN)/python -c 'import sys; print("-c constraints.txt" * (sys.version_info >= (3, 11)))')
 STAMP = $(VENV)/.frogzmq-installed
 ECOSYSTEM = $(VENV)/.frogzmq-ecosystem
 DOCS = $(VENV)/.frogzmq-docs
@@ -22,6 +26,9 @@ test: $(STAMP)
 
 soak: $(ECOSYSTEM)
 	@$(BIN)/python -m pytest -n $(or $(JOBS),2) --dist loadfile -m soak $(ARGS)
+
+platforms: $(STAMP)
+	@$(BIN)/python tools/platforms --cache '$(PLATFORMS_CACHE)' $(ARGS)
 
 check: $(STAMP)
 	$(BIN)/ruff check .
@@ -47,20 +54,20 @@ $(STAMP): pyproject.toml constraints.txt
 	@echo 'Setting up $(VENV). This installs PyTorch, which takes a few minutes the first time.'
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV) || \
 	  { rm -rf $(VENV); echo 'python3 -m venv failed; on Debian and Ubuntu: apt install python3-venv' >&2; exit 1; }
-	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[torch,dev]'
+	@$(BIN)/python -m pip install --disable-pip-version-check $(PINS) -e '.[torch,dev]'
 	@touch $(STAMP)
 
 # Accelerate, Lightning and Transformers are large, and only the long tests need them.
 $(ECOSYSTEM): $(STAMP)
-	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[torch,ecosystem]'
+	@$(BIN)/python -m pip install --disable-pip-version-check $(PINS) -e '.[torch,ecosystem]'
 	@touch $(ECOSYSTEM)
 
 $(DOCS): $(STAMP)
-	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[docs]'
+	@$(BIN)/python -m pip install --disable-pip-version-check $(PINS) -e '.[docs]'
 	@touch $(DOCS)
 
 clean:
-	rm -rf $(VENV) build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) .platforms build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find frogzmq tests tools examples -name __pycache__ -type d -prune -exec rm -rf {} +
 
-.PHONY: all demo test soak check docs bench format clean
+.PHONY: all demo test soak platforms check docs bench format clean

@@ -1,0 +1,142 @@
+"""A simulated machine: a Python installation with a runtime directory, and the commands that run on it."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+from environments import Environment
+from processes import JobError, clean_environment
+
+TIMEOUT_S = 600.0  # for any one event; importing torch under qemu can take minutes on a busy computer
+Record = dict[str, Any]
+
+
+class Command:
+    """A running ``frogzmq`` command. A thread collects its output and notifies ``changed``."""
+
+    def __init__(self, name: str, process: subprocess.Popen[str], log: Path, changed: threading.Condition):
+        self.name = name
+        self.lines: list[str] = []
+        self.records: list[Record] = []
+        self.exit_code: int | None = None
+        self._process = process
+        self._changed = changed
+        threading.Thread(target=self._follow, args=[log], daemon=True).start()
+
+    def _follow(self, log: Path) -> None:
+        with open(log, "a", buffering=1) as file:
+            print(f"$ {self.name}", file=file)
+            for line in self._process.stdout:
+                file.write(line)
+                with self._changed:
+                    self.lines.append(line.rstrip())
+                    if text := line.partition("record {")[2]:
+                        with suppress(ValueError):  # a kill can cut a line short
+                            self.records.append(json.loads("{" + text))
+                    self._changed.notify_all()
+        exit_code = self._process.wait()
+        with self._changed:
+            self.exit_code = exit_code
+            self._changed.notify_all()
+
+    def last_output(self) -> str:
+        return "\n".join([f"--- {self.name}", *self.lines[-25:]])
+
+
+class Machine:
+    """One of the two machines. ``changed`` is notified whenever a command prints a line or exits."""
+
+    def __init__(self, environment: Environment, port: int, logs: Path, changed: threading.Condition) -> None:
+        self.environment = environment
+        self.name = environment.name
+        self.commands: list[Command] = []
+        self._logs = logs
+        self._changed = changed
+        self._directory = Path("/dev/shm", self.name)  # private to the sandbox
+        self._directory.mkdir(mode=0o700)
+        shutil.copy(Path(__file__).with_name("workload.py"), self._directory)
+        settings = self._directory / "peer.toml"
+        settings.write_text(
+            f'name = "{self.name}"\nport = {port}\nadvertise = ["127.0.0.1"]\ndiscover = false\n'
+        )
+        variables = clean_environment() | environment.variables()
+        for service in environment.services():
+            # Their children outlive them and would keep a pipe open.
+            subprocess.run(service, env=variables, stdin=subprocess.DEVNULL, timeout=TIMEOUT_S, check=True)
+        self._variables = variables | {
+            "FROGZMQ_RUNTIME_DIR": environment.path(self._directory / "runtime"),
+            "FROGZMQ_CONFIG": environment.path(settings),
+        }
+
+    def start(self, *arguments: str) -> Command:
+        """Start ``frogzmq`` with these arguments."""
+        process = subprocess.Popen(
+            [*self.environment.python(), "-m", "frogzmq", *arguments],
+            cwd=self._directory,
+            env=self._variables,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            errors="replace",
+        )
+        name = f"frogzmq {arguments[0]} on {self.name}"
+        self.commands.append(Command(name, process, self._logs / f"{self.name}.log", self._changed))
+        return self.commands[-1]
+
+    def _processes(self) -> list[psutil.Process]:
+        # The sandbox shows only its own processes. A peer or a Wine process is not a descendant.
+        runtime_dir = self._variables["FROGZMQ_RUNTIME_DIR"]
+        return [
+            process
+            for process in psutil.process_iter(["environ"])
+            if (process.info["environ"] or {}).get("FROGZMQ_RUNTIME_DIR") == runtime_dir
+        ]
+
+    def kill(self) -> int:
+        """End the launcher, the rank and the peer at once, like a power failure. Returns their number."""
+        self.commands.clear()
+        processes = self._processes()
+        for end in (psutil.Process.suspend, psutil.Process.kill):  # so that none can react to another's end
+            for process in processes:
+                with suppress(psutil.NoSuchProcess):
+                    end(process)
+        return len(processes)
+
+    def save_peer_logs(self) -> None:
+        for path in (self._directory / "runtime").glob("*.log"):
+            shutil.copy(path, self._logs / f"{self.name}-{path.name}")
+
+
+def wait_until(
+    event: str, condition: Callable[[], Any], machines: list[Machine], changed: threading.Condition
+) -> Any:
+    """Wait until ``condition`` returns something, and return that. ``event`` completes "waiting for".
+
+    Raises:
+        JobError: If a command fails, if all commands have ended, or if the timeout expires.
+    """
+    commands = [command for machine in machines for command in machine.commands]
+
+    def is_hopeless() -> bool:
+        codes = [command.exit_code for command in commands]
+        return any(codes) or None not in codes
+
+    with changed:
+        in_time = changed.wait_for(lambda: condition() or is_hopeless(), TIMEOUT_S)
+        failed = [command for command in commands if command.exit_code]
+        if not failed and (result := condition()):
+            return result
+        if failed:
+            problem = f"{failed[0].name} exited with code {failed[0].exit_code}"
+        else:
+            problem = "All commands ended" if in_time else f"Timed out after {TIMEOUT_S:g} s"
+        outputs = [machine.commands[-1].last_output() for machine in machines if machine.commands]
+        raise JobError("\n".join([f"{problem} while waiting for {event}.", *outputs]))

@@ -1,0 +1,48 @@
+"""Reads the supported and the pinned versions from ``pyproject.toml`` and ``constraints.txt``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from pathlib import Path
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from frogzmq.compat import tomllib
+
+ROOT = Path(__file__).resolve().parents[2]
+_PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+_PROJECT = _PYPROJECT["project"]
+
+
+def lower_bound(requirement: Requirement) -> str:
+    [bound] = [specifier.version for specifier in requirement.specifier if specifier.operator == ">="]
+    return bound
+
+
+OLDEST_PYTHON = _PROJECT["requires-python"].removeprefix(">=")
+NEWEST_PYTHON = re.findall(r"Python :: (3\.\d+)", "\n".join(_PROJECT["classifiers"]))[-1]
+OLDEST_TORCH = lower_bound(Requirement(_PROJECT["optional-dependencies"]["torch"][0]))
+BUILD = [Requirement(text) for text in _PYPROJECT["build-system"]["requires"]]
+
+
+def runtime(python: str, system: str = "Linux") -> list[Requirement]:
+    """Return frogzmq's dependencies on a Python version and an operating system, which may be Windows."""
+    markers = {"python_version": python, "python_full_version": f"{python}.0", "platform_system": system}
+    if system == "Windows":
+        markers |= {"sys_platform": "win32", "os_name": "nt"}
+    requirements = map(Requirement, _PROJECT["dependencies"])
+    return [each for each in requirements if each.marker is None or each.marker.evaluate(markers)]
+
+
+def lowest(requirements: Iterable[Requirement]) -> list[str]:
+    """Pin each requirement to its lower bound."""
+    return [f"{each.name}=={lower_bound(each)}" for each in requirements]
+
+
+def pinned(names: Iterable[str]) -> list[str]:
+    """Pin each package to its version in ``constraints.txt``."""
+    lines = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if "==" in line]
+    pins = {canonicalize_name(line.partition("==")[0]): line for line in lines}
+    return sorted({pins[canonicalize_name(name)] for name in names})
