@@ -26,7 +26,8 @@ from support.ports import free_port
 from frogzmq.config import MAX_SOCKET_PATH, SOCKET_NAME
 from frogzmq.daemon.monitoring import publisher
 from frogzmq.daemon.monitoring.publisher import Publisher
-from frogzmq.daemon.monitoring.subscriber import PUB_SOCKET, Subscriber
+from frogzmq.daemon.monitoring.subscriber import PUB_SOCKET, Subscriber, read_access
+from frogzmq.platform import files
 from frogzmq.platform.network import HAS_IPC
 from frogzmq.wire.published import TOPICS
 
@@ -177,6 +178,47 @@ def test_tcp_subscription_that_arrives_while_publishing_is_not_missed(harness: P
         # Sending consumes the socket's edge-triggered notification before the event loop has polled it.
         harness.publisher.run(harness.polls)
         harness.run(lambda: bool(late.poll(10)))
+
+
+@pytest.fixture
+def without_ipc(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("publisher", "subscriber"):
+        monkeypatch.setattr(f"frogzmq.daemon.monitoring.{module}.HAS_IPC", False)
+
+
+@pytest.mark.parametrize("credentials", ["none", "own key", "key of a known host"])
+def test_loopback_stream_admits_only_the_key_in_the_private_file(
+    without_ipc: None, harness: PublisherHarness, credentials: str
+) -> None:
+    access = read_access(harness.directory)
+    assert files.access_of(harness.directory / PUB_SOCKET).is_private
+    with zmq.Context() as context, context.socket(zmq.SUB) as other:
+        other.linger = 0
+        if credentials != "none":
+            public, other.curve_secretkey = zmq.curve_keypair()
+            other.curve_publickey = public
+            other.curve_serverkey = access.server_key.encode()
+            if credentials == "key of a known host":
+                harness.machine.transport.allow_list.allow(public.decode())
+        other.subscribe("")
+        with other.get_monitor_socket(zmq.EVENT_DISCONNECTED) as monitor:
+            other.connect(access.endpoint)
+            harness.run(lambda: bool(monitor.poll(1)))
+            other.disable_monitor()
+        assert harness.polls == 0
+        with closing(Subscriber(harness.directory)) as subscriber:
+            harness.run(lambda: bool(list(subscriber.pending_events())))
+        assert not other.poll(0)
+
+
+def test_loopback_subscriber_follows_a_restarted_peer(without_ipc: None, tmp_path: Path) -> None:
+    (tmp_path / PUB_SOCKET).write_text('{"endpoint": 1')
+    with closing(Subscriber(tmp_path)) as subscriber:
+        for _ in range(2):
+            harness = PublisherHarness(tmp_path)
+            with closing(harness.machine), closing(harness.publisher):
+                harness.run(lambda harness=harness: list(subscriber.pending_events()) and harness.polls)
+            assert not (tmp_path / PUB_SOCKET).exists()
 
 
 def test_slow_subscriber_sees_a_gap_in_sequence_numbers(harness: PublisherHarness) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 import socket
+import subprocess
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -14,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from frogzmq.core.settings import Counters
 from frogzmq.daemon.transport.relay import MAX_MISSED_HEARTBEATS, Relay
 from frogzmq.platform import polling
 from frogzmq.types import PeerId
@@ -38,6 +41,7 @@ class Machine:
         self.listener.setblocking(False)
         directory.mkdir(exist_ok=True)
         self.directory = directory
+        self.stats = Counters()
         self.relay = Relay(self, self, directory, forwards=True)
 
     def send_relay_message(self, peer: str, head: bytes, payload: Any) -> bool:
@@ -236,6 +240,18 @@ def test_any_single_message_may_be_lost(net: Network) -> None:
         lost = iter([False] * number + [True])
         net.should_drop = lambda lost=lost: next(lost, False)
         run_transfer()
+    check_recovery(net)
+
+
+def test_loopback_port_relays_only_for_the_peer_itself(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("frogzmq.platform.network.HAS_IPC", False)
+    port = net.machines[A].relay.open(f"via://{MIDDLE}/{B}").rpartition(":")[2]
+    code = f"import socket; assert socket.create_connection(('127.0.0.1', {port}), 30).recv(1) == b''"
+    with subprocess.Popen([sys.executable, "-c", code]) as other:
+        while other.poll() is None:
+            net.settle()
+    assert other.returncode == 0
+    assert (net.sent_actions, net.machines[A].stats.strangers) == ([], 1)
     check_recovery(net)
 
 

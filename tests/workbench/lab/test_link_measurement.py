@@ -9,12 +9,18 @@ import sys
 import time
 
 import pytest
+from support.tcp import needs_tcp_statistics
 
 from frogzmq.daemon.bandwidth.meter import UplinkMeter
 from frogzmq.workbench.lab.lab import Lab, allow_congestion_control
 from frogzmq.workbench.lab.layout import Layout
 from frogzmq.workbench.lab.run import run
 
+PORTABLE_SLOW_MACHINE = """
+import os
+if os.environ["RANK"] == "1":  # Its peer inherits the variable, and measures with acknowledgments.
+    os.environ["FROGZMQ_PLATFORM"] = "portable"
+"""
 RANK = """
 import json, subprocess, sys
 import torch, torch.distributed as dist
@@ -47,13 +53,17 @@ dist.barrier()
 @pytest.mark.soak
 @pytest.mark.netns
 @pytest.mark.timeout(180)
-def test_slow_link_is_detected_and_gets_the_smallest_shard() -> None:
+@pytest.mark.parametrize("prelude", ["", PORTABLE_SLOW_MACHINE], ids=["default", "slow-machine-is-portable"])
+def test_slow_link_is_detected_and_gets_the_smallest_shard(prelude: str) -> None:
     rates = {"a": "30Mbit", "b": "5Mbit", "c": "30Mbit"}
     hosts = [{"name": name, "up": up, "down": "100Mbit"} for name, up in rates.items()]
     lines: list[str] = []
     with Lab(Layout.model_validate({"hosts": hosts, "delay": "5ms"}), f"links-{os.getpid()}") as lab:
         code = run(
-            lab, [sys.executable, "-c", RANK], timeout_s=120, on_line=lambda _, line: lines.append(line)
+            lab,
+            [sys.executable, "-c", prelude + RANK],
+            timeout_s=120,
+            on_line=lambda _, line: lines.append(line),
         )
     assert code == 0, lines
     link_report = json.loads(next(line for line in lines if line.startswith("LINKS")).removeprefix("LINKS"))
@@ -143,6 +153,7 @@ dist.barrier()
 @pytest.mark.netns
 @pytest.mark.timeout(180)
 @pytest.mark.skipif(shutil.which("ss") is None, reason="requires ss from iproute2")
+@needs_tcp_statistics
 def test_connections_on_a_lossy_path_switch_to_bbr() -> None:
     hosts = [{"name": name, "up": "50Mbit", "down": "50Mbit"} for name in "ab"]
     paths = [{"between": ["a", "b"], "loss": "1%"}]
