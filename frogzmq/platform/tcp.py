@@ -11,8 +11,6 @@ import socket
 import sys
 from collections.abc import Callable, Iterator
 
-import psutil
-
 from frogzmq.platform import PORTABLE
 from frogzmq.platform.tcp_types import Connection, TcpInfo, normalize_address
 
@@ -67,15 +65,6 @@ def remote_address(fd: int) -> str:
         return ""
     # The descriptor may already have been reused, for example for a rank's socket, which has no address.
     return normalize_address(name[0]) if isinstance(name, tuple) else ""
-
-
-def is_from_this_process(accepted: socket.socket) -> bool:
-    """Return whether this process itself opened an accepted loopback connection. Takes milliseconds."""
-    try:
-        client_end = accepted.getpeername(), accepted.getsockname()
-        return any((row.laddr, row.raddr) == client_end for row in psutil.Process().net_connections("tcp4"))
-    except (psutil.Error, OSError):
-        return False
 
 
 # ------------------------------------------------------------------------------ with ``HAS_STATISTICS``

@@ -14,6 +14,7 @@ from support.fabrics import Result, ZmqFabric
 from support.fleet import Fleet, PeerProcess
 from support.machines import check_all_reduce, start_peers
 from support.nets import Net, nets_unavailable_reason
+from support.tcp import needs_tcp_statistics
 
 from frogzmq.errors import PeerUnreachable
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
@@ -54,6 +55,7 @@ def run_all_reduce(peers: list[PeerProcess], count: int, results: list[Result]) 
 
 
 @pytest.mark.soak
+@needs_tcp_statistics
 def test_mtu_black_hole_is_diagnosed_and_tcp_mss_fixes_it(net: Net, tmp_path: Path) -> None:
     """Covers a 1 MB tensor, which uses the chunk connections, and a 20 KB one, on the control connection."""
     with Fleet(tmp_path) as fleet:
@@ -77,6 +79,7 @@ def test_mtu_black_hole_is_diagnosed_and_tcp_mss_fixes_it(net: Net, tmp_path: Pa
         check_all_reduce(start_peers(fleet, net, {"a": config, "b": config}), 250_000)
 
 
+@needs_tcp_statistics
 def test_idle_connections_dropped_by_a_router_are_reopened(net: Net, tmp_path: Path) -> None:
     """The chunk connections are idle between tensors, while pings keep the control connection alive."""
     net.nft("r", "flush chain ip m f")

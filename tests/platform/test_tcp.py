@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import errno
 import socket
-import subprocess
-import sys
 from collections.abc import Iterator
 
 import pytest
@@ -16,7 +14,6 @@ from frogzmq.platform.portable import network as portable_network
 from frogzmq.platform.portable import tcp as portable_tcp
 
 WAIT_S = 30.0
-CLIENT = "import socket, sys; sock = socket.create_connection(('127.0.0.1', int(sys.argv[1]))); sock.recv(1)"
 
 
 @pytest.fixture
@@ -36,16 +33,6 @@ def test_connect_finishes_in_the_background(server: socket.socket) -> None:
         assert tcp.remote_address(fd) == "127.0.0.1"
         assert sock.send(b"x") == 1, "the descriptor must stay open"
     assert tcp.remote_address(fd) == ""
-
-
-def test_connection_of_another_process_is_recognized(server: socket.socket) -> None:
-    with socket.create_connection(server.getsockname()), server.accept()[0] as accepted:
-        assert tcp.is_from_this_process(accepted)
-    with (
-        subprocess.Popen([sys.executable, "-c", CLIENT, str(server.getsockname()[1])]),
-        server.accept()[0] as accepted,
-    ):
-        assert not tcp.is_from_this_process(accepted)
 
 
 def test_winsock_errors_are_described() -> None:

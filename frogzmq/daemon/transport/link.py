@@ -17,6 +17,7 @@ import zmq
 from frogzmq.core.connections.contact import RELAY_SCHEME, address_of, host_of
 from frogzmq.core.events import AUTH_FAILED
 from frogzmq.daemon.bandwidth.scheduler import Lane, LaneSet
+from frogzmq.daemon.transport import relay_listener
 from frogzmq.daemon.transport.connect import failure_text, start_connect
 from frogzmq.daemon.transport.sockets import (
     CONTROL_HWM,
@@ -146,7 +147,7 @@ class Link:
             self.control.setsockopt(zmq.IMMEDIATE, 1)
             self.monitor: ZmqSocket = self.control.get_monitor_socket(_MONITORED_EVENTS)
             self.monitor.setsockopt(zmq.LINGER, 0)
-            self.control.connect(self.address)
+            relay_listener.connect(self.control, self.address)
         except BaseException:
             self.control.close(0)
             raise
@@ -209,7 +210,7 @@ class Link:
             # kernel to find this lane's file descriptor, which ZeroMQ does not expose (``meter.FIRST_TAG``).
             sock.setsockopt(zmq.TCP_KEEPALIVE, 1)  # Without this, libzmq does not set the idle time.
             sock.setsockopt(zmq.TCP_KEEPALIVE_IDLE, lane.tag)
-            sock.connect(self.address)
+            relay_listener.connect(sock, self.address)
             self.lane_set.lanes.append(lane)
             if self.bidirectional:
                 self.watch_lane(sock)

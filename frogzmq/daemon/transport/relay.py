@@ -1,9 +1,8 @@
 """Relays connections between two machines that cannot dial each other, through a third that both can reach.
 
-To libzmq, a relayed link is a local socket: a Unix socket in the peer's runtime directory or, on systems
-without ``ipc://``, a loopback TCP port that accepts only the peer's own process. The bytes of each connection
-to that socket are split into *relay messages* and sent to the relay, which forwards them. The receiving peer
-writes the bytes to its own listening port. The two peers therefore have their usual end-to-end encrypted and
+To libzmq, a relayed link is a local socket (see ``relay_listener``). The bytes of each connection to that
+socket are split into *relay messages* and sent to the relay, which forwards them. The receiving peer writes
+the bytes to its own listening port. The two peers therefore have their usual end-to-end encrypted and
 authenticated connection, and the relay sees only ciphertext.
 
 A sender keeps at most ``RELAY_WINDOW_BYTES`` bytes in flight per connection, which bounds the relay's memory
@@ -24,7 +23,6 @@ reconnects. Losses are detected as follows:
 
 from __future__ import annotations
 
-import errno
 import logging
 import math
 import secrets
@@ -36,10 +34,10 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Protocol
 
-from frogzmq.addresses import tcp_endpoint
 from frogzmq.core.connections.contact import RELAY_SCHEME, address_of, route_type_of
+from frogzmq.daemon.transport.relay_listener import RelayListener
 from frogzmq.daemon.transport.sockets import Sockets
-from frogzmq.platform import network, polling, tcp
+from frogzmq.platform import polling
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.frames import RelayAction, RelayHeader, decode_relay_header, encode_relay_header
@@ -104,7 +102,7 @@ class Relay:
         self._socket_counter = count(1)  # numbers the Unix socket files
         self._connection_counter = count(secrets.randbits(62))
         """Numbers the connections. The random start avoids collisions with those from before a restart."""
-        self._listeners: dict[str, tuple[socket.socket, Path | None]] = {}
+        self._listeners: dict[str, RelayListener] = {}
         self._connections: dict[tuple[str, str, int, bool], RelayedConnection] = {}
         self.forwarded_bytes = 0  # bytes forwarded for other peers
         # Reports that a link carries relayed traffic. Called with the id of the peer at its other end.
@@ -112,54 +110,26 @@ class Relay:
 
     # --------------------------------------------------------------------- links
     def open(self, endpoint: str) -> str:
-        """Create a local socket for ``via://RELAY/PEER``, and return its ZeroMQ address."""
+        """Create a local socket for ``via://RELAY/PEER``, and return its address."""
         self.close(endpoint)
-        if network.HAS_IPC:
-            path = self.directory / f"v{next(self._socket_counter)}"
-            listener = network.listen_ipc(path)
-            address = f"ipc://{path}"
-        else:
-            path = None
-            listener = socket.create_server(("127.0.0.1", 0))
-            address = tcp_endpoint(*listener.getsockname())
-        listener.setblocking(False)
-        self._listeners[endpoint] = listener, path
-        self._sockets.watch_fd(listener.fileno(), lambda: self._accept_local(endpoint, listener))
-        return address
+        path = self.directory / f"v{next(self._socket_counter)}"
+        listener = RelayListener(self._sockets, path, lambda sock: self._accept_local(endpoint, sock))
+        self._listeners[endpoint] = listener
+        return listener.address
 
     def close(self, endpoint: str) -> None:
-        """Remove the local socket for ``endpoint``. libzmq closes the existing connections itself."""
-        listener, path = self._listeners.pop(endpoint, (None, None))
+        """Remove the local socket for ``endpoint``."""
+        listener = self._listeners.pop(endpoint, None)
         if listener is not None:
-            self._sockets.watch_fd(listener.fileno(), None)
             listener.close()
-        if path is not None:
-            path.unlink(missing_ok=True)
 
-    def _accept_local(self, endpoint: str, listener: socket.socket) -> bool:
-        """Accept a connection from libzmq and open a relayed connection to the other peer for it.
-
-        Returns True if a connection was accepted, so that the event loop calls again for any further ones.
-        """
-        try:
-            sock, _ = listener.accept()
-        except OSError as error:
-            # Without a free descriptor, the connection stays pending and the poller would report it forever.
-            if error.errno in (errno.EMFILE, errno.ENFILE):
-                self.close(endpoint)
-            return False
-        if not network.HAS_IPC:
-            if not tcp.is_from_this_process(sock):
-                self._sockets.stats.strangers += 1
-                sock.close()
-                return True
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    def _accept_local(self, endpoint: str, sock: socket.socket) -> None:
+        """Open a relayed connection to the other peer for a connection from libzmq."""
         relay, _, peer = address_of(endpoint).removeprefix(RELAY_SCHEME).partition("/")
         self._start_connection(
             RelayedConnection(sock, relay, peer, next(self._connection_counter), outbound=True),
             RelayAction.OPEN,
         )
-        return True
 
     def _start_connection(self, conn: RelayedConnection, action: RelayAction | None = None) -> None:
         conn.sock.setblocking(False)

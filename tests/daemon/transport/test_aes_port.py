@@ -405,7 +405,7 @@ def test_connection_survives_a_receiver_that_does_not_read_for_ten_seconds(conte
     [
         ("tcp://10.0.0.1:29650", 0, "node-a and this machine do not both support the AES port"),
         ("ipc:///run/v1", 7, "the connection is relayed"),
-        ("tcp://127.0.0.1:40000", 7, "the connection is relayed"),
+        ("socks://127.0.0.1:40000/secret", 7, "the connection is relayed"),
         ("tcp://8.8.8.8:29650", 7, "is not a LAN address"),
         ("tcp://[2001:4860:4860::8888]:29650", 7, "is not a LAN address"),
     ],

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import random
 import socket
-import subprocess
-import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -16,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from frogzmq.core.settings import Counters
 from frogzmq.daemon.transport.relay import MAX_MISSED_HEARTBEATS, Relay
+from frogzmq.daemon.transport.relay_listener import SOCKS_REPLIES, socks_requests
 from frogzmq.platform import polling
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
@@ -41,7 +39,6 @@ class Machine:
         self.listener.setblocking(False)
         directory.mkdir(exist_ok=True)
         self.directory = directory
-        self.stats = Counters()
         self.relay = Relay(self, self, directory, forwards=True)
 
     def send_relay_message(self, peer: str, head: bytes, payload: Any) -> bool:
@@ -157,8 +154,15 @@ class Transfer:
         self.net = net
         self.data = random.Random(1).randbytes(limits.RELAY_WINDOW_BYTES // 4 + 1)
         scheme, _, address = net.machines[A].relay.open(f"via://{MIDDLE}/{B}").partition("://")
-        client = socket.socket(socket.AF_UNIX if scheme == "ipc" else socket.AF_INET)
-        client.connect(address if scheme == "ipc" else ("127.0.0.1", int(address.rpartition(":")[2])))
+        if scheme == "ipc":
+            client = socket.socket(socket.AF_UNIX)
+            client.connect(address)
+        else:
+            port, _, secret = address.removeprefix("127.0.0.1:").partition("/")
+            client = socket.create_connection(("127.0.0.1", int(port)), 30)
+            client.sendall(socks_requests(secret))
+            net.settle()
+            assert client.recv(len(SOCKS_REPLIES)) == SOCKS_REPLIES
         client.setblocking(False)
         self.socks = [client]
         self.received = [bytearray(), bytearray()]
@@ -240,18 +244,6 @@ def test_any_single_message_may_be_lost(net: Network) -> None:
         lost = iter([False] * number + [True])
         net.should_drop = lambda lost=lost: next(lost, False)
         run_transfer()
-    check_recovery(net)
-
-
-def test_loopback_port_relays_only_for_the_peer_itself(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("frogzmq.platform.network.HAS_IPC", False)
-    port = net.machines[A].relay.open(f"via://{MIDDLE}/{B}").rpartition(":")[2]
-    code = f"import socket; assert socket.create_connection(('127.0.0.1', {port}), 30).recv(1) == b''"
-    with subprocess.Popen([sys.executable, "-c", code]) as other:
-        while other.poll() is None:
-            net.settle()
-    assert other.returncode == 0
-    assert (net.sent_actions, net.machines[A].stats.strangers) == ([], 1)
     check_recovery(net)
 
 
