@@ -22,6 +22,8 @@ else:
 __all__ = ["Connection", "TcpInfo", "normalize_address"]  # re-exported
 
 HAS_STATISTICS: bool = _implementation.HAS_STATISTICS
+HAS_ACK_TIMEOUT = not PORTABLE
+"""Whether to use ZeroMQ's ``TCP_MAXRT``. macOS ignores it, and under Wine it makes every connect fail."""
 IN_PROGRESS = errno.EINPROGRESS
 REUSE_ADDRESS_IS_SAFE = sys.platform != "win32"  # There, SO_REUSEADDR lets two listeners share a port.
 

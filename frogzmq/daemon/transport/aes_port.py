@@ -39,6 +39,7 @@ from frogzmq.daemon.transport.sockets import (
     send_first_frame,
 )
 from frogzmq.errors import VersionMismatch, WireError
+from frogzmq.platform import tcp
 from frogzmq.types import PeerId
 from frogzmq.wire import frames as codec
 from frogzmq.wire import limits
@@ -425,7 +426,8 @@ class AesSender:
         socket.setsockopt(zmq.IMMEDIATE, 1)  # Nothing is queued without a connection, so sends fail at once.
         socket.setsockopt(zmq.RECONNECT_IVL, 500)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 30_000)
-        socket.setsockopt(zmq.TCP_MAXRT, ACK_TIMEOUT_MS)
+        if tcp.HAS_ACK_TIMEOUT:  # Otherwise a silent connection fails by its retransmitted chunks.
+            socket.setsockopt(zmq.TCP_MAXRT, ACK_TIMEOUT_MS)
         socket.setsockopt(zmq.PLAIN_USERNAME, link.peer.encode())  # A different peer there will reject us.
         socket.setsockopt(zmq.PLAIN_PASSWORD, b"-")
         monitor = socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
