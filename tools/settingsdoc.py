@@ -66,7 +66,21 @@ A directory named by `FROGZMQ_RUNTIME_DIR` or `--runtime-dir` is both the runtim
 therefore acts as a separate machine with its own key, unless it is one of the default runtime directories. If
 other users can enter it, the peer uses the subdirectory `frogzmq-private`.
 """
-PEER = """## Peer settings
+PEER = """## Shared memory
+
+Ranks pass tensors to their peer through mapped files, which are private to the user. Space is reserved
+before it is used, so a full disk raises `StoreFull` instead of crashing a rank.
+
+| Implementation | Preferred directory | Unused space |
+|---|---|---|
+| `linux` | `/dev/shm` | Is returned to the system |
+| `portable` | `shm` in the runtime directory | Is reused, and freed when the peer exits |
+
+The peer uses up to 75% of that directory's free space or of the memory that is available when it starts,
+whichever is less. Beyond that, it warns once and uses `arena` in the runtime directory, up to 75% of that
+disk's free space. `arena_bytes` limits the total.
+
+## Peer settings
 
 Put these settings in a TOML file. Pass it to `frogzmq peer --config FILE`, or set `FROGZMQ_CONFIG` to its
 path, which also applies to a peer that a job starts. A running peer keeps its settings until it restarts.
