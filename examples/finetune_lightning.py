@@ -54,7 +54,8 @@ def main():
     L.seed_everything(0)
     tokenizer = AutoTokenizer.from_pretrained(args.model)
     tokenizer.pad_token = tokenizer.eos_token
-    paragraphs = [each for each in args.text.read_text().split("\n\n") if len(each.split()) > 1]
+    text = args.text.read_text(encoding="utf-8-sig")
+    paragraphs = [each for each in text.split("\n\n") if len(each.split()) > 1]
     samples = [dict(tokenizer(each, truncation=True, max_length=64)) for each in paragraphs]
     train_set, val_set = random_split(samples, [0.9, 0.1])
     collate = DataCollatorForLanguageModeling(tokenizer, mlm=False)
