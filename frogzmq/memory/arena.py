@@ -345,7 +345,8 @@ class Arena:
     def close(self) -> None:
         """Unlink all segments and remove the directories. Existing views stay valid."""
         for segment in self._segments:
-            files.remove_while_open(segment.path)
+            with suppress(OSError):  # The next peer removes it.
+                files.remove_while_open(segment.path)
             os.close(segment.fd)
         self._segments.clear()
         for arena_dir in self._directories:

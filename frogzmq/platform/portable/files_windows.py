@@ -10,6 +10,7 @@ import shutil
 import stat
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from ctypes import wintypes
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from frogzmq.platform.portable import acl_windows as acl
 
 assert sys.platform == "win32"  # tells mypy to skip this module elsewhere
 
+_DOOMED_PREFIX = "frogzmq-deleted-"
 # Windows locks are mandatory. Locking a byte far beyond the end of the file leaves the content accessible.
 _LOCKED_OFFSET = 1 << 40
 _LOCK_EXCLUSIVE_WITHOUT_WAITING = 0x3
@@ -156,9 +158,12 @@ def remove_while_open(path: Path) -> None:
 
     The file moves to the parent of its directory, so that the directory can be removed in the meantime.
     """
-    doomed = path.parent.with_name(f"frogzmq-deleted-{os.urandom(8).hex()}")
+    doomed = path.parent.with_name(f"{_DOOMED_PREFIX}{os.urandom(8).hex()}")
     os.rename(path, doomed)
-    os.close(open_file(doomed, os.O_RDONLY | os.O_TEMPORARY, False, True))
+    # This includes files that an earlier call left behind because of a power failure.
+    for each in doomed.parent.glob(f"{_DOOMED_PREFIX}*"):
+        with suppress(OSError):  # it is already being deleted
+            os.close(open_file(each, os.O_RDONLY | os.O_TEMPORARY, False, False))
 
 
 def is_busy(error: OSError) -> bool:

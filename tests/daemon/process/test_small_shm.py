@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from support.fleet import ROOT
 
+from frogzmq.platform import PORTABLE
+
 SCRIPT = """
 import os, sys, threading
 from pathlib import Path
@@ -75,6 +77,7 @@ def can_mount() -> bool:
     return result.returncode == 0
 
 
+@pytest.mark.skipif(PORTABLE, reason="the portable implementation does not use /dev/shm")
 @pytest.mark.skipif(not can_mount(), reason="a private /dev/shm needs root (unshare --mount)")
 @pytest.mark.parametrize("megabytes", [16, pytest.param(64, marks=pytest.mark.slow)])
 def test_two_ranks_reduce_256_mb_with_tiny_shared_memory(tmp_path: Path, megabytes: int) -> None:
