@@ -1,0 +1,34 @@
+"""A process that stops reading its socket is disconnected once its backlog exceeds the limit."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from support.accounts import Account, accepts, eventually
+from support.local import Local
+
+from frogzmq.types import Descriptor, OpKind, ReduceOp
+from frogzmq.wire import local
+
+PEER_WITH_SMALL_OUTBOX = (
+    "from frogzmq.daemon.ranks import server; server.MAX_OUTBOX_BYTES = server.OUTBOX_BYTES_PER_GROUP = 1\n"
+    "from frogzmq.daemon.main import main; main([])"
+)
+COUNT = 8000
+SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (COUNT,))
+MAX_OPS = 1000  # their results exceed the buffers of either implementation
+
+
+def test_only_the_stalled_process_is_disconnected(user: Account) -> None:
+    peer = user.python(user.login, "-c", PEER_WITH_SMALL_OUTBOX)
+    eventually(lambda: accepts(user.login_runtime), "the peer listens")
+    path = user.login_runtime / "peer.sock"
+    with Local(path) as observer, Local(path, torch="2") as stalled:
+        stalled.join(0, [stalled.welcome.who])
+        stalled.expect(local.LocalJoined)
+        with suppress(ConnectionError):
+            for seq in range(1, MAX_OPS):
+                stalled.post(seq, SUM, bytes(4 * COUNT))
+        eventually(lambda: len(observer.peek()["processes"]) == 1, "the stalled process is disconnected")
+    peer.terminate()
+    assert user.finish(peer).count("because it is not reading its socket") == 1
