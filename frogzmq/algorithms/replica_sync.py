@@ -115,7 +115,7 @@ class ReplicaSync:
         dist.broadcast(source, group=self._group, group_src=0)
         differs = (ours != source).view(-1, DIGEST_BYTES).any(dim=1).to(torch.uint8)
         dist.all_reduce(differs, dist.ReduceOp.MAX, group=self._group)
-        masks = differs.split([len(digest) // DIGEST_BYTES for digest in digests])
+        masks = torch.split(differs, [len(digest) // DIGEST_BYTES for digest in digests])
         for (name, tensor), mask in zip(tensors.items(), masks, strict=True):
             if mask.any():
                 yield _Difference(name, tensor, mask.nonzero().flatten().tolist())
