@@ -42,6 +42,9 @@ STALLED_S = 120.0  # A chunk that has been in transit for this long counts as lo
 MAX_UNSETTLED_SAMPLES = 2048
 # The queueing delay is the minimum of this many RTTs, because a busy receiver answers some marks late.
 NUM_RECENT_RTTS = 3
+# A machine on the LAN is paced only after this many delayed replies in a row. Fewer can mean that its CPU is
+# busy, and paced chunks would load it further, because they cannot use the AES port.
+NUM_SUSTAINED_RTTS = 20
 RATE_DECAY = 0.75  # weight of the earlier chunks in a stream's rate
 INITIAL_LANE_RATE = 1e6  # bytes per second, assumed until a chunk has been acknowledged
 # A lane may have one chunk in flight, plus this multiple of its rate times (minimum RTT + ``ACK_DELAY_S``).
@@ -88,7 +91,7 @@ class _Path:
     lanes: dict[StreamId, _Stream] = field(default_factory=dict)
     acked_at: float = -math.inf  # the last acknowledgment on any stream
     used_at: float = -math.inf  # the last sample in which it had chunks queued or in transit
-    rtts: deque[float] = field(default_factory=lambda: deque(maxlen=NUM_RECENT_RTTS))
+    rtts: deque[float] = field(default_factory=lambda: deque(maxlen=NUM_SUSTAINED_RTTS))
 
 
 @dataclass(slots=True)
@@ -262,12 +265,14 @@ class AckMeter(Meter):
         current.acked_bytes += self._unmarked_bytes
         for host, path in self._paths.items():
             path.used_at = now if host in active else path.used_at
-            if len(path.rtts) == NUM_RECENT_RTTS and now - path.used_at < RECENT_RECEIVER_S:
-                current.delays[host] = min(path.rtts) - self.rtt_s[host]
+            if len(path.rtts) >= NUM_RECENT_RTTS and now - path.used_at < RECENT_RECEIVER_S:
+                current.delays[host] = min(list(path.rtts)[-NUM_RECENT_RTTS:]) - self.rtt_s[host]
+                if (
+                    len(path.rtts) == NUM_SUSTAINED_RTTS
+                    and min(path.rtts) - self.rtt_s[host] >= SATURATED_DELAY_S
+                ):
+                    self._queued_at[host] = now
         self.queue_delay_s = {host: delay_s for host, delay_s in current.delays.items() if host in active}
-        self._queued_at |= {
-            host: now for host, delay_s in self.queue_delay_s.items() if delay_s >= SATURATED_DELAY_S
-        }
         self._update_acked_bytes(now - self.sampled_at)
         self.sampled_at = now
         self._intervals.append(_Interval(now))

@@ -224,6 +224,21 @@ def test_lanes_resume_after_a_reconnect_has_lost_their_marks() -> None:
     assert max(link.measurements) < 12e6, "lost chunks must not count as delivered"
 
 
+@pytest.mark.parametrize(("prompt_every", "bypasses"), [(8, True), (1000, False)])
+def test_machine_on_the_lan_is_paced_only_if_its_replies_are_always_late(
+    prompt_every: int, bypasses: bool
+) -> None:
+    meter = AckMeter()
+    meter.open_stream("lan", "lan", is_control=True)
+    for number in range(50):
+        now = number / 10
+        rtt_s = 0.06 if number % prompt_every else 0.0005
+        meter.on_unmarked("lan", MIB)
+        meter.on_ack(meter.mark("lan", 0, now), now + rtt_s, rtt_s)
+        meter.sample(now + 0.1)
+    assert meter.bypasses_uplink("lan") == bypasses
+
+
 def test_state_is_bounded_if_a_machine_never_answers() -> None:
     meter = AckMeter()
     meter.open_stream(1, "silent", is_control=False)
