@@ -29,6 +29,11 @@ def has_aes_instructions() -> bool:
     return _implementation.has_aes_instructions()
 
 
+def ipc_address(path: Path) -> str:
+    """Return ZeroMQ's address for the Unix socket at ``path``. Needs ``HAS_IPC``."""
+    return f"ipc://{path}"
+
+
 def listen_ipc(path: Path) -> socket.socket:
     """Return a listening Unix socket, to which ZeroMQ can connect as ``ipc://PATH``. Needs ``HAS_IPC``."""
     from frogzmq.platform.linux.network import listen_ipc

@@ -781,7 +781,8 @@ class LegacyProtocolCheck:
             record = self._store.get(f"rank/{rank}/1") or {}
             member = _as_dict(record.get("member"))
             same_host = member.get("host") == self._own_record["member"]["host"]
-            is_stale = same_host and not os.path.exists(f"/proc/{member.get('pid')}")
+            pid = member.get("pid")
+            is_stale = same_host and not (isinstance(pid, int) and processes.is_alive(pid))
             if _as_dict(record.get("software")).get("protocol") == 1 and not is_stale:
                 check_versions(self._name, self._rank, {self._rank: self._own_record, rank: record})
 

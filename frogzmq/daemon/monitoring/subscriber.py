@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import zmq
 
 from frogzmq.platform import files
-from frogzmq.platform.network import HAS_IPC
+from frogzmq.platform.network import HAS_IPC, ipc_address
 
 # In the runtime directory. The name is no longer than ``SOCKET_NAME``, so if the peer's main socket fits the
 # length limit for Unix socket paths, this socket does too.
@@ -34,12 +34,12 @@ class TcpAccess(NamedTuple):
 
 
 def pub_address(directory: Path) -> Any:
-    return b"ipc://" + os.fsencode(directory / PUB_SOCKET)  # pyzmq accepts bytes despite its type hints
+    return os.fsencode(ipc_address(directory / PUB_SOCKET))  # pyzmq accepts bytes despite its type hints
 
 
 def describe_stream(directory: Path) -> str:
     """Tell the user where to subscribe."""
-    return f"ipc://{directory / PUB_SOCKET}" if HAS_IPC else f"the endpoint in {directory / PUB_SOCKET}"
+    return ipc_address(directory / PUB_SOCKET) if HAS_IPC else f"the endpoint in {directory / PUB_SOCKET}"
 
 
 def read_access(directory: Path) -> TcpAccess | None:

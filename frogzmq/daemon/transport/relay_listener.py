@@ -52,7 +52,7 @@ class RelayListener:
         self._unverified: dict[socket.socket, bytes] = {}  # the bytes received so far, oldest client first
         if self._path is not None:
             self._listener = network.listen_ipc(path)
-            self.address = f"ipc://{path}"
+            self.address = network.ipc_address(path)
         else:
             self._listener = socket.create_server(("127.0.0.1", 0))
             self.address = f"{SOCKS_SCHEME}127.0.0.1:{self._listener.getsockname()[1]}/{self._secret}"

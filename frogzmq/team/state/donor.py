@@ -7,7 +7,6 @@ that missed the result of a single step fetches it in the same way.
 
 from __future__ import annotations
 
-import ctypes
 import threading
 import time
 import weakref
@@ -18,6 +17,7 @@ from typing import Any, NamedTuple
 import torch
 
 from frogzmq.client.group import GroupHandle
+from frogzmq.platform import processes
 from frogzmq.team.protocol.events import Member
 from frogzmq.team.schedule import name_of
 from frogzmq.team.session import POLL_INTERVAL_S, TeamSession, is_recoverable
@@ -173,7 +173,7 @@ class Donor:
                 self._needed_after.pop(transfer_id, None)
                 self._trim_log()
             # glibc would keep the memory that this thread has freed: one copy of the state for every join.
-            getattr(ctypes.CDLL(None), "malloc_trim", int)(0)
+            processes.trim_heap()
 
     def _serve(self, transfer_id: str, pair: list[Member]) -> None:
         session = self._session
