@@ -24,6 +24,17 @@ demo: $(STAMP)
 test: $(STAMP)
 	@$(BIN)/python -m pytest -n $(or $(JOBS),3) --dist loadfile $(ARGS)
 
+# The tests of everything that differs between the implementations, from polling to a team that loses a member.
+PORTABLE_TESTS ?= tests/platform tests/keys tests/test_files.py tests/memory/test_arena.py \
+	tests/daemon/transport tests/daemon/monitoring/test_published.py tests/daemon/ranks/test_disconnects.py \
+	tests/daemon/ranks/test_server.py tests/daemon/process/test_killed_peer.py tests/daemon/process/test_restart.py \
+	tests/client/test_client.py tests/backend/collectives/test_bitwise_results.py tests/backend/collectives/test_p2p.py \
+	tests/cli/test_doctor.py tests/cli/test_run.py tests/netns/test_pairing.py tests/team/test_membership.py \
+	tests/team/test_resuming.py
+
+portable: $(STAMP)
+	@FROGZMQ_PLATFORM=portable $(BIN)/python -m pytest -n $(or $(JOBS),3) --dist loadfile $(PORTABLE_TESTS) $(ARGS)
+
 soak: $(ECOSYSTEM)
 	@$(BIN)/python -m pytest -n $(or $(JOBS),2) --dist loadfile -m soak $(ARGS)
 
@@ -35,6 +46,7 @@ check: $(STAMP)
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	$(BIN)/python tools/check_portability.py
 
 # mkdocstrings looks for ruff on the PATH to format signatures.
 docs: $(DOCS)
@@ -70,4 +82,4 @@ clean:
 	rm -rf $(VENV) .platforms build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find frogzmq tests tools examples -name __pycache__ -type d -prune -exec rm -rf {} +
 
-.PHONY: all demo test soak platforms check docs bench format clean
+.PHONY: all demo test portable soak platforms check docs bench format clean
