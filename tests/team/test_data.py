@@ -6,19 +6,24 @@ import multiprocessing
 import os
 import random
 import signal
+import subprocess
+import sys
 import time
 from collections import UserDict, namedtuple
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import numpy as np
+import psutil
 import pytest
 import torch
+from support.fake_members import wait_until
 from torch.utils import data
 
 from frogzmq.errors import ConfigError
+from frogzmq.platform import processes
 from frogzmq.team.data import sandbox
 from frogzmq.team.data.fingerprints import fingerprint
 from frogzmq.team.data.padding import has_padded_labels
@@ -299,6 +304,34 @@ def test_the_spawn_start_method_works(source_for):
     source = source_for(range(100), num_workers=1, multiprocessing_context="spawn")
     assert source.load(request(7), requests([8])).tolist() == [7]
     assert source.probe() == source_for(range(100)).probe() != {}
+
+
+HANGING_PROBE = """
+import os, time
+from frogzmq.team.data.sources import make_source
+
+class Hanging(list):
+    def __getitem__(self, index):
+        print(os.getpid(), flush=True)
+        time.sleep(600)
+
+if __name__ == "__main__":
+    options = {"num_workers": 1, "multiprocessing_context": "forkserver"}
+    make_source(Hanging(range(9)), 0, False, options).probe()
+"""
+
+
+@pytest.mark.cold_start
+def test_a_hanging_inspection_ends_with_the_member_although_a_fork_server_is_its_parent(tmp_path):
+    (tmp_path / "probe.py").write_text(HANGING_PROBE)
+    with subprocess.Popen([sys.executable, tmp_path / "probe.py"], stdout=subprocess.PIPE) as member:
+        inspector = psutil.Process(int(member.stdout.readline()))
+        member.kill()
+    try:
+        wait_until(lambda: not processes.is_alive(inspector.pid))
+    finally:
+        with suppress(psutil.NoSuchProcess):
+            inspector.kill()
 
 
 # Bad samples
