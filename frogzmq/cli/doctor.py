@@ -37,7 +37,8 @@ from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import disk_of
 from frogzmq.keys.keys import KEY_FILE, load, peer_id_of
 from frogzmq.platform import system
-from frogzmq.runtime import directories, last_failure, process
+from frogzmq.platform.processes import is_alive
+from frogzmq.runtime import directories, last_failure
 from frogzmq.runtime.control import NoPeerRunning
 from frogzmq.wire import limits
 from frogzmq.wire.messages import PROTOCOL
@@ -160,7 +161,7 @@ def _describe_key(state: Path, *, in_use: bool) -> str:
 def _explain_missing_peer(directory: Path, failure: last_failure.PeerFailure | None) -> Iterator[Finding]:
     """Report why no peer is running."""
     lock_pid = directories.locking_pid(directory)
-    if lock_pid is not None and not process.is_alive(lock_pid):
+    if lock_pid is not None and not is_alive(lock_pid):
         text = f"A peer (pid {lock_pid}) was killed or crashed."
         yield Finding(
             "note", text, f"Check {directory / directories.LOG_NAME}, and {system.advice().crash_reports}."

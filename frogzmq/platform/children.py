@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Protocol
 
 import psutil
@@ -77,12 +78,11 @@ def parent_pid() -> int:
     """Return the pid of the process that started this interpreter."""
     pid = os.getppid()
     if sys.platform == "win32" and sys.prefix != sys.base_prefix:
-        # A virtual environment's python.exe starts the real interpreter and waits for it.
-        try:
+        # A virtual environment's python.exe starts the real interpreter with its own arguments, and waits.
+        with suppress(psutil.Error, OSError):
             parent = psutil.Process(pid)
-            return int(parent.ppid()) if os.path.samefile(parent.exe(), sys.executable) else pid
-        except (psutil.Error, OSError):
-            return pid
+            if parent.cmdline()[1:] == psutil.Process().cmdline()[1:]:
+                return int(parent.ppid())
     return pid
 
 

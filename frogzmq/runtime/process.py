@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from frogzmq.platform import processes
-from frogzmq.platform.processes import is_alive as is_alive  # noqa: PLC0414
 
 USER_UNIT = "frogzmq-peer.service"
 
