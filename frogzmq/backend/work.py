@@ -59,11 +59,13 @@ class ErrorTensor(torch.Tensor):
     """A placeholder for the result of a failed operation. Computing with it raises the operation's error."""
 
     error: BaseException
+    result_device: torch.device | str  # where the result would have been
 
     @staticmethod
-    def of(error: BaseException) -> ErrorTensor:
+    def of(error: BaseException, result_device: torch.device | str = "cpu") -> ErrorTensor:
         self: ErrorTensor = torch.Tensor._make_subclass(ErrorTensor, torch.empty(0, device="cpu"))
         self.error = error
+        self.result_device = result_device
         return self
 
     @classmethod
@@ -84,9 +86,14 @@ class ErrorTensor(torch.Tensor):
         return substitute(*args)
 
 
+def _zeros(placeholder: ErrorTensor, size: Sequence[int]) -> torch.Tensor:
+    """With ``gradient_as_bucket_view``, these become a parameter's gradient, so they need its device."""
+    return torch.zeros(size, device=placeholder.result_device)
+
+
 _BUCKET_READ_SUBSTITUTES: dict[Any, Callable[..., torch.Tensor]] = {
-    torch.ops.aten.as_strided.default: lambda _, size, *where: torch.zeros(size, device="cpu"),
-    torch.ops.aten.slice.Tensor: lambda _, dim, start, end, *step: torch.zeros(end - start, device="cpu"),
+    torch.ops.aten.as_strided.default: lambda tensor, size, *where: _zeros(tensor, size),
+    torch.ops.aten.slice.Tensor: lambda tensor, dim, start, end, *step: _zeros(tensor, [end - start]),
     torch.ops.aten.copy_.default: lambda target, *_: target,
 }
 """Substitutes for the ops with which DDP reads a bucket.
@@ -132,7 +139,7 @@ class FrogFuture(torch.futures.Future[Any]):
             self.set_result(compute())
         except BaseException as error:  # As in torch, waiters must receive any kind of error.
             self._set_unwrap_func(_unwrap)
-            self.set_result(ErrorTensor.of(error))
+            self.set_result(ErrorTensor.of(error, *self._devices[:1]))
 
     def then(self, callback: Callable[[torch.futures.Future[Any]], Any]) -> FrogFuture:
         """Chain a callback. frogzmq errors keep their type. Others become ``RuntimeError``, as in torch."""

@@ -20,6 +20,7 @@ from support.members import Members
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+import frogzmq
 from frogzmq import hooks
 from frogzmq.backend import staging
 from frogzmq.backend.accelerator import accelerator_of
@@ -118,13 +119,14 @@ def train(rank: int, where: torch.device, wrap: Callable[[nn.Module], Any]) -> T
 
 def ddp_and_hooks(rank: int, where: torch.device) -> dict[str, Tensor]:
     def wrap(state: Any, hook: Any, model: nn.Module) -> Any:
-        ddp = DistributedDataParallel(model)
+        ddp = DistributedDataParallel(model, gradient_as_bucket_view=state == "views")
         if hook is not None:
             ddp.register_comm_hook(state, hook)
         return ddp, None
 
     variants = {
         "plain": (None, None),
+        "views": ("views", None),
         "every_k": (hooks.EveryKState(2), hooks.every_k),
         "fresh_only": (hooks.FreshState(grace_s=60), hooks.fresh_only),
         "8 bits": (hooks.QuantizedState(), hooks.quantized),
@@ -148,6 +150,25 @@ def diloco(rank: int, where: torch.device) -> dict[str, Tensor]:
 def test_results_equal_those_of_the_cpu(members: Members, tmp_path: Path, workload: str) -> None:
     counts = run(members, *(partial(compare_with_cpu, workload, rank, tmp_path / "store") for rank in (0, 1)))
     assert min(counts) >= 3
+
+
+def lose_the_other_rank(rank: int, store: Path) -> set[str]:
+    where = device.register()
+    dist.init_process_group("frogzmq", init_method=store.as_uri(), rank=rank, world_size=2)
+    ddp = DistributedDataParallel(nn.Linear(4, 4).to(where), gradient_as_bucket_view=True)
+    loss = ddp(torch.ones(4, device=where)).sum()
+    dist.barrier()
+    if rank == 1:
+        dist.destroy_process_group()
+        return set()
+    with pytest.raises(frogzmq.FrogError):
+        loss.backward()
+    return {parameter.grad.device.type for parameter in ddp.parameters()}
+
+
+def test_a_failure_in_the_device_thread_keeps_its_type(members: Members, tmp_path: Path) -> None:
+    devices = run(members, *(partial(lose_the_other_rank, rank, tmp_path / "store") for rank in (0, 1)))
+    assert devices[0] == {device.NAME}
 
 
 def round_trip(where: torch.device) -> tuple[bool, bool]:
