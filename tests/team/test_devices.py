@@ -7,6 +7,7 @@ import re
 import signal
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from copy import deepcopy
 from functools import partial
@@ -24,6 +25,7 @@ from frogzmq.diloco import DiLoCo
 from frogzmq.hooks import QuantizedState
 from frogzmq.team.gradients import exchange, replica
 from frogzmq.team.protocol.states import State
+from frogzmq.team.state.shared import SharedState
 
 pytestmark = [pytest.mark.torch, device.required]
 ROWS = torch.randn(64, 8, generator=torch.Generator().manual_seed(0))
@@ -140,6 +142,22 @@ def test_copies_and_sends_overlap_the_backward_pass(members: Members) -> None:
     members.finish()
     pending = exchange.MAX_BUCKETS_IN_TRANSFER
     assert [member.error or member.value for member in team] == [(7 - pending, pending + 1), (7, 0)]
+
+
+def read_the_state_in_another_thread() -> float:
+    where = device.register()
+    model = nn.Linear(8, 1).to(where)
+    state = SharedState(model, {"optimizer": torch.optim.SGD(model.parameters())}, verify_frozen=False)
+    member = replica.Replica(state, use_script_settings=False)
+    with device.on_side_stream(where), ThreadPoolExecutor(1) as thread:
+        model.bias.detach().fill_(7)  # still queued, like the kernels of an optimizer step
+        return thread.submit(lambda: float(member.read()["model"]["bias"])).result()
+
+
+def test_a_snapshot_includes_the_work_of_all_streams(members: Members) -> None:
+    (member,) = members.start(read_the_state_in_another_thread)
+    members.finish()
+    assert (member.error or member.value) == 7
 
 
 def train_until_joined(kind: str, checkpoint: Path, size: int, bits: int | None = None) -> Any:

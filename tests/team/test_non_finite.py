@@ -14,7 +14,7 @@ from support.teams import make_exchange
 from torch import nn
 
 from frogzmq import Checkpoint, Team
-from frogzmq.team.gradients.drift import diverged_ranks
+from frogzmq.team.gradients.drift import Probe, diverged_ranks
 from frogzmq.team.gradients.loop import GradientLoop
 
 pytestmark = pytest.mark.torch
@@ -152,3 +152,18 @@ def test_divergence_is_attributed_to_the_minority_the_newer_member_or_nan() -> N
     assert diverged_ranks([[2.0], [1.0], [1.000001]], []) == [0]
     assert diverged_ranks([[2.0], [1.0]], []) == [1]
     assert diverged_ranks([[math.nan], [1.0]], []) == [0]
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_the_tolerance_for_divergence_depends_on_each_parameters_dtype(dtype: torch.dtype) -> None:
+    def diverges(narrow: float, wide: float) -> bool:
+        ours, theirs = (
+            Probe.of([torch.tensor([first], dtype=dtype), torch.tensor([second])])
+            for first, second in ((1.0, 1.0), (narrow, wide))
+        )
+        return bool(diverged_ranks([ours.values, theirs.values], ours.parameters))
+
+    step = torch.finfo(dtype).eps
+    assert not diverges(1 + 2 * step, 1.0)
+    assert diverges(1 + 16 * step, 1.0)
+    assert diverges(1.0, 1 + 2 * step)
