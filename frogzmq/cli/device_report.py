@@ -7,6 +7,7 @@ or hangs cannot prevent the report. Those use a temporary peer on loopback, whic
 from __future__ import annotations
 
 import json
+import os
 import platform
 import subprocess
 import tempfile
@@ -63,9 +64,9 @@ def _start_rank(stack: ExitStack, directory: Path, rank: int, device: str) -> su
     }
     env["FROGZMQ_RUNTIME_DIR"] = str(directory / "peer")
     env["FROGZMQ_CONFIG"] = str(directory / "peer.toml")
-    command = [*module_command(_RANK), str(directory), str(rank), device]
+    command = [*module_command(_RANK), str(os.getpid()), str(directory), str(rank), device]
     with open(directory / f"rank{rank}.log", "wb") as log:
-        process = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=log, stderr=log)
+        process = subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     stack.callback(_stop_rank, process)
     return process
 
@@ -73,7 +74,7 @@ def _start_rank(stack: ExitStack, directory: Path, rank: int, device: str) -> su
 def _stop_rank(process: subprocess.Popen[bytes]) -> None:
     process.kill()
     with suppress(subprocess.TimeoutExpired):  # a process that is stuck in a driver may survive
-        process.communicate(timeout=EXIT_TIMEOUT_S)
+        process.wait(EXIT_TIMEOUT_S)
 
 
 def _stop_peer(runtime: Path) -> None:
@@ -118,7 +119,9 @@ def _print_results(directory: Path, process: subprocess.Popen[bytes], deadline: 
             case {"finished": True}:
                 return failed
     code = process.poll()
-    reason = "It did not finish in time." if code is None else f"The process exited with code {code}."
+    reason = f"The process exited with code {code}."
+    if code is None:
+        reason = "It did not finish in time. If this machine is busy, try again when it is idle."
     _print_failure(running, reason, _log_tail(directory / "rank0.log"))
     if partner_log := _log_tail(directory / "rank1.log"):
         _print_details(f"Output of the rank on the CPU:\n{partner_log}")

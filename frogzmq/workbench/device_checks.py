@@ -1,4 +1,4 @@
-"""The checks of ``frogzmq doctor --device``. The arguments are a directory, a rank and a device.
+"""The checks of ``frogzmq doctor --device``. Its arguments are a parent pid, directory, rank and device.
 
 Rank 0 uses the device and rank 1 the CPU. Rank 0 compares each result with one that the CPU computes, and
 appends its findings to the file ``results`` as lines of JSON. ``frogzmq.cli.device_report`` prints them.
@@ -29,6 +29,7 @@ import frogzmq
 from frogzmq.backend.accelerator import accelerator_of, available_accelerator, is_accelerator
 from frogzmq.client.client import Client
 from frogzmq.errors import ConfigError
+from frogzmq.platform import processes
 from frogzmq.team.gradients import replica
 from frogzmq.team.team import Team
 
@@ -260,13 +261,14 @@ def run_checks(rank: Rank) -> None:
     rank.record(finished=True)
 
 
-def _exit_with_parent() -> None:
-    """Exit when the standard input closes, which it does if the parent is killed."""
-    os.read(sys.stdin.fileno(), 1)
-    os._exit(0)
+def _exit_with_parent(pid: int) -> None:
+    while processes.is_alive(pid):
+        time.sleep(1)
+    os._exit(1)
 
 
-def main(directory: str, number: str, name: str) -> None:
+def main(parent: str, directory: str, number: str, name: str) -> None:
+    threading.Thread(target=_exit_with_parent, args=[int(parent)], daemon=True).start()
     faulthandler.enable(all_threads=False)
     torch.set_num_threads(1)
     frogzmq.register()
@@ -277,7 +279,6 @@ def main(directory: str, number: str, name: str) -> None:
     except ConfigError as error:
         rank.record(unavailable=str(error))
         return
-    threading.Thread(target=_exit_with_parent, daemon=True).start()
     # Only rank 0 starts the peer, so that there is none to stop if the device is missing.
     while rank.number and b'"started"' not in (rank.directory / "results").read_bytes():
         time.sleep(0.05)

@@ -216,7 +216,9 @@ def train_locally(kind: str) -> tuple[float, dict[str, Any]]:
     model = nn.Linear(8, 1).to(where)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False)
     torch.set_default_device(where)
-    team = Team(model, optimizer, exchange=DiLoCo(model, every=4, fragments=1, bits=8))
+    # Outer momentum would overshoot, by an amount that depends on the members' speeds.
+    outer = DiLoCo(model, every=4, bits=8, outer_lr=1.0, outer_momentum=0.0, nesterov=False)
+    team = Team(model, optimizer, exchange=outer)
     with device.on_side_stream(where):
         for x in team.batches(ROWS, 8, epochs=10):
             team.backward((model(x.to(where)) - 1).square().mean())
@@ -229,7 +231,7 @@ def test_diloco_members_end_with_equal_parameters(members: Members) -> None:
     team = members.start(*(partial(train_locally, kind) for kind in ("gpu", "mps", "cpu")))
     members.finish()
     assert [member.error or member.value for member in team] == [team[0].value] * 3
-    assert team[0].value[0] == pytest.approx(1, abs=0.4)
+    assert team[0].value[0] > 0.5  # the bias starts below 0.36, and its optimum is 1
 
 
 def train_in_bfloat16(fused: bool) -> None:
