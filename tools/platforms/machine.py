@@ -3,49 +3,63 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import psutil
 from environments import Environment
-from processes import JobError, clean_environment
+from processes import JobError, Word, clean_environment
 
 TIMEOUT_S = 600.0  # for any one event; importing torch under qemu can take minutes on a busy computer
+EXIT_MARK = "$ exit code "
 Record = dict[str, Any]
 
 
 class Command:
-    """A running ``frogzmq`` command. A thread collects its output and notifies ``changed``."""
+    """A running command. Threads collect its output and its exit code, and notify ``changed``."""
 
-    def __init__(self, name: str, process: subprocess.Popen[str], log: Path, changed: threading.Condition):
+    def __init__(
+        self, name: str, words: Sequence[Word], log: Path, changed: threading.Condition, **options: Any
+    ) -> None:
         self.name = name
         self.lines: list[str] = []
         self.records: list[Record] = []
         self.exit_code: int | None = None
-        self._process = process
         self._changed = changed
-        threading.Thread(target=self._follow, args=[log], daemon=True).start()
+        reader, writer = os.pipe()
+        process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=writer, stderr=writer, **options)
+        threading.Thread(target=self._mark_exit, args=[process, writer], daemon=True).start()
+        threading.Thread(target=self._follow, args=[reader, log], daemon=True).start()
 
-    def _follow(self, log: Path) -> None:
-        with open(log, "a", buffering=1) as file:
+    @staticmethod
+    def _mark_exit(process: subprocess.Popen[bytes], writer: int) -> None:
+        # The end of the pipe would not do: under Wine, a peer keeps the pipe of the command that started it.
+        os.write(writer, f"\n{EXIT_MARK}{process.wait()}\n".encode())
+        os.close(writer)
+
+    def _follow(self, reader: int, log: Path) -> None:
+        with open(reader, errors="replace") as pipe, open(log, "a", buffering=1) as file:
             print(f"$ {self.name}", file=file)
-            for line in self._process.stdout:
-                file.write(line)
+            for line in filter(None, map(str.rstrip, pipe)):
+                print(line, file=file)
                 with self._changed:
-                    self.lines.append(line.rstrip())
-                    if text := line.partition("record {")[2]:
-                        with suppress(ValueError):  # a kill can cut a line short
-                            self.records.append(json.loads("{" + text))
+                    self._add(line)
                     self._changed.notify_all()
-        exit_code = self._process.wait()
-        with self._changed:
-            self.exit_code = exit_code
-            self._changed.notify_all()
+
+    def _add(self, line: str) -> None:
+        if line.startswith(EXIT_MARK):
+            self.exit_code = int(line.removeprefix(EXIT_MARK))
+            return
+        self.lines.append(line)
+        if text := line.partition("record {")[2]:
+            with suppress(ValueError):  # a kill can cut a line short
+                self.records.append(json.loads("{" + text))
 
     def last_output(self) -> str:
         return "\n".join([f"--- {self.name}", *self.lines[-25:]])
@@ -78,17 +92,12 @@ class Machine:
 
     def start(self, *arguments: str) -> Command:
         """Start ``frogzmq`` with these arguments."""
-        process = subprocess.Popen(
-            [*self.environment.python(), "-m", "frogzmq", *arguments],
-            cwd=self._directory,
-            env=self._variables,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            errors="replace",
-        )
+        words = [*self.environment.python(), "-m", "frogzmq", *arguments]
         name = f"frogzmq {arguments[0]} on {self.name}"
-        self.commands.append(Command(name, process, self._logs / f"{self.name}.log", self._changed))
+        log = self._logs / f"{self.name}.log"
+        self.commands.append(
+            Command(name, words, log, self._changed, cwd=self._directory, env=self._variables)
+        )
         return self.commands[-1]
 
     def _processes(self) -> list[psutil.Process]:
