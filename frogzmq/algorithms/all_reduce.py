@@ -20,6 +20,7 @@ from torch import Tensor
 
 from frogzmq.algorithms.quantize import BLOCK, block_count, block_slices, decode, encode, row_bytes
 from frogzmq.backend.tensors import as_bytes
+from frogzmq.backend.torch_version import all_gather_single
 from frogzmq.client.group import GroupHandle
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 
@@ -118,7 +119,7 @@ class TorchTransport:
 
     def all_gather(self, rows: Tensor, shards: list[slice]) -> WaitForResult:
         result = rows.new_empty((shards[-1].stop, rows.shape[1]))
-        work: Any = dist.all_gather_single(result, rows, group=self._group, async_op=True)
+        work: Any = all_gather_single(result, rows, group=self._group, async_op=True)
 
         def wait() -> Tensor:
             work.wait()

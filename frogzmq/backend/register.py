@@ -40,7 +40,7 @@ def register() -> None:
 def _patch_barrier_and_timeout() -> None:
     """Wrap torch's ``monitored_barrier`` and ``_set_pg_timeout`` so that they work with frogzmq groups.
 
-    In torch 2.13, these functions reject or ignore every backend except Gloo and NCCL.
+    Before torch 2.14, these functions reject or ignore every backend except Gloo and NCCL.
     torch 2.14 and later delegate to the group. The wrappers delegate only to frogzmq groups and call the
     original function for all others.
     """

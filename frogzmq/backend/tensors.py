@@ -162,9 +162,11 @@ def premultiplied(tensor: Tensor, opts: Any) -> Tensor:
     As in NCCL, each rank applies its own factor, which may differ between ranks, and an ordinary sum follows.
     The factor is rounded to the tensor's dtype, and the product is rounded once.
     """
+    op = getattr(opts, "reduceOp", opts)
     try:
-        factor: Any = getattr(opts, "reduceOp", opts).factor
-    except (AttributeError, RuntimeError):
+        # Older releases of torch expose the factor only for pickling.
+        factor: Any = op.factor if hasattr(type(op), "factor") else op.__getstate__()[1]
+    except (AttributeError, RuntimeError, TypeError):
         raise BadTensor(
             "PREMUL_SUM requires a factor. Create the reduce op with "
             "torch.distributed._make_nccl_premul_sum(factor)."

@@ -62,6 +62,7 @@ def test_ddp_can_be_compiled(pool: Pool):
 def compiled_functions(rank: int, size: int) -> list[Any]:
     """Compile functions that call collectives. The first two must compile without graph breaks."""
     import torch.distributed._functional_collectives as functional
+    from torch._dynamo.variables import distributed as dynamo_distributed
 
     world = dist.group.WORLD
     assert world is not None
@@ -84,9 +85,12 @@ def compiled_functions(rank: int, size: int) -> list[Any]:
         (dist.send if rank else dist.recv)(x, 1 - rank)
         return x * 2
 
+    # In older releases of torch, Dynamo does not recognize a subclass of ProcessGroup, and breaks the graph.
+    variable = getattr(dynamo_distributed, "ProcessGroupVariable", None)
+    is_recognized = variable is None or variable.is_process_group(world)
     values: list[Any] = []
     for fullgraph, functions in (
-        (True, [in_place, gathered]),
+        (is_recognized, [in_place, gathered]),
         (False, [async_all_reduce, other_collectives]),
     ):
         for function in functions:

@@ -40,6 +40,8 @@ def call_with_floats(rank: int, size: int) -> list[float]:
 
 @pytest.mark.parametrize("backend", ["gloo", "frogzmq"])
 def test_every_call_accepts_float_seconds(pool: Pool, backend: str) -> None:
+    if backend == "gloo" and not hasattr(dist.ProcessGroup, "set_timeout"):
+        pytest.skip("Gloo groups have no set_timeout in this version of torch")
     assert pool.run(call_with_floats, [0, 1], backend=backend) == [[8.0, 8.0]] * 2
 
 

@@ -121,14 +121,12 @@ frogzmq.register(); frogzmq._autoload()
 def test_destroyed_gloo_group_leaves_no_threads() -> None:
     """If torch keeps a reference to the group, its threads outlive Python and can abort a finished job."""
     code = """
-import contextlib, pathlib, time, torch, torch.distributed as dist
-def threads():
-    names = []
-    for task in pathlib.Path("/proc/self/task").iterdir():
-        with contextlib.suppress(OSError):  # The thread has just exited.
-            names.append((task / "comm").read_text().strip())
-    return [name for name in names if "gloo" in name]
+import os, time, torch, torch.distributed as dist
+before = set(os.listdir("/proc/self/task"))
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+started = set(os.listdir("/proc/self/task")) - before  # Not every build of torch names its threads.
+def threads():
+    return sorted(started.intersection(os.listdir("/proc/self/task")))
 torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.1)
 initial_threads = threads()
 dist.destroy_process_group()

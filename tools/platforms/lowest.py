@@ -18,6 +18,7 @@ TESTS = (
     "tests/backend",
     "tests/cli/test_monitor.py",
     "tests/daemon/transport/test_aes_port.py",
+    "tests/platforms/test_torch_names.py",
     "tests/test_config.py",
     "tests/test_files.py",
 )

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
+from frogzmq.backend.torch_version import all_gather_single, reduce_scatter_single
 from frogzmq.workbench.bench.spec import DDP, TENSOR_EXTENTS, Extent
 
 _CHECK_BATCH_NUMEL = 1 << 18
@@ -140,7 +141,7 @@ class CollectiveCase:
         dist.reduce(self.output, 0, group=group)
 
     def _all_gather(self, group: Any) -> None:
-        dist.all_gather_single(self.output, self.input, group=group)
+        all_gather_single(self.output, self.input, group=group)
 
     def _gather(self, group: Any) -> None:
         parts = list(self.output.chunk(self.ranks)) if self.rank == 0 else None
@@ -151,7 +152,7 @@ class CollectiveCase:
         dist.scatter(self.output, parts, src=0, group=group)
 
     def _reduce_scatter(self, group: Any) -> None:
-        dist.reduce_scatter_single(self.output, self.input, group=group)
+        reduce_scatter_single(self.output, self.input, group=group)
 
     def _all_to_all(self, group: Any) -> None:
         dist.all_to_all_single(self.output, self.input, group=group)

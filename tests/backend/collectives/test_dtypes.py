@@ -183,6 +183,8 @@ def transfer_is_correct(rank: int, dtype: torch.dtype, collective: str) -> bool:
 
 def blocks(tensor: torch.Tensor) -> list[torch.Tensor]:
     """Split a tensor into two elements per rank."""
+    if tensor.is_quantized:  # These are rejected anyway, and torch 2.8 cannot slice all of them at an offset.
+        return [tensor[:2]] * SIZE
     return [tensor[2 * r : 2 * r + 2] for r in range(SIZE)]
 
 

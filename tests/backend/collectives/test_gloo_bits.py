@@ -42,13 +42,15 @@ def compare(
     gloo = dist.new_group(backend="gloo")
     differences = []
     count = 0
+    # In older releases of torch, Gloo's reduce_scatter ignores the op and always sums.
+    always_sums = _reduce_scatter(rank, size, torch.ones(1), dist.ReduceOp.MAX, gloo).item() != 1
     for n in sizes:
         for name in names:
             for op in ops:
                 dtype = getattr(torch, name)
                 reduce = getattr(dist.ReduceOp, op)
                 for collective, call in CALLS.items():
-                    if collective.startswith("reduce_scatter") and not n:
+                    if collective.startswith("reduce_scatter") and (not n or (always_sums and op != "SUM")):
                         continue
                     actual, expected = (
                         call(rank, size, make_input(rank, n, dtype, op), reduce, group)

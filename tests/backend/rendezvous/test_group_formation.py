@@ -267,10 +267,13 @@ def test_waiting_rank_prints_only_frogzmq_warnings(pool: Pool, tmp_path: Path, s
     port = free_port()
     url = f"file://{tmp_path}/store" if scheme == "file" else f"tcp://127.0.0.1:{port}"
     first, second = pool.run(stderr_while_waiting, [0, 0], url, init=False)
-    lines = first.splitlines()
+    # Without DNS, older releases of torch warn about every connection to their store.
+    lines, others = (
+        [line for line in text.splitlines() if "hostname of the client socket" not in line]
+        for text in (first, second)
+    )
     assert 1 <= len(lines) <= 3, first
     assert all("Group '1' is waiting for rank 1 (1 of 2 ranks have joined)" in line for line in lines), first
-    others = second.splitlines()
     assert len(others) == (scheme == "tcp"), second
     assert all(f"Waiting for rank 0 or the launcher at 127.0.0.1:{port}" in line for line in others), second
 

@@ -127,6 +127,7 @@ def test_wait_returns_when_the_keys_are_set_or_times_out(stores: tuple[Any, Any]
     assert one.get("k3") == b"x"
 
 
+@pytest.mark.skipif(not hasattr(dist.Store, "barrier"), reason="this torch has no Store.barrier")
 def test_barrier_waits_for_all_participants(stores: tuple[Any, Any]) -> None:
     one, two = stores
     passed: list[float] = []
