@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import psutil
 
 
@@ -18,8 +20,8 @@ def private_bytes(pid: int) -> int:
         memory = psutil.Process(pid).memory_info()
     except psutil.Error:
         return 0
-    # Windows reports ``private`` and Linux ``shared``. macOS reports neither, so mapped files count there.
-    return int(getattr(memory, "private", 0) or memory.rss - getattr(memory, "shared", 0))
+    # On Windows, ``vms`` is the private memory. macOS does not report ``shared``, so it includes the arena.
+    return int(memory.vms if sys.platform == "win32" else memory.rss - getattr(memory, "shared", 0))
 
 
 def tcp_sockets() -> list[tuple[int, int, int]]:
