@@ -26,7 +26,7 @@ def test_cpu_seconds_match_the_process_time() -> None:
     deadline = time.process_time() + 0.05
     while time.process_time() < deadline:
         pass
-    assert cpu_seconds(os.getpid()) - before >= 0.05
+    assert cpu_seconds(os.getpid()) - before >= 0.025  # psutil rounds user and system time to 10 ms each
     assert abs(cpu_seconds(os.getpid()) - time.process_time()) < 0.05
     assert cpu_seconds(NONEXISTENT_PID) == 0.0
 
