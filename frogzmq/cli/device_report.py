@@ -118,14 +118,18 @@ def _print_results(directory: Path, process: subprocess.Popen[bytes], deadline: 
                 _print_failure(running, summary, details)
             case {"finished": True}:
                 return failed
-    code = process.poll()
+    _print_unfinished(running, process.poll(), directory)
+    return True
+
+
+def _print_unfinished(check: str, code: int | None, directory: Path) -> None:
+    """Report a check during which the rank exited with ``code``, or reached the deadline if that is None."""
     reason = f"The process exited with code {code}."
     if code is None:
         reason = "It did not finish in time. If this machine is busy, try again when it is idle."
-    _print_failure(running, reason, _log_tail(directory / "rank0.log"))
+    _print_failure(check, reason, _log_tail(directory / "rank0.log"))
     if partner_log := _log_tail(directory / "rank1.log"):
         _print_details(f"Output of the rank on the CPU:\n{partner_log}")
-    return True
 
 
 def _log_tail(path: Path) -> str:
