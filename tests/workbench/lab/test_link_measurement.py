@@ -16,11 +16,8 @@ from frogzmq.workbench.lab.lab import Lab, allow_congestion_control
 from frogzmq.workbench.lab.layout import Layout
 from frogzmq.workbench.lab.run import run
 
-PORTABLE_SLOW_MACHINE = """
-import os
-if os.environ["RANK"] == "1":  # Its peer inherits the variable, and measures with acknowledgments.
-    os.environ["FROGZMQ_PLATFORM"] = "portable"
-"""
+# A command prefix with which the slow machine measures its link from acknowledgments.
+PORTABLE_SLOW_MACHINE = ["sh", "-c", '[ "$RANK" != 1 ] || export FROGZMQ_PLATFORM=portable; exec "$@"', "sh"]
 RANK = """
 import json, subprocess, sys
 import torch, torch.distributed as dist
@@ -53,19 +50,19 @@ dist.barrier()
 @pytest.mark.soak
 @pytest.mark.netns
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("prelude", ["", PORTABLE_SLOW_MACHINE], ids=["default", "slow-machine-is-portable"])
-def test_slow_link_is_detected_and_gets_the_smallest_shard(prelude: str) -> None:
+@pytest.mark.parametrize("prefix", [[], PORTABLE_SLOW_MACHINE], ids=["default", "slow-machine-is-portable"])
+def test_slow_link_is_detected_and_gets_the_smallest_shard(prefix: list[str]) -> None:
     rates = {"a": "30Mbit", "b": "5Mbit", "c": "30Mbit"}
     hosts = [{"name": name, "up": up, "down": "100Mbit"} for name, up in rates.items()]
     lines: list[str] = []
     with Lab(Layout.model_validate({"hosts": hosts, "delay": "5ms"}), f"links-{os.getpid()}") as lab:
         code = run(
             lab,
-            [sys.executable, "-c", prelude + RANK],
+            [*prefix, sys.executable, "-c", RANK],
             timeout_s=120,
             on_line=lambda _, line: lines.append(line),
         )
-    assert code == 0, lines
+    assert code == 0, "\n".join(lines)
     link_report = json.loads(next(line for line in lines if line.startswith("LINKS")).removeprefix("LINKS"))
     assert 2.5e6 < link_report["bits_per_s"][1] < 10e6
     uplink_line = next(line for line in lines if line.startswith("UPLINK"))
