@@ -62,16 +62,8 @@ class LowestVersions:
 
     def _test(self) -> None:
         report = self._logs / "tests.xml"
-        command = [
-            *self._python,
-            "-m",
-            "pytest",
-            "-q",
-            "-p",
-            "no:cacheprovider",
-            f"--junitxml={report}",
-            *TESTS,
-        ]
+        options = ["-q", "-p", "no:cacheprovider", f"--timeout={COMMAND_TIMEOUT_S}", f"--junitxml={report}"]
+        command = [*self._python, "-m", "pytest", *options, *TESTS]
         path = f"{Path(self._python[0]).parent}{os.pathsep}{os.environ['PATH']}"
         try:
             run(command, TESTS_TIMEOUT_S, cwd=requirements.ROOT, variables={"PATH": path}, quiet=False)
