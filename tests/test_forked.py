@@ -67,6 +67,8 @@ def assert_same_as_new_interpreter(command: list[str], **options: Any) -> None:
 )
 @pytest.mark.parametrize("options", [{}, {"start_new_session": True}, {"process_group": 0}])
 def test_process_attributes_match(arguments: list[str], options: dict[str, Any], tmp_path: Path) -> None:
+    if "process_group" in options and sys.version_info < (3, 11):
+        pytest.skip("Popen has no process_group in Python 3.10")
     (tmp_path / "it.py").write_text(DESCRIBE)
     env = {name: text for name, text in os.environ.items() if name != "PYTHONUNBUFFERED"}
     with open(tmp_path / "passed", "wb") as passed:

@@ -419,12 +419,22 @@ def test_a_finite_checkpoint_is_never_replaced(tmp_path: Path, dtype: torch.dtyp
     assert checkpoint.load().value["model"]["w"][-1].item() == 1
 
 
+def can_copy(tensor: torch.Tensor) -> bool:
+    """Return whether torch can copy a tensor. torch 2.8 cannot copy float4."""
+    try:
+        torch.empty_like(tensor).copy_(tensor)
+    except NotImplementedError:
+        return False
+    return True
+
+
 def test_intended_infinities_raise_no_alarm(tmp_path: Path) -> None:
     def state(best: float, masked: float = -math.inf) -> dict[str, Any]:
         model = nn.Sequential(torch.ao.quantization.MinMaxObserver())
         model.register_buffer("mask", torch.tensor([0, masked]))
         opaque = [torch.float8_e4m3fn, torch.float8_e8m0fnu, torch.float4_e2m1fn_x2]
         others = [torch.zeros(4, dtype=torch.uint8).view(dtype) for dtype in opaque]
+        others = list(filter(can_copy, others))
         return {"model": model.state_dict(), "best": torch.tensor(best), "plateau": best, "others": others}
 
     checkpoint = Checkpoint(tmp_path)
