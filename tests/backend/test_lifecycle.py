@@ -135,7 +135,7 @@ while threads() and time.monotonic() < deadline:
     time.sleep(0.01)
 print(bool(initial_threads), threads())
 """
-    assert run_python(code) == "True []\n"
+    assert run_python(code).splitlines()[-1] == "True []"  # Older releases of Gloo print a line first.
 
 
 def test_autoload_never_raises() -> None:
