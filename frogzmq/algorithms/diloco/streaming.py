@@ -102,7 +102,7 @@ class StreamingDiLoCo:
         self._settled_step = 0  # the inner step of the last contribution or reset
         self._resets = 0  # since the last contribution
         self._step_durations: deque[float] = deque(maxlen=TIMED_STEPS)
-        self._step_started = time.monotonic()
+        self._step_started = time.perf_counter()
         self._model_changed = False
 
     @property
@@ -130,14 +130,14 @@ class StreamingDiLoCo:
             idle: Whether there is no further batch to train on. All fragments are then snapshotted.
         """
         with self.state.lock:
-            self._step_durations.append(time.monotonic() - self._step_started)
+            self._step_durations.append(time.perf_counter() - self._step_started)
             self.steps += 1
             self._model_changed = False
             self._set_activity(Activity.IDLE if idle else Activity.TRAINING)
             self._sync_fragments()
             if self.lockstep:
                 self._keep_lockstep()
-            self._step_started = time.monotonic()
+            self._step_started = time.perf_counter()
             return self._model_changed
 
     def skip_step(self, *, idle: bool) -> None:
@@ -145,7 +145,7 @@ class StreamingDiLoCo:
         with self.state.lock:
             self._set_activity(Activity.IDLE if idle else Activity.TRAINING)
             self._sync_fragments()
-            self._step_started = time.monotonic()
+            self._step_started = time.perf_counter()
 
     def finish(self) -> int:
         """Wait for the final exchanges, and overwrite the model with their result.
@@ -170,7 +170,7 @@ class StreamingDiLoCo:
                 self.wakeup.set()
             self.wait_until(condition)
             self._set_activity(Activity.TRAINING)
-            self._step_started = time.monotonic()
+            self._step_started = time.perf_counter()
 
     def wait_until(self, condition: Callable[[], bool], timeout_s: float | None = None) -> None:
         """Apply updates and take snapshots until ``condition`` holds. It is evaluated with the lock held.

@@ -350,7 +350,7 @@ class DiLoCoExchange:
         """All-reduce the pseudo-gradients, weighted by the inner ``steps`` of each contributing rank."""
         fragment = self._state.next_fragment
         self.streaming.schedule_next_exchange()
-        started = time.monotonic()
+        started = time.perf_counter()
         own_rows = fragment.quantized_pseudo_gradient() if group.rank in steps else None
         weights = {rank: count / sum(steps.values()) for rank, count in steps.items()}
         rows = fragment.all_reduce.run(GroupTransport(group), own_rows, weights)
@@ -358,7 +358,7 @@ class DiLoCoExchange:
         if fragment is self._state.fragments[0]:
             root = max(steps, key=steps.__getitem__)
             buffers = share_buffers(group, self.streaming.buffers, root, lambda *op: group.post(*op).wait())
-        self.duration_s = time.monotonic() - started
+        self.duration_s = time.perf_counter() - started
         return {"rows": rows, "buffers": buffers}
 
     def _record(self, reports: list[OuterReport], names: Sequence[str], *, exchanged: bool) -> None:

@@ -60,7 +60,7 @@ class GradientLoop(TrainingLoop):
         self._has_placeholder = False
         self._diverged = False
         self._speeds: deque[float] = deque(maxlen=TIMED_STEPS)
-        self._started_at = 0.0
+        self._started_at = 0.0  # by `perf_counter`, because `monotonic` can have 15 ms steps on Windows
         self._skipped_samples = 0
         self._step_metrics: dict[str, float] = {}
         self._cleanup = ExitStack()
@@ -143,7 +143,7 @@ class GradientLoop(TrainingLoop):
         self._replica.save_buffers()
         step = self.member.next_step()
         self._began = self.position
-        self._started_at = time.monotonic()
+        self._started_at = time.perf_counter()
         return step
 
     def _start_step(self, step: events.RunStep) -> Any:
@@ -221,7 +221,7 @@ class GradientLoop(TrainingLoop):
             if self._exchange is not None:
                 self._exchange.send_copied_buckets()  # the device may still be computing the later ones
             self._replica.synchronize()  # to time the device's work
-            self._speeds.append(count(self.loaded) / max(time.monotonic() - self._started_at, 1e-6))
+            self._speeds.append(count(self.loaded) / max(time.perf_counter() - self._started_at, 1e-6))
         result = self._obtain_result(skipped=False)
         if result is None:  # the state will be replaced, so this iteration has no effect
             self.loss = self._accumulator.mean_loss()
@@ -287,7 +287,7 @@ class GradientLoop(TrainingLoop):
     def _run_exchange(self, skipped: bool) -> Content:
         steps = self._view_steps
         assert steps is not None
-        started_at = time.monotonic()
+        started_at = time.perf_counter()
         position = self.position
         after = schedule.advance(position, steps.view.id, steps.assigned, self._selector.epoch_size(position))
         check = int(after.lineage[:10], 16) + after.epoch + self.source.order_digest(position.epoch)
@@ -311,7 +311,7 @@ class GradientLoop(TrainingLoop):
                 f"The members' datasets have different lengths or sample orders in epoch {self.epoch}. Use "
                 "the same dataset on all members, and a sampler whose order depends only on its seed."
             )
-        self.member.exchange_s = time.monotonic() - started_at
+        self.member.exchange_s = time.perf_counter() - started_at
         result = steps.conclude(exchanged)
         self._inspect_reports(steps, exchanged.reports, after.step, probe)
         return Content(after, result)
