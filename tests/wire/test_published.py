@@ -11,6 +11,7 @@ from pathlib import Path
 
 from support.fleet import Fleet
 
+from frogzmq.platform import PORTABLE
 from frogzmq.wire import published
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -43,10 +44,13 @@ def test_events_reference_lists_every_topic_and_field(rewrite: bool) -> None:
 
 
 def test_documented_example_prints_events(tmp_path: Path) -> None:
-    (example,) = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    example, portable_connect = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
     assert len(example.splitlines()) <= 10
     with Fleet(tmp_path) as fleet:
         peer = fleet.start()
+        if PORTABLE:
+            connect = portable_connect.replace("{runtime_dir}", str(peer.runtime_dir))
+            example = re.sub(r"socket\.connect.*\n", connect, example)
         path = str(peer.runtime_dir / "pub.sock")
         (tmp_path / "example.py").write_text(example.replace("/run/user/1000/frogzmq/pub.sock", path))
         with subprocess.Popen(

@@ -21,8 +21,9 @@ def run_seeds(seeds: range) -> None:
     for seed in seeds:
         try:
             team = run_with_faults(str(seed))
-        except Exception as error:
-            raise AssertionError(f"Seed {seed} failed.") from error
+        except Exception:
+            print(f"Seed {seed} failed.")
+            raise
         totals["forks"] += team.forks
         totals["finished"] += sum(isinstance(each.outcome, events.Finish) for each in team.members.values())
     assert totals["forks"]  # the faults are severe enough to make the team repeat steps
