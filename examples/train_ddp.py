@@ -2,6 +2,8 @@
 
 ::
 
+    pip install scikit-learn
+    frogzmq run --nproc-per-node 4 examples/train_ddp.py
     torchrun --nproc-per-node 4 examples/train_ddp.py
     torchrun --nproc-per-node 4 examples/train_ddp.py --backend gloo
 
@@ -79,7 +81,7 @@ def load_data(seed: int) -> tuple[Tensor, Tensor, Tensor, Tensor]:
 
 
 def make_model(hidden: int, seed: int) -> nn.Module:
-    """Create a small multilayer perceptron, identical on every rank.
+    """Create a small multilayer perceptron from a seed.
 
     It uses a smooth activation. At the kink of a ReLU, the last bit of a sum can decide whether a unit gets a
     gradient, so backends that sum in different orders would end with measurably different results.

@@ -196,8 +196,13 @@ def keep_in_sync(model: nn.Module, optimizer: Optimizer, *, every: int = 100) ->
         )
     if isinstance(every, bool) or not isinstance(every, int) or every < 1:
         raise ConfigError(f"keep_in_sync: every must be a positive number of steps, but is {every!r}.")
+    groups = getattr(optimizer, "param_groups", None)
+    if groups is None:
+        raise ConfigError(
+            f"keep_in_sync needs an optimizer, but got {type(optimizer).__name__}. With several optimizers, "
+            "call it once for each."
+        )
     parameters = {id(parameter) for parameter in ddp.parameters()}
-    groups = getattr(optimizer, "param_groups", [])
     if not any(id(parameter) in parameters for group in groups for parameter in group["params"]):
         raise ConfigError(
             "keep_in_sync: the optimizer updates none of the model's parameters. Pass the optimizer that was "

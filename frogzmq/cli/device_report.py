@@ -50,7 +50,7 @@ def report_device(name: str) -> bool:
         return True
     seconds = time.monotonic() - started_at
     if failed:
-        print(f"\nThe device failed the check ({seconds:.0f} s). Include all of this output in a bug report.")
+        print(f"\nNot all checks passed ({seconds:.0f} s). Include all of this output in a bug report.")
     else:
         print(f"\nThe device passed all checks ({seconds:.0f} s).")
     return failed

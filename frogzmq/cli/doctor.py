@@ -206,8 +206,8 @@ def _check_running_peer(snapshot: dict[str, Any]) -> Iterator[Finding]:
         yield Finding(
             "note",
             f"The peer listens on port {fabric['port']} instead of the default port {DEFAULT_PORT}.",
-            "If other machines need to connect to it, set `port` in its settings and open that port in your "
-            "firewalls.",
+            "If other machines need to connect to it, make sure that its settings fix `port`, and open that "
+            "port in your firewalls.",
         )
     if not fabric["encrypted"]:
         text = "Encryption is off. Anyone who can reach the peer's port can read and modify its traffic."

@@ -226,7 +226,7 @@ def find_device(name: str) -> torch.device:
     module: Any = torch.get_device_module(device) if is_accelerator(device) else None
     count = module.device_count() if module is not None and module.is_available() else 0
     if (device.index or 0) >= count:
-        raise ConfigError(f"{device} is not available. torch finds {count} {device.type} device(s).")
+        raise ConfigError(f"{device} is not available. The number of {device.type} devices is {count}.")
     return torch.device(device.type, device.index or 0)
 
 

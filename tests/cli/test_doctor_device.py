@@ -99,7 +99,7 @@ def test_a_missing_device_is_explained(tmp_path: Path, install: Callable[[str], 
     output = frogzmq(tmp_path, "doctor", "--device", code=1)
     assert "No accelerator was found, so nothing was checked." in output
     assert not results(output)
-    with pytest.raises(ConfigError, match=r"cuda:1 is not available\. torch finds 0 cuda device"):
+    with pytest.raises(ConfigError, match=r"cuda:1 is not available\. The number of cuda devices is 0"):
         find_device("cuda:1")
     with pytest.raises(ConfigError, match="'gpu' is not a device"):
         find_device("gpu")

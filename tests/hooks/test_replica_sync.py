@@ -118,6 +118,8 @@ def mistakes(rank: int, size: int) -> None:
         frogzmq.keep_in_sync(ddp, optimizer, every=0)
     with pytest.raises(frogzmq.ConfigError, match="updates none of the model's parameters"):
         frogzmq.keep_in_sync(ddp, torch.optim.SGD(nn.Linear(1, 1).parameters()))
+    with pytest.raises(frogzmq.ConfigError, match="needs an optimizer, but got list"):
+        frogzmq.keep_in_sync(ddp, [optimizer])
     if rank == 1:
         optimizer = torch.optim.SGD(ddp.parameters())
     frogzmq.keep_in_sync(ddp, optimizer, every=1)

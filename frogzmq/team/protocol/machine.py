@@ -280,7 +280,8 @@ class MemberMachine:
             out.append(
                 Log(
                     "This member's initial weights or optimizer state differed from the team's, and were "
-                    "replaced. The team uses those of the member that started first."
+                    "replaced. The team uses those of the member that started first. On different CPUs or "
+                    "systems, this is expected even with the same seed."
                 )
             )
         self._move_to(position)

@@ -95,7 +95,8 @@ def _frozen_differences(ours: Setup, theirs: Setup) -> list[str]:
     more = f" and {len(names) - 1} more" if len(names) > 1 else ""
     return [
         f"the base models differ in the frozen parameter {names[0]}{more} (load the same weights on all "
-        'members, with the same seed if some are random, or pass frozen="share" on all members)'
+        'members, or pass frozen="share" on all of them; random weights need the same seed and the same kind '
+        "of CPU and system)"
     ]
 
 

@@ -108,9 +108,10 @@ class Fetcher:
         self._salvaged = assembly.found if assembly.missing else {}
         if assembly.missing:
             return None
+        unit, unit_bytes = ("MB", 1e6) if total_bytes >= 1e5 else ("kB", 1e3)
         self._session.log(
             f"This member has the state of step {best.position.step}. It downloaded "
-            f"{downloaded_bytes / 1e6:.2f} of {total_bytes / 1e6:.2f} MB from {senders} "
+            f"{downloaded_bytes / unit_bytes:.2f} of {total_bytes / unit_bytes:.2f} {unit} from {senders} "
             f"member{'s' * (senders != 1)} in {time.monotonic() - started_at:.1f} s."
         )
         return assembly.contents()[0]

@@ -203,8 +203,9 @@ class FrozenBase:
         raise ConfigError(
             f"Cannot load {source}: it was trained with a different base model. The frozen parameter "
             f'{name_some(different)} differs, and frozen="verify" did not save its values. Load the same '
-            "base model with the same dtype and quantization, and with the same seed if it has random values "
-            "such as resized embeddings, or use a different checkpoint directory."
+            "base model with the same dtype and quantization, or use a different checkpoint directory. "
+            "Random values, such as resized embeddings, need the same seed and the same kind of CPU and "
+            "system."
         )
 
     def compare(
