@@ -228,9 +228,8 @@ class LaunchSpec:
 
 def _rank_environment(spec: LaunchSpec, runtime: Path | None) -> dict[str, str]:
     threads = max(1, (os.cpu_count() or 1) // spec.nproc)
-    env = {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": str(threads), **terminal.UTF8_ENVIRONMENT} | dict(
-        environment()
-    )
+    env = {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": str(threads), **terminal.UTF8_ENVIRONMENT}
+    env |= environment()
     env |= {"LOCAL_WORLD_SIZE": str(spec.nproc), "TORCHELASTIC_RUN_ID": spec.job}
     if runtime is not None:
         env["FROGZMQ_RUNTIME_DIR"] = os.fspath(runtime.absolute())

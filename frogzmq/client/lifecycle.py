@@ -269,7 +269,7 @@ def _spawn(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> 
         child_env["FROGZMQ_CONFIG"] = os.path.abspath(expand_path(config, child_env, "FROGZMQ_CONFIG"))
     with open(directory / LOG_NAME, "ab") as log:
         child = children.start_detached(
-            # -P prevents importing a file such as zmq.py or queue.py from the user's script directory.
+            # This does not import a file such as zmq.py or queue.py from the user's script directory.
             [*module_command("frogzmq.daemon"), *(() if persistent else ("--ephemeral",))],
             stdin=subprocess.DEVNULL,
             stdout=log,

@@ -13,7 +13,7 @@ from torch import Tensor
 # fraction of the largest probed value.
 DRIFT_TOLERANCE = 1e-3
 # In a 16-bit dtype, one rounding step can exceed that. A parameter may also differ by this many rounding
-# steps of its own largest probed value.
+# steps of its largest probed value.
 ROUNDING_STEPS = 8
 
 
