@@ -164,7 +164,7 @@ class Arm64(Environment):
     expected: ClassVar = {"system": "Linux", "architecture": "aarch64"}
 
     def recipe(self) -> Recipe:
-        # apt gets a separate state directory. The packages are unpacked, so qemu does not register with binfmt.
+        # apt gets a separate state. The packages are unpacked, so qemu does not register with binfmt.
         state = self.directory / "apt"
         options = ["APT::Architecture=arm64", "APT::Architectures=arm64", f"Dir::Cache={state}/cache"]
         options += [f"Dir::State::Lists={state}/lists", f"Dir::State::status={state}/status"]
