@@ -10,6 +10,7 @@ A *cell* is one collective at one tensor size. Within a cell, the backends take 
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import sys
@@ -186,6 +187,9 @@ def run(spec: Spec) -> None:
     for collective, nbytes in spec.cells():
         rank.run_cell(collective, nbytes)
     dist.barrier()
+    # If DDP outlived a Gloo group, it would join Gloo's threads while holding the GIL, which can deadlock.
+    del rank
+    gc.collect()
     dist.destroy_process_group()
 
 

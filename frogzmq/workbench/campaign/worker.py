@@ -7,6 +7,7 @@ describes each one. CONTROL_SOCKET belongs to the link emulator, which counts th
 
 from __future__ import annotations
 
+import gc
 import json
 import sys
 import time
@@ -197,6 +198,9 @@ def main(control_path: str, settings_json: str, spec_json: str) -> None:
     results = {"shard": rank_result, "sent": sent, "received": received, "arrivals": observed}
     print(RESULT_PREFIX + json.dumps(results), flush=True)
     dist.barrier()
+    # If DDP outlived a Gloo group, it would join Gloo's threads while holding the GIL, which can deadlock.
+    del gradient_exchange
+    gc.collect()
     dist.destroy_process_group()
 
 
