@@ -7,6 +7,7 @@ digests of *blocks* of ``BLOCK_BYTES``, and rank 0 broadcasts the blocks that di
 from __future__ import annotations
 
 import warnings
+import weakref
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -49,7 +50,8 @@ class ReplicaSync:
         self.synced_bytes = 0
         self._model = model
         self._group = model.process_group
-        self._optimizer = optimizer
+        # The optimizer's hook refers to this object. A cycle would keep DDP alive until garbage collection.
+        self._optimizer: Optimizer = weakref.proxy(optimizer)
         self._every = every
         self._steps = 0
         self._has_warned = False

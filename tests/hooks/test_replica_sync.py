@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+import weakref
 
 import pytest
 import torch
@@ -106,6 +107,20 @@ def test_a_difference_beyond_rounding_is_reported_once(pool: Pool):
     on_rank_0, (message,) = pool.run(different_learning_rates, [0, 1])
     assert not on_rank_0
     assert "0.weight on rank 1 differed from rank 0 by 0.099" in message
+
+
+def is_freed_with_its_optimizer(rank: int, size: int) -> bool:
+    _setup()  # the first optimizer imports modules, which can keep the calling frames alive
+    ddp, optimizer = _setup()
+    frogzmq.keep_in_sync(ddp, optimizer)
+    reference = weakref.ref(ddp)
+    del ddp, optimizer
+    return reference() is None
+
+
+def test_the_model_does_not_outlive_the_training(pool: Pool):
+    """With Gloo, freeing DDP after ``destroy_process_group`` can deadlock."""
+    assert pool.run(is_freed_with_its_optimizer, [0]) == [True]
 
 
 def mistakes(rank: int, size: int) -> None:
