@@ -201,7 +201,7 @@ def remove_each_synchronization() -> dict[str, tuple[bool, bool]]:
     return results
 
 
-def test_a_missing_synchronization_gives_wrong_numbers(members: Members) -> None:
+def test_a_missing_synchronization_produces_wrong_numbers(members: Members) -> None:
     assert run(members, remove_each_synchronization)[0] == {
         "none": (True, True),
         "host waits for the input": (False, True),

@@ -18,7 +18,7 @@ from frogzmq.workbench.lab import lab
 
 
 @pytest.mark.parametrize(("command", "advice"), [("service", "frogzmq peer"), ("lab", "WSL 2")])
-def test_a_linux_command_says_what_to_do_instead(
+def test_a_linux_command_suggests_an_alternative(
     command: str, advice: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(platform, "IS_LINUX", False)

@@ -1,4 +1,4 @@
-"""With a framework, each process of a launcher gets a device of its own. The drivers are mocked."""
+"""With a framework, each process of a launcher gets a separate device. The drivers are mocked."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def hide_launcher(kind: str, env: dict[str, str], hip: str | None = None, starte
         return dict(os.environ), selected
 
 
-def test_each_device_type_is_selected_in_its_own_way() -> None:
+def test_each_device_type_uses_its_selection_method() -> None:
     assert hide_launcher("cuda", {}) == ({"CUDA_VISIBLE_DEVICES": "1"}, [])
     assert hide_launcher("cuda", {"CUDA_VISIBLE_DEVICES": "4,6"}) == ({"CUDA_VISIBLE_DEVICES": "6"}, [])
     assert hide_launcher("cuda", {"HIP_VISIBLE_DEVICES": "2,3"}, "6.4") == ({"HIP_VISIBLE_DEVICES": "3"}, [])

@@ -1,6 +1,6 @@
 """A simulated accelerator: a PrivateUse1 device whose tensors wrap CPU tensors.
 
-Autograd gives it a thread of its own, like a GPU. Its work is as late as a GPU's may be, so a missing
+Autograd gives it a separate thread, like a GPU. Its work is as late as a GPU's may be, so a missing
 synchronization gives wrong numbers:
 
 - In-place kernels and non-blocking copies wait in their stream's queue until something depends on them.

@@ -1,4 +1,4 @@
-"""Teams on the simulated accelerator, for which autograd can call gradient hooks from a thread of its own."""
+"""Teams on the simulated accelerator, for which autograd can call gradient hooks from a separate thread."""
 
 from __future__ import annotations
 
