@@ -1,0 +1,1 @@
+"""The content-addressed store: chunks and manifests by BLAKE3 digest."""
