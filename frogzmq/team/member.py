@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, cast
 
+from frogzmq.backend.state_content import Content
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.progress import progress
 from frogzmq.errors import DeadlineExceeded, FrogError, InternalError, Mismatch
@@ -19,10 +20,9 @@ from frogzmq.team.protocol.events import Completion, Member, Reply, Request, Vie
 from frogzmq.team.protocol.machine import EVALUATION_ADVICE, MemberMachine, Rules
 from frogzmq.team.session import POLL_INTERVAL_S, TeamSession, is_recoverable
 from frogzmq.team.state.checkpoint import Checkpoint
-from frogzmq.team.state.content import Content
 from frogzmq.team.state.donor import Donor
 from frogzmq.team.state.fetcher import Fetcher
-from frogzmq.team.state.resume import ReplicatedState, find_start
+from frogzmq.team.state.resume import ReplicatedState, find_start, seal
 from frogzmq.wire.messages import StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, Position, Setup
 
@@ -231,7 +231,7 @@ class TeamMember:
                 self._state.load(cast(Content, payload).value, "the team's state")
                 return events.StateLoaded()
             case events.SealState():
-                return events.StateSealed(Content(self.position, self._state.read()).sealed())
+                return events.StateSealed(seal(self.position, self._state.read()))
         assert isinstance(task, events.Wait)
         self.session.heartbeat_arrived.wait(POLL_INTERVAL_S)
         return events.WaitEnded()

@@ -26,10 +26,11 @@ from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
 from frogzmq import Checkpoint, ConfigError, DeadlineExceeded, IntegrityError
+from frogzmq.backend.state_content import METADATA_KEY, Assembly, Content
 from frogzmq.platform import files as platform_files
 from frogzmq.team.state.checkpoint_files import CheckpointFiles
-from frogzmq.team.state.content import METADATA_KEY, Assembly, Content
 from frogzmq.team.state.dcp import restore_keys
+from frogzmq.team.state.resume import seal
 from frogzmq.wire.team import Position, StateManifest
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("ignore:torch.distributed is")]
@@ -110,8 +111,9 @@ def test_metadata_does_not_change_the_digest() -> None:
     state = {"model": {"w": torch.ones(2)}, "scale": np.arange(3)}
     metadata = {METADATA_KEY: {"settings": {"probe": torch.zeros(4)}}}
     contents = [snapshot(1, value) for value in (state, metadata | state, state | metadata)]
-    assert len({content.sealed().lineage for content in contents}) == 1
-    assert snapshot(1, metadata | state | {"scale": np.ones(3)}).sealed() != contents[0].sealed()
+    assert len({seal(content.position, content.value).lineage for content in contents}) == 1
+    position = contents[0].position
+    assert seal(position, metadata | state | {"scale": np.ones(3)}) != seal(position, contents[0].value)
     assert len(contents[1].manifest.tensors) == 3
 
 
@@ -122,7 +124,7 @@ def test_format_1_checkpoints_open(tmp_path: Path, fixture: Path, step: int, bia
     checkpoint = Checkpoint(shutil.copytree(fixture, tmp_path / "copy"))
     content = checkpoint.load()
     assert content.position.step == step
-    assert content.sealed().lineage == content.position.lineage
+    assert seal(content.position, content.value).lineage == content.position.lineage
     model = nn.Linear(2, 1)
     dcp.load({"model": model}, storage_reader=checkpoint.reader(), no_dist=True)
     assert model.bias.item() == pytest.approx(bias, abs=1e-6)
@@ -242,7 +244,7 @@ EXITING_SCRIPT = """
 import atexit, multiprocessing, os, sys, time
 atexit.register(lambda: save("late"))  # runs after frogzmq's exit handler
 import torch, frogzmq
-from frogzmq.team.state.content import Content, Position
+from frogzmq.backend.state_content import Content, Position
 
 def save(name):
     checkpoint = frogzmq.Checkpoint(f"{sys.argv[1]}/{name}")

@@ -16,9 +16,9 @@ from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict
 
 from frogzmq import Checkpoint, ConfigError, Team
+from frogzmq.backend.state_content import Content
 from frogzmq.team.protocol.setups import differences, frozen_fields, make_setup
 from frogzmq.team.state import frozen, tensor_digests
-from frogzmq.team.state.content import Content
 from frogzmq.team.state.shared import SharedState
 from frogzmq.wire.team import Position
 

@@ -16,10 +16,10 @@ from support.teams import ENDLESS, make_exchange, stop_once_joined
 from torch import nn
 
 from frogzmq import Checkpoint, Mismatch, Team
+from frogzmq.backend.state_content import Content
 from frogzmq.team.protocol import agreement
 from frogzmq.team.protocol.roster import Roster
 from frogzmq.team.session import TeamSession
-from frogzmq.team.state.content import Content
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("in_process")]
 ROWS = torch.randn(32, 3, generator=torch.Generator().manual_seed(0))

@@ -11,10 +11,11 @@ import torch
 from torch import nn
 from torch.optim import lr_scheduler as lrs
 
+from frogzmq.backend.state_content import Content
 from frogzmq.errors import ConfigError
 from frogzmq.team.protocol import setups
-from frogzmq.team.state.content import Content
 from frogzmq.team.state.fields import config_changes
+from frogzmq.team.state.resume import seal
 from frogzmq.team.state.shared import METADATA_KEY, SharedState, config_settings, optimizer_settings
 from frogzmq.wire.team import Position
 
@@ -303,9 +304,8 @@ def test_a_failed_load_changes_nothing(damage):
     state = make("closure")
     with pytest.raises(ConfigError, match=f"its {damage} does not match"):
         state.load(saved, "the state")
-    assert (
-        Content.copy_of(Position(), state.read()).sealed()
-        == Content(Position(), snapshot(make("closure"))).sealed()
+    assert seal(Position(), Content.copy_of(Position(), state.read()).value) == seal(
+        Position(), snapshot(make("closure"))
     )
 
 

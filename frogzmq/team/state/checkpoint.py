@@ -13,13 +13,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from frogzmq.backend.state_content import Content
 from frogzmq.backend.tensors import Bytes
 from frogzmq.config import environment
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.files import expand_path
 from frogzmq.team.state.checkpoint_files import DISK_TIMEOUT_S, CheckpointFiles
 from frogzmq.team.state.checkpoint_thread import BackgroundWriter
-from frogzmq.team.state.content import Content
 from frogzmq.team.state.finite import FiniteCheck
 
 if TYPE_CHECKING:

@@ -26,11 +26,11 @@ from pathlib import Path
 import numpy as np
 from pydantic import ValidationError
 
+from frogzmq.backend.state_content import Assembly, Content
 from frogzmq.backend.tensors import Bytes
 from frogzmq.errors import ConfigError, DeadlineExceeded, IntegrityError
 from frogzmq.files import describe_os_error, write_atomic
 from frogzmq.platform import files, forks
-from frogzmq.team.state.content import Assembly, Content
 from frogzmq.team.state.finite import ChunkReader
 from frogzmq.wire.team import StateManifest
 

@@ -15,9 +15,9 @@ from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPla
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, WriteResult
 from torch.futures import Future
 
+from frogzmq.backend.state_content import METADATA_KEY, Content
 from frogzmq.backend.tensors import host_copy
 from frogzmq.errors import ConfigError
-from frogzmq.team.state.content import METADATA_KEY, Content
 from frogzmq.team.state.frozen import omitted_tensors
 from frogzmq.team.state.optimizer_names import (
     NO_STATE,

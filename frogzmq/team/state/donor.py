@@ -16,13 +16,13 @@ from typing import Any, NamedTuple
 
 import torch
 
+from frogzmq.backend.state_content import Content, StateChunk
 from frogzmq.client.group import GroupHandle
 from frogzmq.platform import processes
 from frogzmq.team.protocol.events import Member
 from frogzmq.team.schedule import name_of
 from frogzmq.team.session import POLL_INTERVAL_S, TeamSession, is_recoverable
 from frogzmq.team.state import channel
-from frogzmq.team.state.content import Content, StateChunk
 from frogzmq.wire.messages import TeamPhase
 from frogzmq.wire.team import Position, StateOffer
 

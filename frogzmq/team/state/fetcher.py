@@ -10,6 +10,7 @@ from typing import TypeVar
 
 import numpy as np
 
+from frogzmq.backend.state_content import Assembly, Content
 from frogzmq.backend.tensors import Bytes
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.messages import MessageHandle
@@ -18,7 +19,6 @@ from frogzmq.team.protocol.events import Transfer
 from frogzmq.team.schedule import name_of
 from frogzmq.team.session import TeamSession, is_recoverable
 from frogzmq.team.state import channel
-from frogzmq.team.state.content import Assembly, Content
 from frogzmq.wire.team import STATE_CHUNK_BYTES, Position, StateOffer, StateRequest
 
 T = TypeVar("T")

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 
 from frogzmq.algorithms.quantized_layers import is_quantized, quantization_keys
+from frogzmq.backend.state_content import METADATA_KEY
 from frogzmq.errors import ConfigError
 from frogzmq.team.protocol.setups import FROZEN_MODE, frozen_fields
-from frogzmq.team.state.content import METADATA_KEY
 from frogzmq.team.state.settings import plain_name
 from frogzmq.team.state.tensor_digests import sample_values, tensor_digest
 

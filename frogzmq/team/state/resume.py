@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from frogzmq.backend.state_content import describe
 from frogzmq.errors import ConfigError, IntegrityError
+from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
-from frogzmq.team.state.content import Content
 from frogzmq.team.state.fields import config_changes
 from frogzmq.wire.team import Position, Setup
 
@@ -39,9 +40,14 @@ class Start:
     messages: list[str] = field(default_factory=list)
 
 
+def seal(position: Position, state: Any) -> Position:
+    """Return ``position`` with a digest of ``state`` as its lineage."""
+    return position.model_copy(update={"lineage": name_of(position.step, *describe(state)), "sealed": True})
+
+
 def _initial_position(state: ReplicatedState, data: str) -> Position:
     """Return a position whose lineage is a digest of the state, so that equal states need no transfer."""
-    return Content(Position(data=data), state.read()).sealed()
+    return seal(Position(data=data), state.read())
 
 
 def _check_data(position: Position, data: str, source: str) -> None:

@@ -12,10 +12,10 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
+from frogzmq.backend.state_content import METADATA_KEY
 from frogzmq.errors import ConfigError
 from frogzmq.team.protocol.setups import field_label, part_label
 from frogzmq.team.state import settings
-from frogzmq.team.state.content import METADATA_KEY
 from frogzmq.team.state.fields import config_settings, shorten
 from frogzmq.team.state.frozen import FrozenBase
 from frogzmq.team.state.groups import RepeatedGroupGuard, function_sources, load_optimizer

@@ -19,7 +19,6 @@ import torch
 from frogzmq.backend.tensors import Bytes, as_bytes, dtype_name, host_copy, is_plain
 from frogzmq.digests import digest_chunk
 from frogzmq.errors import ConfigError, WireError
-from frogzmq.team.schedule import name_of
 from frogzmq.wire.team import STATE_CHUNK_BYTES, Position, StateManifest, TensorEntry
 
 METADATA_KEY = "frogzmq"
@@ -56,7 +55,7 @@ def encode(value: Any, tensors: list[torch.Tensor], where: str) -> Any:
         pairs = [[encode(each, tensors, f"{where}[{pair[0]!r}]") for each in pair] for pair in value.items()]
         return ["counter" if isinstance(value, Counter) else "dict", pairs]
     raise ConfigError(
-        f"{where} is a {type(value).__name__}, which a Team cannot send to another machine. state_dict() may "
+        f"{where} is a {type(value).__name__}, which cannot be sent to another machine. state_dict() may "
         "contain only tensors, arrays, numbers, strings, and lists, tuples and dicts of these."
     )
 
@@ -163,16 +162,15 @@ class Content:
     def chunks(self) -> dict[str, StateChunk]:
         return self._hashed[1]
 
-    def sealed(self) -> Position:
-        """Return the position, with a digest of the state as its lineage. ``METADATA_KEY`` is ignored.
 
-        This also works on a live state, whose tensors may be on any device. It copies at most one at a time.
-        """
-        tensors: list[torch.Tensor] = []
-        tree = encode(_without_metadata(self.value), tensors, "state")
-        digests = [[digest_chunk(chunk.data).hex() for chunk in _split_into_chunks(each)] for each in tensors]
-        lineage = name_of(self.position.step, tree, digests)
-        return self.position.model_copy(update={"lineage": lineage, "sealed": True})
+def describe(state: Any) -> tuple[Any, list[list[str]]]:
+    """Return the tree of a state and the chunk digests of each tensor. ``METADATA_KEY`` is ignored.
+
+    This also works on a live state, whose tensors may be on any device. It copies at most one at a time.
+    """
+    tensors: list[torch.Tensor] = []
+    tree = encode(_without_metadata(state), tensors, "state")
+    return tree, [[digest_chunk(chunk.data).hex() for chunk in _split_into_chunks(each)] for each in tensors]
 
 
 class Assembly:
