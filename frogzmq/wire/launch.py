@@ -1,0 +1,184 @@
+"""The messages of remote launch. They travel encrypted from process to process (see ``remote.channel``).
+
+A *worker* runs jobs for the machines that its owner has allowed. A *launcher* is the command that starts,
+follows or stops such a job. An *order* is an instruction that a launcher encrypts for all workers of a job,
+so that they can pass it on to each other but cannot forge it.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, TypeAlias
+
+from pydantic import Field
+
+from frogzmq.compat import StrEnum
+from frogzmq.wire import limits
+from frogzmq.wire.messages import U63, HexDigest, HexId, MaybeDigest, Name, Text, WireModel
+
+JobId = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]  #: Random. Users see its first six digits.
+LaunchName = Annotated[str, Field(pattern=r"^[ -~]{1,48}$")]
+PublicKey = Annotated[str, Field(min_length=40, max_length=40)]  #: In Z85.
+RelativePath = Annotated[str, Field(max_length=limits.PATH_CHARS)]
+"""A POSIX path relative to the job's working directory. The worker checks that it stays inside."""
+UnixTime = Annotated[float, Field(ge=0, le=1e11)]
+ProcessCount = Annotated[int, Field(ge=0, le=4096)]
+
+
+class Share(WireModel):
+    """Content that a job needs besides its working directory."""
+
+    name: RelativePath  #: Where it appears in the working directory, or the name of a Hugging Face model.
+    digest: HexDigest
+
+
+class JobSpec(WireModel):
+    """An order to run a job."""
+
+    type: Literal["job"] = "job"
+    id: JobId
+    name: LaunchName
+    created_at: UnixTime
+    project: HexDigest  #: The working directory.
+    shares: Annotated[list[Share], Field(max_length=limits.SHARES)] = Field(default=[])
+    models: Annotated[list[Share], Field(max_length=limits.SHARES)] = Field(default=[])
+    script: RelativePath  #: The script, or the name of a module if ``module`` is set.
+    module: bool = False
+    arguments: list[str] = Field(default=[])
+    env: dict[Name, str] = Field(default={})  #: Only the variables that the user has named.
+    output: RelativePath = ""  #: The directory that is brought back; empty for none.
+    elastic: bool  #: Whether machines can join and leave, as with ``--nnodes MIN:MAX``.
+    min_nodes: ProcessCount
+    max_nodes: ProcessCount
+    nproc: ProcessCount = 0  #: Processes per machine. With 0, one per accelerator, and at least one.
+    timeout_s: Annotated[float, Field(gt=0)]  #: For the rendezvous of a job that is not elastic.
+    workers: Annotated[list[HexId], Field(max_length=limits.JOB_WORKERS)]  #: Machines that may run the job.
+
+    @property
+    def full_name(self) -> str:
+        """The name under which the job's processes rendezvous. It is unique to this launch."""
+        return f"{self.name}-{self.id[:6]}"
+
+
+class StopOrder(WireModel):
+    """An order to stop a job."""
+
+    type: Literal["stop"] = "stop"
+    id: JobId
+    force: bool = False  #: Whether to kill the processes instead of waiting for a checkpoint.
+
+
+class SealedOrder(WireModel):
+    """A ``JobSpec`` or ``StopOrder`` that only its recipients can read."""
+
+    sender: PublicKey
+    ciphertext: Annotated[bytes, Field(max_length=limits.ORDER_BYTES)]
+    grants: Annotated[dict[HexId, bytes], Field(max_length=limits.JOB_WORKERS + 1)]
+    """For each recipient, the ciphertext's key and digest, encrypted from the sender to that recipient."""
+
+
+class JobState(StrEnum):
+    """The state of a job on one worker."""
+
+    PREPARING = "preparing"  #: Fetching files and installing dependencies.
+    RUNNING = "running"
+    PAUSED = "paused"  #: Waiting until the worker is resumed, or for its hours.
+    STOPPING = "stopping"
+    FINISHED = "finished"  #: All processes exited with code 0, and the output is in the store.
+    FAILED = "failed"
+    STOPPED = "stopped"  #: By an order or a revocation, or because the job ended elsewhere.
+
+    @property
+    def is_final(self) -> bool:
+        return self in (JobState.FINISHED, JobState.FAILED, JobState.STOPPED)
+
+
+class JobStatus(WireModel):
+    """A job as one worker reports it. A final state is reported only once its log and output are complete."""
+
+    id: JobId
+    name: LaunchName
+    launcher: HexId
+    launcher_name: Name
+    created_at: UnixTime
+    elastic: bool
+    workers: Annotated[list[HexId], Field(max_length=limits.JOB_WORKERS)]
+    state: JobState = Field(strict=False)
+    detail: Text = ""  #: What the worker is doing, or why the job has ended.
+    exit_code: int | None = None  #: None unless the processes have exited.
+    ended_ago_s: float | None = None  #: Time since the job reached a final state.
+    done_bytes: U63 = 0  #: Progress of the current download.
+    total_bytes: U63 = 0
+    output: RelativePath = ""  #: As in the ``JobSpec``.
+    output_digest: MaybeDigest = ""  #: The output directory's content, once the job has ended.
+
+
+class StatusRequest(WireModel):
+    """Requests the ``WorkerStatus``."""
+
+    type: Literal["status"] = "status"
+
+
+class LaunchRequest(WireModel):
+    """Starts a job. The reply is its ``JobStatus``. For a known job, it only replaces the stored order."""
+
+    type: Literal["launch"] = "launch"
+    order: SealedOrder
+
+
+class StopRequest(WireModel):
+    """Stops a job. The reply is its ``JobStatus``."""
+
+    type: Literal["stop"] = "stop"
+    order: SealedOrder
+
+
+class LogRequest(WireModel):
+    """Requests a ``LogReply``, which is sent on new output, on a new status, or after ``wait_s``."""
+
+    type: Literal["log"] = "log"
+    id: JobId
+    offset: U63  #: Bytes since the start of the job's log.
+    wait_s: Annotated[float, Field(ge=0, le=60)] = 0.0
+
+
+class OrdersRequest(WireModel):
+    """Requests an ``OrdersReply``. It is the only request that a machine may send without being allowed."""
+
+    type: Literal["orders"] = "orders"
+    known: Annotated[list[JobId], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
+    """Jobs whose order to run the sender already has."""
+
+
+WorkerRequest: TypeAlias = StatusRequest | LaunchRequest | StopRequest | LogRequest | OrdersRequest
+
+
+class WorkerStatus(WireModel):
+    """A worker and its recent jobs, newest first."""
+
+    name: Name
+    unavailable: Text = ""  #: Why it runs no jobs at the moment, such as a pause; empty if it does.
+    jobs: Annotated[list[JobStatus], Field(max_length=limits.LISTED_JOBS)]
+
+
+class LogReply(WireModel):
+    """A part of a job's output. The log is complete if the state is final and ``data`` ends at ``size``."""
+
+    offset: U63  #: Where ``data`` begins. It exceeds the requested offset if old output was discarded.
+    data: Annotated[bytes, Field(max_length=limits.LOG_BYTES)]
+    size: U63  #: Bytes that have been logged so far.
+    status: JobStatus
+
+
+class KnownJob(WireModel):
+    """What one worker of a job passes on to another."""
+
+    id: JobId
+    state: JobState = Field(strict=False)
+    launch: SealedOrder | None = None  #: None if the receiver has it, or if the job cannot be joined.
+    stop: SealedOrder | None = None
+
+
+class OrdersReply(WireModel):
+    """The recent jobs that list the requesting machine among their workers."""
+
+    jobs: Annotated[list[KnownJob], Field(max_length=limits.LISTED_JOBS)]
