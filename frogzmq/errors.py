@@ -73,6 +73,13 @@ class PeerUnreachable(FrogError):
     """
 
 
+class ServiceUnavailable(PeerUnreachable):
+    """A machine is reachable, but the process that should handle a request, such as a worker, is not running.
+
+    Start that process on the machine, and try again.
+    """
+
+
 class DuplicateIdentity(FrogError):
     """Two running processes claim the same peer identity or the same rank.
 

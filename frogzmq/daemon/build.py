@@ -31,6 +31,7 @@ from frogzmq.daemon.monitoring.event_log import EventFile, EventLog
 from frogzmq.daemon.monitoring.publisher import Publisher
 from frogzmq.daemon.monitoring.reporter import Reporter
 from frogzmq.daemon.monitoring.status import UplinkTraffic, receipts_snapshot, snapshot
+from frogzmq.daemon.ranks.calls import CallServer
 from frogzmq.daemon.ranks.messages import MessageServer
 from frogzmq.daemon.ranks.queries import QueryServer
 from frogzmq.daemon.ranks.server import RankConnection, RankServer
@@ -111,6 +112,7 @@ class Peer:
             hosts,
             addresses,
             PathCheck(driver, transport, ranks),
+            CallServer(network, ranks),
             BlackHoleDetector(network),
             transport.relay,
             self._names,
@@ -189,6 +191,9 @@ class Peer:
         self._names.on_rename = self._event_file.rename
         self._event_file.write("began", f"peer process {os.getpid()} (frogzmq {__version__})")
         event_log = EventLog(self.driver, self._event_file)
+        self.ranks.requests[local.WriteEvent] = lambda _, event: self._event_file.write(
+            event.kind, event.text
+        )
         self.ranks.on_lost = event_log.process_lost
         self.ranks.on_checkpoint_error = event_log.checkpoint_failed
         reporter = Reporter(self.network, self.ranks, event_log, self._snapshot)

@@ -189,6 +189,8 @@ class Loop:
             self.stop(f"{core.peers.fatal}. This peer's key file is {self._key_file}", failed=True)
         if self.ranks.ephemeral:
             self._exit_if_unused(now)
+        else:
+            self._exit_at = math.inf  # A process may have made this peer persistent.
         self._trim_if_idle(now, core.busy)
 
     def _run_due_tasks(self, now: float) -> None:

@@ -31,6 +31,8 @@ from frogzmq.wire.messages import (
     PROTOCOL,
     U32,
     U63,
+    CallBody,
+    CallTimeout,
     Count,
     Endpoint,
     Heartbeat,
@@ -267,6 +269,64 @@ class PathCheckReply(RankJson):
     """The measurements for the outbound (``there``) and return (``back``) directions; empty if there is no
     link.
     """
+
+
+class KeepRunning(RankJson):
+    """Keeps a temporary peer running while this connection is open. The reply is a ``CallResult``."""
+
+    permanently: bool  #: Whether the peer also keeps running afterward.
+
+
+class WriteEvent(RankJson):
+    """Adds an entry to this machine's event log."""
+
+    kind: Name
+    text: Text
+
+
+class _CallJson(RankJson):
+    model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+
+    req: U63
+
+
+class Serve(_CallJson):
+    """Registers the sender as the provider of a service. The reply is a ``CallResult``."""
+
+    service: Name
+
+
+class StartCall(_CallJson):
+    """Calls a service on this or another machine. The reply is a ``CallResult``."""
+
+    peer: HexId
+    service: Name
+    body: CallBody
+    timeout_s: CallTimeout
+
+
+class IncomingCall(_CallJson):
+    """A call to a service that the receiver provides. The reply is a ``FinishCall``."""
+
+    peer: HexId  #: The caller's machine.
+    service: Name
+    body: CallBody
+
+
+class FinishCall(_CallJson):
+    """A service's reply to an ``IncomingCall``. ``code`` is empty unless the call failed."""
+
+    body: CallBody = b""
+    code: Name = ""
+    text: Text = ""
+
+
+class CallResult(_CallJson):
+    """The outcome of a request. ``code`` is empty unless it failed."""
+
+    body: CallBody = b""
+    code: Name = ""
+    text: Text = ""
 
 
 class Stop(RankJson):
@@ -754,6 +814,11 @@ DATAGRAMS: dict[int, type] = {
     45: SendHeartbeat,
     50: LoadingSamples,
     46: TeamStopRequest,
+    47: KeepRunning,
+    48: WriteEvent,
+    51: Serve,
+    52: StartCall,
+    53: FinishCall,
     64: LocalWelcome,
     65: LocalJoined,
     66: LeaseReply,
@@ -786,6 +851,8 @@ DATAGRAMS: dict[int, type] = {
     118: TeamStopReply,
     119: TeamStopNotice,
     120: MemberLeftNotice,
+    121: IncomingCall,
+    122: CallResult,
 }
 """Datagram classes by kind byte. Ranks send kinds 1 to 63, and the peer sends 64 and above. Append-only."""
 KINDS = {cls: kind for kind, cls in DATAGRAMS.items()}

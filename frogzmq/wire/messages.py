@@ -556,6 +556,29 @@ class ReportReply(Control, kind=46):
     """A ``wire.reports.MachineUpdate`` as JSON, compressed with zlib."""
 
 
+CallBody = Annotated[bytes, Field(max_length=limits.CALL_BYTES)]
+CallTimeout = Annotated[float, Field(ge=0, le=limits.CALL_TIMEOUT_S)]
+
+
+class CallRequest(Control, kind=90):
+    """Calls a service: a process on the receiving machine. It is retransmitted until the reply arrives."""
+
+    number: U63  #: Unique among the calls of this instance of the sender.
+    service: Name
+    body: CallBody
+    timeout_s: CallTimeout
+
+
+class CallReply(Control, kind=91):
+    """Reply to the ``CallRequest`` with the same ``number``. ``code`` is empty unless the call failed."""
+
+    number: U63
+    instance: Name  #: The instance of the peer that sent the request.
+    body: CallBody = b""
+    code: Name = ""
+    text: Text = ""
+
+
 # ------------------------------------------------------------------------------------------- jobs
 # A *job* is a name under which processes on several machines rendezvous. A *round* is one agreed membership
 # of a job, with its own ranks and key-value store. Any change of membership requires a new round.

@@ -102,6 +102,8 @@ CONTROLS: tuple[messages.Message, ...] = (
             )
         ]
     ),
+    messages.CallRequest(number=3, service="worker", body=PAYLOAD, timeout_s=10.0),
+    messages.CallReply(number=3, instance="i-1", body=PAYLOAD),
     messages.Filler(nonce=5, total=7, back=False, filler="frogfro"),
     messages.FillerReceived(nonce=5, size=7, rate=1e6, way="direct", endpoint="tcp://10.0.0.2:7000"),
     messages.OpReceipt(
@@ -179,6 +181,13 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
     local.PeekReply(
         snapshot={"peer": "0123456789abcdef", "groups": [{"seq": 7, "waits": None}], "load": 0.5}
     ),
+    local.KeepRunning(permanently=True),
+    local.WriteEvent(kind="launch", text="laptop started train.py"),
+    local.Serve(req=1, service="worker"),
+    local.StartCall(req=2, peer="0123456789abcdef", service="worker", body=PAYLOAD, timeout_s=10.0),
+    local.IncomingCall(req=3, peer="0123456789abcdef", service="worker", body=PAYLOAD),
+    local.FinishCall(req=3, body=PAYLOAD),
+    local.CallResult(req=2, code="ServiceUnavailable", text="No process on node-a provides 'worker'."),
     local.PathCheckRequest(peer="0123456789abcdef", size=1024),
     local.PathCheckReply(report={"there": {"bytes": 1024, "way": "direct"}, "back": {"bytes": 1024}}),
     local.Error(code="StoreFull", text="no room for 1048576 bytes", req=1),

@@ -187,6 +187,11 @@ def longest_message(cls: type[messages.Control]) -> messages.Control:
         "back": False,
         "filler": "f" * limits.FILLER_CHARS,
         "way": name,
+        "number": u63,
+        "service": name,
+        "instance": name,
+        "body": b"x" * limits.CALL_BYTES,
+        "timeout_s": 1.2345678901234567e-300,
         "endpoint": endpoints[0],
     }
     if issubclass(cls, messages.GossipControl):

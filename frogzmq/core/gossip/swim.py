@@ -339,10 +339,14 @@ class Membership:
         """Open or keep links to the first ``limit`` members, in order to collect their status reports."""
         others = (peer for peer in self.members.records if peer != self.me.peer)
         for peer in list(islice(filterfalse(self.members.is_gone, others), limit)):
-            if peer in self._opened_at:
-                self._opened_at[peer] = now
-            else:
-                self._connect(peer, now, out)
+            self.keep_link(peer, now, out)
+
+    def keep_link(self, peer: PeerId, now: float, out: list[Effect]) -> None:
+        """Open a link to a member, or postpone closing the existing one."""
+        if peer in self._opened_at:
+            self._opened_at[peer] = now
+        elif peer in self.members.records and not self.members.is_gone(peer):
+            self._connect(peer, now, out)
 
     def _sweep(self, now: float, out: list[Effect], *, busy: bool) -> None:
         """Open the links that membership needs, and offer to close those that this machine does not need."""

@@ -107,7 +107,7 @@ class RankConnection:
         self._poller = poller
         self.pid, self.uid, self.is_same_user = local_socket.credentials(sock)
         self.owner = f"connection {conn_id} of process {self.pid}"
-        self.handshake_done = self.is_rank = self.open = False
+        self.handshake_done = self.is_rank = self.keeps_peer_running = self.open = False
         self.versions: dict[str, str] = {}  # the process's versions of frogzmq, torch and Python
         self.progress: RunProgress | None = None
         self.reported_pid = 0  # differs from `pid` if the process is in another pid namespace
@@ -287,6 +287,7 @@ class RankServer:
         self.on_job_endpoints: Callable[[list[str]], None]
         self.on_lost: Callable[[int, str], None] = lambda pid, reason: None  # called when a rank has died
         self.on_checkpoint_error: Callable[[int, str], None] = lambda pid, text: None
+        self.on_disconnect: list[Callable[[RankConnection], None]] = []
         self.conns: dict[int, RankConnection] = {}  # by socket file descriptor
         self._conns_by_pidfd: dict[int, RankConnection] = {}
         # connections that joined a job or used its key-value store
@@ -311,6 +312,7 @@ class RankServer:
         # Handlers by request type. Other components add their own.
         self.requests: dict[type, Callable[[RankConnection, Any], None]] = {
             local.LocalHello: self._on_hello,
+            local.KeepRunning: self._on_keep_running,
             local.LocalJoin: self._on_join,
             local.LocalBye: lambda conn, bye: self._drop(conn, bye.clean, bye.reason),
             local.ProgressReport: self._on_progress,
@@ -529,10 +531,12 @@ class RankServer:
         if self.conns.pop(conn.fd, None) is None:
             return
         self._conns_by_pidfd.pop(conn.pidfd, None)
-        self.connected_ranks -= conn.is_rank
+        self.connected_ranks -= conn.keeps_peer_running
         if conn.members and not clean:
             self.on_lost(conn.pid, reason)
         conn.close()
+        for listener in self.on_disconnect:
+            listener(conn)
         if self._job_conns.pop(conn.id, None) is not None:
             self.driver.feed(events.JobClosed(conn.id, clean, limits.clip(reason)))
         for member in list(conn.members.values()):
@@ -583,10 +587,21 @@ class RankServer:
 
     def _count_as_rank(self, conn: RankConnection) -> None:
         """Count a connection as a rank, which keeps an ephemeral peer running until it closes."""
-        if not conn.is_rank:
-            conn.is_rank = True
+        conn.is_rank = True
+        self._keep_running_for(conn)
+
+    def _keep_running_for(self, conn: RankConnection) -> None:
+        if not conn.keeps_peer_running:
+            conn.keeps_peer_running = True
             self.total_ranks += 1
             self.connected_ranks += 1
+
+    def _on_keep_running(self, conn: RankConnection, message: local.KeepRunning) -> None:
+        if message.permanently:
+            self.ephemeral = False
+        else:
+            self._keep_running_for(conn)
+        conn.send_json(local.CallResult(req=0))
 
     def _on_join(self, conn: RankConnection, message: local.LocalJoin) -> None:
         gid = GroupId(bytes.fromhex(message.gid))

@@ -454,6 +454,7 @@ class PeerNetwork:
         self.uplink = transport.scheduler.uplink
         self.compressor = Compressor()
         self.on_up: Callable[[Identity, str], None] = lambda identity, endpoint: None
+        self.on_link_change: list[Callable[[events.PeerUp | events.PeerDown], None]] = []
         self.rejected = transport.frames.rejected
         # Address -> total bytes that it had acknowledged when progress was last reported to the core.
         self._reported_acked_bytes: dict[str, int] = {}
@@ -507,10 +508,14 @@ class PeerNetwork:
         identity = self.core.peers.identity_of(effect.peer)
         if identity is not None:
             self.on_up(identity, endpoint)
+        for listener in self.on_link_change:
+            listener(effect)
 
     def _on_peer_down(self, effect: events.PeerDown) -> None:
         self.transport.relay.on_peer_down(effect.peer)
         peer_log.warning("Peer %s is down: %s", self.name_of(effect.peer), effect.reason)
+        for listener in self.on_link_change:
+            listener(effect)
 
     def _on_aes_connection_lost(self, peer: str, _: None) -> None:
         """Notify the core that the connection to the peer's AES port broke, so chunks may have been lost."""

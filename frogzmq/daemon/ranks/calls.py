@@ -1,0 +1,93 @@
+"""Connects the ``CallRouter`` to the local processes and the network."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from frogzmq.core import events
+from frogzmq.core.calls import CallEffect, CallRouter, OpenLink, ToPeer
+from frogzmq.core.effects import Effect
+from frogzmq.daemon.ranks.server import RankConnection, RankServer
+from frogzmq.daemon.transport.transport import PeerNetwork
+from frogzmq.types import ConnId, PeerId
+from frogzmq.wire import local
+from frogzmq.wire.messages import CallReply, CallRequest
+
+
+class CallServer:
+    """A ``PeriodicTask`` that carries out the router's effects."""
+
+    def __init__(self, network: PeerNetwork, ranks: RankServer) -> None:
+        self.deadline = math.inf
+        self._network = network
+        self._driver = network.driver
+        self._core = network.core
+        self._router = CallRouter(self._core.id, self._core.me.instance, self)
+        self._conns: dict[ConnId, RankConnection] = {}
+        ranks.requests |= dict.fromkeys((local.Serve, local.StartCall, local.FinishCall), self._on_local)
+        ranks.on_disconnect.append(self._on_disconnect)
+        self._driver.message_handlers |= dict.fromkeys((CallRequest, CallReply), self._on_message)
+        network.on_link_change.append(self._on_link_change)
+
+    def is_up(self, peer: PeerId) -> bool:
+        return self._core.peers.is_up(peer)
+
+    def name_of(self, peer: PeerId) -> str:
+        identity = self._core.peers.identity_of(peer)
+        return identity.name if identity is not None and identity.name else peer
+
+    def run(self, now: float) -> None:
+        self._apply(self._router.tick)
+
+    def _on_local(
+        self, conn: RankConnection, message: local.Serve | local.StartCall | local.FinishCall
+    ) -> None:
+        self._conns[conn.id] = conn
+        if isinstance(message, local.Serve):
+            self._apply(lambda now, out: self._router.serve(conn.id, message, out))
+        elif isinstance(message, local.StartCall):
+            self._apply(lambda now, out: self._router.start(conn.id, message, now, out))
+        else:
+            self._apply(lambda now, out: self._router.finish(conn.id, message, now, out))
+
+    def _on_disconnect(self, conn: RankConnection) -> None:
+        if self._conns.pop(conn.id, None) is not None:
+            self._apply(lambda now, out: self._router.on_disconnected(conn.id, now, out))
+
+    def _on_message(self, event: events.Received) -> None:
+        message = event.message
+        if isinstance(message, CallRequest):
+            self._apply(
+                lambda now, out: self._router.on_request(event.peer, event.instance, message, now, out)
+            )
+        elif isinstance(message, CallReply):
+            self._apply(lambda now, out: self._router.on_reply(event.peer, message, out))
+
+    def _on_link_change(self, event: events.PeerUp | events.PeerDown) -> None:
+        if isinstance(event, events.PeerUp):
+            self._apply(lambda now, out: self._router.on_peer_up(event.peer, now, out))
+        else:
+            self._apply(lambda now, out: self._router.on_peer_down(event.peer, event.reason, out))
+
+    def _apply(self, step: Callable[[float, list[CallEffect]], None]) -> None:
+        now = self._driver.clock()
+        out: list[CallEffect] = []
+        step(now, out)
+        self.deadline = self._router.deadline
+        self._driver.deadline_dirty = True
+        for effect in out:
+            if isinstance(effect, OpenLink):
+                self._open_link(effect.peer, now)
+            elif isinstance(effect, ToPeer):
+                # If a reply finds no link yet, the retransmitted request triggers it again.
+                if not self.is_up(effect.peer):
+                    self._open_link(effect.peer, now)
+                self._network.transport.send(effect.peer, effect.message)
+            elif effect.conn in self._conns:
+                self._conns[effect.conn].send_json(effect.message)
+
+    def _open_link(self, peer: PeerId, now: float) -> None:
+        out: list[Effect] = []
+        self._core.membership.keep_link(peer, now, out)
+        self._driver.execute(self._core.apply_flow_control(out))
