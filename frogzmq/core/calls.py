@@ -19,7 +19,8 @@ from frogzmq.wire.messages import CallReply, CallRequest
 CONNECT_TIMEOUT_S = 5.0  # A call fails if its machine has no link for this long.
 FIRST_RETRANSMIT_S = 1.0
 MAX_RETRANSMIT_S = 8.0
-REPLY_RETENTION_S = 30.0  # how long a reply is kept in case it was lost
+# How long a reply is kept in case it was lost. A call with a longer timeout may run twice after an outage.
+REPLY_RETENTION_S = 120.0
 MAX_RETAINED_BYTES = 8 << 20
 REPLY_OVERHEAD_BYTES = 512
 
