@@ -70,6 +70,7 @@ nav:
       - guides/fault-tolerance.md
       - guides/training-loop.md
       - guides/checkpoints.md
+      - guides/store.md
       - guides/low-bandwidth.md
       - guides/frameworks.md
       - guides/hardware.md

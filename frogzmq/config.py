@@ -118,6 +118,7 @@ _SEED = re.compile(
     r"(?:tcp://)?(\[[0-9a-f:.%\w]+\]|[a-z0-9_.-]+):([0-9]{1,5})(?:/([0-9a-f]{64}))?", re.IGNORECASE
 )
 _HOST = re.compile(r"[A-Za-z0-9_.-]+|\*")
+DEFAULT_STORE_BYTES = 50 << 30
 MAX_ERRORS_SHOWN = 5  # passing the wrong file can produce thousands of errors
 _MAX_VALUE_CHARS = 200
 
@@ -297,6 +298,12 @@ class PeerConfig(BaseModel):
     arena_dir: str = ""
     """Directory for the arena's files. Defaults to `/dev/shm` on Linux if it has enough space, and otherwise
     to the runtime directory. A relative path is relative to the directory of the settings file."""
+    store_bytes: Annotated[Size, Field(ge=1 << 20, le=1 << 60)] = DEFAULT_STORE_BYTES
+    """Size limit of the [store](../guides/store.md). The least recently used content is evicted to stay
+    within it. Files that are shared in place do not count, but a download must fit while it is in progress."""
+    store_dir: str = ""
+    """Directory of the store, which only this machine may use. Defaults to `store` in the state directory. A
+    relative path is relative to the directory of the settings file."""
     log_level: Annotated[LogLevel, BeforeValidator(as_lowercase)] = "info"
     """Minimum severity of the messages that the peer logs to stderr."""
 
@@ -383,11 +390,12 @@ def load_config(path: Path | None = None, env: Mapping[str, str] | None = None) 
     if path is not None:
         path = expand_path(path, env, "Settings file")
         values = read_toml(path)
-        arena_dir = values.get("arena_dir")
-        if isinstance(arena_dir, str) and arena_dir:
-            values["arena_dir"] = os.fspath(
-                path.absolute().parent / expand_path(arena_dir, env, f"{path}: arena_dir")
-            )
+        for key in ("arena_dir", "store_dir"):
+            directory = values.get(key)
+            if isinstance(directory, str) and directory:
+                values[key] = os.fspath(
+                    path.absolute().parent / expand_path(directory, env, f"{path}: {key}")
+                )
     if env.get("FROGZMQ_LOG_LEVEL"):
         values["log_level"] = _choice("FROGZMQ_LOG_LEVEL", env["FROGZMQ_LOG_LEVEL"], get_args(LogLevel))
     return as_settings(str(path), values, PeerConfig)

@@ -258,6 +258,20 @@ def write_atomic(path: Path, text: str, description: str, *, private: bool = Fal
         ) from None
 
 
+def format_bytes(value: object) -> str:
+    """Format a number of bytes in binary units, as in ``1.5 MiB``."""
+    if not isinstance(value, (int, float)):
+        return "-"
+    if abs(value) < 1024:
+        return f"{value:.0f} B"
+    amount = value / 1024
+    for unit in ("KiB", "MiB", "GiB"):
+        if abs(amount) < 1024:
+            return f"{amount:.1f} {unit}"
+        amount /= 1024
+    return f"{amount:.1f} TiB"
+
+
 class Disk(NamedTuple):
     """A mounted file system. ``free`` is the number of bytes that are available to this user.
 

@@ -26,7 +26,6 @@ from frogzmq.cli.view import (
     INTERNAL_ERRORS,
     describe_route_with_reason,
     describe_skew,
-    format_bytes,
     format_duration,
     peer_names,
     spell_out_routes,
@@ -34,7 +33,7 @@ from frogzmq.cli.view import (
 from frogzmq.config import environment, load_config, runtime_dir, state_dir, unknown_variables
 from frogzmq.core.names import base_name
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.files import disk_of
+from frogzmq.files import disk_of, format_bytes
 from frogzmq.keys.keys import KEY_FILE, load, peer_id_of
 from frogzmq.platform import system
 from frogzmq.platform.processes import is_alive

@@ -29,6 +29,7 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
+from frogzmq.files import format_bytes
 from frogzmq.wire.reports import printable
 
 Row = Mapping[str, Any]
@@ -482,20 +483,6 @@ def format_duration(value: object) -> str:
         return f"{value:.1f}s"
     minutes = int(value) // 60
     return f"{minutes}m {int(value) % 60:02d}s" if minutes < 60 else f"{minutes // 60}h {minutes % 60:02d}m"
-
-
-def format_bytes(value: object) -> str:
-    """Format a number of bytes in binary units, as in ``1.5 MiB``."""
-    if not isinstance(value, (int, float)):
-        return "-"
-    if abs(value) < 1024:
-        return f"{value:.0f} B"
-    amount = value / 1024
-    for unit in ("KiB", "MiB", "GiB"):
-        if abs(amount) < 1024:
-            return f"{amount:.1f} {unit}"
-        amount /= 1024
-    return f"{amount:.1f} TiB"
 
 
 def state_text(row: Row) -> Text:

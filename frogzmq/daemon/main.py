@@ -27,6 +27,7 @@ from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreach
 from frogzmq.platform import check_selection, processes, signals, terminal
 from frogzmq.runtime import directories, last_failure, process, upgrade
 from frogzmq.runtime.control import ControlConnection
+from frogzmq.store import settings as store_settings
 
 log = logging.getLogger("frogzmq.peer")
 
@@ -70,6 +71,7 @@ def run(config_path: Path | None = None, *, ephemeral: bool = False, directory: 
         with files.translate_disk_full_errors(directory):
             claim.acquire(HANDOVER_TIMEOUT_S if ephemeral else CLAIM_TIMEOUT_S)
         with _recording_failure(directory), files.translate_disk_full_errors(directory):
+            store_settings.record(claim.state_dir, config)
             failed = _serve(config, claim, ephemeral)
         if not failed:
             last_failure.clear(claim.state_dir)

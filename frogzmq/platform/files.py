@@ -8,13 +8,17 @@ user, the system and administrators. All functions raise ``OSError`` on failure.
 from __future__ import annotations
 
 import os
+import re
 import stat
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
+from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
+
+from frogzmq.platform import PORTABLE
 
 if sys.platform == "win32":
     from frogzmq.platform.portable import files_windows as _implementation
@@ -24,6 +28,13 @@ else:
 LOCK_POLL_INTERVAL_S = 0.005
 BUSY_TIMEOUT_S = 5.0  # how long to wait for readers and virus scanners to close a file on Windows
 BUSY_POLL_INTERVAL_S = 0.01
+MAX_SINGLE_SYNCS = 256  # flushing more files one by one is slower than flushing their whole file system
+
+_HAS_RESERVED_NAMES = sys.platform == "win32"
+_RESERVED_NAME = re.compile(
+    r'(con|conin\$|conout\$|prn|aux|nul|(com|lpt)[0-9¹²³]) *(\..*)?|.*[\x00-\x1f<>:"|?*].*|.*[. ]',
+    re.IGNORECASE | re.DOTALL,
+)
 
 
 # ------------------------------------------------------------------------------ users and permissions
@@ -103,6 +114,26 @@ def sync_file(path: Path) -> None:
 def sync_directory(path: Path) -> None:
     """Flush a directory's entries to the disk, if the file system can."""
     _implementation.sync_directory(path)
+
+
+def sync_many(paths: Iterable[Path], directories: Collection[Path]) -> None:
+    """Flush many files and directories of one file system to the disk. ``directories`` must not be empty."""
+    remaining = iter(paths)
+    first = list(islice(remaining, MAX_SINGLE_SYNCS))
+    if sys.platform == "linux" and not PORTABLE and len(first) + len(directories) > MAX_SINGLE_SYNCS:
+        from frogzmq.platform.linux.files import sync_file_system
+
+        if sync_file_system(next(iter(directories))):
+            return
+    for path in chain(first, remaining):
+        sync_file(path)
+    for directory in directories:
+        sync_directory(directory)
+
+
+def is_reserved_name(name: str) -> bool:
+    """Return whether this system treats a name specially, as Windows does ``NUL``, ``a:b`` and ``a.``."""
+    return _HAS_RESERVED_NAMES and _RESERVED_NAME.fullmatch(name) is not None
 
 
 def replace(source: Path, target: Path) -> None:

@@ -81,6 +81,11 @@ def build_manifest(
     return manifest, {ref.digest: page for ref, page in zip(manifest.pages, [root, *pages], strict=True)}
 
 
+def is_root(prefix: bytes) -> bool:
+    """Return whether a chunk that starts with these bytes can be the root of a manifest."""
+    return prefix.startswith(_ROOT_MAGIC)
+
+
 def page_refs(root: bytes) -> list[ChunkRef]:
     """Return the pages that a root lists. Raises ``WireError`` if it is malformed or exceeds a limit."""
     return _parse_root(root)[2]
@@ -105,7 +110,7 @@ def parse_manifest(root: bytes, read_page: Callable[[str], bytes]) -> ContentMan
 def _parse_root(root: bytes) -> tuple[ContentKind, int, list[ChunkRef]]:
     """Return the kind, the number of index chunks, and the pages."""
     body_bytes = len(root) - _ROOT_HEADER.size
-    if body_bytes < 0 or len(root) > MAX_CHUNK_BYTES or not root.startswith(_ROOT_MAGIC):
+    if body_bytes < 0 or len(root) > MAX_CHUNK_BYTES or not is_root(root):
         raise WireError("This digest does not identify a file, a directory or a state.")
     _, version, kind, index_count = _ROOT_HEADER.unpack_from(root)
     if version != FORMAT:

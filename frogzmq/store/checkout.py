@@ -1,0 +1,291 @@
+"""Writes a file or a directory from the store to a destination.
+
+Everything is first written to a staging directory and flushed to the disk, and only then renamed. A crash, a
+full disk or a corrupt chunk therefore never leaves a wrong or partial file under its final name.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from frogzmq.errors import ConfigError, StoreFull
+from frogzmq.files import DISK_FULL_ERRNOS, describe_os_error, disk_of, format_bytes
+from frogzmq.platform import files
+from frogzmq.store import listing, staging
+from frogzmq.store.disk import MissingChunks, Store
+from frogzmq.store.importing import absolute_path
+from frogzmq.store.listing import FileEntry
+from frogzmq.store.spans import FileState, Location, Span, stamp_of
+from frogzmq.wire.content import ContentManifest
+
+__all__ = ["FileEntry", "MissingChunks", "check_destination", "checkout", "is_intact", "list_files"]
+
+
+def list_files(store: Store, digest: str, *, directories: bool = False) -> list[FileEntry]:
+    """Return the files of stored content, and with ``directories`` its directories too.
+
+    Raises:
+        MissingChunks: If the listing is not in the store.
+        WireError: If the listing is malformed or unsafe.
+    """
+    entries = _read_listing(store, store.require_manifest(digest))
+    return [entry for entry in entries if directories or not entry.is_directory]
+
+
+def checkout(
+    store: Store,
+    digest: str,
+    dest: str | Path,
+    *,
+    keep_chunks: bool = False,
+    merge: bool = False,
+    progress: Callable[[int, int], None] | None = None,
+) -> None:
+    """Write stored content to ``dest``. Does nothing if ``dest`` is an intact checkout of it.
+
+    Args:
+        keep_chunks: Keep the store's copy, for files that may be modified. By default the store refers to
+            the files in ``dest`` instead.
+        merge: Allow an existing ``dest``. Each file is replaced atomically, and nothing is deleted.
+        progress: Called with the bytes written and the total. It may raise an exception to cancel.
+
+    Raises:
+        MissingChunks: If a chunk is missing or corrupt. Fetch the content and call this again.
+        WireError: If the listing is malformed or unsafe.
+        ConfigError: If ``dest`` exists or cannot be written.
+        StoreFull: If the disk of ``dest`` is full.
+    """
+    report = progress or (lambda done, total: None)
+    dest = Path(os.path.realpath(dest))
+    with store.hold(digest), _explain_errors(dest):
+        manifest = store.require_manifest(digest)
+        entries = _read_listing(store, manifest)
+        if manifest.kind == "file" and dest.is_dir():
+            raise ConfigError(f"{digest[:12]} is a file, but {dest} is a directory. Give a file name.")
+        dest.parent.mkdir(parents=True, exist_ok=True)
+        if keep_chunks:
+            store.keep_copies(digest)
+        if _matches_record(store, digest, dest, entries):
+            return
+        with staging.staged(
+            store.index, staging.directory_for(dest), lambda: report(0, manifest.size)
+        ) as new:
+            if _matches_record(store, digest, dest, entries):  # written by the process that had the lock
+                return
+            check_destination(dest, manifest.size, merge=merge)
+            _check_targets(dest, entries, manifest.kind == "directory")
+            _write(store, manifest, entries, new, report)
+            _publish(new, dest, entries, merge)
+            _record(store, manifest, entries, dest, keep_chunks)
+
+
+def is_intact(store: Store, digest: str, dest: str | Path) -> bool:
+    """Return whether the files of an earlier checkout are unchanged, by their metadata alone.
+
+    Files that were added to ``dest`` later are ignored.
+    """
+    dest = Path(os.path.realpath(dest))
+    if _recorded_stamp(store, digest, dest) is None:
+        return False
+    try:
+        return _matches_record(store, digest, dest, list_files(store, digest, directories=True))
+    except MissingChunks:
+        return False
+
+
+def check_destination(dest: Path, size: int, *, merge: bool) -> None:
+    """Refuse a destination that exists, unless it is an empty directory, or that lacks ``size`` bytes."""
+    with _explain_errors(dest):
+        if not merge and dest.exists() and not (dest.is_dir() and _is_empty(dest)):
+            raise _exists(dest)
+        disk = disk_of(dest)
+    if disk.total and size > disk.free:
+        raise StoreFull(
+            f"{dest} needs {format_bytes(size)}, but the disk {disk.mount} has only "
+            f"{format_bytes(disk.free)} free. Free up space, or choose another destination."
+        )
+
+
+def _is_empty(directory: Path) -> bool:
+    return all(path.name == listing.STAGING_SUFFIX for path in directory.iterdir())
+
+
+def _exists(dest: Path) -> ConfigError:
+    return ConfigError(
+        f"{dest} already exists. Choose another destination, or replace its files with --force "
+        "(force=True in Python)."
+    )
+
+
+@contextmanager
+def _explain_errors(dest: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        kind = StoreFull if error.errno in DISK_FULL_ERRNOS else ConfigError
+        raise kind(f"Cannot write to {dest}: {describe_os_error(error, dest)}.") from error
+
+
+def _read_listing(store: Store, manifest: ContentManifest) -> list[FileEntry]:
+    if manifest.kind == "state":
+        raise ConfigError(f"{manifest.digest[:12]} is a state dict, not a file or a directory.")
+    return listing.parse(manifest, (store.require_chunk(manifest, ref) for ref in manifest.index))
+
+
+def _check_targets(dest: Path, entries: Sequence[FileEntry], is_directory: bool) -> None:
+    """Refuse names that this system reserves, and existing paths that are in the way or lead outside."""
+    exists = dest.exists()
+    if exists and not (dest.is_dir() if is_directory else dest.is_file()):
+        raise ConfigError(f"Cannot replace {dest}: it is not a {'directory' if is_directory else 'file'}.")
+    for entry in entries if is_directory else ():
+        if files.is_reserved_name(entry.path.rpartition("/")[2]):
+            raise ConfigError(
+                f"Cannot write {entry.path!r} to {dest}: this system does not allow that name. Rename it on "
+                "the machine that shares it."
+            )
+        target = absolute_path(str(dest), entry.path)
+        if not exists or not os.path.lexists(target):
+            continue
+        if not entry.is_directory:
+            if stat.S_ISDIR(os.lstat(target).st_mode):
+                raise ConfigError(f"Cannot replace the directory {target} with a file. Move it away first.")
+        elif not Path(os.path.realpath(target)).is_relative_to(dest):
+            raise ConfigError(f"Refusing to write through {target}, which is a link that leaves {dest}.")
+        elif not os.path.isdir(target):
+            raise ConfigError(f"Cannot replace the file {target} with a directory. Move it away first.")
+
+
+def _write(
+    store: Store,
+    manifest: ContentManifest,
+    entries: Sequence[FileEntry],
+    root: Path,
+    progress: Callable[[int, int], None],
+) -> None:
+    """Create the content at ``root``, and flush it to the disk."""
+    refs = iter(manifest.data)
+    buffer = memoryview(b"")
+    done = 0
+    if manifest.kind == "directory":
+        root.mkdir()
+    for entry in entries:
+        fd = _create(root, entry)
+        if fd is None:
+            continue
+        try:
+            offset = 0
+            while offset < entry.size:
+                if not buffer:
+                    progress(done, manifest.size)
+                    buffer = memoryview(store.require_chunk(manifest, next(refs)))
+                    done += len(buffer)
+                part, buffer = buffer[: entry.size - offset], buffer[entry.size - offset :]
+                files.write_at(fd, part, offset)
+                offset += len(part)
+        finally:
+            os.close(fd)
+    directories = [root.parent, *([root] if manifest.kind == "directory" else [])]
+    directories += [root / entry.path for entry in entries if entry.is_directory]
+    files.sync_many((root / entry.path for entry in entries if not entry.is_directory), directories)
+    progress(done, manifest.size)
+
+
+def _create(root: Path, entry: FileEntry) -> int | None:
+    """Create a directory, or create and open a file.
+
+    Creation is exclusive, so the file system itself detects names that it cannot tell apart.
+    """
+    path = root / entry.path
+    try:
+        if entry.is_directory:
+            path.mkdir()
+            return None
+        fd = files.open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+    except FileExistsError:
+        raise ConfigError(
+            f"Cannot write {entry.path!r}: another name in the content differs from it only in case or "
+            "Unicode normalization, which this file system ignores. Rename one on the machine that shares it."
+        ) from None
+    if entry.executable:
+        with suppress(OSError):  # some file systems have no permissions
+            mode = stat.S_IMODE(os.fstat(fd).st_mode)
+            path.chmod(mode | (mode & 0o444) >> 2)
+    return fd
+
+
+def _publish(new: Path, dest: Path, entries: Sequence[FileEntry], merge: bool) -> None:
+    if new.is_dir() and dest.is_dir() and (merge or new.is_relative_to(dest)):
+        _check_targets(dest, entries, True)  # again, because writing may have taken a long time
+        for entry in entries:
+            if entry.is_directory:
+                (dest / entry.path).mkdir(exist_ok=True)
+            else:
+                files.replace(new / entry.path, dest / entry.path)
+        files.sync_many((), [dest, *(dest / entry.path for entry in entries if entry.is_directory)])
+        return
+    if not merge and os.path.lexists(dest):
+        raise _exists(dest)
+    files.replace(new, dest)
+    files.sync_directory(dest.parent)
+
+
+def _record(
+    store: Store, manifest: ContentManifest, entries: Sequence[FileEntry], dest: Path, keep_chunks: bool
+) -> None:
+    """Remember a finished checkout, and let the store refer to it."""
+    states = _states(dest, entries)
+    now_ns = time.time_ns()
+    # Wait until a write by the caller is certain to change the timestamps that are recorded here.
+    time.sleep(max((state.unsettled_ns(now_ns) for state in states), default=0) / 1e9)
+    row = (os.fsencode(dest), manifest.digest, stamp_of(states))
+    store.index.write(lambda db: db.execute("INSERT OR REPLACE INTO checkouts VALUES (?, ?, ?)", row))
+    if not keep_chunks:
+        store.add_locations(_locations(manifest, entries, states, str(dest)))
+        store.release_copies(manifest.digest)
+
+
+def _locations(
+    manifest: ContentManifest, entries: Sequence[FileEntry], states: Sequence[FileState], root: str
+) -> Iterator[Location]:
+    regular = (entry for entry in entries if not entry.is_directory)
+    sources = ((entry, state) for entry, state in zip(regular, states, strict=True) if entry.size)
+    offset = size = 0
+    for ref in manifest.data:
+        spans, span_states = [], []
+        remaining = ref.size
+        while remaining:
+            if offset == size:
+                entry, state = next(sources)
+                offset, size = 0, entry.size
+            length = min(remaining, size - offset)
+            spans.append(Span(absolute_path(root, entry.path), offset, length))
+            span_states.append(state)
+            offset += length
+            remaining -= length
+        yield Location(ref, spans, stamp_of(span_states))
+
+
+def _states(dest: Path, entries: Sequence[FileEntry]) -> list[FileState]:
+    """Return the state of each file. Raises ``OSError`` if a file or directory is missing."""
+    root = str(dest)
+    infos = ((entry, os.stat(absolute_path(root, entry.path))) for entry in entries)
+    return [FileState.of(info) for entry, info in infos if not entry.is_directory]
+
+
+def _recorded_stamp(store: Store, digest: str, dest: Path) -> bytes | None:
+    query = "SELECT stamp FROM checkouts WHERE path = ? AND digest = ?"
+    row = store.index.read(lambda db: db.execute(query, (os.fsencode(dest), digest)).fetchone())
+    return None if row is None else bytes(row[0])
+
+
+def _matches_record(store: Store, digest: str, dest: Path, entries: Sequence[FileEntry]) -> bool:
+    stamp = _recorded_stamp(store, digest, dest)
+    try:
+        return stamp is not None and dest.exists() and stamp == stamp_of(_states(dest, entries))
+    except OSError:
+        return False

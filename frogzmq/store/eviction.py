@@ -1,0 +1,99 @@
+"""Decides what the store deletes to stay within its size limit and the free space of its disk."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from pathlib import Path
+from typing import NamedTuple
+
+from frogzmq.errors import StoreFull
+from frogzmq.files import disk_of, format_bytes
+from frogzmq.store import holds, tables
+from frogzmq.store.index import Database
+
+GRACE_S = 60.0
+"""A transfer counts as active, and a new chunk is kept without an entry, for this long after a write."""
+RESERVED_DISK_BYTES = 4 << 20  # left free for the index and the peer's logs
+
+
+class Candidate(NamedTuple):
+    id: int
+    digest: str
+    complete: bool
+
+
+def candidates(db: Database, held: Collection[str], grace_s: float) -> list[Candidate]:
+    """Return the entries that may be evicted, in the order of eviction.
+
+    The least recently used come first. Complete entries that only refer to users' files come last, because
+    evicting them frees almost nothing.
+    """
+    owns_data = (
+        f"SELECT 1 FROM members AS m WHERE entry = id AND is_data AND {tables.is_owned_sql('m.chunk')}"
+    )
+    rows = db.execute(
+        "SELECT id, digest, complete FROM entries WHERE NOT pinned AND written_at <= ? "
+        f"ORDER BY complete AND NOT EXISTS ({owns_data}), used_at",
+        (time.time() - grace_s,),
+    )
+    return [Candidate(*row) for row in rows if row[1] not in held]
+
+
+def delete_orphans(db: Database, held: Collection[str], grace_s: float) -> list[str]:
+    """Delete the chunks that belong to no entry. Returns those whose files must be deleted."""
+    if holds.IMPORT in held:
+        return []
+    is_orphan = "written_at <= ? AND chunk NOT IN (SELECT chunk FROM members)"
+    cutoff = (time.time() - grace_s,)
+    chunks = [chunk for (chunk,) in db.execute(f"SELECT chunk FROM owned WHERE {is_orphan}", cutoff)]
+    db.execute(f"DELETE FROM owned WHERE {is_orphan}", cutoff)
+    db.execute(f"DELETE FROM locations WHERE {is_orphan}", cutoff)
+    return chunks
+
+
+def promised_bytes(db: Database, except_entry: int) -> int:
+    """Return the size of the chunks that active transfers of other entries have yet to write."""
+    row = db.execute(
+        "SELECT TOTAL(size) FROM (SELECT DISTINCT chunk, size FROM members AS m "
+        "WHERE entry IN (SELECT id FROM entries WHERE written_at > :cutoff AND id != :entry) "
+        "AND NOT EXISTS (SELECT 1 FROM members WHERE entry = :entry AND chunk = m.chunk) "
+        f"AND NOT {tables.is_present_sql('m.chunk')})",
+        {"cutoff": time.time() - GRACE_S, "entry": except_entry},
+    ).fetchone()
+    return int(row[0])
+
+
+def make_space(db: Database, directory: Path, max_bytes: int, needed: int) -> list[str]:
+    """Evict until ``needed`` more bytes fit. Returns the chunks whose files must be deleted.
+
+    Raises:
+        StoreFull: If they cannot fit. The caller's transaction is rolled back, so nothing is evicted.
+    """
+    disk = disk_of(directory)
+    disk_capacity = tables.owned_bytes(db) + disk.free - RESERVED_DISK_BYTES
+    target = min(max_bytes, disk_capacity) - needed
+    if tables.owned_bytes(db) <= target:
+        return []
+    held = holds.held(directory)
+    deleted = delete_orphans(db, held, GRACE_S)
+    for candidate in candidates(db, held, GRACE_S):
+        if tables.owned_bytes(db) <= target:
+            break
+        deleted += tables.delete_entry(db, candidate.id)
+    kept = tables.owned_bytes(db)
+    if kept <= target:
+        return deleted
+    problem = f"The store in {directory} needs space for {format_bytes(needed)}"
+    if kept + needed <= max_bytes:
+        raise StoreFull(
+            f"{problem}, but the disk {disk.mount} has only {format_bytes(disk.free)} free. Free up space, "
+            "or set the peer's `store_dir` setting to a directory on another disk."
+        )
+    problem += f", but its limit is {format_bytes(max_bytes)}"
+    if needed > max_bytes:
+        raise StoreFull(f"{problem}. Raise the peer's `store_bytes` setting.")
+    raise StoreFull(
+        f"{problem}, of which {format_bytes(kept)} is pinned or in use. Raise the peer's `store_bytes` "
+        "setting, or unpin content (see `frogzmq store list`)."
+    )

@@ -1,0 +1,181 @@
+"""Adds a file or a directory to the store.
+
+A large file starts a new chunk and is cut at fixed offsets. Small files are packed, several per chunk. A pack
+ends after a file that is chosen by its own path and size, so changing, adding or deleting a file changes only
+the packs next to it.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from frogzmq.errors import ConfigError
+from frogzmq.store import holds, listing
+from frogzmq.store.disk import BATCH_ROWS, MissingChunks, Store, check_label
+from frogzmq.store.scanning import Scanner, Source, unreadable
+from frogzmq.store.spans import FINE_TICK_NS, FileState, Location, Span, current_states, read_spans, stamp_of
+from frogzmq.wire.content import CUT_BYTES, ChunkRef, ContentKind, ContentManifest, build_manifest
+
+log = logging.getLogger(__name__)
+
+PACK_BYTES = 128 << 10  # the average size of a pack; files of this size or more are not packed
+FILE_OVERHEAD_BYTES = 512  # added to each file's size, which bounds the average number of files in a pack
+ATTEMPTS = 3
+
+
+class _Changed(Exception):
+    """A file changed while it was being added. The argument is its path."""
+
+
+class _Piece(NamedTuple):
+    """The spans of one data chunk, and the state of each span's file at the time of the scan."""
+
+    spans: list[Span]
+    states: list[FileState]
+
+
+def add_path(
+    store: Store,
+    path: str | Path,
+    *,
+    files: Iterable[str] | None = None,
+    copy: bool = False,
+    name: str = "",
+    label: str = "",
+    pin: bool = False,
+    progress: Callable[[int, int], None] | None = None,
+    warn: Callable[[str], None] = log.warning,
+) -> ContentManifest:
+    """Add a file or directory, and return its manifest. Files that were hashed before are not read again.
+
+    Args:
+        files: Add only these paths, which are relative to the directory and use ``/``.
+        copy: Store a snapshot. By default the store refers to the files in place.
+        name: The name to list it under. Defaults to its path.
+        progress: Called with the bytes done and the total.
+        warn: Called for each broken link or special file that is skipped.
+
+    Raises:
+        ConfigError: If a file is unreadable, keeps changing, has an unusable name, or a limit is exceeded.
+        StoreFull: If the listing or the copy does not fit in the store.
+    """
+    check_label(label)
+    root = os.path.realpath(path)
+    only = None if files is None else list(files)
+    changed = root
+    for attempt in range(ATTEMPTS):
+        sources = Scanner(root, store.private_dirs, log.debug if attempt else warn).scan(only)
+        try:
+            with store.hold(holds.IMPORT):
+                manifest = _add(store, root, sources, copy, progress)
+                store.commit(manifest, name=name or os.path.abspath(path), label=label, pin=pin)
+        except _Changed as error:
+            changed = error.args[0]
+        except MissingChunks:
+            changed = root
+        else:
+            return manifest
+    raise ConfigError(
+        f"{changed} keeps changing while it is read. Stop the program that writes it, or move it elsewhere."
+    )
+
+
+def _add(
+    store: Store, root: str, sources: list[Source], copy: bool, progress: Callable[[int, int], None] | None
+) -> ContentManifest:
+    total = sum(source.entry.size for source in sources)
+    _let_timestamps_settle(sources)
+    data: list[ChunkRef] = []
+    done = 0
+    for ref in _hash(store, _pieces(root, sources)):
+        data.append(ref)
+        done += ref.size
+        if progress is not None:
+            progress(done, total)
+    index = [(ChunkRef.of(chunk), chunk) for chunk in listing.encode(source.entry for source in sources)]
+    kind: ContentKind = "file" if sources and not sources[0].entry.path else "directory"
+    manifest, _ = build_manifest(kind, [ref for ref, _ in index], data)
+    is_new = store.entry(manifest.digest) is None
+    store.begin(manifest, copy=copy)
+    try:
+        unowned = set(store.missing(manifest.chunks if copy else manifest.index, owned=True))
+        for ref, chunk in index:
+            if ref in unowned or store.read_chunk(ref.digest) is None:
+                store.write_chunk(ref.digest, chunk)
+        for ref in manifest.chunks if copy else ():
+            if ref in unowned:
+                store.write_chunk(ref.digest, store.require_chunk(manifest, ref))
+    except BaseException:
+        (store.remove if is_new else store.abandon)(manifest.digest)
+        raise
+    return manifest
+
+
+def _let_timestamps_settle(sources: Sequence[Source]) -> None:
+    """Wait briefly after a very recent write, so that any further write changes the file's timestamps."""
+    now_ns = time.time_ns()
+    wait_ns = max((source.state.unsettled_ns(now_ns) for source in sources if source.state), default=0)
+    time.sleep(min(wait_ns, FINE_TICK_NS) / 1e9)
+
+
+def _pieces(root: str, sources: Iterable[Source]) -> Iterator[_Piece]:
+    pack, pack_bytes = _Piece([], []), 0
+    for entry, state in sources:
+        if state is None or not entry.size:
+            continue
+        path = absolute_path(root, entry.path)
+        if pack_bytes and (entry.size >= PACK_BYTES or pack_bytes + entry.size > CUT_BYTES):
+            yield pack
+            pack, pack_bytes = _Piece([], []), 0
+        if entry.size >= PACK_BYTES:
+            for offset in range(0, entry.size, CUT_BYTES):
+                yield _Piece([Span(path, offset, min(CUT_BYTES, entry.size - offset))], [state])
+            continue
+        pack.spans.append(Span(path, 0, entry.size))
+        pack.states.append(state)
+        pack_bytes += entry.size
+        if listing.path_hash(entry.path) * PACK_BYTES < (entry.size + FILE_OVERHEAD_BYTES) << 32:
+            yield pack
+            pack, pack_bytes = _Piece([], []), 0
+    if pack_bytes:
+        yield pack
+
+
+def absolute_path(root: str, path: str) -> str:
+    """Return where a listed path is if its content is at ``root``."""
+    return os.path.join(root, path.replace("/", os.sep)) if path else root
+
+
+def _hash(store: Store, pieces: Iterable[_Piece]) -> Iterator[ChunkRef]:
+    """Yield the chunk of each piece, and record its location. An interrupted run keeps most of its work."""
+    found: list[Location] = []
+    for spans, states in pieces:
+        ref = store.known_chunk(spans, stamp_of(states))
+        if ref is None:
+            found.append(_read(spans, states))
+            ref = found[-1].chunk
+        if len(found) == BATCH_ROWS:
+            store.add_locations(found)
+            found = []
+        yield ref
+    store.add_locations(found)
+
+
+def _read(spans: list[Span], states: list[FileState]) -> Location:
+    try:
+        data, stamp = read_spans(spans)
+        for span, before, after in zip(spans, states, current_states(spans), strict=True):
+            if before != after:
+                raise _Changed(span.path)
+    except FileNotFoundError as error:
+        raise _Changed(error.filename) from None
+    except OSError as error:
+        raise unreadable(error, spans[0].path) from None
+    if len(data) != sum(span.length for span in spans):
+        raise _Changed(spans[0].path)
+    return Location(ChunkRef.of(data), spans, stamp)

@@ -1,0 +1,241 @@
+"""The store's SQLite index: its schema, connections, transactions, and recovery from damage.
+
+Any thread of any process on this machine may use the index. The write-ahead log lets readers proceed during a
+write. It needs memory that all users of the database share, which also works on NFS because each machine has
+its own store.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sqlite3
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TypeAlias, TypeVar
+
+from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, StoreFull
+from frogzmq.files import DISK_FULL_ERRNOS, describe_os_error, disk_of
+from frogzmq.platform import files, forks
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+Database: TypeAlias = sqlite3.Connection
+
+FORMAT = 1
+INDEX_NAME = "index.sqlite"
+BUSY_TIMEOUT_S = 60.0
+
+_SCHEMA = (
+    "CREATE TABLE totals (version INTEGER NOT NULL, owned_bytes INTEGER NOT NULL)",
+    """CREATE TABLE entries (
+        id INTEGER PRIMARY KEY, digest TEXT NOT NULL UNIQUE, kind TEXT NOT NULL, size INTEGER NOT NULL,
+        name TEXT NOT NULL DEFAULT '', label TEXT NOT NULL DEFAULT '',
+        complete INTEGER NOT NULL DEFAULT 0, pinned INTEGER NOT NULL DEFAULT 0,
+        keeps_copy INTEGER NOT NULL DEFAULT 0,  -- its chunks are never replaced by references
+        used_at REAL NOT NULL DEFAULT 0,
+        written_at REAL NOT NULL DEFAULT 0  -- when its transfer last made progress; 0 if there is none
+    )""",
+    """CREATE TABLE members (
+        entry INTEGER NOT NULL, chunk TEXT NOT NULL, size INTEGER NOT NULL, is_data INTEGER NOT NULL,
+        PRIMARY KEY (entry, chunk)
+    ) WITHOUT ROWID""",
+    "CREATE INDEX members_by_chunk ON members (chunk)",
+    """CREATE TABLE owned (
+        chunk TEXT PRIMARY KEY, size INTEGER NOT NULL, written_at REAL NOT NULL
+    ) WITHOUT ROWID""",
+    """CREATE TABLE locations (
+        key BLOB NOT NULL UNIQUE, chunk TEXT NOT NULL, stamp BLOB, verified INTEGER NOT NULL,
+        written_at REAL NOT NULL, spans TEXT NOT NULL
+    )""",
+    "CREATE INDEX locations_by_chunk ON locations (chunk)",
+    "CREATE TABLE checkouts (path BLOB PRIMARY KEY, digest TEXT NOT NULL, stamp BLOB NOT NULL)",
+    "CREATE TABLE staging (path BLOB PRIMARY KEY)",
+    "CREATE TRIGGER owned_added AFTER INSERT ON owned "
+    "BEGIN UPDATE totals SET owned_bytes = owned_bytes + new.size; END",
+    "CREATE TRIGGER owned_removed AFTER DELETE ON owned "
+    "BEGIN UPDATE totals SET owned_bytes = owned_bytes - old.size; END",
+    *(
+        f"CREATE TRIGGER entry_{event.split()[0].lower()} AFTER {event} ON entries "
+        "BEGIN UPDATE totals SET version = version + 1; END"
+        for event in ("INSERT", "DELETE", "UPDATE OF name, label, complete, pinned")
+    ),
+)
+
+_inherited: list[Database] = []  # a forked child must neither use nor close its parent's connections
+
+
+class _Slot:
+    """One connection, and the lock that gives a thread exclusive use of it."""
+
+    def __init__(self) -> None:
+        self.lock = forks.lock()
+        self.db: Database | None = None
+        self.pid = 0
+        self.inode = 0
+
+    def close(self) -> None:
+        if self.db is not None and self.pid != os.getpid():
+            _inherited.append(self.db)
+        elif self.db is not None:
+            self.db.close()
+        self.db = None
+
+
+class Index:
+    """Runs functions in transactions. The database is created on first use.
+
+    ``populate`` fills a new database from the chunk files that exist.
+    """
+
+    def __init__(self, directory: Path, populate: Callable[[Database], None]) -> None:
+        self.directory = directory
+        self.path = directory / INDEX_NAME
+        self._populate = populate
+        self._reader = _Slot()
+        self._writer = _Slot()
+
+    def exists(self) -> bool:
+        return os.path.exists(self.path)
+
+    def read(self, query: Callable[[Database], T]) -> T:
+        return self._run(self._reader, "BEGIN", query)
+
+    def write(self, change: Callable[[Database], T]) -> T:
+        """Run ``change`` while no other thread or process writes. An exception rolls it back."""
+        return self._run(self._writer, "BEGIN IMMEDIATE", change)
+
+    def flush(self) -> None:
+        """Make all committed transactions survive a power loss."""
+        with suppress(FileNotFoundError):
+            files.sync_file(self.directory / f"{INDEX_NAME}-wal")
+
+    def close(self) -> None:
+        for slot in (self._reader, self._writer):
+            with slot.lock:
+                slot.close()
+
+    def _run(self, slot: _Slot, begin: str, function: Callable[[Database], T]) -> T:
+        with slot.lock:
+            try:
+                try:
+                    return _transact(self._connection(slot), begin, function)
+                except sqlite3.DatabaseError as error:
+                    if type(error) is not sqlite3.DatabaseError:  # its subclasses do not mean corruption
+                        raise
+                    self._discard(slot, error)
+                    return _transact(self._connection(slot), begin, function)
+            except (sqlite3.DatabaseError, OSError) as error:
+                raise self._explain(error) from error
+
+    def _connection(self, slot: _Slot) -> Database:
+        """Return the slot's connection. It is reopened after a fork, or if the file has been replaced."""
+        if slot.db is not None and (slot.pid, slot.inode) == (os.getpid(), self._inode()):
+            return slot.db
+        slot.close()
+        files.make_private_dir(self.directory)
+        with self._setup_lock():
+            if not self.exists():
+                self._remove_files()
+                os.close(files.open_file(self.path, os.O_WRONLY | os.O_CREAT, private=True))
+            db = sqlite3.connect(self.path, BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
+            slot.pid, slot.inode = os.getpid(), self._inode()
+            try:
+                self._prepare(db)
+            except BaseException:
+                db.close()
+                raise
+        slot.db = db
+        return db
+
+    def _prepare(self, db: Database) -> None:
+        version = db.execute("PRAGMA user_version").fetchone()[0]
+        if version not in (0, FORMAT):
+            raise ConfigError(
+                f"The store in {self.directory} has format {version}, but this release reads format "
+                f"{FORMAT}. Upgrade frogzmq, or set `store_dir` to another directory."
+            )
+        db.execute("PRAGMA synchronous = NORMAL")
+        db.execute(f"PRAGMA journal_size_limit = {4 << 20}")
+        if version == 0:
+            db.execute("PRAGMA journal_mode = WAL")
+            _transact(db, "BEGIN IMMEDIATE", self._create)
+
+    def _create(self, db: Database) -> None:
+        for statement in _SCHEMA:
+            db.execute(statement)
+        db.execute("INSERT INTO totals VALUES (?, 0)", (time.time_ns() // 1000,))  # above any older version
+        self._populate(db)
+        db.execute(f"PRAGMA user_version = {FORMAT}")
+
+    def _discard(self, slot: _Slot, error: Exception) -> None:
+        slot.close()
+        with self._setup_lock():
+            if slot.inode != self._inode():
+                return  # another process has replaced it already
+            self._remove_files()
+        log.warning(
+            "The index of the store in %s was damaged (%s) and is rebuilt from the stored chunks. Names and "
+            "pins are lost. Run `frogzmq store add` again for the files that this machine shared in place.",
+            self.directory,
+            error,
+        )
+
+    def _remove_files(self) -> None:
+        for suffix in ("", "-wal", "-shm", "-journal"):
+            files.remove(self.directory / f"{INDEX_NAME}{suffix}")
+
+    @contextmanager
+    def _setup_lock(self) -> Iterator[None]:
+        fd = files.open_file(self.directory / "index.lock", os.O_RDWR | os.O_CREAT, private=True)
+        try:
+            if not files.lock(fd, BUSY_TIMEOUT_S):
+                raise sqlite3.OperationalError("database is locked")
+            yield
+        finally:
+            os.close(fd)
+
+    def _inode(self) -> int:
+        try:
+            return os.stat(self.path).st_ino
+        except FileNotFoundError:
+            return 0
+
+    def _explain(self, error: Exception) -> FrogError:
+        if "is locked" in str(error):
+            return DeadlineExceeded(
+                f"Another process has locked the store in {self.directory} for {BUSY_TIMEOUT_S:.0f} s. "
+                "Resume or stop any suspended frogzmq command."
+            )
+        return write_error(self.directory, error)
+
+
+def write_error(directory: Path, error: Exception) -> FrogError:
+    """Return the error to raise if the store's own files cannot be used."""
+    text = describe_os_error(error, directory) if isinstance(error, OSError) else str(error)
+    disk = disk_of(directory)
+    is_full = getattr(error, "errno", None) in DISK_FULL_ERRNOS or "disk is full" in text
+    if is_full or disk.full:
+        return StoreFull(
+            f"Cannot write to the store in {directory}: {disk if disk.full else text}. Free up space, or set "
+            "the peer's `store_dir` setting to a directory on another disk."
+        )
+    return ConfigError(
+        f"Cannot use the store in {directory}: {text}. Set the peer's `store_dir` setting to a writable "
+        "directory on a local disk."
+    )
+
+
+def _transact(db: Database, begin: str, function: Callable[[Database], T]) -> T:
+    try:
+        db.execute(begin)
+        result = function(db)
+        db.execute("COMMIT")
+    except BaseException:
+        with suppress(sqlite3.Error):
+            db.rollback()
+        raise
+    return result

@@ -1,0 +1,132 @@
+"""Finds the files to add to the store.
+
+Symbolic links are followed, so a link to a dataset or to a Hugging Face blob arrives as content.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from frogzmq.errors import ConfigError
+from frogzmq.files import format_bytes
+from frogzmq.store import listing
+from frogzmq.store.listing import FileEntry
+from frogzmq.store.spans import FileState
+from frogzmq.wire.content import MAX_CONTENT_BYTES
+
+
+class Source(NamedTuple):
+    entry: FileEntry
+    state: FileState | None  # None for a directory
+
+
+def unreadable(error: OSError, path: str) -> ConfigError:
+    return ConfigError(f"Cannot read {error.filename or path}: {error.strerror}. Nothing was added.")
+
+
+class Scanner:
+    """Lists the file or directory ``root``, an absolute path without links. ``warn`` reports omissions."""
+
+    def __init__(self, root: str, private_dirs: Iterable[Path], warn: Callable[[str], None]) -> None:
+        self._root = root
+        self._private_dirs = [os.path.realpath(directory) for directory in private_dirs]
+        self._warn = warn
+        self._sources: dict[str, Source] = {}
+        self._size = 0
+
+    def scan(self, only: Iterable[str] | None) -> list[Source]:
+        """Return the sources in listing order. ``only`` restricts a directory to these relative paths."""
+        try:
+            info = os.stat(self._root)
+            if self._is_private(self._root):
+                raise ConfigError(
+                    f"Cannot add {self._root}: it belongs to the store or holds the peer's key."
+                )
+            if stat.S_ISREG(info.st_mode) and only is None:
+                self._record("", info)
+            elif not stat.S_ISDIR(info.st_mode):
+                expected = "a regular file or a directory" if only is None else "a directory"
+                raise ConfigError(f"Cannot add {self._root}: it is not {expected}.")
+            elif only is None:
+                self._walk("", (self._root,))
+            else:
+                for path in only:
+                    self._visit_named(path)
+        except OSError as error:
+            raise unreadable(error, self._root) from None
+        return [self._sources[path] for path in sorted(self._sources, key=listing.sort_key)]
+
+    def _visit_named(self, path: str) -> None:
+        self._check(path)
+        absolute = os.path.join(self._root, path)
+        self._visit(path, (self._root,), is_link=os.path.islink(absolute))
+        parent = path.rpartition("/")[0]
+        while path in self._sources and parent and parent not in self._sources:
+            self._record(parent, os.stat(os.path.join(self._root, parent)))
+            parent = parent.rpartition("/")[0]
+
+    def _walk(self, directory: str, ancestors: tuple[str, ...]) -> None:
+        """``ancestors`` are the resolved paths of ``directory`` and of the directories that led to it."""
+        with os.scandir(os.path.join(self._root, directory)) as children:
+            names = [(child.name, child.is_symlink()) for child in children]
+        for name, is_link in names:
+            if not name.endswith(listing.STAGING_SUFFIX):
+                with suppress(FileNotFoundError):  # deleted since it was listed
+                    self._visit(f"{directory}/{name}" if directory else name, ancestors, is_link=is_link)
+
+    def _visit(self, path: str, ancestors: tuple[str, ...], *, is_link: bool) -> None:
+        absolute = os.path.join(self._root, path)
+        try:
+            info = os.stat(absolute)
+        except OSError as error:
+            if not is_link or error.errno not in (errno.ENOENT, errno.ELOOP, errno.ENOTDIR):
+                raise
+            self._warn(f"Skipped {absolute}: it is a broken symbolic link.")
+            return
+        is_directory = stat.S_ISDIR(info.st_mode)
+        resolved = os.path.realpath(absolute) if is_link or is_directory else ""
+        if not is_directory and not stat.S_ISREG(info.st_mode):
+            self._warn(f"Skipped {absolute}: it is a socket, pipe or device.")
+        elif resolved and self._is_private(resolved):
+            self._warn(f"Skipped {absolute}: it belongs to the store or holds the peer's key.")
+        elif is_directory and any(_contains(resolved, ancestor) for ancestor in ancestors):
+            self._warn(f"Skipped {absolute}: it links to a directory that contains it.")
+        else:
+            self._check(path)
+            self._record(path, info)
+            if is_directory:
+                self._walk(path, (*ancestors, resolved))
+
+    def _is_private(self, resolved: str) -> bool:
+        return any(_contains(directory, resolved) for directory in self._private_dirs)
+
+    def _check(self, path: str) -> None:
+        if problem := listing.path_problem(path):
+            raise ConfigError(f"Cannot add {path[:200]!r} in {self._root}: {problem}. Rename or move it.")
+
+    def _record(self, path: str, info: os.stat_result) -> None:
+        if path in self._sources:
+            return
+        if stat.S_ISDIR(info.st_mode):
+            self._sources[path] = Source(FileEntry(path, is_directory=True), None)
+        else:
+            entry = FileEntry(path, info.st_size, bool(info.st_mode & stat.S_IXUSR))
+            self._sources[path] = Source(entry, FileState.of(info))
+            self._size += info.st_size
+        if len(self._sources) > listing.MAX_ENTRIES:
+            raise self._too_large(f"{listing.MAX_ENTRIES:,} files and directories")
+        if self._size > MAX_CONTENT_BYTES:
+            raise self._too_large(format_bytes(MAX_CONTENT_BYTES))
+
+    def _too_large(self, limit: str) -> ConfigError:
+        return ConfigError(f"Cannot add {self._root}: it exceeds the limit of {limit}. Share it in parts.")
+
+
+def _contains(directory: str, path: str) -> bool:
+    return os.path.join(path, "").startswith(os.path.join(directory, ""))
