@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import os
 import re
-import warnings
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -46,17 +45,22 @@ class Rules(NamedTuple):
     """The rules that apply in one directory. Paths are POSIX paths relative to the top of the repository."""
 
     rules: tuple[Rule, ...] = ()  # the first match decides
+    unions: tuple[tuple[re.Pattern[str], int | None], ...] = ()  # quickly rule out paths that match no rule
 
     def with_file(self, path: Path, prefix: str) -> Rules:
         """Add an ignore file, which overrides the earlier ones. ``prefix`` is its directory, as in "src/"."""
         try:
-            text = os.fsdecode(path.read_bytes().removeprefix(b"\xef\xbb\xbf"))
+            text = path.read_bytes().removeprefix(b"\xef\xbb\xbf").decode("latin-1")
         except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
             return self
         except OSError as error:  # without its rules, secrets could be shipped
             raise ConfigError(f"Cannot read {path}: {error.strerror}.") from None
         added = [rule for line in text.split("\n") if (rule := _parse(line.removesuffix("\r"), prefix))]
-        return Rules((*reversed(added), *self.rules))
+        unions = [
+            (_union(rule.regex for rule in added if rule.start == start), start)
+            for start in {rule.start for rule in added}
+        ]
+        return Rules((*reversed(added), *self.rules), (*unions, *self.unions))
 
     def inside(self, directory: Path, prefix: str, names: Container[str]) -> Rules:
         """Return the rules for the entries ``names`` of a directory. A submodule has only its own rules."""
@@ -68,8 +72,10 @@ class Rules(NamedTuple):
         return rule is not None and rule.ignores
 
     def matching(self, path: str, is_directory: bool) -> Iterator[Rule]:
-        path += _END
+        path = _as_bytes(path) + _END
         name = path.rpartition("/")[2]
+        if not any(regex.match(name if start is None else path[start:]) for regex, start in self.unions):
+            return
         for rule in self.rules:
             regex, _, directories_only, start = rule
             if (is_directory or not directories_only) and regex.match(
@@ -100,9 +106,19 @@ def inherited_rules(directory: Path) -> tuple[Rules, str]:
         rules = rules.with_file(top / prefix / ".gitignore", prefix)
         if rules.ignores(prefix + name, True):
             dropped = set(rules.matching(prefix + name, True))
-            rules = Rules(tuple(rule for rule in rules.rules if rule not in dropped))
+            rules = rules._replace(rules=tuple(rule for rule in rules.rules if rule not in dropped))
         prefix += f"{name}/"
     return rules, prefix
+
+
+def _union(regexes: Iterable[re.Pattern[str]]) -> re.Pattern[str]:
+    """Combine expressions into one. Their groups lose their names, which would clash."""
+    return re.compile("|".join(re.sub(r"\(\?P<\w+>", "(?:", regex.pattern) for regex in regexes), re.DOTALL)
+
+
+def _as_bytes(path: str) -> str:
+    """Return one character per byte of a path, because git's wildcards match bytes."""
+    return path if path.isascii() else os.fsencode(path).decode("latin-1")
 
 
 def _parse(line: str, prefix: str) -> Rule | None:
@@ -112,17 +128,16 @@ def _parse(line: str, prefix: str) -> Rule | None:
         return None
     negated, directories_only = line.startswith("!"), match[1].endswith("/")
     pattern = match[1].removeprefix("!").removesuffix("/")
-    if not pattern:
+    if not pattern or not _TRAILING_SPACES.fullmatch(pattern):  # the latter ends with a lone backslash
         return None
-    start = len(prefix) if "/" in pattern else None
+    pattern = re.sub(r"\\(.)", lambda escape: "/" if escape[1] == "/" else escape[0], pattern)
+    start = len(_as_bytes(prefix)) if "/" in pattern else None
     if pattern.endswith("/**"):
         pattern += "/*"
     for name, characters in _CHARACTER_CLASSES.items():
         pattern = pattern.replace(name, characters)
     try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", FutureWarning)  # from `re`, for a pattern such as [[a]
-            (compiled,) = GitIgnoreSpec.from_lines([f"/{pattern.removeprefix('/')}{_END}"]).patterns
+        (compiled,) = GitIgnoreSpec.from_lines([f"/{pattern.removeprefix('/')}{_END}"]).patterns
     except (ValueError, re.error):
         return None
     regex = getattr(compiled, "regex", None)

@@ -20,6 +20,10 @@ from frogzmq.platform.files import home_dir
 
 PREFIX = "hf:"
 OFFLINE_VARIABLE = "HF_HUB_OFFLINE"
+OFFLINE_NOTICE = (
+    "Hugging Face libraries run in offline mode, because a model is shared. They find the shared models and "
+    "those cached on this machine. To allow downloads and uploads, add --env HF_HUB_OFFLINE=0."
+)
 _CACHE_OVERRIDES = ("HUGGINGFACE_HUB_CACHE", "TRANSFORMERS_CACHE", "SENTENCE_TRANSFORMERS_HOME")
 _WORD = r"\w(?:[\w.-]*\w)?"
 _NAME = re.compile(rf"((?:{_WORD}/)?{_WORD})(?:@({_WORD}(?:/{_WORD})*))?", re.ASCII)
@@ -221,7 +225,7 @@ def prepare_cache(cache: Path, models: Mapping[str, Path], env: Mapping[str, str
     cache = cache.absolute()
     try:
         if cache_dir(env) != cache:
-            for source in cache_dir(env).glob("models--*"):
+            for source in (*cache_dir(env).glob("models--*"), *cache_dir(env).glob("kernels--*")):
                 with suppress(OSError):  # for example, another user's model in a shared cache
                     _mirror(source, cache / source.name, may_copy=False)
         for name, checkout in models.items():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -22,9 +23,7 @@ class Selection(NamedTuple):
     """Sorted POSIX paths, relative to the working directory."""
 
     files: list[str]
-    skipped_links: dict[
-        str, Path
-    ]  # symlinks that are not shipped because their target is not; with the target
+    skipped_links: dict[str, Path]  # symlinks whose targets are not shipped, and those targets
 
 
 def select_files(root: Path, exclude: Sequence[Path] = ()) -> list[str]:
@@ -123,17 +122,23 @@ def _walk(root: Path, excluded: set[str]) -> tuple[list[str], list[str]]:
 
 
 def _add_links(root: Path, files: list[str], links: list[str]) -> Selection:
-    if not links:
-        return Selection(sorted(files), {})
-    shipped = {".", *files}
-    for path in files:
-        while (path := path.rpartition("/")[0]) and path not in shipped:
-            shipped.add(path)
-    skipped = {}
-    for link in sorted(links):
-        target = Path(os.path.realpath(root / link))
-        if target.is_relative_to(root) and target.relative_to(root).as_posix() in shipped:
-            files.append(link)
-        else:
+    """Add the selected files that symlinks lead to, under the symlinks' names.
+
+    A symlink to a directory is not listed itself, because the store would add everything in that directory.
+    """
+    targets = {link: Path(os.path.realpath(root / link)) for link in sorted(links)}
+    inside = {k: v.relative_to(root).as_posix() for k, v in targets.items() if v.is_relative_to(root)}
+    regular = set(files)
+    direct = sorted([*files, *(link for link, target in inside.items() if target in regular)])
+    selected, skipped = list(direct), {}
+    for link, target in targets.items():
+        if inside.get(link) in regular:
+            continue
+        below = []
+        if link in inside and not (root / link).is_relative_to(target):
+            start, end = (bisect_left(direct, inside[link] + bound) for bound in "/0")  # "0" follows "/"
+            below = direct[start:end]
+        selected += [link + path[len(inside[link]) :] for path in below]
+        if not below:
             skipped[link] = target
-    return Selection(sorted(files), skipped)
+    return Selection(sorted(selected), skipped)

@@ -115,7 +115,7 @@ def read(root: Path, script: Path | None) -> Requirements:
             reader.result.source = reader.relative(directory / "requirements.txt")
             reader.read_file(directory / "requirements.txt")
             if (directory / "src").is_dir() and (directory / "pyproject.toml").is_file():
-                reader.result.import_paths.append(directory / "src")
+                reader.import_in_place(directory)
             return reader.result
     for directory in directories:
         if "project" in _pyproject(directory):
@@ -257,14 +257,18 @@ class _Reader:
                 self.result.dependencies.append(project._replace(name=name or project.name))
                 return
             self.result.python &= SpecifierSet(str(table.get("requires-python", "")))
-            source = directory / "src" if (directory / "src").is_dir() else directory
-            if name != "frogzmq" and source not in self.result.import_paths:
-                self.result.import_paths.append(source)
+            if name != "frogzmq":  # the worker's own is used
+                self.import_in_place(directory)
             for extra in ("", *sorted(project.extras)):
                 if self._first_visit(directory, extra, str(project.markers)):
                     self._read_extra(project._replace(name=name), extra, document)
         except ValueError as error:
             raise _invalid(self.relative(directory / "pyproject.toml"), error) from None
+
+    def import_in_place(self, project: Path) -> None:
+        source = project / "src" if (project / "src").is_dir() else project
+        if source not in self.result.import_paths:
+            self.result.import_paths.append(source)
 
     def _read_extra(self, project: Dependency, extra: str, document: dict[str, Any]) -> None:
         """Add the dependencies of one extra, or the main dependencies if ``extra`` is empty."""

@@ -1,0 +1,333 @@
+"""Installing dependencies with the real uv, from wheels that the tests build. No package index is used."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+import threading
+import time
+import zipfile
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from frogzmq.errors import ConfigError, DeadlineExceeded
+from frogzmq.platform import processes, signals
+from frogzmq.remote import environments, installer
+from frogzmq.remote.installed import Installed
+
+# A build backend that needs no download. It returns the wheel that lies in its directory.
+BACKEND = """
+import glob, os, shutil, time
+def build_wheel(directory, config_settings=None, metadata_directory=None):
+    if "HANG" in os.environ:
+        with open(os.environ["HANG"], "w") as file:
+            print(os.getpid(), file=file)
+        time.sleep(100)
+    open("litter.txt", "w").close()
+    return os.path.basename(shutil.copy(glob.glob("*.whl")[0], directory))
+"""
+
+
+def build_wheel(directory: Path, name: str, version: str, *requires: str, value: str = "") -> Path:
+    info = f"{name}-{version}.dist-info"
+    metadata = [f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\nProvides-Extra: more"]
+    content = {
+        f"{name}.py": f"VALUE = {value or version!r}",
+        f"{info}/METADATA": "\n".join([*metadata, *(f"Requires-Dist: {line}" for line in requires)]) + "\n",
+        f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+    }
+    content[f"{info}/RECORD"] = "".join(f"{path},,\n" for path in (*content, f"{info}/RECORD"))
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory / f"{name}-{version}-py3-none-any.whl"
+    with zipfile.ZipFile(path, "w") as wheel:
+        for member, text in content.items():
+            wheel.writestr(member, text)
+    return path
+
+
+class Worker:
+    """A worker whose own environment has a fake torch, and the working directory of its job."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.site = directory, directory / "site-packages"
+        self.root, self.cache = directory / "my job", directory / "the cache"
+        self.wheels = self.root / "wheels"
+        self.wheels.mkdir(parents=True)
+        self.env = {name: value for name, value in os.environ.items() if not name.startswith(("UV_", "PIP_"))}
+        self.env |= {"UV_CACHE_DIR": os.fspath(directory / "uv"), "UV_OFFLINE": "1", "UV_NO_CONFIG": "1"}
+        self.messages: list[str] = []
+        self.cancel = threading.Event()
+        self.has("torch", "2.9.0+cu128", "cudalib==12.8", "symbols>=1")
+        self.has("cudalib", "12.8")
+        self.has("symbols", "1.5")
+
+    def has(self, name: str, version: str, *requires: str) -> None:
+        with zipfile.ZipFile(build_wheel(self.directory / "base", name, version, *requires)) as wheel:
+            wheel.extractall(self.site)
+
+    def require(self, *lines: str) -> None:
+        (self.root / "requirements.txt").write_text("\n".join(["--no-index", "-f wheels", *lines]))
+
+    def prepare(self, *lines: str, **options: Any) -> Path:
+        if lines:
+            self.require(*lines)
+        options.setdefault("base", Installed([self.site]))
+        log = self.messages.append
+        return environments.prepare(self.root, None, self.cache, self.env, log, self.cancel, **options)
+
+    def run(self, python: Path, *arguments: str) -> str:
+        return subprocess.check_output([python, *arguments], cwd=self.root, env=self.env, text=True).strip()
+
+    def values(self, python: Path, modules: str) -> str:
+        return self.run(python, "-c", f"print(*(__import__(name).VALUE for name in {modules.split()}))")
+
+    def entries(self) -> list[Path]:
+        return [path for path in self.cache.iterdir() if path.is_dir()]
+
+    def add_source_package(self) -> None:
+        build_wheel(self.root / "ext", "ext", "1.0", "torch==1.0", "symbols")
+        (self.root / "ext/backend.py").write_text(BACKEND)
+        build_system = '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]'
+        (self.root / "ext/pyproject.toml").write_text(build_system)
+        self.require("-e ./ext")
+
+
+@pytest.fixture
+def worker(tmp_path: Path) -> Worker:
+    return Worker(tmp_path)
+
+
+def added(python: Path) -> list[str]:
+    return sorted(path.stem for path in python.parent.parent.rglob("*.dist-info"))
+
+
+def forbid_uv(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(installer, "_find_uv", lambda: pytest.fail("uv must not run"))
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+def test_no_installer_runs_if_the_worker_has_everything(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forbid_uv(monkeypatch)
+    assert worker.prepare() == Path(sys.executable)
+    worker.has("lib", "1.0", "torch>=3", "symbols; extra == 'more'", "absent; extra == 'other'")
+    for _ in range(2):
+        worker.messages.clear()
+        python = worker.prepare("torch==2.1.0", "lib[more]", "absent; os_name == 'none'")
+        assert python == Path(sys.executable)
+        assert worker.messages == [
+            "Warning: requirements.txt requires torch==2.1.0, but the job uses "
+            "the worker's own torch 2.9.0+cu128."
+        ]
+    with environments.hold(python):
+        pass
+
+
+def test_only_missing_and_unsuitable_packages_are_installed(worker: Worker) -> None:
+    worker.has("kept", "1.0", "symbols", "plugin; extra == 'more'")
+    worker.has("old", "1.0")
+    before = {path: path.read_bytes() for path in worker.site.rglob("*") if path.is_file()}
+    for name in ("kept", "old", "plugin", "torch"):
+        build_wheel(worker.wheels, name, "3.0")
+    build_wheel(worker.wheels, "old", "2.0")
+    build_wheel(worker.wheels, "lib", "1.0", "torch>=2", "kept[more]", "old>=2")
+    (worker.root / "pins.txt").write_text("old<3\ntorch==3.0")
+    python = worker.prepare("lib", "-c pins.txt")
+    assert added(python) == ["lib-1.0", "old-2.0", "plugin-3.0"]
+    assert {path: path.read_bytes() for path in worker.site.rglob("*") if path.is_file()} == before
+    assert worker.values(python, "lib old kept torch") == "1.0 2.0 1.0 2.9.0+cu128"
+
+
+def test_packages_of_the_torch_build_are_never_replaced(worker: Worker) -> None:
+    worker.has("kernels", "1.0", "torch==2.9.0")
+    for name in ("torch", "kernels", "cudalib"):
+        build_wheel(worker.wheels, name, "99")
+    build_wheel(worker.wheels, "lib", "1.0", "torch==99", "cudalib==99")
+    python = worker.prepare("kernels==99", "wheels/torch-99-py3-none-any.whl", "lib")
+    assert added(python) == ["lib-1.0"]
+    assert worker.values(python, "torch kernels cudalib") == "2.9.0+cu128 1.0 12.8"
+    assert "lib 1.0 requires torch==99, but" in "\n".join(worker.messages)
+
+
+def test_a_version_that_fits_the_workers_torch_is_preferred(worker: Worker) -> None:
+    build_wheel(worker.wheels, "vision", "1.0", "torch==2.9.0")
+    build_wheel(worker.wheels, "vision", "2.0", "torch==2.10.0")
+    assert added(worker.prepare("vision")) == ["vision-1.0"]
+    assert "Warning" not in "".join(worker.messages)
+
+
+def test_a_dependency_of_torch_cannot_be_downgraded_too_far(worker: Worker) -> None:
+    build_wheel(worker.wheels, "symbols", "0.5")
+    with pytest.raises(ConfigError, match=r"(?s)uv reported.*symbols>=1"):
+        worker.prepare("symbols==0.5")
+
+
+def test_the_environment_is_reused_until_an_input_changes(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for directory, name in (("wheels", "found"), ("vendor", "direct")):
+        build_wheel(worker.root / directory, name, "1.0")
+    first = worker.prepare("found", "./vendor/direct-1.0-py3-none-any.whl")
+    worker.root = worker.root.rename(worker.directory / "second run")
+    (worker.root / "train.py").write_text("edited")
+    with monkeypatch.context() as patch:
+        forbid_uv(patch)
+        assert worker.prepare() == first
+    build_wheel(worker.root / "wheels", "found", "1.0", value="rebuilt")
+    assert worker.values(worker.prepare(), "found direct") == "rebuilt 1.0"
+    build_wheel(worker.root / "vendor", "direct", "1.0", value="rebuilt")
+    latest = worker.prepare()
+    assert worker.values(latest, "found direct") == "rebuilt rebuilt"
+    worker.has("found", "0.9")
+    assert added(worker.prepare()) == ["direct-1.0"]
+
+
+def test_a_src_layout_is_imported_from_the_current_run(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forbid_uv(monkeypatch)
+    worker.has("app", "0.1")
+    (worker.root / "pyproject.toml").write_text('[project]\nname = "app"\ndependencies = ["torch"]')
+    (worker.root / "src").mkdir()
+    first = worker.prepare()
+    worker.root = worker.root.rename(worker.directory / "second run")
+    (worker.root / "src/app.py").write_text("VALUE = 'edited'")
+    assert worker.prepare() == first
+    child = (
+        "import subprocess as s, sys; s.run([sys.executable, '-c', 'import app; print(app.VALUE)'], cwd='..')"
+    )
+    assert worker.run(first, "-c", child) == "edited"
+
+
+def test_a_source_package_is_built_from_a_copy(worker: Worker) -> None:
+    worker.add_source_package()
+    python = worker.prepare()
+    assert added(python) == ["ext-1.0"]
+    assert not (worker.root / "ext/litter.txt").exists()
+    assert worker.prepare() == python
+
+
+def test_the_workers_index_settings_apply(worker: Worker) -> None:
+    for name in ("indexed", "linked"):
+        wheel = build_wheel(worker.directory / "simple" / name, name, "1.0")
+    (worker.directory / "simple/indexed/index.html").write_text(
+        f'<a href="{wheel.name}">{wheel.name}</a>'.replace("linked", "indexed")
+    )
+    worker.env |= {
+        "PIP_INDEX_URL": (worker.directory / "simple").as_uri(),
+        "UV_FIND_LINKS": str(wheel.parent),
+    }
+    (worker.root / "requirements.txt").write_text("-f wheels\nindexed\nlinked")
+    assert added(worker.prepare()) == ["indexed-1.0", "linked-1.0"]
+
+
+def test_failures_quote_uv_and_leave_nothing_behind(worker: Worker) -> None:
+    with pytest.raises(ConfigError, match=r"(?s)requirements.txt. uv reported.*misspelled"):
+        worker.prepare("misspelled")
+    digest = hashlib.sha256(build_wheel(worker.wheels, "lib", "1.0").read_bytes()).hexdigest()
+    with pytest.raises(ConfigError, match="(?i)hash mismatch"):
+        worker.prepare(f"lib==1.0 --hash=sha256:{'0' * 64}")
+    assert worker.entries() == []
+    assert added(worker.prepare(f"lib==1.0 --hash=sha256:{digest}")) == ["lib-1.0"]
+
+
+def test_another_python_version_is_refused(worker: Worker) -> None:
+    (worker.root / "pyproject.toml").write_text('[project]\nname = "app"\nrequires-python = "<3.5"')
+    with pytest.raises(
+        ConfigError, match="pyproject.toml requires Python <3.5, but the worker runs Python 3"
+    ):
+        worker.prepare()
+
+
+def test_an_installation_can_be_canceled_and_has_a_deadline(worker: Worker) -> None:
+    worker.add_source_package()
+    pid_file = worker.directory / "pid"
+    worker.env["HANG"] = os.fspath(pid_file)
+    with ThreadPoolExecutor(1) as pool:
+        future = pool.submit(worker.prepare, timeout_s=60)
+        wait_until(lambda: future.done() or (pid_file.exists() and pid_file.read_text()))
+        worker.cancel.set()
+        with pytest.raises(environments.Canceled):
+            future.result()
+    wait_until(lambda: not processes.is_alive(int(pid_file.read_text())))
+    worker.cancel.clear()
+    with pytest.raises(DeadlineExceeded, match="more than 0.2 s"):
+        worker.prepare(timeout_s=0.2)
+    assert worker.entries() == []
+
+
+def test_a_killed_installation_is_neither_used_nor_kept(worker: Worker) -> None:
+    worker.add_source_package()
+    pid_file = worker.directory / "pid"
+    script = (
+        "import sys, threading, os; from pathlib import Path; from frogzmq.remote import environments as e\n"
+        "root, cache, site = map(Path, sys.argv[1:])\n"
+        "e.prepare(root, None, cache, os.environ, print, threading.Event(), base=e.Installed([site]))"
+    )
+    command = [sys.executable, "-c", script, worker.root, worker.cache, worker.site]
+    with subprocess.Popen(command, env=worker.env | {"HANG": os.fspath(pid_file)}) as process:
+        wait_until(lambda: process.poll() is not None or pid_file.exists())
+        orphans = processes.descendants_of(process.pid)
+        process.kill()
+    try:
+        python = worker.prepare()  # while the first uv is still running
+    finally:
+        for pid in orphans:
+            signals.send(pid, signals.KILL)
+    assert worker.values(python, "ext") == "1.0"
+    assert worker.entries() == [python.parent.parent]
+
+
+def test_concurrent_installations_all_succeed(worker: Worker) -> None:
+    build_wheel(worker.wheels, "lib", "1.0")
+    worker.require("lib")
+    with ThreadPoolExecutor(3) as pool:
+        interpreters = list(pool.map(lambda _: worker.prepare(), range(3)))
+    assert [worker.values(python, "lib") for python in interpreters] == ["1.0"] * 3
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_ENTRIES", 1), ("MAX_BYTES", 1)])
+def test_eviction_spares_environments_in_use(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
+) -> None:
+    monkeypatch.setattr(environments, limit, value)
+    build_wheel(worker.wheels, "lib", "9")
+    held, idle, recent = (worker.prepare(f"lib>{number}") for number in range(3))
+    for python in (held, idle):
+        os.utime(python.parent.parent / "ready.json", (0, 0))
+    with environments.hold(held):
+        newest = worker.prepare("lib>3")
+    assert [python.exists() for python in (held, idle, recent, newest)] == [True, False, True, True]
+    worker.prepare("lib>4")
+    assert not held.exists()
+
+
+def test_a_damaged_environment_is_built_again(worker: Worker) -> None:
+    build_wheel(worker.wheels, "lib", "1.0")
+    shutil.rmtree(worker.prepare("lib").parent)
+    assert worker.values(worker.prepare(), "lib") == "1.0"
+
+
+@pytest.mark.torch
+def test_frogzmq_and_its_backend_work_on_top_of_the_real_environment(worker: Worker) -> None:
+    worker.env.pop("PYTHONPATH", None)
+    build_wheel(worker.wheels, "lib", "1.0", "torch", "frogzmq[torch]", "numpy")
+    python = worker.prepare("lib", "frogzmq[torch]==0.0.1", base=None)
+    assert added(python) == ["lib-1.0"]
+    assert worker.run(python, "-m", "frogzmq", "--version").startswith("frogzmq")
+    script = "import lib, torch.distributed as dist; print('frogzmq' in dist.Backend.backend_list)"
+    assert worker.run(python, "-c", script) == "True"

@@ -1,0 +1,144 @@
+"""Which files of the working directory are shipped."""
+
+from __future__ import annotations
+
+import os
+import random
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from frogzmq.errors import ConfigError
+from frogzmq.remote import project
+
+needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
+NAMES = ["a", "b", "ab", "a.log", "b.py", "x1", "a b", " a", "a ", "#a", "!a", "[a]", "é"]
+SEGMENTS = [*NAMES, "*", "*", "**", "**", "a*", "*.log", "?", "[ab]", "[!a]", "x[[:digit:]]"]
+SEGMENTS += [r"\#a", r"\!a", r"a\ ", r"\[a\]", "a\\", "[a-c]*", "[^a]", "."]
+
+
+def write(root: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_bytes(text.encode())
+
+
+def git(directory: Path, *arguments: str) -> str:
+    env = {"PATH": os.environ["PATH"], "HOME": os.fspath(directory), "GIT_CONFIG_NOSYSTEM": "1"}
+    command = ["git", "-c", "user.name=a", "-c", "user.email=a@example.com", *arguments]
+    return subprocess.run(command, cwd=directory, env=env, capture_output=True, check=True).stdout.decode()
+
+
+def unignored_by_git(directory: Path) -> list[str]:
+    return sorted(
+        filter(None, git(directory, "ls-files", "-z", "--others", "--exclude-standard").split("\0"))
+    )
+
+
+def random_rules(rng: random.Random) -> str:
+    lines = []
+    for _ in range(rng.randint(0, 5)):
+        body = "/".join(rng.choices(SEGMENTS, k=rng.choice([1, 1, 1, 2, 2, 3])))
+        lines.append(
+            rng.choice(["", "", "!", "/", "!/"]) + body + rng.choice(["", "", "", "/", " ", "/ ", "[a"])
+        )
+    return rng.choice(["\n", "\r\n"]).join(lines)
+
+
+@needs_git
+def test_random_rules_select_the_same_files_as_git(tmp_path: Path) -> None:
+    git(tmp_path, "init")
+    directories = ["", "a/", "b/", "a/a/", "a/b/", "a/b/a/", "b/a.log/"]
+    write(tmp_path, {d + n: "" for d in directories for n in NAMES if f"{d}{n}/" not in directories})
+    rng = random.Random(0)
+    for _ in range(150):
+        paths = (".git/info/exclude", ".gitignore", "a/.gitignore", "a/b/.gitignore")
+        rules = {path: random_rules(rng) for path in paths}
+        write(tmp_path, rules)
+        assert project.select_files(tmp_path) == unignored_by_git(tmp_path), rules
+        if expected := unignored_by_git(tmp_path / "a"):
+            assert project.select_files(tmp_path / "a") == expected, rules
+
+
+@needs_git
+def test_a_worktree_uses_the_exclude_file_of_its_repository(tmp_path: Path) -> None:
+    git(tmp_path, "init", "main")
+    git(tmp_path / "main", "commit", "--allow-empty", "-m", "first")
+    git(tmp_path / "main", "worktree", "add", "../other")
+    write(tmp_path, {"main/.git/info/exclude": "*.pem\n", "other/key.pem": "", "other/train.py": ""})
+    assert project.select_files(tmp_path / "other") == unignored_by_git(tmp_path / "other") == ["train.py"]
+
+
+def test_parent_rules_apply_only_inside_a_repository(tmp_path: Path) -> None:
+    write(
+        tmp_path, {".gitignore": "*.csv\n", "job/a.csv": "", "job/.gitignore": "\ufeffout/", "job/out/x": ""}
+    )
+    assert project.select_files(tmp_path / "job") == [".gitignore", "a.csv"]
+    (tmp_path / ".git").mkdir()
+    assert project.select_files(tmp_path / "job") == [".gitignore"]
+
+
+def test_an_ignored_working_directory_is_shipped_under_the_other_rules(tmp_path: Path) -> None:
+    write(tmp_path, {".git/HEAD": "", ".gitignore": "*.pem\n*\n", "job/train.py": "", "job/key.pem": ""})
+    assert project.select_files(tmp_path / "job") == ["train.py"]
+
+
+def test_a_submodule_has_its_own_rules(tmp_path: Path) -> None:
+    write(tmp_path, {".gitignore": "data/", "lib/.git": "gitdir: ../.git/modules/lib", "lib/data/io.py": ""})
+    assert project.select_files(tmp_path) == [".gitignore", "lib/data/io.py"]
+
+
+def test_secrets_and_environments_are_never_shipped(tmp_path: Path) -> None:
+    never = [".git/config", "a/.GIT", ".env", "a/b/.ENV", ".env.local", "a/.Env.prod", "a/__pycache__/x.pyc"]
+    never += ["tools/pyvenv.cfg", "tools/bin/python", "c/conda-meta/history", "c/lib/x.so"]
+    never += ["run/keys/peer.key", "run/store/chunk", "state/frogzmq/other-machine/log", "b/secrets.txt"]
+    shipped = [".environment", ".gitignore", "keys/vocabulary.txt", "venv/notes.py"]
+    write(tmp_path, dict.fromkeys(never + shipped, "!*\n"))
+    (tmp_path / "b/.env").symlink_to("secrets.txt")
+    selection = project.select(tmp_path, env={"XDG_STATE_HOME": os.fspath(tmp_path / "state")})
+    assert selection.files == shipped
+
+
+def test_a_symlink_is_shipped_only_if_its_target_is(tmp_path: Path) -> None:
+    root = tmp_path.resolve() / "job"
+    write(root, {".gitignore": "*.pem", "key.pem": "", ".env": "", "lib/a.py": "", "../data/x": ""})
+    write(root, {"lib/.env": "", "lib/key.pem": "", "lib.txt": ""})
+    skipped = {"data": "../data", "x": "../data/x", "settings": ".env", "key": "key.pem", "gone": "nothing"}
+    for name, target in {
+        **skipped,
+        "b.py": "lib/a.py",
+        "lib2": "lib",
+        "loop": "loop",
+        "lib/up": "..",
+    }.items():
+        (root / name).symlink_to(target)
+    os.mkfifo(root / "pipe")
+    selection = project.select(root)
+    assert selection.files == [".gitignore", "b.py", "lib.txt", "lib/a.py", "lib2/a.py"]
+    assert selection.skipped_links.keys() == {*skipped, "loop", "lib/up"}
+    assert selection.skipped_links["data"] == root.parent / "data"
+    assert "data" not in project.select(root, [root / "data"]).skipped_links  # it is shared instead
+
+
+def test_ignored_and_excluded_directories_are_not_entered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(tmp_path, {".gitignore": "logs/", "logs/a/b": "", "data/a/b": "", "out/a": "", "src/data/c": ""})
+    entered, scandir = [], os.scandir
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", lambda path: entered.append(Path(path).name) or scandir(path))
+        files = project.select_files(tmp_path, [tmp_path / "data", Path("out")])
+    assert files == [".gitignore", "src/data/c"]
+    assert entered == [tmp_path.name, "src", "data"]
+
+
+def test_directories_that_are_not_projects_are_refused(tmp_path: Path) -> None:
+    write(tmp_path, {"home/me/job/train.py": "", "venv/pyvenv.cfg": ""})
+    env = {"HOME": os.fspath(tmp_path / "home/me")}
+    refused = {"home/me": "is your home", "home": "contains your home", "/": "root of", "venv": "virtual env"}
+    for name, reason in refused.items():
+        with pytest.raises(ConfigError, match=f"{reason}.*their own directory"):
+            project.select(tmp_path / name, env=env)
+    assert project.select(tmp_path / "home/me/job", env=env).files == ["train.py"]
