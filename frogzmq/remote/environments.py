@@ -14,6 +14,7 @@ import os
 import platform
 import shutil
 import sys
+import sysconfig
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -31,7 +32,7 @@ from frogzmq.remote.installer import Canceled
 from frogzmq.remote.project import select_files
 from frogzmq.remote.requirements import Dependency, Requirements
 
-__all__ = ["Canceled", "hold", "prepare"]
+__all__ = ["Canceled", "hold", "prepare", "variables"]
 
 FORMAT = 1
 INSTALL_TIMEOUT_S = 3600.0
@@ -57,7 +58,7 @@ def prepare(
 ) -> Path:
     """Return a Python interpreter that has the dependencies of a project, installing them if necessary.
 
-    The job must start in ``root``, and should run inside ``hold``. If this process's environment has
+    The job needs the result of ``variables``, and runs inside ``hold``. If this process's environment has
     everything, the result is this process's interpreter.
 
     Args:
@@ -97,6 +98,15 @@ def prepare(
         raise ConfigError(
             f"Cannot create the job's environment in {cache_dir}: {describe_os_error(error, cache_dir)}."
         ) from None
+
+
+def variables(python: Path, root: Path, env: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment variables that activate the environment of ``python`` for a job in ``root``."""
+    path = [os.fspath(python.parent), sysconfig.get_path("scripts"), env.get("PATH") or os.defpath]
+    return {
+        "PATH": os.pathsep.join(dict.fromkeys(path)),
+        installer.PROJECT_VARIABLE: os.fspath(root.absolute()),
+    }
 
 
 @contextmanager

@@ -37,12 +37,11 @@ _PIP_SETTINGS = (
 )
 # These would redirect the installation, or make the environment depend on uv's cache.
 _IGNORED_VARIABLES = ("UV_PYTHON", "UV_SYSTEM_PYTHON", "UV_LINK_MODE", "UV_REQUIRE_HASHES", "FORCE_COLOR")
-# Project directories are relative to the working directory of the job's first process, which the variable
-# passes on to its children. Site directories are added with their .pth files, as editable installs need.
+PROJECT_VARIABLE = "_FROGZMQ_PROJECT_DIR"  # jobs in different directories share an environment
+# Site directories are added with their .pth files, which editable installs need.
 _PTH = (
-    "import os, site, sys; "
-    "_root = os.environ.setdefault('_FROGZMQ_PROJECT_DIR', os.getcwd()) if {paths!a} else ''; "
-    "sys.path.extend(map(os.path.normpath, map(os.path.join, [_root] * len({paths!a}), {paths!a}))); "
+    "import os, site, sys; root = os.environ.get({variable!a}); paths = {paths!a} if root else []; "
+    "sys.path.extend(map(os.path.normpath, map(os.path.join, [root] * len(paths), paths))); "
     "list(map(site.addsitedir, {sites!a}))\n"
 )
 
@@ -71,7 +70,8 @@ def create(directory: Path) -> None:
 
 def link_to_base(directory: Path, base: Installed, import_paths: Sequence[str]) -> None:
     """Make the project's directories and the worker's packages importable, after the environment's own."""
-    text = _PTH.format(paths=list(import_paths), sites=list(map(os.fspath, base.directories)))
+    sites = list(map(os.fspath, base.directories))
+    text = _PTH.format(variable=PROJECT_VARIABLE, paths=list(import_paths), sites=sites)
     (_scheme_path(directory, "purelib") / "frogzmq_worker.pth").write_text(text, encoding="utf-8")
 
 

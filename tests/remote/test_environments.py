@@ -83,7 +83,8 @@ class Worker:
         return environments.prepare(self.root, None, self.cache, self.env, log, self.cancel, **options)
 
     def run(self, python: Path, *arguments: str) -> str:
-        return subprocess.check_output([python, *arguments], cwd=self.root, env=self.env, text=True).strip()
+        env = self.env | environments.variables(python, self.root, self.env)
+        return subprocess.check_output([python, *arguments], cwd=self.directory, env=env, text=True).strip()
 
     def values(self, python: Path, modules: str) -> str:
         return self.run(python, "-c", f"print(*(__import__(name).VALUE for name in {modules.split()}))")
@@ -207,9 +208,7 @@ def test_a_src_layout_is_imported_from_the_current_run(
     worker.root = worker.root.rename(worker.directory / "second run")
     (worker.root / "src/app.py").write_text("VALUE = 'edited'")
     assert worker.prepare() == first
-    child = (
-        "import subprocess as s, sys; s.run([sys.executable, '-c', 'import app; print(app.VALUE)'], cwd='..')"
-    )
+    child = "import subprocess; subprocess.run(['python', '-c', 'import app; print(app.VALUE)'], cwd='..')"
     assert worker.run(first, "-c", child) == "edited"
 
 
