@@ -300,7 +300,7 @@ class PeerConfig(BaseModel):
     to the runtime directory. A relative path is relative to the directory of the settings file."""
     store_bytes: Annotated[Size, Field(ge=1 << 20, le=1 << 60)] = DEFAULT_STORE_BYTES
     """Size limit of the [store](../guides/store.md). The least recently used content is evicted to stay
-    within it. Files that are shared in place do not count, but a download must fit while it is in progress."""
+    within it. Files that are shared in place do not count, but a download in progress does."""
     store_dir: str = ""
     """Directory of the store, which only this machine may use. Defaults to `store` in the state directory. A
     relative path is relative to the directory of the settings file."""

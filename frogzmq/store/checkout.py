@@ -1,4 +1,4 @@
-"""Writes a file or a directory from the store to a destination.
+"""Writes a file, a directory or a state (as safetensors) from the store to a destination.
 
 Everything is first written to a staging directory and flushed to the disk, and only then renamed. A crash, a
 full disk or a corrupt chunk therefore never leaves a wrong or partial file under its final name.
@@ -6,6 +6,7 @@ full disk or a corrupt chunk therefore never leaves a wrong or partial file unde
 
 from __future__ import annotations
 
+import json
 import os
 import stat
 import time
@@ -13,17 +14,26 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from frogzmq.errors import ConfigError, StoreFull
+from frogzmq.errors import ConfigError, StoreFull, WireError
 from frogzmq.files import DISK_FULL_ERRNOS, describe_os_error, disk_of, format_bytes
 from frogzmq.platform import files
-from frogzmq.store import listing, staging
+from frogzmq.store import listing, staging, states
 from frogzmq.store.disk import MissingChunks, Store
 from frogzmq.store.importing import absolute_path
 from frogzmq.store.listing import FileEntry
 from frogzmq.store.spans import FileState, Location, Span, stamp_of
-from frogzmq.wire.content import ContentManifest
+from frogzmq.wire.content import ChunkRef, ContentManifest
+from frogzmq.wire.team import StateManifest
 
-__all__ = ["FileEntry", "MissingChunks", "check_destination", "checkout", "is_intact", "list_files"]
+__all__ = [
+    "FileEntry",
+    "MissingChunks",
+    "check_destination",
+    "checkout",
+    "is_intact",
+    "list_files",
+    "read_state",
+]
 
 
 def list_files(store: Store, digest: str, *, directories: bool = False) -> list[FileEntry]:
@@ -35,6 +45,14 @@ def list_files(store: Store, digest: str, *, directories: bool = False) -> list[
     """
     entries = _read_listing(store, store.require_manifest(digest))
     return [entry for entry in entries if directories or not entry.is_directory]
+
+
+def read_state(store: Store, manifest: ContentManifest) -> StateManifest:
+    """Parse a stored state. Raises ``MissingChunks``, or ``WireError`` if it is malformed."""
+    state = states.from_content(manifest, store.read_index(manifest))
+    if sum(map(states.tensor_bytes, state.tensors)) > manifest.size:
+        raise WireError(f"The tensors of the state {manifest.digest[:12]} are larger than its stated size.")
+    return state
 
 
 def checkout(
@@ -65,8 +83,10 @@ def checkout(
     with store.hold(digest), _explain_errors(dest):
         manifest = store.require_manifest(digest)
         entries = _read_listing(store, manifest)
-        if manifest.kind == "file" and dest.is_dir():
-            raise ConfigError(f"{digest[:12]} is a file, but {dest} is a directory. Give a file name.")
+        if manifest.kind != "directory" and dest.is_dir():
+            raise ConfigError(
+                f"{digest[:12]} is a {manifest.kind}, but {dest} is a directory. Give a file name."
+            )
         dest.parent.mkdir(parents=True, exist_ok=True)
         if keep_chunks:
             store.keep_copies(digest)
@@ -79,7 +99,10 @@ def checkout(
                 return
             check_destination(dest, manifest.size, merge=merge)
             _check_targets(dest, entries, manifest.kind == "directory")
-            _write(store, manifest, entries, new, report)
+            if manifest.kind == "state":
+                _write_state(store, manifest, new, report)
+            else:
+                _write(store, manifest, entries, new, report)
             _publish(new, dest, entries, merge)
             _record(store, manifest, entries, dest, keep_chunks)
 
@@ -98,8 +121,9 @@ def is_intact(store: Store, digest: str, dest: str | Path) -> bool:
         return False
 
 
-def check_destination(dest: Path, size: int, *, merge: bool) -> None:
+def check_destination(dest: str | Path, size: int, *, merge: bool) -> None:
     """Refuse a destination that exists, unless it is an empty directory, or that lacks ``size`` bytes."""
+    dest = Path(os.path.realpath(dest))
     with _explain_errors(dest):
         if not merge and dest.exists() and not (dest.is_dir() and _is_empty(dest)):
             raise _exists(dest)
@@ -133,7 +157,7 @@ def _explain_errors(dest: Path) -> Iterator[None]:
 
 def _read_listing(store: Store, manifest: ContentManifest) -> list[FileEntry]:
     if manifest.kind == "state":
-        raise ConfigError(f"{manifest.digest[:12]} is a state dict, not a file or a directory.")
+        return [FileEntry("", manifest.size)]  # the safetensors file, without its header
     return listing.parse(manifest, (store.require_chunk(manifest, ref) for ref in manifest.index))
 
 
@@ -195,6 +219,28 @@ def _write(
     progress(done, manifest.size)
 
 
+def _write_state(
+    store: Store, manifest: ContentManifest, path: Path, progress: Callable[[int, int], None]
+) -> None:
+    refs = {ref.digest: ref for ref in manifest.data}
+    tensors = states.named_tensors(read_state(store, manifest))
+    states.write_safetensors(
+        path, tensors, lambda digest: store.require_chunk(manifest, refs[digest]), progress=progress
+    )
+
+
+def _tensor_references(state: StateManifest, path: Path) -> Iterator[tuple[ChunkRef, Path, int]]:
+    """Yield where each chunk of a state is in its safetensors file."""
+    with path.open("rb") as file:
+        header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
+        start = file.tell()
+    for name, entry in states.named_tensors(state).items():
+        offset = start + header[name]["data_offsets"][0]
+        for ref in states.tensor_chunks(entry):
+            yield ref, path, offset
+            offset += ref.size
+
+
 def _create(root: Path, entry: FileEntry) -> int | None:
     """Create a directory, or create and open a file.
 
@@ -238,22 +284,26 @@ def _record(
     store: Store, manifest: ContentManifest, entries: Sequence[FileEntry], dest: Path, keep_chunks: bool
 ) -> None:
     """Remember a finished checkout, and let the store refer to it."""
-    states = _states(dest, entries)
+    file_states = _states(dest, entries)
     now_ns = time.time_ns()
     # Wait until a write by the caller is certain to change the timestamps that are recorded here.
-    time.sleep(max((state.unsettled_ns(now_ns) for state in states), default=0) / 1e9)
-    row = (os.fsencode(dest), manifest.digest, stamp_of(states))
+    time.sleep(max((state.unsettled_ns(now_ns) for state in file_states), default=0) / 1e9)
+    row = (os.fsencode(dest), manifest.digest, stamp_of(file_states))
     store.index.write(lambda db: db.execute("INSERT OR REPLACE INTO checkouts VALUES (?, ?, ?)", row))
-    if not keep_chunks:
-        store.add_locations(_locations(manifest, entries, states, str(dest)))
-        store.release_copies(manifest.digest)
+    if keep_chunks:
+        return
+    if manifest.kind == "state":
+        store.add_references(_tensor_references(read_state(store, manifest), dest))
+    else:
+        store.add_locations(_locations(manifest, entries, file_states, str(dest)))
+    store.release_copies(manifest.digest)
 
 
 def _locations(
-    manifest: ContentManifest, entries: Sequence[FileEntry], states: Sequence[FileState], root: str
+    manifest: ContentManifest, entries: Sequence[FileEntry], file_states: Sequence[FileState], root: str
 ) -> Iterator[Location]:
     regular = (entry for entry in entries if not entry.is_directory)
-    sources = ((entry, state) for entry, state in zip(regular, states, strict=True) if entry.size)
+    sources = ((entry, state) for entry, state in zip(regular, file_states, strict=True) if entry.size)
     offset = size = 0
     for ref in manifest.data:
         spans, span_states = [], []

@@ -153,6 +153,11 @@ class Store:
         except OSError as error:
             raise write_error(self.directory, error) from error
 
+    def ensure_owned(self, ref: ChunkRef, data: Buffer) -> None:
+        """Like ``write_chunk``, but do nothing if the store already owns an intact copy."""
+        if self.missing([ref], owned=True) or self._read_owned(ref.digest) is None:
+            self.write_chunk(ref.digest, data)
+
     def missing(self, chunks: Iterable[ChunkRef], *, owned: bool = False) -> list[ChunkRef]:
         """Return the chunks that the index does not list. With ``owned``, references do not count."""
         refs = list(chunks)
@@ -246,6 +251,20 @@ class Store:
 
         self.index.write(record)
         self._write_pages(manifest)
+
+    @contextmanager
+    def writing(self, manifest: ContentManifest, *, copy: bool = False) -> Iterator[None]:
+        """Hold and ``begin`` content that is written from a local source. An exception undoes both."""
+        is_new = self.entry(manifest.digest) is None
+        try:
+            with self.hold(manifest.digest):
+                self.begin(manifest, copy=copy)
+                yield
+        except BaseException:
+            with suppress(FrogError):
+                if not (is_new and self.remove(manifest.digest)):
+                    self.abandon(manifest.digest)
+            raise
 
     def abandon(self, digest: str) -> None:
         """End the protection that ``begin`` gave. The chunks stay until they are evicted."""
@@ -358,7 +377,7 @@ class Store:
     def release_copies(self, digest: str) -> None:
         """Delete the owned data chunks of an entry that are also in users' files.
 
-        Chunks stay if any entry that contains them is pinned, is a state, or was stored as a copy.
+        Chunks stay if any entry that contains them is pinned or was stored as a copy.
         """
 
         def release(db: Database) -> None:
@@ -367,7 +386,7 @@ class Store:
                 f"AND {tables.is_owned_sql('m.chunk')} "
                 "AND EXISTS (SELECT 1 FROM locations WHERE chunk = m.chunk) "
                 "AND NOT EXISTS (SELECT 1 FROM members JOIN entries ON id = entry WHERE chunk = m.chunk "
-                "AND (pinned OR keeps_copy OR kind = 'state' OR NOT is_data))",
+                "AND (pinned OR keeps_copy OR NOT is_data))",
                 (digest,),
             ).fetchall()
             db.executemany("DELETE FROM owned WHERE chunk = ?", rows)

@@ -65,6 +65,9 @@ def add_path(
         StoreFull: If the listing or the copy does not fit in the store.
     """
     check_label(label)
+    if not os.fspath(path):
+        raise ConfigError("The path to add is empty. Use '.' for the working directory.")
+    path = os.path.expanduser(path)
     root = os.path.realpath(path)
     only = None if files is None else list(files)
     changed = root
@@ -100,19 +103,12 @@ def _add(
     index = [(ChunkRef.of(chunk), chunk) for chunk in listing.encode(source.entry for source in sources)]
     kind: ContentKind = "file" if sources and not sources[0].entry.path else "directory"
     manifest, _ = build_manifest(kind, [ref for ref, _ in index], data)
-    is_new = store.entry(manifest.digest) is None
-    store.begin(manifest, copy=copy)
-    try:
-        unowned = set(store.missing(manifest.chunks if copy else manifest.index, owned=True))
+    with store.writing(manifest, copy=copy):
         for ref, chunk in index:
-            if ref in unowned or store.read_chunk(ref.digest) is None:
-                store.write_chunk(ref.digest, chunk)
-        for ref in manifest.chunks if copy else ():
-            if ref in unowned:
+            store.ensure_owned(ref, chunk)
+        for ref in dict.fromkeys(data) if copy else ():
+            if store.missing([ref], owned=True):
                 store.write_chunk(ref.digest, store.require_chunk(manifest, ref))
-    except BaseException:
-        (store.remove if is_new else store.abandon)(manifest.digest)
-        raise
     return manifest
 
 

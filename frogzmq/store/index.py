@@ -28,6 +28,7 @@ Database: TypeAlias = sqlite3.Connection
 FORMAT = 1
 INDEX_NAME = "index.sqlite"
 BUSY_TIMEOUT_S = 60.0
+RESERVE_BYTES = 256 << 10  # given up on a full disk, where `gc` could otherwise not open the index
 
 _SCHEMA = (
     "CREATE TABLE totals (version INTEGER NOT NULL, owned_bytes INTEGER NOT NULL)",
@@ -138,6 +139,7 @@ class Index:
         slot.close()
         files.make_private_dir(self.directory)
         with self._setup_lock():
+            self._update_reserve()
             if not self.exists():
                 self._remove_files()
                 os.close(files.open_file(self.path, os.O_WRONLY | os.O_CREAT, private=True))
@@ -150,6 +152,15 @@ class Index:
                 raise
         slot.db = db
         return db
+
+    def _update_reserve(self) -> None:
+        path = self.directory / "reserve"
+        usage = files.disk_usage(self.directory)
+        if usage.free < RESERVE_BYTES:
+            files.remove(path)
+        elif usage.free > 4 * RESERVE_BYTES and not path.exists():
+            with open(files.open_file(path, os.O_WRONLY | os.O_CREAT, private=True), "wb") as file:
+                file.write(os.urandom(RESERVE_BYTES))  # zeros would take no space if the disk compresses
 
     def _prepare(self, db: Database) -> None:
         version = db.execute("PRAGMA user_version").fetchone()[0]

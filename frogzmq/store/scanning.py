@@ -56,31 +56,44 @@ class Scanner:
             elif only is None:
                 self._walk("", (self._root,))
             else:
-                for path in only:
-                    self._visit_named(path)
+                self._visit_named(only)
         except OSError as error:
             raise unreadable(error, self._root) from None
         return [self._sources[path] for path in sorted(self._sources, key=listing.sort_key)]
 
-    def _visit_named(self, path: str) -> None:
-        self._check(path)
-        absolute = os.path.join(self._root, path)
-        self._visit(path, (self._root,), is_link=os.path.islink(absolute))
-        parent = path.rpartition("/")[0]
-        while path in self._sources and parent and parent not in self._sources:
-            self._record(parent, os.stat(os.path.join(self._root, parent)))
-            parent = parent.rpartition("/")[0]
+    def _visit_named(self, paths: Iterable[str]) -> None:
+        """Record exactly these paths. A link to a directory gets only what was named below its target."""
+        aliases: dict[str, list[str]] = {}  # the links to each directory
+        for path in paths:
+            self._check(path)
+            is_link = os.path.islink(os.path.join(self._root, path))
+            parent = path.rpartition("/")[0]
+            if resolved := self._admit(path, (os.path.join(self._root, parent),), is_link=is_link):
+                aliases.setdefault(resolved, []).extend([path] if is_link else [])
+            while path in self._sources and parent and parent not in self._sources:
+                self._record(parent, os.stat(os.path.join(self._root, parent)))
+                parent = parent.rpartition("/")[0]
+        for path in list(self._sources) if aliases else ():
+            absolute = Path(self._root, path)
+            for directory in absolute.parents:
+                for link in aliases.get(str(directory), ()):
+                    alias = f"{link}/{absolute.relative_to(directory).as_posix()}"
+                    self._check(alias)
+                    self._record(alias, absolute.stat())
 
     def _walk(self, directory: str, ancestors: tuple[str, ...]) -> None:
         """``ancestors`` are the resolved paths of ``directory`` and of the directories that led to it."""
         with os.scandir(os.path.join(self._root, directory)) as children:
             names = [(child.name, child.is_symlink()) for child in children]
         for name, is_link in names:
+            path = f"{directory}/{name}" if directory else name
             if not name.endswith(listing.STAGING_SUFFIX):
                 with suppress(FileNotFoundError):  # deleted since it was listed
-                    self._visit(f"{directory}/{name}" if directory else name, ancestors, is_link=is_link)
+                    if resolved := self._admit(path, ancestors, is_link=is_link):
+                        self._walk(path, (*ancestors, resolved))
 
-    def _visit(self, path: str, ancestors: tuple[str, ...], *, is_link: bool) -> None:
+    def _admit(self, path: str, ancestors: tuple[str, ...], *, is_link: bool) -> str | None:
+        """Record ``path`` or skip it with a warning. Returns the resolved path of a recorded directory."""
         absolute = os.path.join(self._root, path)
         try:
             info = os.stat(absolute)
@@ -88,7 +101,7 @@ class Scanner:
             if not is_link or error.errno not in (errno.ENOENT, errno.ELOOP, errno.ENOTDIR):
                 raise
             self._warn(f"Skipped {absolute}: it is a broken symbolic link.")
-            return
+            return None
         is_directory = stat.S_ISDIR(info.st_mode)
         resolved = os.path.realpath(absolute) if is_link or is_directory else ""
         if not is_directory and not stat.S_ISREG(info.st_mode):
@@ -100,8 +113,8 @@ class Scanner:
         else:
             self._check(path)
             self._record(path, info)
-            if is_directory:
-                self._walk(path, (*ancestors, resolved))
+            return resolved if is_directory else None
+        return None
 
     def _is_private(self, resolved: str) -> bool:
         return any(_contains(directory, resolved) for directory in self._private_dirs)

@@ -97,11 +97,11 @@ def _owner_of_new_file(directory: Path) -> str:
 
 
 def _delete_content(directory: Path) -> None:
-    content = directory / "content"
-    if content.is_dir() and not content.is_symlink():
-        shutil.rmtree(content)
-    else:
-        files.remove(content)
+    for path in directory.iterdir():
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        elif path.name != "lock":
+            files.remove(path)
 
 
 def _delete(directory: Path, fd: int) -> None:
