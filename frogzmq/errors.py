@@ -122,6 +122,13 @@ class InternalError(GroupBroken):
     """
 
 
+class ContentNotFound(FrogError):
+    """No reachable machine can supply the content with a digest, or some of its chunks.
+
+    The message says which machines were asked. `frogzmq store list` shows which machine holds what.
+    """
+
+
 class DeadlineExceeded(FrogError):
     """An operation, a rendezvous or a `Team` step did not finish within its timeout.
 

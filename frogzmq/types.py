@@ -51,11 +51,12 @@ class ReduceOp(IntEnum):
 
 
 class Role(IntEnum):
-    """What a chunk belongs to: a contribution (``PART``), a ``RESULT`` or a point-to-point ``MESSAGE``."""
+    """What a chunk belongs to: a contribution (``PART``), a ``RESULT``, a ``MESSAGE`` or the ``STORE``."""
 
     PART = 0
     RESULT = 1
     MESSAGE = 2
+    STORE = 3
 
 
 class Mode(StrEnum):

@@ -12,7 +12,7 @@ from typing import TypeAlias
 from frogzmq.core.events import MessageKey, PeerDown, PeerUp
 from frogzmq.core.plan import LocalPlan
 from frogzmq.types import ConnId, GroupId, PeerId
-from frogzmq.wire.local import JobJson
+from frogzmq.wire.local import FetchDone, FetchProgress, JobJson
 from frogzmq.wire.messages import ChunkHeader, Heartbeat, HostRecord, Message
 
 
@@ -307,6 +307,76 @@ MessageEffect: TypeAlias = (
     RequestPayload | HashMessage | OpenMessage | DeliverMessage | CloseMessage | FailReceive | FailMessage
 )
 
+
+# -------------------------------------------------------------------------- the store
+@dataclass(slots=True)
+class ReadStoreChunk:
+    """Read a chunk. A `StoreChunkRead` event follows, unless the process disconnects."""
+
+    conn: ConnId | None  # The process that offers the chunk, or None for the disk store.
+    digest: str
+
+
+@dataclass(slots=True)
+class SendStoreChunk:
+    """Send the payload of a `StoreChunkRead` to a machine, which may be this one."""
+
+    peer: PeerId
+    digest: str
+    payload: object = field(repr=False)
+    dtype: str
+    background: bool  # All other chunks are sent first.
+    is_training: bool  # Tells the receiver that training traffic is using this machine's links.
+
+
+@dataclass(slots=True)
+class DropStoreChunks:
+    """Drop these chunks if they are still queued for `peer`."""
+
+    peer: PeerId
+    digests: list[str]
+
+
+@dataclass(slots=True)
+class WriteStoreChunk:
+    """Write a verified chunk to the disk store. A `StoreChunkWritten` event follows."""
+
+    digest: str
+    payload: object = field(repr=False)
+
+
+@dataclass(slots=True)
+class DeliverStoreChunk:
+    """Send a verified chunk to the process that is fetching it."""
+
+    conn: ConnId
+    digest: str
+    payload: object = field(repr=False)
+
+
+@dataclass(slots=True)
+class NotifyFetch:
+    """Report the progress or the outcome of a fetch to its process."""
+
+    conn: ConnId
+    message: FetchProgress | FetchDone
+
+
+@dataclass(slots=True)
+class RefreshStore:
+    """Check soon whether the entries of the disk store have changed."""
+
+
+StoreEffect: TypeAlias = (
+    ReadStoreChunk
+    | SendStoreChunk
+    | DropStoreChunks
+    | WriteStoreChunk
+    | DeliverStoreChunk
+    | NotifyFetch
+    | RefreshStore
+)
+
 Effect: TypeAlias = (
     Dial
     | Hangup
@@ -330,6 +400,7 @@ Effect: TypeAlias = (
     | PeerUp
     | PeerDown
     | MessageEffect
+    | StoreEffect
     | SendToProcess
     | AuthorizeKey
     | StoreHosts

@@ -8,10 +8,12 @@ The dataclasses are not frozen, because a frozen one costs about a microsecond p
 
 from __future__ import annotations
 
+from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
 from frogzmq.types import ConnId, Descriptor, Digest, GroupId, PeerId
+from frogzmq.wire.content import ChunkRef
 from frogzmq.wire.local import JobJson
 from frogzmq.wire.messages import ChunkHeader, JoinGroup, Message
 
@@ -104,6 +106,88 @@ class MessageHashed(_KeyedEvent):
 
 MessageEvent: TypeAlias = (
     MessagePosted | MessageReady | ReceivePosted | MessageCopied | MessagesRead | MessageHashed
+)
+
+
+# -------------------------------------------------------------------------- the store
+@dataclass(slots=True)
+class FetchStarted:
+    """A local process requests chunks, either for itself or for the disk store."""
+
+    conn: ConnId
+    chunks: Sequence[ChunkRef] = field(repr=False)  # For the disk store: all of the manifest's, in order.
+    stall_timeout_s: float
+    content: str = ""  # The digest of the manifest, or empty if `holders` lists the sources.
+    sources: Sequence[PeerId] = ()  # Machines that probably have `content`.
+    holders: dict[PeerId, set[str]] = field(default_factory=dict, repr=False)
+    present: Container[str] = field(default=(), repr=False)  # Chunks that the disk store already has.
+    to_disk: bool = False
+    urgent: bool = False  # The fetch has the priority of training traffic.
+
+
+@dataclass(slots=True)
+class FetchAcknowledged:
+    """A process has handled `size` more bytes of its fetch."""
+
+    conn: ConnId
+    size: int
+
+
+@dataclass(slots=True)
+class ContentOffered:
+    """A local process can supply these chunks of `content` from its memory."""
+
+    conn: ConnId
+    content: str
+    digests: set[str] = field(repr=False)
+
+
+@dataclass(slots=True)
+class TransferClosed:
+    """The connection of a fetch or an offer has closed."""
+
+    conn: ConnId
+
+
+@dataclass(slots=True)
+class StoreChunkRead:
+    """The driver finished a `ReadStoreChunk`."""
+
+    conn: ConnId | None
+    digest: str
+    payload: object = field(repr=False)  # Opaque to the core. None if the chunk is unavailable.
+    dtype: str = ""
+
+
+@dataclass(slots=True)
+class StoreChunkReceived:
+    """A chunk of the store has arrived, possibly from this machine."""
+
+    peer: PeerId
+    digest: str
+    size: int
+    payload: object = field(repr=False)  # Verified and opaque. None if it is corrupt or was not needed.
+    is_corrupt: bool = False
+    sender_is_training: bool = False
+
+
+@dataclass(slots=True)
+class StoreChunkWritten:
+    """The driver finished a `WriteStoreChunk`."""
+
+    digest: str
+    code: str = ""  # The name of an error class if the write failed.
+    text: str = ""
+
+
+StoreEvent: TypeAlias = (
+    FetchStarted
+    | FetchAcknowledged
+    | ContentOffered
+    | TransferClosed
+    | StoreChunkRead
+    | StoreChunkReceived
+    | StoreChunkWritten
 )
 
 
@@ -320,6 +404,7 @@ Event: TypeAlias = (
     | PeerUp
     | PeerDown
     | MessageEvent
+    | StoreEvent
     | JobRequestReceived
     | JobClosed
 )

@@ -20,6 +20,9 @@ from frogzmq.core.group_state import FINAL_WATERMARK
 from frogzmq.core.jobs.rendezvous import Jobs
 from frogzmq.core.messages.messages import PointToPointControl
 from frogzmq.core.settings import CoreSettings, Counters
+from frogzmq.core.store.exchange import ChunkExchange
+from frogzmq.core.store.holdings import HoldingsTable
+from frogzmq.core.store.links import PeerLinks
 from frogzmq.errors import WireError
 from frogzmq.types import ConnId, GroupId, PeerId
 from frogzmq.wire import messages
@@ -91,11 +94,21 @@ class PeerCore:
             self._add_peer,
             self.measured_identity,
         )
-        self.membership.on_departed = self.jobs.member_departed
+        self.membership.on_departed = self._on_member_departed
         self.hosts = HostTable(me, self.membership.anti_entropy)
+        self.holdings = HoldingsTable(self.peers, self.membership.members, self.membership.anti_entropy)
+        self.store_links = PeerLinks(self.peers, self.membership, self.flow_control, self._add_peer)
+        self.exchange = ChunkExchange(
+            self.store_links, self.holdings.holders, self.stats, random.Random(f"store of {me.instance}")
+        )
+        self._backoff_until = float("-inf")
+        self._register_handlers()
+
+    def _register_handlers(self) -> None:
         self._event_handlers: dict[type, Callable[[Any, float, list[Effect]], None]] = {
             **dict.fromkeys(LOCAL_EVENT_HANDLERS, self._on_local_event),
             **self.jobs.events,
+            **self.exchange.events,
             events.RankJoined: self._groups.on_rank_joined,
             events.UplinkSample: self._groups.on_uplink_sample,
             events.ChunkReceived: self._on_chunk,
@@ -109,12 +122,13 @@ class PeerCore:
         self._message_handlers: dict[type[Control], Callable[[PeerId, Any, float, list[Effect]], None]] = {
             **dict.fromkeys(REMOTE_MESSAGE_HANDLERS, self._on_group_message),
             **self.jobs.messages,
+            **self.exchange.messages,
             messages.Credit: self._on_credit,
             messages.GroupReady: self._groups.on_ready,
             messages.OpReceipt: self._groups.on_receipt,
             messages.HostRecords: self.hosts.on_rows,
+            messages.HoldingsRecord: self.holdings.on_record,
         }
-        self._backoff_until = float("-inf")
 
     # -------------------------------------------------------------- state machine
     def handle(self, event: events.Event, now: float) -> list[Effect]:
@@ -173,7 +187,11 @@ class PeerCore:
     def deadline(self) -> float:
         """The time at which the driver must send the next `Tick`, or infinity if the core is idle."""
         deadline = min(
-            self._groups.deadline, self.peers.deadline, self.jobs.deadline, self.membership.deadline
+            self._groups.deadline,
+            self.peers.deadline,
+            self.jobs.deadline,
+            self.membership.deadline,
+            self.exchange.deadline,
         )
         return max(deadline, self._backoff_until)
 
@@ -186,6 +204,7 @@ class PeerCore:
             ),
             (self._groups, lambda: self._groups.tick(now, out)),
             (self.jobs, lambda: self.jobs.tick(now, out)),
+            (self.exchange, lambda: self.exchange.tick(now, out)),
             (self.membership, lambda: self.membership.tick(now, out, busy=self.busy)),
         ]
         for component, tick in components:
@@ -198,8 +217,8 @@ class PeerCore:
 
     @property
     def busy(self) -> bool:
-        """Whether a group or job is active on this machine. An automatically started peer then stays up."""
-        return bool(self.groups) or self.jobs.busy
+        """Whether a group, job or transfer is active here. An automatically started peer then stays up."""
+        return bool(self.groups) or self.jobs.busy or self.exchange.busy
 
     # ------------------------------------------------------------ internal errors
     def handle_internal_error(self, context: object, error: Exception, now: float) -> list[Effect]:
@@ -286,7 +305,7 @@ class PeerCore:
         """Update counters, liveness and flow control for a received chunk, whether or not it is used."""
         self.stats.chunks_received += 1
         self.stats.chunk_bytes_received += header.size
-        self._groups.last_chunk_at[peer] = now
+        self._groups.last_chunk_at[peer] = self.store_links.last_training_at = now
         self.peers.on_traffic(peer, now, header.size)
         self.flow_control.on_chunk_received(peer, header, out)
 
@@ -299,6 +318,7 @@ class PeerCore:
             group.on_chunk_rejected(event.peer, event.header, now, out)
 
     def _on_credit(self, peer: PeerId, message: messages.Credit, now: float, out: list[Effect]) -> None:
+        self.store_links.last_training_at = now
         self.flow_control.on_credit(peer, message.cost, out)
 
     def on_chunk_connection_lost(self, peer: PeerId) -> list[Effect]:
@@ -343,6 +363,10 @@ class PeerCore:
     def _on_link_change(self, event: events.LinkUp | events.LinkDown, now: float, out: list[Effect]) -> None:
         self._dispatch_peer_effects(self.peers.handle(event, now), now, out)
 
+    def _on_member_departed(self, peer: PeerId, now: float, out: list[Effect]) -> None:
+        self.jobs.member_departed(peer, now, out)
+        self.holdings.remove_if_departed(peer)
+
     def _add_peer(self, identity: Identity, now: float, out: list[Effect]) -> None:
         """Add a machine of a group or job to the peer table, and keep a link to it."""
         self.membership.job_peers.add(identity.peer)
@@ -362,11 +386,13 @@ class PeerCore:
                     self._groups.peer_up(effect.peer, now, out)
                     self.jobs.peer_up(effect.peer, now, out)
                     self.membership.peer_up(effect, now, out)
+                    self.exchange.on_link_change(effect.peer, now, out, up=True)
                 elif isinstance(effect, events.PeerDown):
                     self.flow_control.on_peer_down(effect.peer)
                     self._groups.peer_down(effect, now, out)
                     self.jobs.peer_down(effect, now, out)
                     self.membership.peer_down(effect, now, out)
+                    self.exchange.on_link_change(effect.peer, now, out, up=False)
             except Exception as error:  # Continue with the other effects. The table will not repeat them.
                 out.extend(self.handle_internal_error(effect, error, now))
 

@@ -89,6 +89,8 @@ class Counters:
     bytes_saved: int = 0  # The portion of `chunk_bytes_sent` that compression saved.
     chunks_received: int = 0
     chunk_bytes_received: int = 0
+    store_bytes_sent: int = 0  # Chunks of the store, before compression. The counters above exclude them.
+    store_bytes_received: int = 0
     duplicates: int = 0  # Chunks that were already present or not expected.
     rejected_chunks: int = 0  # Chunks that did not match their digest.
     repairs_asked: int = 0  # Chunks that this peer requested again.

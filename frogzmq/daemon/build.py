@@ -36,6 +36,8 @@ from frogzmq.daemon.ranks.messages import MessageServer
 from frogzmq.daemon.ranks.queries import QueryServer
 from frogzmq.daemon.ranks.server import RankConnection, RankServer
 from frogzmq.daemon.recovery import DirectoryRecovery
+from frogzmq.daemon.store.disk import StoreDisk
+from frogzmq.daemon.store.transfers import StoreTransfers
 from frogzmq.daemon.transport.link import Credentials
 from frogzmq.daemon.transport.sockets import TransportSettings
 from frogzmq.daemon.transport.transport import PeerNetwork, Transport
@@ -45,6 +47,7 @@ from frogzmq.memory.arena import Arena, arena_directories
 from frogzmq.platform import polling
 from frogzmq.platform.network import has_aes_instructions, netns_id
 from frogzmq.runtime import last_failure
+from frogzmq.store.settings import StoreSettings
 from frogzmq.types import PeerId
 from frogzmq.wire import local
 from frogzmq.wire.limits import clip
@@ -116,6 +119,7 @@ class Peer:
             BlackHoleDetector(network),
             transport.relay,
             self._names,
+            self._build_store(StoreSettings.of(state_dir, config)),
         ]
         if transport.aes_port.port:
             tasks.append(transport.aes_port)
@@ -155,6 +159,13 @@ class Peer:
             local.StopIfIdle: self._on_stop_if_idle,
         }
         return ranks
+
+    def _build_store(self, settings: StoreSettings) -> StoreDisk:
+        disk = StoreDisk(self.driver, self.network.workers, settings)
+        self._cleanups.append(disk.close)
+        self.network.on_link_change.append(disk.on_link_change)
+        StoreTransfers(self.network, self.ranks, disk)
+        return disk
 
     def _build_known_hosts(self, state_dir: Path, configured_hosts: list[KnownHost]) -> KnownHostsSync:
         transport = self.network.transport

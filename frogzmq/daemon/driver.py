@@ -216,6 +216,7 @@ class Driver:
 
     network: DriverNetwork
     ranks: DriverRanks
+    on_store_chunk: Callable[[PeerId, ChunkHeader, memoryview], None]
 
     def __init__(
         self, core: PeerCore, workers: Workers, clock: Callable[[], float], arena: Arena | None
@@ -396,6 +397,9 @@ class Driver:
     def on_chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
         """Verify a received chunk against its digest, store it and report it to the core."""
         try:
+            if header.role == Role.STORE:
+                self.on_store_chunk(peer, header, payload)
+                return
             if not self.core.accepts(peer, header):
                 self.feed(events.ChunkReceived(peer, header))
                 return

@@ -57,7 +57,7 @@ CHUNK_ID_SLICE = slice(4, struct.calcsize("<2sBB16sQBBHI"))  #: The header bytes
 _HEADS: dict[int, bytes] = {cls.KIND: MAGIC + bytes((PROTOCOL, cls.KIND)) for cls in CONTROL}
 CHUNK_HEAD = MAGIC + bytes((PROTOCOL, CHUNK_KIND))  #: The prefix of every chunk's first frame.
 _MODELS: dict[int, type[BaseModel]] = {cls.KIND: cls for cls in CONTROL}
-_ROLES = (Role.PART, Role.RESULT, Role.MESSAGE)
+_ROLES = (Role.PART, Role.RESULT, Role.MESSAGE, Role.STORE)
 _SEQ_END = 1 << 63
 _new = tuple.__new__  #: Bypasses the named tuple constructor, which costs as much as the rest of the decoder.
 
@@ -148,8 +148,8 @@ def _decode_chunk(frames: Sequence[Buffer]) -> ChunkFrame:
             f"The chunk header declares {size} bytes and the payload has {len(payload)}. "
             f"The sizes must be consistent and at most {limits.CHUNK_BYTES}."
         )
-    if role > 2:
-        raise WireError(f"The chunk has role {role}; expected 0 to 2.")
+    if role > 3:
+        raise WireError(f"The chunk has role {role}; expected 0 to 3.")
     if seq >= _SEQ_END or done >= _SEQ_END:
         raise WireError(f"The chunk has operation number {max(seq, done)}, which does not fit in 63 bits.")
     if width:

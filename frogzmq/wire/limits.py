@@ -116,6 +116,15 @@ MACHINE_UPDATE_BYTES = 128 << 10  #: Compressed size of one machine's report and
 MACHINE_UPDATE_JSON_BYTES = 1 << 20  #: Uncompressed size of one machine's report and events.
 REPORTED_EVENTS = 200  #: Most recent event log entries that a machine sends with its report.
 EVENT_CHARS = 400  #: Length of any text in a report or an event.
+REQUESTED_CHUNKS = 256  #: Chunks of the store that one fetch has requested from one machine at a time.
+CHUNK_NUMBERS = 8192  #: Entries in each list of chunk numbers of a ``ContentStatus``.
+OTHER_RECEIVERS = 16  #: Machines listed in one ``ContentStatus`` as fetching the same content.
+HOLDINGS = 128  #: Entries of one machine's store that are gossiped. Others are found by asking the machine.
+HOLDINGS_RECORDS = 1024  #: Machines whose holdings a peer keeps.
+LABEL_CHARS = 200  #: Length of the label of stored content.
+CHUNK_FRAGMENT_BYTES = 60 << 10  #: Bytes of a store chunk in one datagram.
+LISTED_CHUNKS = 1 << 17  #: Chunks in one ``FetchChunks`` or ``OfferChunks``.
+FETCH_SOURCES = 256  #: Machines that a process names for one fetch.
 
 
 def clip(text: str, limit: int = TEXT_CHARS) -> str:

@@ -25,6 +25,7 @@ from pydantic_core import PydanticSerializationError
 
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.wire import limits
+from frogzmq.wire.content import MAX_CHUNK_BYTES
 from frogzmq.wire.frames import parse_json
 from frogzmq.wire.limits import DESCRIPTOR_BYTES, INLINE_BYTES, RANKS, RESULT_EXTENTS, TENSOR_BYTES
 from frogzmq.wire.messages import (
@@ -36,11 +37,14 @@ from frogzmq.wire.messages import (
     Count,
     Endpoint,
     Heartbeat,
+    HexDigest,
     HexGroup,
     HexId,
+    Holding,
     Identity,
     JobName,
     JoinGroup,
+    MaybeDigest,
     Name,
     PerSecond,
     SampleIndex,
@@ -780,6 +784,119 @@ class StoreReply(JobJson):
     outcome: StoreOutcome
 
 
+# ------------------------------------------------------------------------------ the store
+# A connection carries at most one fetch or one offer, which ends when the connection closes.
+
+ChunkSize = Annotated[int, PackedField("I", 0, MAX_CHUNK_BYTES, " of {} bytes")]
+ChunkOffset = Annotated[int, PackedField("I", 0, MAX_CHUNK_BYTES, " at {}")]
+Sources = Annotated[list[HexId], Field(max_length=limits.FETCH_SOURCES)]
+StallTimeout = Annotated[float, Field(ge=0)]
+
+
+class RefreshStore(RankJson):
+    """Asks the peer to read its store's entries now, and to gossip them."""
+
+
+class StoreRefreshed(RankJson):
+    """Reply to ``RefreshStore``."""
+
+
+class CatalogRequest(RankJson):
+    """Asks for the gossiped holdings of all machines."""
+
+
+class CatalogPage(RankJson):
+    """Reply to ``CatalogRequest``, one per machine. The peer's own machine is the last."""
+
+    peer: HexId
+    name: Name  #: Name of the machine.
+    holdings: Annotated[list[Holding], Field(max_length=limits.HOLDINGS)]
+
+
+class FetchContent(RankJson):
+    """Fetches the missing chunks of content into the disk store, which must already have its manifest."""
+
+    content: HexDigest
+    sources: Sources  #: Machines to ask in addition to those that the peer finds.
+    stall_timeout_s: StallTimeout
+
+
+class FetchChunks(RankJson):
+    """Fetches chunks into the process, which receives them as ``FetchedFragment``."""
+
+    model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+
+    chunks: Annotated[list[tuple[HexDigest, U32]], Field(max_length=limits.LISTED_CHUNKS)]
+    """``(digest, size)`` of each chunk. The size is 0 if it is unknown."""
+    content: MaybeDigest = ""  #: If set, the peer finds the machines that hold this content.
+    sources: Sources = []  #: As in ``FetchContent``.
+    holders: Annotated[
+        list[tuple[HexId, Annotated[bytes, Field(max_length=limits.LISTED_CHUNKS // 8)]]],
+        Field(max_length=limits.FETCH_SOURCES),
+    ] = []
+    """``(machine, bitmap)``. Bit ``i % 8`` of byte ``i // 8`` is set if the machine has ``chunks[i]``."""
+    urgent: bool  #: Whether the fetch has the priority of training traffic.
+    stall_timeout_s: StallTimeout
+
+
+class FetchedFragment(NamedTuple):
+    """Part of a verified chunk. A chunk's fragments are sent in order, with no other chunk in between."""
+
+    digest: Root
+    size: ChunkSize  #: Size of the whole chunk.
+    offset: ChunkOffset
+    payload: Buffer
+
+
+class ChunkConsumed(NamedTuple):
+    """Flow control: the process has handled a fetched chunk."""
+
+    size: ChunkSize
+
+
+class FetchProgress(RankJson):
+    """The progress of a fetch into the disk store."""
+
+    done_bytes: U63
+    total_bytes: U63
+
+
+class FetchDone(RankJson):
+    """The outcome of a fetch."""
+
+    code: Name  #: Name of an error class; empty if all chunks have arrived.
+    text: Text
+    senders: list[tuple[HexId, U63]]  #: ``(machine, bytes received from it)``
+
+
+class OfferChunks(RankJson):
+    """Offers chunks in the process's memory. A long list is sent in several messages."""
+
+    content: HexDigest
+    digests: Annotated[list[HexDigest], Field(max_length=limits.LISTED_CHUNKS)]
+    last: bool  #: The list is complete, and the peer replies with ``OfferAccepted``.
+
+
+class OfferAccepted(RankJson):
+    """The peer now serves the offered chunks."""
+
+
+class OfferedChunkRequest(NamedTuple):
+    """Asks the process for a chunk that it has offered."""
+
+    digest: Root
+
+
+class OfferedFragment(NamedTuple):
+    """Reply to ``OfferedChunkRequest``, fragmented like ``FetchedFragment``."""
+
+    digest: Root
+    size: ChunkSize  #: Size of the whole chunk; 0 if the process no longer has it.
+    offset: ChunkOffset
+    dtype: DtypeText  #: The element type, for compression; empty if there is none.
+    payload: Buffer
+
+
 DATAGRAMS: dict[int, type] = {
     1: LocalHello,
     2: LocalJoin,
@@ -819,6 +936,13 @@ DATAGRAMS: dict[int, type] = {
     51: Serve,
     52: StartCall,
     53: FinishCall,
+    54: RefreshStore,
+    55: CatalogRequest,
+    56: FetchContent,
+    57: FetchChunks,
+    58: ChunkConsumed,
+    59: OfferChunks,
+    60: OfferedFragment,
     64: LocalWelcome,
     65: LocalJoined,
     66: LeaseReply,
@@ -853,6 +977,13 @@ DATAGRAMS: dict[int, type] = {
     120: MemberLeftNotice,
     121: IncomingCall,
     122: CallResult,
+    123: StoreRefreshed,
+    124: CatalogPage,
+    125: FetchedFragment,
+    126: FetchProgress,
+    127: FetchDone,
+    128: OfferAccepted,
+    129: OfferedChunkRequest,
 }
 """Datagram classes by kind byte. Ranks send kinds 1 to 63, and the peer sends 64 and above. Append-only."""
 KINDS = {cls: kind for kind, cls in DATAGRAMS.items()}
@@ -915,6 +1046,10 @@ encode_message_done = _encoder(MessageDone)
 encode_receive_message = _encoder(ReceiveMessage)
 encode_message_consumed = _encoder(MessageConsumed)
 encode_inline_messages_read = _encoder(InlineMessagesRead)
+encode_fetched_fragment = _encoder(FetchedFragment)
+encode_chunk_consumed = _encoder(ChunkConsumed)
+encode_offered_chunk_request = _encoder(OfferedChunkRequest)
+encode_offered_fragment = _encoder(OfferedFragment)
 _pack_post = _STRUCTS[Post].pack
 _pack_result = _STRUCTS[Result].pack
 
@@ -939,6 +1074,12 @@ def encode_result(
 ) -> bytes:
     head = _pack_result(67, handle, seq, flags, seg, off, ready, total)  # 67 is KINDS[Result]
     return b"".join((head, payload)) if payload else head
+
+
+def split_chunk(data: memoryview) -> list[tuple[int, memoryview]]:
+    """Return the ``(offset, bytes)`` of a store chunk's fragments. An empty chunk has one."""
+    step = limits.CHUNK_FRAGMENT_BYTES
+    return [(start, data[start : start + step]) for start in range(0, max(len(data), 1), step)]
 
 
 def encode_extents(extents: Sequence[tuple[int, int, int]]) -> bytes:
@@ -1113,6 +1254,51 @@ def _decode_message_arrived(datagram: Buffer) -> MessageArrived:
     return _new(MessageArrived, (*head, _inline_payload(head, datagram, total)))
 
 
+_fetched_head = _decoder(FetchedFragment)
+_offered_head = _decoder(OfferedFragment)
+
+
+def _decode_fetched_fragment(datagram: Buffer) -> FetchedFragment:
+    head = _fetched_head(datagram)
+    return _new(FetchedFragment, (*head, _fragment_payload(head, datagram)))
+
+
+def _decode_offered_fragment(datagram: Buffer) -> OfferedFragment:
+    head = _offered_head(datagram)
+    return _new(OfferedFragment, (*head[:-1], _decode_dtype(head.dtype), _fragment_payload(head, datagram)))
+
+
+def _fragment_payload(head: FetchedFragment | OfferedFragment, datagram: Buffer) -> Buffer:
+    payload = memoryview(datagram)[_STRUCTS[type(head)].size :]
+    if len(payload) != min(head.size - head.offset, limits.CHUNK_FRAGMENT_BYTES):
+        raise WireError(
+            f"{type(head).__name__} has {len(payload)} bytes at offset {head.offset} of {head.size}. "
+            f"Every fragment but the last must have {limits.CHUNK_FRAGMENT_BYTES} bytes."
+        )
+    return payload
+
+
+class ChunkAssembler:
+    """Reassembles the store chunks that arrive on one connection."""
+
+    def __init__(self) -> None:
+        self._chunk: tuple[bytes, int] | None = None  #: digest and size of the partly received chunk
+        self._parts: list[Buffer] = []
+
+    def feed(self, fragment: FetchedFragment | OfferedFragment) -> bytes | None:
+        """Return the chunk that ``fragment`` completes, if any. Raises ``WireError`` if out of order."""
+        chunk = (fragment.digest, fragment.size)
+        expected_offset = len(self._parts) * limits.CHUNK_FRAGMENT_BYTES
+        if fragment.offset != expected_offset or self._chunk not in (None, chunk):
+            raise WireError(f"A fragment of chunk {fragment.digest.hex()[:12]} is out of order.")
+        self._chunk = chunk
+        self._parts.append(fragment.payload)
+        if fragment.offset + len(fragment.payload) < fragment.size:
+            return None
+        parts, self._parts, self._chunk = self._parts, [], None
+        return b"".join(parts)
+
+
 def _decode_dtype(raw: str | bytes) -> str:
     assert isinstance(raw, bytes)
     try:
@@ -1140,6 +1326,8 @@ def _inline_payload(head: SendMessage | MessageBytes | MessageArrived, datagram:
 
 _DECODERS: dict[int, Callable[[Buffer], tuple[Any, ...]]] = {
     **{KINDS[cls]: _decoder(cls) for cls in _STRUCTS},
+    KINDS[FetchedFragment]: _decode_fetched_fragment,
+    KINDS[OfferedFragment]: _decode_offered_fragment,
     KINDS[Post]: _decode_post,
     KINDS[Result]: _decode_result,
     KINDS[SendMessage]: _decode_send_message,

@@ -13,7 +13,7 @@ import json
 from enum import IntEnum
 from functools import lru_cache
 from math import prod
-from typing import Annotated, Any, ClassVar, NamedTuple, TypeAlias
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, Field
 
@@ -46,7 +46,7 @@ MaybeDigest = Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")]  #: A digest, 
 U32 = Annotated[int, Field(ge=0, lt=1 << 32)]
 U63 = Annotated[int, Field(ge=0, lt=1 << 63)]
 Rank = Annotated[int, Field(ge=0, lt=limits.RANKS)]
-RoleNumber = Annotated[int, Field(ge=0, le=max(Role))]
+RoleNumber = Annotated[int, Field(ge=0, le=int(Role.MESSAGE))]
 Endpoint = Annotated[str, Field(max_length=limits.ENDPOINT_CHARS)]
 Endpoints = Annotated[list[Endpoint], Field(max_length=limits.ENDPOINTS)]
 PerSecond = Annotated[float, Field(ge=0, le=1e13, allow_inf_nan=False)]
@@ -360,7 +360,10 @@ class ChunkHeader(NamedTuple):
     gid: GroupId  #: ID of the process group.
     seq: int
     """Operation number. For a point-to-point message: ``2**62 + 2**40 * receiving rank + message number``."""
-    role: Role  #: What the chunk belongs to. 0: a contribution. 1: a result. 2: a point-to-point message.
+    role: Role
+    """What the chunk belongs to. 0: a contribution. 1: a result. 2: a point-to-point message. 3: the store
+    (see ``RequestChunks``).
+    """
     part: int  #: Index of the contribution; 0 for a result; the sending rank for a point-to-point message.
     index: int  # type: ignore[assignment]  # shadows tuple.index, which is not used
     """Index of the chunk within its contribution, result or point-to-point message."""
@@ -873,6 +876,7 @@ class TableId(IntEnum):
     MEMBERS = 0
     JOBS = 1
     HOSTS = 2
+    HOLDINGS = 3
 
 
 TableDigests = Annotated[list[U63], Field(min_length=len(TableId), max_length=len(TableId))]
@@ -937,8 +941,8 @@ class Digests(GossipControl, kind=78):
     """The digests of the sender's tables, sent when a link comes up or a table changes."""
 
     digests: TableDigests
-    """One digest each for members, job records and known hosts; 0 if the table is empty or not shared with
-    the receiver.
+    """One digest each for members, job records, known hosts and holdings; 0 if the table is empty or not
+    shared with the receiver.
     """
 
 
@@ -996,3 +1000,82 @@ class CloseLink(GossipControl, kind=77):
     """False in the request. True in the reply, if the link is not needed in the other direction either; both
     peers then close it.
     """
+
+
+# ------------------------------------------------------------------------------------ the store
+# *Content* is a file, directory or state, identified by the digest of its manifest. A chunk's *number* is its
+# position in the manifest's list of distinct chunks.
+
+ChunkDigests = Annotated[list[HexDigest], Field(max_length=limits.REQUESTED_CHUNKS)]
+ChunkNumbers = Annotated[list[U32], Field(max_length=limits.CHUNK_NUMBERS)]
+
+
+class Availability(IntEnum):
+    """How much of some content a machine can supply."""
+
+    NONE = 0
+    PARTIAL = 1  #: It is fetching the content, and has at least the manifest.
+    COMPLETE = 2
+
+
+class ContentQuery(Control, kind=92):
+    """Asks what the receiver has of some content. Repeated every two seconds during a fetch."""
+
+    content: HexDigest
+    fetching: bool  #: The sender is fetching the content into its store, and subscribes to updates.
+    session: U63 = 0  #: The ``session`` of the last ``ContentStatus`` from the receiver.
+    cursor: U32 = 0  #: Number of entries of that session's log that the sender has.
+
+
+class ContentStatus(Control, kind=93):
+    """Reply to ``ContentQuery``. A machine that is fetching also sends it to subscribers as it progresses."""
+
+    content: HexDigest
+    availability: Availability = Field(strict=False)
+    session: U63 = 0  #: Identifies the sender's fetch. Each fetch logs the numbers of the chunks that it has.
+    start: U32 = 0  #: Position of ``have`` in that log.
+    have: ChunkNumbers = []
+    requested: ChunkNumbers = []  #: Chunks that the sender has requested from machines that have everything.
+    receivers: Annotated[list[HexId], Field(max_length=limits.OTHER_RECEIVERS)] = []
+    """Other machines that are fetching the content."""
+
+
+class RequestChunks(Control, kind=94):
+    """Requests chunks by digest. Each is answered by a chunk with role 3, or by ``ChunksUnavailable``.
+
+    Such a chunk is identified by its ``digest`` alone, and does not count toward ``Credit``. Its ``part`` is
+    1 if training traffic is using the sender's links, and otherwise 0. Other fields are ignored.
+    """
+
+    digests: ChunkDigests
+    urgent: bool  #: The chunks are a team's state, which has the priority of training traffic.
+    repeated: bool = False  #: An earlier request timed out. Chunks that are still in flight are not resent.
+
+
+class CancelChunks(Control, kind=95):
+    """Withdraws requests, because the chunks have arrived from elsewhere or the fetch has ended."""
+
+    digests: ChunkDigests
+
+
+class ChunksUnavailable(Control, kind=96):
+    """Reply to ``RequestChunks`` for chunks that the sender does not have or cannot read."""
+
+    digests: ChunkDigests
+
+
+class Holding(WireModel):
+    """Complete content in a machine's store."""
+
+    digest: HexDigest
+    kind: Literal["file", "directory", "state"]
+    size: U63
+    label: Annotated[str, Field(max_length=limits.LABEL_CHARS)] = ""
+
+
+class HoldingsRecord(Control, kind=97):
+    """One machine's record in the table of holdings, sent by anti-entropy."""
+
+    peer: HexId  #: The machine that has the content and wrote this record.
+    version: U63  #: The highest version wins.
+    holdings: Annotated[list[Holding], Field(max_length=limits.HOLDINGS)]

@@ -34,6 +34,8 @@ IDENTITY = messages.Identity(
 )
 DESCRIPTOR = b'[1,1,"float32",[100,2560],-1]'
 PAYLOAD = bytes(range(32))
+OTHER_PEER = "fedcba9876543210"
+HOLDING = messages.Holding(digest=DIGEST, kind="state", size=1 << 20, label="checkpoint/job/40")
 CHUNK = ChunkHeader(
     gid=GroupId(bytes.fromhex(GID)),
     seq=7,
@@ -104,6 +106,20 @@ CONTROLS: tuple[messages.Message, ...] = (
     ),
     messages.CallRequest(number=3, service="worker", body=PAYLOAD, timeout_s=10.0),
     messages.CallReply(number=3, instance="i-1", body=PAYLOAD),
+    messages.ContentQuery(content=DIGEST, fetching=True, session=9, cursor=2),
+    messages.ContentStatus(
+        content=DIGEST,
+        availability=messages.Availability.PARTIAL,
+        session=9,
+        start=2,
+        have=[7, 4],
+        requested=[5],
+        receivers=[OTHER_PEER],
+    ),
+    messages.RequestChunks(digests=[DIGEST], urgent=False),
+    messages.CancelChunks(digests=[DIGEST]),
+    messages.ChunksUnavailable(digests=[DIGEST]),
+    messages.HoldingsRecord(peer=OTHER_PEER, version=3, holdings=[HOLDING]),
     messages.Filler(nonce=5, total=7, back=False, filler="frogfro"),
     messages.FillerReceived(nonce=5, size=7, rate=1e6, way="direct", endpoint="tcp://10.0.0.2:7000"),
     messages.OpReceipt(
@@ -123,9 +139,8 @@ CONTROLS: tuple[messages.Message, ...] = (
     messages.RemoteStoreRequest(round=GID, n=8, once=3, upto=2, call=CALL),
     messages.RemoteStoreReply(round=GID, n=8, outcome=OUTCOME),
 )
-OTHER_PEER = "fedcba9876543210"
 MEMBER_ROW = (OTHER_PEER, 111_411_200_000_000_000, 1, IDENTITY.peer, "no answer")
-DIGESTS = [1 << 50, 1 << 49, 0]
+DIGESTS = [1 << 50, 1 << 49, 0, 7]
 BUCKETS = [(1 << 52) + bucket for bucket in range(limits.SYNC_BUCKETS)]
 COORDINATES = (0.0125, -0.003, 0.0001, 0.25)
 CONTROLS += (
@@ -186,6 +201,22 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
     local.Serve(req=1, service="worker"),
     local.StartCall(req=2, peer="0123456789abcdef", service="worker", body=PAYLOAD, timeout_s=10.0),
     local.IncomingCall(req=3, peer="0123456789abcdef", service="worker", body=PAYLOAD),
+    local.RefreshStore(),
+    local.StoreRefreshed(),
+    local.CatalogRequest(),
+    local.CatalogPage(peer=OTHER_PEER, name="node-b", holdings=[HOLDING]),
+    local.FetchContent(content=DIGEST, sources=[OTHER_PEER], stall_timeout_s=60.0),
+    local.FetchChunks(
+        chunks=[(DIGEST, 8)], holders=[(OTHER_PEER, b"\x01")], urgent=True, stall_timeout_s=60.0
+    ),
+    local.FetchedFragment(bytes.fromhex(DIGEST), len(PAYLOAD), 0, PAYLOAD),
+    local.ChunkConsumed(8),
+    local.FetchProgress(done_bytes=8, total_bytes=16),
+    local.FetchDone(code="", text="", senders=[(OTHER_PEER, 8)]),
+    local.OfferChunks(content=DIGEST, digests=[DIGEST], last=True),
+    local.OfferAccepted(),
+    local.OfferedChunkRequest(bytes.fromhex(DIGEST)),
+    local.OfferedFragment(bytes.fromhex(DIGEST), len(PAYLOAD), 0, "float32", PAYLOAD),
     local.FinishCall(req=3, body=PAYLOAD),
     local.CallResult(req=2, code="ServiceUnavailable", text="No process on node-a provides 'worker'."),
     local.PathCheckRequest(peer="0123456789abcdef", size=1024),
@@ -268,6 +299,10 @@ _ENCODERS: dict[type, Any] = {
     local.Ready: local.encode_ready,
     local.Consumed: local.encode_consumed,
     local.Explain: local.encode_explain,
+    local.FetchedFragment: local.encode_fetched_fragment,
+    local.ChunkConsumed: local.encode_chunk_consumed,
+    local.OfferedChunkRequest: local.encode_offered_chunk_request,
+    local.OfferedFragment: local.encode_offered_fragment,
     local.ReleaseLease: local.encode_release_lease,
     local.LeaseReply: local.encode_lease_reply,
     local.Result: local.encode_result,

@@ -191,6 +191,18 @@ def messages(draw: st.DrawFn) -> local.SendMessage | local.MessageBytes | local.
     return local.MessageArrived(handle, n, flags, rank, seg, off, ready, size, payload)
 
 
+@st.composite
+def fragments(draw: st.DrawFn) -> local.FetchedFragment | local.OfferedFragment:
+    """Return a valid fragment of a store chunk."""
+    digest = draw(st.binary(min_size=32, max_size=32))
+    offset = draw(st.integers(0, 15)) * limits.CHUNK_FRAGMENT_BYTES
+    payload = draw(_inline | st.just(bytes(limits.CHUNK_FRAGMENT_BYTES)))
+    size = offset + len(payload) + draw(st.integers(0, 9)) * (len(payload) == limits.CHUNK_FRAGMENT_BYTES)
+    if draw(st.booleans()):
+        return local.FetchedFragment(digest, size, offset, payload)
+    return local.OfferedFragment(digest, size, offset, draw(_dtype), payload)
+
+
 BINARIES: st.SearchStrategy[Any] = st.one_of(
     posts(),
     results(),
@@ -202,6 +214,9 @@ BINARIES: st.SearchStrategy[Any] = st.one_of(
     st.builds(local.Explain, _u32, _seq),
     st.builds(local.Freed, _u32, _seq),
     messages(),
+    fragments(),
+    st.builds(local.ChunkConsumed, st.integers(0, 1 << 20)),
+    st.builds(local.OfferedChunkRequest, st.binary(min_size=32, max_size=32)),
     st.builds(local.ReceiveMessage, _u32, _number, _u16, _u32, _size, _dtype),
     st.builds(local.MessageConsumed, _u32, _number),
     st.builds(local.InlineMessagesRead, _u32, _number),

@@ -203,6 +203,11 @@ class FlowControl:
             flow.acked_at_progress = flow.acked
             flow.progress_at = now
 
+    def is_progressing(self, peer: PeerId, now: float) -> bool:
+        """Whether chunk data has reached ``peer`` within ``STALL_TIMEOUT_S``, according to the driver."""
+        flow = self._flows.get(peer)
+        return flow is not None and now - flow.progress_at < STALL_TIMEOUT_S
+
     def is_pending(
         self, peer: PeerId, gid: bytes, seq: int, key: tuple[int, int, int], now: float, *, arrived: bool
     ) -> bool:

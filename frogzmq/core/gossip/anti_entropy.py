@@ -1,8 +1,8 @@
 """Anti-entropy: the one protocol that keeps replicated tables equal on all peers (Demers et al. 1987).
 
-Members, job records and known hosts are each a ``ReplicatedTable``. A table defines which of two records is
-newer and merges the records it receives. Records are hashed into a fixed number of *buckets*. This module
-finds the differences:
+Members, job records, known hosts and holdings are each a ``ReplicatedTable``. A table defines which of two
+records is newer and merges the records it receives. Records are hashed into a fixed number of *buckets*. This
+module finds the differences:
 
 1. Peers exchange one digest per table. The digests are piggybacked on every SWIM probe, and are sent in a
    ``Digests`` message when a link comes up or a table changes.

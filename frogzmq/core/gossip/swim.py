@@ -321,8 +321,9 @@ class Membership:
     def _on_notice(self, notice: Notice, now: float, out: list[Effect]) -> None:
         if isinstance(notice, MemberJoined):
             out.append(AuthorizeKey(notice.who.key))
-            # The member's job records were rejected while it was unknown or dead.
+            # The member's records were rejected while it was unknown or dead.
             self.anti_entropy.retry(TableId.JOBS)
+            self.anti_entropy.retry(TableId.HOLDINGS)
             if notice.peer in self.members.monitored:
                 self._connect(notice.peer, now, out)
         elif isinstance(notice, MemberDeparted):

@@ -25,7 +25,7 @@ from frogzmq.daemon.bandwidth.meter import (
     UplinkMeter,
 )
 from frogzmq.daemon.transport.sockets import NOBLOCK_MORE, ZmqSocket, send_first_frame
-from frogzmq.types import DTYPES
+from frogzmq.types import DTYPES, Role
 from frogzmq.wire.frames import WIDTHS, compress_floats, dtype_hash
 from frogzmq.wire.messages import ChunkHeader
 
@@ -367,7 +367,8 @@ class Compressor:
             if compressed is None:
                 self._skip_counts[width] = SKIP_AFTER_INCOMPRESSIBLE
                 return payload, 0
-            self._cache[header[:5]] = compressed
+            if header.role != Role.STORE:  # Each copy of a store chunk has a different position.
+                self._cache[header[:5]] = compressed
             if len(self._cache) > COMPRESSION_CACHE_SIZE:
                 del self._cache[next(iter(self._cache))]
         return compressed, width
@@ -383,6 +384,7 @@ MIN_DISPATCH_INTERVAL_S = 0.001
 MAX_IDLE_S = 1.0
 """If nothing was sent for this long, a machine with no data in flight is sent a chunk regardless of pacing.
 After an outage, the estimated rate may be far too low."""
+BACKGROUND_SEQ = 1 << 61  # Chunks with this bit in their operation number are sent after all others.
 MAX_TRACKED_OPS = 1024  # No more operations than this are in flight at once.
 
 
@@ -440,7 +442,7 @@ class SendScheduler:
             return False
         priority = self._op_priorities.get(op)
         if priority is None:
-            priority = self._op_priorities[op] = next(self._count)
+            priority = self._op_priorities[op] = next(self._count) + (op[1] & BACKGROUND_SEQ)
             if len(self._op_priorities) > MAX_TRACKED_OPS:
                 del self._op_priorities[next(iter(self._op_priorities))]
         peer.put(priority, head, payload, cost, build_frames)

@@ -30,7 +30,7 @@ from frogzmq.daemon.transport.relay import Relay
 from frogzmq.daemon.transport.sockets import Sockets, TransportSettings, ZmqSocket
 from frogzmq.platform import polling, tcp
 from frogzmq.platform.processes import trim_heap
-from frogzmq.types import GroupId, PeerId
+from frogzmq.types import GroupId, PeerId, Role
 from frogzmq.wire import frames as codec
 from frogzmq.wire import limits
 from frogzmq.wire.messages import PROTOCOL, ChunkHeader, Hello, Identity, Message, Pong, Refuse, Welcome
@@ -390,7 +390,8 @@ class Transport:
             return self._send(link, head, payload)
         now = time.monotonic()
         # ``header[:2]`` is (group id, operation number).
-        if self.scheduler.put(link.lane_set, header[:2], head, payload, now, cost_of(header), build_frames):
+        cost = 0 if header.role == Role.STORE else cost_of(header)
+        if self.scheduler.put(link.lane_set, header[:2], head, payload, now, cost, build_frames):
             link.messages_out += 1
             link.bytes_out += len(head) + len(payload)
             return True
