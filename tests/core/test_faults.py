@@ -117,4 +117,4 @@ def test_malformed_message_is_counted_against_its_sender_and_is_not_an_internal_
     assert core.handle(Received(PeerId("b"), "1", b"", message), 0.0) == []
     assert core.stats.rejected_by_peer == {"b": 1}
     assert core.stats.internal_errors == 0
-    assert not faults(core.handle(Received(PeerId("b"), "1", b"", Digests(digests=[0, 0, 0])), 0.0))
+    assert not faults(core.handle(Received(PeerId("b"), "1", b"", Digests(digests=[0, 0, 0, 0])), 0.0))

@@ -84,7 +84,7 @@ def test_version_mismatch_is_reported_regardless_of_kind_and_body(kind: int, ver
         ([HEADER + b"x", PAYLOAD], "chunk header has 89 bytes"),
         ([HEADER, PAYLOAD[:-1]], "declares 32 bytes and the payload has 31"),
         ([HEADER, PAYLOAD + b"x"], "declares 32 bytes and the payload has 33"),
-        ([header_with("role", 3), PAYLOAD], "role 3"),
+        ([header_with("role", 4), PAYLOAD], "role 4"),
         ([header_with("width", 4), PAYLOAD], "declares 32 bytes and the payload has 32"),
         ([header_with("width", 3), PAYLOAD[:-1]], "element size 3"),
         ([header_with("width", 4), PAYLOAD[:-1]], "plane lengths are"),
@@ -209,7 +209,26 @@ def longest_message(cls: type[messages.Control]) -> messages.Control:
         )
         return messages.HostRecords(rows=[record] * limits.HOST_ROWS)
     values |= longest_job_fields(cls, text, values["who"])
+    if 92 <= cls.KIND <= 97:
+        values |= longest_store_fields()
     return cls(**{field: values[field] for field in cls.model_fields})
+
+
+def longest_store_fields():
+    u63 = (1 << 63) - 1
+    u32 = (1 << 32) - 1
+    holding = messages.Holding(digest=DIGEST, kind="directory", size=u63, label="\0" * limits.LABEL_CHARS)
+    return {
+        "content": DIGEST,
+        "digests": [DIGEST] * limits.REQUESTED_CHUNKS,
+        "availability": messages.Availability.PARTIAL,
+        "receivers": [IDENTITY.peer] * limits.OTHER_RECEIVERS,
+        "holdings": [holding] * limits.HOLDINGS,
+        **dict.fromkeys(("have", "requested"), [u32] * limits.CHUNK_NUMBERS),
+        **dict.fromkeys(("session", "version"), u63),
+        **dict.fromkeys(("cursor", "start"), u32),
+        **dict.fromkeys(("fetching", "urgent", "repeated"), False),
+    }
 
 
 def longest_membership_fields(cls: type[messages.Control]) -> dict[str, object]:
