@@ -12,6 +12,7 @@ import hashlib
 import json
 import os
 import platform
+import re
 import shutil
 import sys
 import sysconfig
@@ -22,12 +23,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from blake3 import blake3
+from packaging.specifiers import SpecifierSet
 
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.files import describe_os_error, read_json, write_atomic
 from frogzmq.platform import files
 from frogzmq.remote import installer, requirements
-from frogzmq.remote.installed import Installed, Package
+from frogzmq.remote.installed import TORCH_COMPANIONS, Installed, Package, pins_torch
 from frogzmq.remote.installer import Canceled
 from frogzmq.remote.project import select_files
 from frogzmq.remote.requirements import Dependency, Requirements
@@ -42,6 +44,10 @@ MAX_BYTES = 10 << 30
 MIN_IDLE_S = 600.0  # an entry is not evicted sooner after its use, so the caller has time to hold it
 _READY = "ready.json"
 _HOLDS = "holds"
+_TORCH_LIBRARY = re.compile(
+    r"triton|cuda-toolkit|nvidia-(cublas|cuda-(cupti|nvrtc|runtime)|cudnn|cufft|cufile|curand|cusolver|cusparse"
+    r"|cusparselt|nccl|nvjitlink|nvshmem|nvtx)(-cu\d+)?"
+)
 _ENTRY_PATTERN = f"{'[0-9a-f]' * 16}-*"
 
 
@@ -138,7 +144,8 @@ def _for_this_machine(wanted: Requirements) -> Requirements:
 def _build(root: Path, installation: installer.Installation, log: Callable[[str], None]) -> None:
     entry, base, wanted = installation.directory, installation.base, installation.requirements
     warnings = _mismatches(wanted.source, [*wanted.dependencies, *wanted.constraints], base)
-    dependencies = _without_protected(wanted.dependencies, base)
+    dependencies = _fit_to_torch(wanted.dependencies, base)
+    dependencies = _without_protected(dependencies, base)
     constraints = [item for item in wanted.constraints if item.name not in base.protected]
     must_install = not base.satisfies(dependencies, constraints)
     has_interpreter = must_install or bool(wanted.import_paths)
@@ -151,6 +158,7 @@ def _build(root: Path, installation: installer.Installation, log: Callable[[str]
         log(f"Installed {', '.join(map(_describe, added)) or 'nothing'}.")
         for package in added:
             warnings += _mismatches(_describe(package), package.dependencies(), base)
+            warnings += _other_build(package, base)
     if has_interpreter:
         installer.link_to_base(
             entry, base, [path.relative_to(root).as_posix() for path in wanted.import_paths]
@@ -162,6 +170,36 @@ def _build(root: Path, installation: installer.Installation, log: Callable[[str]
 
 def _describe(package: Package) -> str:
     return f"{package.name} {package.version}"
+
+
+def _fit_to_torch(dependencies: Sequence[Dependency], base: Installed) -> list[Dependency]:
+    """Undo the pins that belong to the author's torch, such as those in the output of ``pip freeze``.
+
+    Its CUDA libraries would shadow the worker's, and its torchvision would not load with another torch.
+    """
+    torch, named = base.get("torch"), [item for item in dependencies if item.name == "torch"]
+    if torch is None or not named:
+        return list(dependencies)
+    kept = [item for item in dependencies if not (item.is_pinned and _TORCH_LIBRARY.fullmatch(item.name))]
+    if all(map(torch.satisfies, named)):
+        return kept
+    return [
+        item._replace(specifier=SpecifierSet(), hashes=()) if item.name in TORCH_COMPANIONS else item
+        for item in kept
+    ]
+
+
+def _other_build(package: Package, base: Installed) -> list[str]:
+    """Warn if a compiled extension of torch may be for another accelerator, as the +cu128 label tells."""
+    torch = base.get("torch")
+    if not (torch and torch.version and package.version and pins_torch(package)):
+        return []
+    if torch.version.local == package.version.local:
+        return []
+    return [
+        f"Warning: {_describe(package)} may not be built for the worker's {_describe(torch)}. If it fails to "
+        f"load, install {package.name} in the worker's environment, from the same index as torch."
+    ]
 
 
 def _without_protected(dependencies: Sequence[Dependency], base: Installed) -> list[Dependency]:

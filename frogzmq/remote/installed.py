@@ -18,7 +18,7 @@ from packaging.version import Version
 from frogzmq.remote.requirements import Dependency
 
 _METADATA_SUFFIXES = (".dist-info", ".egg-info")
-_TORCH_COMPANIONS = ("torchvision", "torchaudio", "torchcodec", "xformers", "flash-attn", "triton")
+TORCH_COMPANIONS = ("torchvision", "torchaudio", "torchcodec", "xformers", "flash-attn", "triton")
 
 
 class Package:
@@ -106,8 +106,8 @@ class Installed:
         """The packages that a job cannot replace: frogzmq, torch, and those built for that torch."""
         names = {"frogzmq"}
         if torch := self.get("torch"):
-            names.update(["torch", *_TORCH_COMPANIONS], self._pinned_by(torch))
-            names.update(name for name, package in self.packages.items() if _pins_torch(package))
+            names.update(["torch", *TORCH_COMPANIONS], self._pinned_by(torch))
+            names.update(name for name, package in self.packages.items() if pins_torch(package))
         return {name: package for name in sorted(names) if (package := self.get(name))}
 
     def _pinned_by(self, torch: Package) -> set[str]:
@@ -117,7 +117,7 @@ class Installed:
         while pending:
             item = pending.pop()
             package = self.get(item.name)
-            if package is None or not (_is_pin(item) or item.name.startswith(("nvidia-", "cuda-"))):
+            if package is None or not (item.is_pinned or item.name.startswith(("nvidia-", "cuda-"))):
                 continue
             for extra in ("", *item.extras):
                 if (item.name, extra) not in seen:
@@ -158,13 +158,9 @@ def _is_site_directory(path: Path) -> bool:
     return any(name.endswith(".dist-info") for name in _metadata_entries(path))
 
 
-def _is_pin(dependency: Dependency) -> bool:
-    return any(clause.operator in ("==", "===") for clause in dependency.specifier)
-
-
-def _pins_torch(package: Package) -> bool:
+def pins_torch(package: Package) -> bool:
     """Whether a package requires one exact version of torch, as compiled extensions do."""
     lines = package.values("Requires-Dist")  # parsing the requirements of every package would be slow
     if not any(re.match(r"torch[\s(]*==", line) for line in lines):
         return False
-    return any(item.name == "torch" and _is_pin(item) for item in package.dependencies())
+    return any(item.name == "torch" and item.is_pinned for item in package.dependencies())

@@ -64,6 +64,10 @@ class Dependency(NamedTuple):
         name, extras = canonicalize_name(requirement.name), frozenset(requirement.extras)
         return cls(name, requirement.specifier, extras, markers, requirement.url or "")
 
+    @property
+    def is_pinned(self) -> bool:
+        return any(clause.operator in ("==", "===") for clause in self.specifier)
+
     def applies(self, extra: str = "") -> bool:
         """Whether the markers hold on this machine."""
         return all(marker.evaluate({"extra": extra}) for marker in self.markers)

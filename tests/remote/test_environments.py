@@ -168,7 +168,15 @@ def test_a_version_that_fits_the_workers_torch_is_preferred(worker: Worker) -> N
     build_wheel(worker.wheels, "vision", "1.0", "torch==2.9.0")
     build_wheel(worker.wheels, "vision", "2.0", "torch==2.10.0")
     assert added(worker.prepare("vision")) == ["vision-1.0"]
-    assert "Warning" not in "".join(worker.messages)
+    assert "vision 1.0 may not be built for the worker's torch 2.9.0+cu128" in worker.messages[-1]
+
+
+def test_frozen_requirements_are_adapted_to_the_workers_torch(worker: Worker) -> None:
+    build_wheel(worker.wheels, "torchvision", "0.19.0", "torch==2.4.0")
+    build_wheel(worker.wheels, "torchvision", "0.24.0+cu128", "torch==2.9.0")
+    python = worker.prepare("nvidia-cudnn-cu12==9.1", "torch==2.4.0", "torchvision==0.19.0", "triton==3.0.0")
+    assert added(python) == ["torchvision-0.24.0+cu128"]
+    assert sum("Warning" in message for message in worker.messages) == 1
 
 
 def test_a_dependency_of_torch_cannot_be_downgraded_too_far(worker: Worker) -> None:
