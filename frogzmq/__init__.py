@@ -169,12 +169,12 @@ def _autoload() -> None:
 
 def __getattr__(name: str) -> Any:
     """Import a public name on first access, so that ``import frogzmq`` stays lightweight."""
-    if name not in (*__all__, "integrations"):
+    if name not in (*__all__, "integrations", "store"):
         raise AttributeError(f"module 'frogzmq' has no attribute {name!r}")
     from importlib import import_module
 
-    if name == "integrations":
-        return import_module("frogzmq.integrations")
+    if name in ("integrations", "store"):
+        return import_module(f"frogzmq.{name}")
     module = _LAZY_MODULES.get(name, "frogzmq.errors")
     if module.startswith(("frogzmq.algorithms.", "frogzmq.backend.", "frogzmq.team.")):
         import_module("frogzmq.backend.torch_version").require_supported()

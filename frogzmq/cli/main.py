@@ -516,6 +516,14 @@ def peers(
 
 
 @app.command(context_settings=DELEGATED_COMMAND)
+def store(ctx: typer.Context) -> None:
+    """Share files, directories and models between machines, by the digest of their content."""
+    from frogzmq.cli.store import app as command
+
+    command(args=ctx.args, prog_name="frogzmq store")
+
+
+@app.command(context_settings=DELEGATED_COMMAND)
 def service(ctx: typer.Context) -> None:
     """Install or uninstall the systemd user service that keeps this machine's peer running."""
     if not platform.IS_LINUX:

@@ -1,0 +1,258 @@
+"""``frogzmq store``: shares files and directories between machines, and manages this machine's store."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from rich.table import Table
+from rich.text import Text
+
+from frogzmq.cli.main import RuntimeDir
+from frogzmq.cli.progress import ProgressBars
+from frogzmq.client.downloads import LOOKUP_TIMEOUT_S, download, resolve_digest
+from frogzmq.client.store import CatalogRow, StoreClient
+from frogzmq.commands import console, new_app
+from frogzmq.config import locate_runtime_dir
+from frogzmq.errors import ConfigError
+from frogzmq.files import format_bytes
+from frogzmq.runtime.directories import is_listening
+from frogzmq.store.disk import Store, StoreEntry, match_prefix
+from frogzmq.store.importing import add_path
+
+app = new_app("Share files, directories and models between machines, by the digest of their content.")
+
+SHOWN_DIGEST_CHARS = 12
+NEW_PEER_WAIT_S = 3.0  # for a peer that `list --all` has started to learn what the other machines have
+
+Digest = Annotated[
+    str, typer.Argument(metavar="DIGEST", help="The content's digest, or at least its first four digits.")
+]
+
+
+@app.command()
+def add(
+    path: Annotated[Path, typer.Argument(metavar="PATH", help="The file or directory to share.")],
+    copy: Annotated[
+        bool, typer.Option("--copy", help="Copy the files into the store, so that the originals may change.")
+    ] = False,
+    pin: Annotated[bool, typer.Option("--pin", help="Never evict the content from this store.")] = False,
+    label: Annotated[
+        str, typer.Option(metavar="TEXT", help="A description that other machines see in 'list --all'.")
+    ] = "",
+    runtime: RuntimeDir = None,
+) -> None:
+    """Share a file or directory, and print its digest.
+
+    The files stay where they are and are not copied. Symbolic links are followed. This machine's peer is
+    started if necessary and keeps running, so that every machine that is connected to it can fetch them.
+    """
+    with Store.of_peer(runtime) as store, ProgressBars() as bars:
+        progress = bars.reporter(f"Adding {path}")
+        manifest = add_path(store, path, copy=copy, label=label, pin=pin, progress=progress, warn=bars.note)
+    was_running = _peer_is_running(runtime)
+    with StoreClient(runtime, persistent=True) as client:
+        client.refresh()
+    print(manifest.digest, flush=True)
+    _note(
+        f"Added {path} ({format_bytes(manifest.size)}). To fetch it on another machine, run: "
+        f"frogzmq store get {manifest.digest[:SHOWN_DIGEST_CHARS]} DEST"
+    )
+    if not was_running:
+        _note("Started this machine's peer to serve it. `frogzmq peer --stop` stops the peer.")
+
+
+@app.command()
+def get(
+    digest: Digest,
+    dest: Annotated[Path, typer.Argument(metavar="DEST", help="The file or directory to create.")],
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force", help="Allow DEST to exist: replace files of the same name and keep the rest."
+        ),
+    ] = False,
+    timeout: Annotated[
+        float, typer.Option(min=1, max=86400, help="Seconds to wait while no data arrives.")
+    ] = 60,
+    runtime: RuntimeDir = None,
+) -> None:
+    """Fetch content from all machines that have it, and write it to DEST.
+
+    Only missing chunks are transferred, so an interrupted command resumes when it is run again. A state dict
+    or a checkpoint is written as a safetensors file.
+    """
+    match_prefix(digest, ())  # refuse a malformed digest before a peer is started
+    with StoreClient(runtime) as client, Store.of_peer(runtime) as store, ProgressBars() as bars:
+        digest = resolve_digest(client, store, digest, min(timeout, LOOKUP_TIMEOUT_S))
+        download(
+            client,
+            store,
+            digest,
+            dest,
+            merge=force,
+            progress=bars.reporter(f"Fetching {digest[:SHOWN_DIGEST_CHARS]}"),
+            write_progress=bars.reporter(f"Writing {dest}"),
+            stall_timeout_s=timeout,
+        )
+        entry = store.entry(digest)
+    _note(f"{dest} is up to date" + (f" ({format_bytes(entry.size)})." if entry else "."))
+
+
+@app.command("list")
+def list_content(
+    everywhere: Annotated[
+        bool, typer.Option("--all", help="List the complete content of all connected machines.")
+    ] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, with full digests.")] = False,
+    runtime: RuntimeDir = None,
+) -> None:
+    """List the content in this machine's store.
+
+    Content is incomplete if its transfer has not finished, or if a file that was shared in place has changed.
+    """
+    if everywhere:
+        _list_all(runtime, as_json)
+        return
+    with Store.of_peer(runtime) as store:
+        for entry in store.entries():
+            if entry.complete:
+                store.check(entry.digest)
+        entries, used_bytes = store.entries(), store.used_bytes()
+    if as_json:
+        print(json.dumps([entry._asdict() for entry in entries], indent=2))
+        return
+    if entries:
+        _print_table(("Digest", "Kind", "Size", "Status", "Last used", "Name"), map(_local_row, entries))
+    else:
+        print("The store is empty. Share something with `frogzmq store add PATH`.")
+    print(f"{store.directory} uses {format_bytes(used_bytes)} of {format_bytes(store.max_bytes)}.")
+
+
+@app.command()
+def gc(
+    everything: Annotated[
+        bool, typer.Option("--all", help="Also remove complete content, unless it is pinned or in use.")
+    ] = False,
+    runtime: RuntimeDir = None,
+) -> None:
+    """Remove incomplete content and the leftovers of interrupted commands.
+
+    Content that is pinned, in use or being transferred stays. Your own files are never deleted.
+    """
+    with Store.of_peer(runtime) as store:
+        report = store.gc(everything=everything)
+        count = len(report.removed)
+        print(
+            f"Removed {count} {'entry' if count == 1 else 'entries'} and freed "
+            f"{format_bytes(report.freed_bytes)}. The store uses {format_bytes(store.used_bytes())}."
+        )
+
+
+@app.command()
+def pin(digest: Digest, runtime: RuntimeDir = None) -> None:
+    """Protect content in this machine's store from eviction and from 'gc'."""
+    with Store.of_peer(runtime) as store:
+        digest = _local_digest(store, digest)
+        store.pin(digest)
+    print(f"Pinned {digest[:SHOWN_DIGEST_CHARS]}.")
+
+
+@app.command()
+def unpin(digest: Digest, runtime: RuntimeDir = None) -> None:
+    """Allow content to be evicted again."""
+    with Store.of_peer(runtime) as store:
+        digest = _local_digest(store, digest)
+        store.unpin(digest)
+    print(f"Unpinned {digest[:SHOWN_DIGEST_CHARS]}.")
+
+
+@app.command()
+def remove(digest: Digest, runtime: RuntimeDir = None) -> None:
+    """Stop sharing content from this machine, even if it is pinned. Your own files are not deleted."""
+    with Store.of_peer(runtime) as store:
+        digest = _local_digest(store, digest)
+        if not store.remove(digest):
+            raise ConfigError(
+                f"{digest[:SHOWN_DIGEST_CHARS]} is in use by a job or a transfer. Remove it after that ends."
+            )
+    print(f"Removed {digest[:SHOWN_DIGEST_CHARS]}.")
+
+
+def _local_digest(store: Store, text: str) -> str:
+    stored = [entry.digest for entry in store.entries()]
+    digest = match_prefix(text, stored)
+    if digest is None or digest not in stored:
+        raise ConfigError(f"{text} is not in this machine's store. See `frogzmq store list`.")
+    return digest
+
+
+def _peer_is_running(runtime: Path | None) -> bool:
+    return is_listening(locate_runtime_dir(explicit=runtime)[0])
+
+
+def _local_row(entry: StoreEntry) -> tuple[str, ...]:
+    return (
+        entry.digest[:SHOWN_DIGEST_CHARS],
+        entry.kind,
+        format_bytes(entry.size),
+        ("complete" if entry.complete else "incomplete") + (", pinned" if entry.pinned else ""),
+        time.strftime("%Y-%m-%d %H:%M", time.localtime(entry.used_at)),
+        f"{entry.name} ({entry.label})" if entry.name and entry.label else entry.name or entry.label,
+    )
+
+
+def _list_all(runtime: Path | None, as_json: bool) -> None:
+    was_running = _peer_is_running(runtime)
+    with StoreClient(runtime) as client:
+        client.refresh()
+        if not was_running:
+            time.sleep(NEW_PEER_WAIT_S)
+        content = _group_by_digest(client.catalog())
+    if as_json:
+        print(json.dumps(content, indent=2))
+    elif not content:
+        print("No connected machine shares anything. `frogzmq peers` shows the connected machines.")
+    else:
+        rows = (
+            (
+                item["digest"][:SHOWN_DIGEST_CHARS],
+                item["kind"],
+                format_bytes(item["size"]),
+                ", ".join(item["machines"]),
+                item["label"],
+            )
+            for item in content
+        )
+        _print_table(("Digest", "Kind", "Size", "Machines", "Label"), rows)
+
+
+def _group_by_digest(catalog: Iterable[CatalogRow]) -> list[dict[str, Any]]:
+    content: dict[str, dict[str, Any]] = {}
+    for row in sorted(catalog, key=lambda row: row.machine):
+        fields = {"digest": row.digest, "kind": row.kind, "size": row.size, "label": "", "machines": []}
+        item = content.setdefault(row.digest, fields)
+        item["label"] = item["label"] or row.label
+        item["machines"].append(row.machine)
+    return list(content.values())
+
+
+def _print_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    table = Table(box=None, pad_edge=False)
+    for heading in headings:
+        is_last = heading == headings[-1]
+        table.add_column(
+            heading, justify="right" if heading == "Size" else "left", no_wrap=not is_last, overflow="fold"
+        )
+    for row in rows:  # names and labels must not be able to send commands to the terminal
+        table.add_row(*(Text("".join(char if char.isprintable() else "?" for char in cell)) for cell in row))
+    console().print(table)
+
+
+def _note(text: str) -> None:
+    print(text, file=sys.stderr)
