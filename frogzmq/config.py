@@ -80,6 +80,16 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "`--nnodes`.",
         "any number",
     ),
+    "FROGZMQ_WORKER_JOB": (
+        "The directory of a job that a worker runs. Workers set this. Only machines that the worker allows "
+        "can stop such a job.",
+        "none",
+    ),
+    "FROGZMQ_RESTARTED": (
+        "Workers set this to `1` when they start a job again after a pause. The Transformers integration "
+        "then resumes from its checkpoint.",
+        "off",
+    ),
     "FROGZMQ_PLATFORM": (
         "Set to `portable` to use the implementation for macOS and Windows on Linux too. It is slower, and "
         "exists on Linux for testing. The peer and its ranks must use the same value.",
@@ -91,6 +101,8 @@ VARIABLES: dict[str, tuple[str, str]] = {
     ),
 }
 """``(description, default)`` of each environment variable, rendered into docs/reference/configuration.md."""
+WORKER_JOB_VARIABLE = "FROGZMQ_WORKER_JOB"
+RESTARTED_VARIABLE = "FROGZMQ_RESTARTED"
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 Encryption = Literal["full", "control", "off"]

@@ -524,6 +524,14 @@ def store(ctx: typer.Context) -> None:
 
 
 @app.command(context_settings=DELEGATED_COMMAND)
+def worker(ctx: typer.Context) -> None:
+    """Run the jobs that allowed machines start with 'frogzmq run --on', or control the running worker."""
+    from frogzmq.cli.worker import app as command
+
+    command(args=ctx.args, prog_name="frogzmq worker")
+
+
+@app.command(context_settings=DELEGATED_COMMAND)
 def service(ctx: typer.Context) -> None:
     """Install or uninstall the systemd user service that keeps this machine's peer running."""
     if not platform.IS_LINUX:

@@ -53,6 +53,11 @@ def environment_of(pid: int) -> dict[str, str]:
     return _query(pid, psutil.Process.environ, {})
 
 
+def with_variable(name: str, value: str) -> list[int]:
+    """Return the pids of the processes that were started with this environment variable."""
+    return [pid for pid in psutil.pids() if environment_of(pid).get(name) == value]
+
+
 def command_line_of(pid: int) -> list[str]:
     """Return the program and its arguments, or an empty list if they are unknown."""
     return _query(pid, psutil.Process.cmdline, [])

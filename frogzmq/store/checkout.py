@@ -62,6 +62,7 @@ def checkout(
     *,
     keep_chunks: bool = False,
     merge: bool = False,
+    read_only: bool = False,
     progress: Callable[[int, int], None] | None = None,
 ) -> None:
     """Write stored content to ``dest``. Does nothing if ``dest`` is an intact checkout of it.
@@ -70,6 +71,7 @@ def checkout(
         keep_chunks: Keep the store's copy, for files that may be modified. By default the store refers to
             the files in ``dest`` instead.
         merge: Allow an existing ``dest``. Each file is replaced atomically, and nothing is deleted.
+        read_only: Create the files without write permission.
         progress: Called with the bytes written and the total. It may raise an exception to cancel.
 
     Raises:
@@ -103,6 +105,9 @@ def checkout(
                 _write_state(store, manifest, new, report)
             else:
                 _write(store, manifest, entries, new, report)
+            for path in (new / entry.path for entry in entries if read_only and not entry.is_directory):
+                with suppress(OSError):  # some file systems have no permissions
+                    path.chmod(stat.S_IMODE(path.stat().st_mode) & ~0o222)
             _publish(new, dest, entries, merge)
             _record(store, manifest, entries, dest, keep_chunks)
 

@@ -13,6 +13,7 @@ from frogzmq.client.client import Client
 from frogzmq.client.connection import PendingReply
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.script import describe_difference, main_script_digest
+from frogzmq.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.errors import FrogError, GroupBroken, PeerUnreachable, RankLost
 from frogzmq.team.progress_bars import above_progress_bars
 from frogzmq.team.protocol import events
@@ -77,7 +78,15 @@ class TeamSession:
         self.control.jobs.on_stop = self._on_stop
         self.control.say(
             local.JobJoin(
-                job=self.job, slots=1, place=-1, low=1, high=1, last_call_s=0.0, timeout_s=0.0, member=True
+                job=self.job,
+                slots=1,
+                place=-1,
+                low=1,
+                high=1,
+                last_call_s=0.0,
+                timeout_s=0.0,
+                member=True,
+                protected=bool(environment().get(WORKER_JOB_VARIABLE)),
             )
         )
 

@@ -621,6 +621,7 @@ class Participant(WireModel):
     text: Annotated[str, Field(max_length=limits.PARTICIPANT_CHARS)]
     """Human-readable reason why it left."""
     closed: bool = False  #: Its job was closed while it was taking part, so it starts no further round.
+    protected: bool = False  #: A worker started this member, so its team ignores ``TeamStop``.
 
 
 class JobRecordMessage(Control, kind=48):

@@ -66,7 +66,7 @@ class LocalParticipant:
     def to_record(self, now: float) -> Participant:
         """Return this participant's entry for the job record."""
         # `slots` is the number of ranks that this participant runs.
-        fields = self.join.model_dump(include={"slots", "place", "low", "high"})
+        fields = self.join.model_dump(include={"slots", "place", "low", "high", "protected"})
         fields |= {"state": self.state, "round": self.round, "closed": self.closed, "text": ""}
         waited_s = max(0.0, now - self.joined_at)
         return Participant(id=self.id, pid=self.pid, waited_s=waited_s, **fields)

@@ -46,6 +46,14 @@ class StopRelay:
         """Pass a local command's request to every machine with members, and reply with those members."""
         job = request.job
         me = self._directory.me
+        if machine := self._worker_machine(job):
+            refusal = (
+                f"It was launched through the worker on {machine}, so only machines that its workers allow "
+                "can stop it. See `frogzmq jobs` and `frogzmq worker allow`."
+            )
+            reply = local.TeamStopReply(req=request.req, members=[], machines=[], refusal=refusal)
+            out.append(SendToProcess(event.conn, reply))
+            return
         self._commands[event.conn] = job
         denied_by = self._directory.denied_by(job, me.peer)
         members = []
@@ -78,10 +86,24 @@ class StopRelay:
         out.append(SendToProcess(event.conn, reply))
 
     def on_remote_request(self, peer: PeerId, message: TeamStop, now: float, out: list[Effect]) -> None:
-        """Deliver another machine's request, unless a machine of the job has denied that machine."""
+        """Deliver another machine's request, unless the team is protected or has denied that machine."""
+        if self._worker_machine(message.job):
+            return
         requester = self._peers.identity_of(peer)
         if requester is not None and self._directory.denied_by(message.job, peer) is None:
             self._deliver(message.job, requester, out)
+
+    def _worker_machine(self, job: str) -> str:
+        """Return the name of a machine on which a worker has started a member, or an empty string.
+
+        Such a member protects its whole team, because members pass a stop request on to each other.
+        """
+        if any(each.join.job == job and each.join.protected for each in self._participants.values()):
+            return self._directory.me.name
+        for row in self._directory.eligible_records(job).values():
+            if any(party.protected and party.state == ParticipantState.MEMBER for party in row.parties):
+                return row.who.name
+        return ""
 
     def _deliver(self, job: str, requester: Identity, out: list[Effect]) -> None:
         members = [

@@ -11,6 +11,7 @@ from pathlib import Path
 from filelock import FileLock, Timeout
 from transformers.trainer_utils import get_last_checkpoint
 
+from frogzmq.config import RESTARTED_VARIABLE, environment
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.checkpoint_files import DISK_TIMEOUT_S, CheckpointFiles
@@ -70,6 +71,10 @@ class OutputDirectory:
                 "load them with from_pretrained()."
             )
         return True
+
+    def was_paused(self) -> bool:
+        """Whether a worker has restarted this job, which has already saved a checkpoint here."""
+        return environment().get(RESTARTED_VARIABLE) == "1" and self._checkpoint_path.is_dir()
 
     def open_checkpoint(self, resume: bool) -> TrainerCheckpoint:
         """Return the team's checkpoint. Unless ``resume`` is set, that of an earlier run is moved aside.

@@ -64,6 +64,7 @@ class TeamTrainer(Trainer):
         resume = directory.wants_to_resume(resume_from_checkpoint)
         if self.team is None:
             self._initial_seed = torch.initial_seed()
+            resume = resume or directory.was_paused()
         else:  # the sample order derives from this seed, which the earlier team's loop has replaced
             torch.manual_seed(self._initial_seed)
         join = _JoinTeam(self)

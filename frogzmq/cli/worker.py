@@ -1,0 +1,227 @@
+"""``frogzmq worker``: runs jobs for allowed machines, and lets this machine's owner control that."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from frogzmq.cli.machines import NamedMachine, find_machine, machine_with_key, read_machines
+from frogzmq.client.calls import RemoteCalls
+from frogzmq.commands import CONTEXT_SETTINGS, EXIT_CHECK_FAILED, Commands
+from frogzmq.config import environment, locate_runtime_dir, state_dir
+from frogzmq.errors import ConfigError, ServiceUnavailable
+from frogzmq.keys.keys import load_or_create, peer_id_of, read_key
+from frogzmq.remote.channel import WorkerChannel
+from frogzmq.remote.hours import Hours
+from frogzmq.remote.worker.settings import Policy, SettingsFile, describe_allowed
+from frogzmq.runtime.directories import is_listening
+from frogzmq.types import PeerId
+from frogzmq.wire.launch import StatusRequest, WorkerStatus
+from frogzmq.wire.reports import printable
+
+if TYPE_CHECKING:
+    from frogzmq.remote.worker.exchange import Machine
+
+STATUS_TIMEOUT_S = 10.0
+ANY_TIME = "always"
+_HOURS_HELP = f"local times at which jobs may run, such as 19:00-07:00, or '{ANY_TIME}'"
+
+app = typer.Typer(
+    cls=Commands,
+    add_completion=False,
+    pretty_exceptions_enable=False,
+    rich_markup_mode=None,
+    context_settings=CONTEXT_SETTINGS,
+)
+RuntimeDir = Annotated[
+    Path | None,
+    typer.Option(
+        "--runtime-dir",
+        metavar="DIR",
+        help="Runtime directory of the peer to use. Default: FROGZMQ_RUNTIME_DIR if set, else the directory "
+        "of this user's default peer.",
+    ),
+]
+MachineName = Annotated[
+    str, typer.Argument(metavar="NAME", help="The other machine's name, peer id or public key.")
+]
+
+
+@app.callback(invoke_without_command=True)
+def worker(
+    ctx: typer.Context,
+    allowed: Annotated[
+        list[str] | None,
+        typer.Option("--allow", metavar="NAME", help="Let this machine run jobs here. Can be repeated."),
+    ] = None,
+    hours: Annotated[str | None, typer.Option(metavar="RANGE", help=f"The {_HOURS_HELP}.")] = None,
+    runtime: RuntimeDir = None,
+) -> None:
+    """Run the jobs that allowed machines start with 'frogzmq run --on'.
+
+    A job runs with all rights of this user, so allow only machines whose users you trust. The allowed
+    machines and the hours are remembered. Without a command, the worker runs in the foreground until Ctrl-C.
+    """
+    ctx.obj = runtime
+    if ctx.invoked_subcommand is not None:
+        if allowed or hours is not None:
+            raise ConfigError(f"--allow and --hours cannot be combined with `{ctx.invoked_subcommand}`.")
+        return
+    from frogzmq.remote.worker.main import WorkerProcess, exclusive
+
+    directory = _directory(ctx, runtime)
+    new_hours = None if hours is None else _parse_hours(hours)
+    machines = [_find_allowable(directory, name) for name in allowed or ()]
+    state = state_dir(directory)
+    with exclusive(state):
+        with SettingsFile(state).edit() as settings:
+            settings.allowed |= {machine.key: machine.name for machine in machines if not machine.is_local}
+            settings.hours = settings.hours if new_hours is None else new_hours
+        if settings.allowed:
+            print(
+                "Allowed machines can run any code as this user. Press Ctrl-C to stop the worker.", flush=True
+            )
+        else:
+            print(
+                "No other machine is allowed yet. To allow one, run `frogzmq worker allow NAME`.", flush=True
+            )
+        with RemoteCalls(directory, persistent=True) as calls:
+            WorkerProcess(calls, dict(environment()), _other_machines).run()
+
+
+@app.command()
+def allow(ctx: typer.Context, name: MachineName, runtime: RuntimeDir = None) -> None:
+    """Let a machine start, list and stop jobs here, and read their logs.
+
+    The permission belongs to the machine's key, not to its name.
+    """
+    directory = _directory(ctx, runtime)
+    machine = _find_allowable(directory, name)
+    if machine.is_local:
+        print("This machine is always allowed.")
+        return
+    with SettingsFile(state_dir(directory)).edit() as settings:
+        settings.allowed[machine.key] = machine.name
+    _print(f"{machine} can now run any code on this machine as this user, while `frogzmq worker` runs.")
+
+
+@app.command()
+def deny(ctx: typer.Context, name: MachineName, runtime: RuntimeDir = None) -> None:
+    """Withdraw a machine's permission, and stop its job. It stays paired."""
+    directory = _directory(ctx, runtime)
+    machines = read_machines(directory)[0]
+    with SettingsFile(state_dir(directory)).edit() as settings:
+        pinned = [NamedMachine(peer_id_of(key), label, key) for key, label in settings.allowed.items()]
+        # The name under which a machine was allowed takes precedence, even if another machine has it now.
+        targets = [machine for machine in pinned if name in (machine.name, machine.peer)]
+        known = {machine.peer for machine in machines}
+        machines += [machine for machine in pinned if machine.peer not in known]
+        machine = find_machine(targets or machines, name)
+        if machine.is_local:
+            raise ConfigError("This machine is always allowed. To run no jobs, use `frogzmq worker pause`.")
+        if settings.allowed.pop(machine.key, None) is None:
+            _print(f"{machine} was not allowed. The worker runs jobs from {describe_allowed(settings)}.")
+            return
+    _print(f"{machine} can no longer use the worker. If it has a job here, that job is stopped.")
+
+
+@app.command("hours")
+def set_hours(
+    ctx: typer.Context,
+    hours: Annotated[str, typer.Argument(metavar="RANGE", help=f"The {_HOURS_HELP}.")],
+    runtime: RuntimeDir = None,
+) -> None:
+    """Set the times of day at which jobs may run. At other times, the worker is paused."""
+    with SettingsFile(state_dir(_directory(ctx, runtime))).edit() as settings:
+        settings.hours = _parse_hours(hours)
+    print(f"The worker's hours are {settings.hours}." if settings.hours else "Jobs may run at any time.")
+
+
+@app.command()
+def pause(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
+    """Free this machine until 'frogzmq worker resume'.
+
+    The processes of an elastic job leave their team and exit within 10 seconds, and the other machines
+    continue. A job with a fixed number of machines fails.
+    """
+    with SettingsFile(state_dir(_directory(ctx, runtime))).edit() as settings:
+        settings.paused = True
+    print("The worker is paused until `frogzmq worker resume`. A running job exits within seconds.")
+
+
+@app.command()
+def resume(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
+    """End a pause. A paused job starts again and rejoins its team."""
+    with SettingsFile(state_dir(_directory(ctx, runtime))).edit() as settings:
+        settings.paused = False
+    print(settings.unavailable(datetime.now()) or "The worker is resumed.")
+
+
+@app.command()
+def status(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
+    """Show whether the worker is running, what it allows, and its recent jobs.
+
+    The exit code is 1 if it is not running.
+    """
+    directory = _directory(ctx, runtime)
+    state = state_dir(directory)
+    settings = Policy(state, "").settings
+    report = None
+    if is_listening(directory):
+        keys = load_or_create(state)
+        with RemoteCalls(directory) as calls, suppress(ServiceUnavailable):
+            channel = WorkerChannel(calls, keys)
+            report = channel.request(keys.public, StatusRequest(), WorkerStatus, STATUS_TIMEOUT_S)
+    running = "is not running. Start it with `frogzmq worker`." if report is None else "is running."
+    print(f"The worker {running} {settings.unavailable(datetime.now())}".strip())
+    _print(f"Allowed: {describe_allowed(settings)}")
+    print(f"Hours: {settings.hours or ANY_TIME}")
+    if report is None:
+        raise typer.Exit(EXIT_CHECK_FAILED)
+    print("Jobs:" if report.jobs else "Jobs: none")
+    for job in report.jobs:
+        _print(f"  {job.name}-{job.id[:6]} from {job.launcher_name}: {job.state}. {job.detail}".rstrip())
+
+
+def _directory(ctx: typer.Context, runtime: Path | None) -> Path:
+    return locate_runtime_dir(explicit=runtime or ctx.obj)[0]
+
+
+def _parse_hours(text: str) -> str:
+    return "" if text.strip().lower() == ANY_TIME else str(Hours.parse(text))
+
+
+def _find_allowable(directory: Path, name: str) -> NamedMachine:
+    machines = read_machines(directory)[0]
+    try:
+        machine = machine_with_key(machines, read_key(name)) if len(name) == 64 else None
+    except ConfigError:
+        machine = None
+    machine = machine or find_machine(machines, name, "Pair it first: see `frogzmq invite`.")
+    if machine.is_local:
+        return machine
+    if machine.host is not None and not machine.host.trusted:
+        raise ConfigError(f"{machine} was denied or forgotten. Run `{machine.host.allow_command}` first.")
+    if not machine.key:
+        raise ConfigError(
+            f"The key of {machine} is not known. Pass the key that `frogzmq keygen` prints on that machine."
+        )
+    return machine
+
+
+def _other_machines(directory: Path) -> dict[PeerId, Machine]:
+    from frogzmq.remote.worker.exchange import Machine
+
+    return {
+        machine.peer: Machine(machine.key, machine.name, machine.connected)
+        for machine in read_machines(directory)[0]
+        if not machine.is_local
+    }
+
+
+def _print(text: str) -> None:
+    print(printable(text))

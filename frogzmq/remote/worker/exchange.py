@@ -1,0 +1,90 @@
+"""The thread that asks other workers for orders, so that jobs need no central machine."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
+
+from frogzmq.errors import FrogError, ServiceUnavailable
+from frogzmq.remote.channel import WorkerChannel
+from frogzmq.remote.worker.orders import ASK_INTERVAL_S, MAX_ASKED, AskSchedule
+from frogzmq.remote.worker.service import Worker
+from frogzmq.types import PeerId
+from frogzmq.wire.launch import KnownJob, OrdersReply, OrdersRequest
+
+logger = logging.getLogger("frogzmq")
+
+REQUEST_TIMEOUT_S = 4.0
+
+
+class Machine(NamedTuple):
+    key: str
+    name: str
+    connected: bool
+
+
+class OrderExchange:
+    """Asks for orders until ``close`` is called, and at once when ``wakeup`` is set.
+
+    Attributes:
+        channel: None while the worker is not connected to its peer.
+    """
+
+    def __init__(
+        self, worker: Worker, wakeup: threading.Event, list_machines: Callable[[], Mapping[PeerId, Machine]]
+    ) -> None:
+        self.channel: WorkerChannel | None = None
+        self._worker = worker
+        self._wakeup = wakeup
+        self._list_machines = list_machines
+        self._schedule = AskSchedule()
+        self._closed = False
+        self._pool = ThreadPoolExecutor(MAX_ASKED, "frogzmq-orders")
+        threading.Thread(target=self._run, name="frogzmq-orders", daemon=True).start()
+
+    def close(self) -> None:
+        self._closed = True
+        self._wakeup.set()
+
+    def _run(self) -> None:
+        while not self._closed:
+            self._wakeup.clear()
+            try:
+                if (channel := self.channel) is not None:
+                    self._round(channel)
+            except FrogError as error:
+                logger.debug("Cannot ask for orders: %s", error)
+            except Exception:
+                if not self._closed:
+                    logger.exception("An internal error occurred while asking other workers for orders.")
+            self._wakeup.wait(ASK_INTERVAL_S)
+
+    def _round(self, channel: WorkerChannel) -> None:
+        asked_at = time.monotonic()
+        machines = self._list_machines()
+        connected = [peer for peer, machine in machines.items() if machine.connected and machine.key]
+        request, job_workers = self._worker.begin_round({peer: each.name for peer, each in machines.items()})
+        if job_workers is None:
+            peers = self._schedule.due(connected, asked_at)
+        else:  # a busy worker takes no other job
+            peers = [peer for peer in connected if peer in job_workers]
+        results = self._pool.map(lambda peer: self._ask(channel, machines[peer].key, request), peers)
+        replies: dict[PeerId, dict[str, KnownJob]] = {}
+        for peer, result in zip(peers, results, strict=True):
+            self._schedule.record(peer, asked_at, has_worker=isinstance(result, OrdersReply))
+            if isinstance(result, OrdersReply):
+                replies[peer] = {job.id: job for job in result.jobs}
+            elif isinstance(result, ServiceUnavailable):
+                replies[peer] = {}
+        self._worker.end_round(replies, asked_at)
+
+    @staticmethod
+    def _ask(channel: WorkerChannel, key: str, request: OrdersRequest) -> OrdersReply | FrogError:
+        try:
+            return channel.request(key, request, OrdersReply, REQUEST_TIMEOUT_S)
+        except FrogError as error:
+            return error

@@ -1,0 +1,230 @@
+"""Drives one job: passes events to its ``Lifecycle``, executes the effects, and reports the state."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from frogzmq.errors import FrogError
+from frogzmq.files import describe_os_error
+from frogzmq.keys.keys import peer_id_of
+from frogzmq.remote.worker import lifecycle
+from frogzmq.remote.worker.lifecycle import Effect, Lifecycle, Origin, Outcome, Phase
+from frogzmq.remote.worker.log import JobLog
+from frogzmq.remote.worker.processes import Installation, JobProcesses, kill_job_processes
+from frogzmq.remote.worker.records import JobRecord
+from frogzmq.remote.worker.workspace import Resources, Workspace
+from frogzmq.wire import limits
+from frogzmq.wire.launch import JobStatus
+
+logger = logging.getLogger("frogzmq")
+
+SUSPEND_TIMEOUT_S = 5.0
+_DETAILS = {
+    Phase.CHECKING: "Asking the other workers whether the job is still running.",
+    Phase.LEAVING: "Leaving the team for a pause.",
+}
+
+
+@dataclass
+class JobContext:
+    """The parts of the worker that jobs use.
+
+    Attributes:
+        changed: The worker's lock, which is notified when a status or a log changes.
+        call_soon: Runs a function in the main thread, with the lock held.
+        announce: Prints an event, and adds it to the event log.
+        ask_workers: Starts a round of requests to the other workers.
+    """
+
+    resources: Resources
+    changed: threading.Condition
+    call_soon: Callable[[Callable[[], None]], None]
+    announce: Callable[[str, str], None]
+    ask_workers: Callable[[], None]
+
+
+class Job:
+    """A job on this worker. Hold the worker's lock to use it."""
+
+    def __init__(self, directory: Path, record: JobRecord, origin: Origin, context: JobContext) -> None:
+        self.record = record
+        self.directory = directory
+        self.log = JobLog(directory, self._notify)
+        self.workspace = Workspace(directory, record.spec, context.resources, self.log.note, self._report)
+        self._context = context
+        self._progress = ("", 0, 0)
+        self._installation: Installation | None = None
+        self._processes: JobProcesses | None = None
+        self._is_preparing = False
+        self._is_suspended = False
+        outcome = None if record.outcome is None else Outcome(record.outcome, record.reason)
+        if outcome is not None and record.ended_at is not None:
+            self.machine = Lifecycle.ended(outcome, record.exit_code)
+            if record.output_digest:
+                self.workspace.keep_output(record.output_digest)
+            return
+        if origin is Origin.RESTART:
+            kill_job_processes(directory)
+            self.log.note("The worker was restarted.")
+        self.machine = Lifecycle(origin, elastic=record.spec.elastic, now=time.monotonic())
+        self.machine.exit_code = record.exit_code
+        self._schedule(self.machine.begin(outcome))
+
+    @property
+    def name(self) -> str:
+        return self.record.spec.full_name
+
+    @property
+    def has_ended(self) -> bool:
+        return self.machine.phase is Phase.ENDED
+
+    def status(self) -> JobStatus:
+        record = self.record
+        spec = record.spec
+        machine = self.machine
+        detail, done, total = self._progress
+        if machine.phase not in (Phase.PREPARING, Phase.COLLECTING):
+            detail, done, total = _DETAILS.get(machine.phase, ""), 0, 0
+        if machine.phase is Phase.HELD:
+            detail = machine.unavailable
+        elif machine.outcome is not None and not total:
+            detail = machine.outcome.reason
+        return JobStatus(
+            id=spec.id,
+            name=spec.name,
+            launcher=peer_id_of(record.order.sender),
+            launcher_name=record.launcher_name,
+            created_at=spec.created_at,
+            elastic=spec.elastic,
+            workers=spec.workers,
+            state=machine.state,
+            detail=limits.clip(detail.encode(errors="replace").decode()),
+            exit_code=machine.exit_code,
+            ended_ago_s=None if record.ended_at is None else max(time.time() - record.ended_at, 0.0),
+            done_bytes=done,
+            total_bytes=total,
+            output=spec.output,
+            output_digest=record.output_digest,
+        )
+
+    def post(self, event: lifecycle.Event) -> None:
+        """Handle an event. Any thread may call this, and it takes the lock."""
+        with self._context.changed:
+            if isinstance(event, lifecycle.PreparationEnded):
+                self._is_preparing = False
+                self._context.changed.notify_all()
+            if self._is_suspended:
+                return
+            previous = self.machine.phase
+            self._schedule(self.machine.handle(event, time.monotonic()))
+            if self.machine.phase is not previous:
+                self._on_transition()
+                self._context.changed.notify_all()
+
+    def suspend_preparation(self) -> None:
+        """End the downloads and installers because the worker exits. The job continues after a restart."""
+        self._is_suspended = True
+        self.workspace.cancel.set()
+        self._context.changed.wait_for(lambda: not self._is_preparing, SUSPEND_TIMEOUT_S)
+
+    def save(self) -> None:
+        try:
+            self.record.save(self.directory)
+        except FrogError as error:  # the job continues, but may be forgotten in a restart
+            self._context.announce("warning", str(error))
+
+    def _on_transition(self) -> None:
+        machine = self.machine
+        record = self.record
+        if machine.phase is Phase.LEAVING:
+            self.log.note(f"Leaving the team. {machine.unavailable}")
+        elif machine.phase is Phase.HELD:
+            self._context.announce("paused", f"Job {self.name} is paused. {machine.unavailable}")
+        if machine.outcome is None:
+            return
+        record.outcome, record.reason = machine.outcome
+        record.exit_code = machine.exit_code
+        if self.has_ended:
+            record.ended_at = time.time()
+            self._context.announce("ended", f"Job {self.name} has {record.outcome}. {record.reason}".strip())
+        self.save()
+
+    def _schedule(self, effects: list[Effect]) -> None:
+        for effect in effects:
+            self._context.call_soon(partial(self._execute, effect))
+
+    def _execute(self, effect: Effect) -> None:
+        match effect:
+            case Effect.PREPARE:
+                self._is_preparing = True
+                self._in_background(self._prepare, lifecycle.PreparationEnded)
+            case Effect.CANCEL_PREPARATION:
+                self.workspace.cancel.set()
+            case Effect.ASK_WORKERS:
+                self._context.ask_workers()
+            case Effect.START:
+                self._start()
+            case Effect.TERMINATE if self._processes is not None:
+                self._processes.terminate()
+            case Effect.KILL if self._processes is not None:
+                self._processes.kill()
+            case Effect.COLLECT:
+                self._progress = ("", 0, 0)
+                self._in_background(self._collect, lifecycle.Collected)
+
+    def _prepare(self) -> None:
+        self._installation = self.workspace.prepare(peer_id_of(self.record.order.sender))
+
+    def _collect(self) -> None:
+        self.record.output_digest = self.workspace.collect(has_run=self.record.starts > 0)
+
+    def _in_background(self, work: Callable[[], None], completion: Callable[[str], lifecycle.Event]) -> None:
+        def run() -> None:
+            problem = ""
+            try:
+                work()
+            except FrogError as error:
+                problem = str(error)
+            except OSError as error:
+                path = Path(error.filename) if isinstance(error.filename, str) else self.directory
+                problem = f"Cannot access {path}: {describe_os_error(error, self.directory)}."
+            except Exception as error:
+                logger.exception("An internal error occurred in job %s.", self.name)
+                problem = f"Internal error in the worker: {error!r}"
+            self.post(completion(problem))
+
+        threading.Thread(target=run, name="frogzmq-job", daemon=True).start()
+
+    def _start(self) -> None:
+        assert self._installation is not None
+        record = self.record
+        is_restart = record.starts > 0
+        if is_restart:
+            self.log.note("Starting the job again.")
+            self._context.announce("resumed", f"Job {self.name} is running again.")
+        record.starts += 1
+        try:
+            self._processes = JobProcesses(
+                self.directory,
+                record.spec,
+                self._installation,
+                is_restart=is_restart,
+                on_output=self.log.append,
+                on_exit=lambda code: self._context.call_soon(partial(self.post, lifecycle.Exited(code))),
+            )
+        except (OSError, ValueError) as error:
+            self.post(lifecycle.Exited(None, f"Cannot start {self._installation.python}: {error}"))
+        self.save()
+
+    def _report(self, text: str, done_bytes: int, total_bytes: int) -> None:
+        self._progress = (text, done_bytes, total_bytes)
+
+    def _notify(self) -> None:
+        with self._context.changed:
+            self._context.changed.notify_all()

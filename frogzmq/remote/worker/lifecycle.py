@@ -1,0 +1,288 @@
+"""The life of one job on one worker, as a state machine without I/O. ``job`` executes its effects."""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, ClassVar, NamedTuple, TypeAlias
+
+from frogzmq.wire.launch import JobState
+
+LEAVE_GRACE_S = 8.0  # between SIGTERM and SIGKILL if the owner wants the machine back
+STOP_GRACE_S = 130.0  # the same after a stop order; `frogzmq run` itself allows 120 s for a checkpoint
+RESUME_CHECK_S = 5.0  # how long to wait for the other workers' reports before rejoining a job
+RESTART_CHECK_S = 30.0  # the same after the worker has started, when the machines may still be connecting
+# A short script must run on every machine, even if another machine has finished it first.
+LAUNCH_WINDOW_S = 60.0
+
+
+class Phase(enum.Enum):
+    PREPARING = enum.auto()  # continues during a pause, because the launcher may be offline afterward
+    HELD = enum.auto()  # prepared, but the worker is unavailable
+    CHECKING = enum.auto()  # asking the other workers whether the job has ended
+    RUNNING = enum.auto()
+    LEAVING = enum.auto()  # the processes are exiting because of a pause
+    STOPPING = enum.auto()  # the processes or the preparation are ending permanently
+    COLLECTING = enum.auto()  # adding the output to the store
+    ENDED = enum.auto()
+
+
+TRANSITIONS: Mapping[Phase, set[Phase]] = {
+    Phase.PREPARING: {Phase.HELD, Phase.CHECKING, Phase.RUNNING, Phase.STOPPING, Phase.COLLECTING},
+    Phase.HELD: {Phase.CHECKING, Phase.COLLECTING},
+    Phase.CHECKING: {Phase.HELD, Phase.RUNNING, Phase.COLLECTING},
+    Phase.RUNNING: {Phase.LEAVING, Phase.STOPPING, Phase.COLLECTING},
+    Phase.LEAVING: {Phase.HELD, Phase.CHECKING, Phase.STOPPING},
+    Phase.STOPPING: {Phase.COLLECTING},
+    Phase.COLLECTING: {Phase.ENDED},
+    Phase.ENDED: set(),
+}
+"""The allowed transitions. Any thread may cause one while it holds the worker's lock."""
+
+
+class Origin(enum.Enum):
+    LAUNCHER = enum.auto()
+    OTHER_WORKER = enum.auto()
+    RESTART = enum.auto()  # the job was found on disk when the worker started
+
+
+class Outcome(NamedTuple):
+    state: JobState
+    reason: str
+
+
+# --------------------------------------------------------------------------------------------- events
+@dataclass(frozen=True)
+class Tick:
+    unavailable: str  # why the worker may not run jobs; empty if it may
+
+
+@dataclass(frozen=True)
+class PreparationEnded:
+    error: str = ""
+
+
+@dataclass(frozen=True)
+class Exited:
+    """All of the job's processes are gone. ``error`` is set if they could not be started."""
+
+    code: int | None
+    error: str = ""
+
+
+@dataclass(frozen=True)
+class Stop:
+    reason: str
+    grace_s: float
+
+
+@dataclass(frozen=True)
+class Reports:
+    """The job's state on other workers, by machine name."""
+
+    states: Mapping[str, JobState]
+    asked_at: float
+    is_complete: bool  # whether all of the job's other machines have answered
+
+
+@dataclass(frozen=True)
+class Collected:
+    error: str = ""
+
+
+Event: TypeAlias = Tick | PreparationEnded | Exited | Stop | Reports | Collected
+
+
+class Effect(enum.Enum):
+    PREPARE = enum.auto()  # answered by PreparationEnded
+    CANCEL_PREPARATION = enum.auto()
+    ASK_WORKERS = enum.auto()  # answered by Reports, if possible
+    START = enum.auto()  # answered by Exited
+    TERMINATE = enum.auto()
+    KILL = enum.auto()
+    COLLECT = enum.auto()  # answered by Collected
+
+
+class Lifecycle:
+    """Decides what happens to a job.
+
+    Attributes:
+        outcome: How the job ends. It is set from ``Phase.STOPPING`` on.
+        exit_code: That of the processes, unless they exited because of a pause.
+    """
+
+    def __init__(self, origin: Origin, *, elastic: bool, now: float) -> None:
+        self.phase = Phase.PREPARING
+        self.outcome: Outcome | None = None
+        self.exit_code: int | None = None
+        self.unavailable = ""
+        self._origin = origin
+        self._elastic = elastic
+        self._launch_window_end = now + LAUNCH_WINDOW_S if origin is Origin.LAUNCHER else -math.inf
+        self._checking_since = math.inf
+        self._check_deadline = math.inf
+        self._kill_at = math.inf
+
+    @classmethod
+    def ended(cls, outcome: Outcome, exit_code: int | None) -> Lifecycle:
+        """Return the machine of a job that ended before the worker started."""
+        machine = cls(Origin.RESTART, elastic=False, now=0.0)
+        machine.phase = Phase.ENDED
+        machine.outcome = outcome
+        machine.exit_code = exit_code
+        return machine
+
+    def begin(self, outcome: Outcome | None = None) -> list[Effect]:
+        """Return the first effects. ``outcome`` is what was decided before the worker was restarted."""
+        if outcome is None and self._origin is Origin.RESTART and not self._elastic:
+            reason = "The worker was killed, and a job with a fixed number of machines cannot be rejoined."
+            outcome = Outcome(JobState.FAILED, reason)
+        return [Effect.PREPARE] if outcome is None else self._collect(outcome)
+
+    def handle(self, event: Event, now: float) -> list[Effect]:
+        return self._HANDLERS[type(event)](self, event, now)
+
+    @property
+    def state(self) -> JobState:
+        """The state that other machines see."""
+        if self.outcome is not None:
+            if self.phase is Phase.ENDED:
+                return self.outcome.state
+            return JobState.STOPPING
+        if self.phase in (Phase.HELD, Phase.CHECKING):
+            return JobState.PAUSED if self.unavailable else JobState.PREPARING
+        return JobState.PREPARING if self.phase is Phase.PREPARING else JobState.RUNNING
+
+    def _enter(self, phase: Phase) -> None:
+        assert phase in TRANSITIONS[self.phase], (self.phase, phase)
+        self.phase = phase
+
+    def _on_tick(self, event: Tick, now: float) -> list[Effect]:
+        self.unavailable = event.unavailable
+        if now >= self._kill_at:
+            self._kill_at = math.inf
+            return [Effect.KILL]
+        if not self.unavailable:
+            if self.phase is Phase.HELD:
+                return self._check(now, RESUME_CHECK_S)
+            return self._run() if self.phase is Phase.CHECKING and now >= self._check_deadline else []
+        if not self._elastic:
+            reason = f"{self.unavailable} A job with a fixed number of machines cannot be paused."
+            return self._end(Outcome(JobState.FAILED, reason), now + LEAVE_GRACE_S)
+        if self.phase is Phase.RUNNING:
+            self._enter(Phase.LEAVING)
+            self._kill_at = now + LEAVE_GRACE_S
+            return [Effect.TERMINATE]
+        if self.phase is Phase.CHECKING:
+            self._enter(Phase.HELD)
+        elif self.phase is Phase.STOPPING:
+            self._kill_at = min(self._kill_at, now + LEAVE_GRACE_S)
+        return []
+
+    def _on_preparation_ended(self, event: PreparationEnded, now: float) -> list[Effect]:
+        if self.outcome is not None:
+            return self._collect(self.outcome)
+        if event.error:
+            return self._collect(Outcome(JobState.FAILED, event.error))
+        if self.unavailable:
+            self._enter(Phase.HELD)
+            return []
+        if not self._elastic or now < self._launch_window_end:
+            return self._run()
+        return self._check(now, RESTART_CHECK_S if self._origin is Origin.RESTART else RESUME_CHECK_S)
+
+    def _on_exited(self, event: Exited, now: float) -> list[Effect]:
+        self._kill_at = math.inf
+        if self.phase is Phase.LEAVING:  # a script that exits with 0 on SIGTERM has not finished
+            if not self.unavailable:
+                return self._check(now, RESUME_CHECK_S)
+            self._enter(Phase.HELD)
+            return []
+        self.exit_code = event.code
+        if event.code == 0:
+            return self._collect(self.outcome or Outcome(JobState.FINISHED, ""))
+        reason = event.error or f"The script exited with code {event.code}."
+        return self._collect(self.outcome or Outcome(JobState.FAILED, reason))
+
+    def _on_stop(self, event: Stop, now: float) -> list[Effect]:
+        effects = self._end(Outcome(JobState.STOPPED, event.reason), now + event.grace_s)
+        if self._kill_at <= now:
+            self._kill_at = math.inf
+            return [*(effect for effect in effects if effect is not Effect.TERMINATE), Effect.KILL]
+        return effects
+
+    def _on_reports(self, event: Reports, now: float) -> list[Effect]:
+        """A report can keep the job from starting, but it never stops processes: it is not authorized."""
+        if not self._elastic or self.phase not in (Phase.PREPARING, Phase.HELD, Phase.CHECKING):
+            return []
+        if self.phase is Phase.PREPARING and now < self._launch_window_end:
+            return []
+        if reason := _ended_elsewhere(event.states):
+            return self._end(Outcome(JobState.STOPPED, reason), math.inf)
+        is_conclusive = event.is_complete or JobState.RUNNING in event.states.values()
+        if self.phase is Phase.CHECKING and event.asked_at >= self._checking_since and is_conclusive:
+            return self._run()
+        return []
+
+    def _on_collected(self, event: Collected, now: float) -> list[Effect]:
+        assert self.outcome is not None
+        if event.error:
+            state = JobState.FAILED if self.outcome.state is JobState.FINISHED else self.outcome.state
+            self.outcome = Outcome(state, f"{self.outcome.reason} {event.error}".strip())
+        self._enter(Phase.ENDED)
+        return []
+
+    def _check(self, now: float, timeout_s: float) -> list[Effect]:
+        self._enter(Phase.CHECKING)
+        self._checking_since = now
+        self._check_deadline = now + timeout_s
+        return [Effect.ASK_WORKERS]
+
+    def _run(self) -> list[Effect]:
+        self._enter(Phase.RUNNING)
+        return [Effect.START]
+
+    def _end(self, outcome: Outcome, kill_at: float) -> list[Effect]:
+        """End the job from any phase. The first outcome and the earliest deadline count."""
+        phase = self.phase
+        if phase in (Phase.COLLECTING, Phase.ENDED):
+            return []
+        if phase in (Phase.HELD, Phase.CHECKING):
+            return self._collect(outcome)
+        self._kill_at = min(self._kill_at, kill_at)
+        if phase is Phase.STOPPING:
+            return []
+        self.outcome = outcome
+        self._enter(Phase.STOPPING)
+        return {Phase.PREPARING: [Effect.CANCEL_PREPARATION], Phase.RUNNING: [Effect.TERMINATE]}.get(
+            phase, []
+        )
+
+    def _collect(self, outcome: Outcome) -> list[Effect]:
+        self.outcome = outcome
+        self._kill_at = math.inf
+        self._enter(Phase.COLLECTING)
+        return [Effect.COLLECT]
+
+    _HANDLERS: ClassVar[dict[type, Callable[[Lifecycle, Any, float], list[Effect]]]] = {
+        Tick: _on_tick,
+        PreparationEnded: _on_preparation_ended,
+        Exited: _on_exited,
+        Stop: _on_stop,
+        Reports: _on_reports,
+        Collected: _on_collected,
+    }
+
+
+def _ended_elsewhere(states: Mapping[str, JobState]) -> str:
+    """Return why the job is over, or an empty string. One worker can fail or be revoked on its own."""
+    is_active = any(not state.is_final for state in states.values())
+    for name, state in sorted(states.items()):
+        if state is JobState.FINISHED:
+            return f"The job has finished on {name} in the meantime."
+    for name, state in sorted(states.items()):
+        if state is JobState.STOPPED and not is_active:
+            return f"The job has ended on {name} in the meantime."
+    return ""

@@ -1,0 +1,216 @@
+"""The worker's process: its lock, its main loop, and its connection to the peer."""
+
+from __future__ import annotations
+
+import os
+import queue
+import signal
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from frogzmq.client.calls import RemoteCalls
+from frogzmq.config import state_dir
+from frogzmq.errors import ConfigError, FrogError
+from frogzmq.files import describe_os_error
+from frogzmq.keys.keys import KEY_FILE, load, load_or_create
+from frogzmq.platform import files, signals
+from frogzmq.remote.channel import SERVICE, WorkerChannel, WorkerEndpoint
+from frogzmq.remote.worker import lifecycle
+from frogzmq.remote.worker.exchange import Machine, OrderExchange
+from frogzmq.remote.worker.job import JobContext
+from frogzmq.remote.worker.lifecycle import Phase
+from frogzmq.remote.worker.records import remove_tree
+from frogzmq.remote.worker.service import Worker
+from frogzmq.remote.worker.settings import Policy, WorkerSettings, describe_allowed, worker_dir
+from frogzmq.remote.worker.workspace import Resources
+from frogzmq.runtime.directories import is_listening
+from frogzmq.types import PeerId
+from frogzmq.wire.reports import printable
+
+TICK_S = 0.25
+PEER_RESTART_WAIT_S = 5.0  # how long a lost peer may take to restart, before the worker starts one
+EXIT_TIMEOUT_S = lifecycle.LEAVE_GRACE_S + 10.0
+MAX_PENDING_EVENTS = 100  # while there is no peer
+_EXIT_SIGNALS = (*signals.STOP_REQUESTS, *signals.HANGUP)
+
+
+@contextmanager
+def exclusive(state: Path) -> Iterator[None]:
+    """Raise ``ConfigError`` if this peer already has a worker."""
+    path = worker_dir(state) / "worker.lock"
+    try:
+        files.make_private_dir(path.parent)
+        fd = files.open_file(path, os.O_RDWR | os.O_CREAT, private=True)
+    except OSError as error:
+        raise ConfigError(f"Cannot create {path}: {describe_os_error(error, path)}.") from None
+    try:
+        if not files.lock_for_process(fd, 0):
+            raise ConfigError(
+                "A worker is already running on this machine. To change its settings, use `frogzmq worker "
+                "allow`, `deny`, `hours`, `pause` and `resume`."
+            )
+        yield
+    finally:
+        os.close(fd)
+
+
+class WorkerProcess:
+    """Runs a worker in the main thread. Create it inside ``exclusive``.
+
+    Args:
+        calls: The connection to the peer.
+        list_machines: Returns the other machines that the peer in a runtime directory knows.
+    """
+
+    def __init__(
+        self,
+        calls: RemoteCalls,
+        env: Mapping[str, str],
+        list_machines: Callable[[Path], Mapping[PeerId, Machine]],
+    ) -> None:
+        self._calls = calls
+        self._env = env
+        self._state = state_dir(calls.directory, env)
+        self._tasks: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._events: deque[tuple[str, str]] = deque(maxlen=MAX_PENDING_EVENTS)
+        self._changed = threading.Condition()
+        self._ask_now = threading.Event()
+        self._exiting = threading.Event()
+        self._signal_count = 0
+        self._announced: tuple[WorkerSettings, str] | None = None
+        keys = load_or_create(self._state)
+        directory = worker_dir(self._state)
+        self._policy = Policy(self._state, keys.public)
+        self._resources = Resources(directory, calls.directory, env)
+        context = JobContext(
+            self._resources, self._changed, self._tasks.put, self._announce, self._ask_now.set
+        )
+        self._worker = Worker(directory, keys, self._policy, context)
+        self._exchange = OrderExchange(
+            self._worker, self._ask_now, lambda: list_machines(self._calls.directory)
+        )
+
+    def run(self) -> None:
+        """Return after SIGTERM or Ctrl-C, once the job's processes have exited."""
+        for signum in _EXIT_SIGNALS:
+            if signal.getsignal(signum) != signal.SIG_IGN:
+                signal.signal(signum, self._on_signal)
+        signals.accept_from_other_processes()
+        try:
+            self._serve(self._calls)
+            threading.Thread(target=self._stay_connected, name="frogzmq-reconnect", daemon=True).start()
+            threading.Thread(target=self._prune, name="frogzmq-prune", daemon=True).start()
+            while not self._signal_count:
+                self._step()
+            self._exit()
+        finally:
+            self._exiting.set()
+            self._exchange.close()
+            self._calls.close()
+
+    def _on_signal(self, *_: object) -> None:
+        self._signal_count += 1
+        self._worker.is_exiting = True
+        self._tasks.put(lambda: None)
+
+    def _step(self) -> None:
+        task = None
+        with suppress(queue.Empty):
+            task = self._tasks.get(timeout=TICK_S)
+        with self._changed:
+            # First, because systemd signals the worker and its job at once, and that exit is not a failure.
+            self._worker.tick()
+            if task is not None:
+                task()
+            self._announce_settings()
+        while self._events and self._calls.lost is None:
+            try:
+                self._calls.log_event(*self._events[0])
+            except FrogError:
+                break
+            self._events.popleft()
+
+    def _exit(self) -> None:
+        """Treat the job as in a pause. After a second signal, exit at once, which kills the job."""
+        deadline = time.monotonic() + EXIT_TIMEOUT_S
+        while self._signal_count < 2 and time.monotonic() < deadline:
+            self._step()
+            with self._changed:
+                job = self._worker.current
+                if job is None or job.machine.phase is Phase.HELD:
+                    return
+                if job.machine.phase is Phase.PREPARING:
+                    job.suspend_preparation()
+                    return
+
+    def _announce(self, kind: str, text: str) -> None:
+        text = printable(text.encode(errors="replace").decode())
+        self._events.append((kind, text))
+        with suppress(OSError):  # the terminal may be closed
+            print(f"{time.strftime('%H:%M:%S')} {text}", flush=True)
+
+    def _announce_settings(self) -> None:
+        settings = self._policy.settings
+        unavailable = self._worker.unavailable()
+        previous, was_unavailable = self._announced or (None, "")
+        if previous is None or (previous.allowed, previous.hours) != (settings.allowed, settings.hours):
+            hours = f" Its hours are {settings.hours}." if settings.hours else ""
+            self._announce(
+                "worker",
+                f"The worker on {self._worker.name} runs jobs from {describe_allowed(settings)}.{hours}",
+            )
+        if unavailable != was_unavailable:
+            self._announce("worker", unavailable or "The worker is available again.")
+        self._announced = settings.model_copy(deep=True), unavailable
+
+    def _serve(self, calls: RemoteCalls) -> None:
+        worker = self._worker
+        worker.name = calls.me.name
+        worker.keys = load(self._state / KEY_FILE)  # the owner may have replaced it
+        self._policy.own_key = worker.keys.public
+        self._resources.runtime_dir = calls.directory
+        calls.serve(SERVICE, WorkerEndpoint(worker.keys, worker.handle))
+        self._calls = calls
+        self._exchange.channel = WorkerChannel(calls, worker.keys)
+        self._ask_now.set()
+
+    def _stay_connected(self) -> None:
+        while not self._exiting.wait(TICK_S):
+            if self._calls.lost is not None and not self._signal_count:
+                self._exchange.channel = None
+                self._announce("warning", f"{self._calls.lost} The worker is reconnecting.")
+                self._calls.close()
+                self._reconnect()
+
+    def _reconnect(self) -> None:
+        reported = ""
+        start_at = time.monotonic() + PEER_RESTART_WAIT_S
+        while not self._exiting.wait(TICK_S) and not self._signal_count:
+            if time.monotonic() < start_at and not is_listening(self._calls.directory):
+                continue
+            calls = None
+            try:
+                calls = RemoteCalls(self._calls.directory, self._env, persistent=True)
+                self._serve(calls)
+                self._announce("worker", "The worker is connected to the peer again.")
+                return
+            except FrogError as error:
+                if calls is not None:
+                    calls.close()
+                if str(error) != reported:
+                    reported = str(error)
+                    self._announce("warning", reported)
+                self._exiting.wait(PEER_RESTART_WAIT_S)
+
+    def _prune(self) -> None:
+        while not self._exiting.wait(1.0):
+            jobs, leftovers = self._worker.take_expired()
+            for job in jobs:
+                with suppress(OSError):
+                    job.workspace.remove(job.record.output_digest)
+            for path in leftovers:
+                remove_tree(path)

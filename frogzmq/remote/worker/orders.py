@@ -1,0 +1,84 @@
+"""The rules by which workers learn about jobs from each other. There is no I/O here."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping
+from typing import TypeAlias
+
+from frogzmq.errors import WireError
+from frogzmq.keys.keys import KeyPair, peer_id_of
+from frogzmq.remote.sealing import OrderT, open_order
+from frogzmq.types import PeerId
+from frogzmq.wire.launch import JobSpec, JobState, KnownJob, SealedOrder
+
+ASK_INTERVAL_S = 2.0
+MAX_BACKOFF_S = 60.0
+MAX_ASKED = 16  # per round, while the worker has no job
+
+Replies: TypeAlias = Mapping[PeerId, Mapping[str, KnownJob]]
+"""The jobs that each machine has reported in one round, by id."""
+
+
+class AskSchedule:
+    """Decides when to ask each machine. Machines without a worker are asked less and less often."""
+
+    def __init__(self) -> None:
+        self._due_at: dict[PeerId, float] = {}
+        self._intervals: dict[PeerId, float] = {}
+
+    def due(self, connected: Collection[PeerId], now: float) -> list[PeerId]:
+        """Return the machines to ask now. A machine that has reconnected is due at once."""
+        self._due_at = {peer: self._due_at.get(peer, -math.inf) for peer in connected}
+        self._intervals = {peer: value for peer, value in self._intervals.items() if peer in connected}
+        due = sorted((at, peer) for peer, at in self._due_at.items() if at <= now)
+        return [peer for _, peer in due[:MAX_ASKED]]
+
+    def record(self, peer: PeerId, asked_at: float, *, has_worker: bool) -> None:
+        backoff_s = min(2 * self._intervals.get(peer, ASK_INTERVAL_S / 2), MAX_BACKOFF_S)
+        self._intervals[peer] = ASK_INTERVAL_S if has_worker else backoff_s
+        self._due_at[peer] = asked_at + self._intervals[peer]
+
+
+def verify(
+    keys: KeyPair, allows: Callable[[str], bool], job_id: str, sealed: SealedOrder | None, kind: type[OrderT]
+) -> OrderT | None:
+    """Return an order that was passed on, if an allowed machine wrote it for this machine and this job."""
+    if sealed is None or not allows(sealed.sender):
+        return None
+    try:
+        order = open_order(keys, sealed, kind)
+    except WireError:
+        return None
+    return order if order.id == job_id else None
+
+
+def joinable_jobs(
+    keys: KeyPair, allows: Callable[[str], bool], replies: Replies
+) -> list[tuple[JobSpec, SealedOrder]]:
+    """Return the elastic jobs that are running elsewhere and have a place for this machine, newest first."""
+    found = []
+    for peer, jobs in replies.items():
+        for job in jobs.values():
+            spec = (
+                verify(keys, allows, job.id, job.launch, JobSpec) if job.state is JobState.RUNNING else None
+            )
+            if spec is None or job.launch is None or not spec.elastic:
+                continue
+            states = states_of(spec, replies).values()
+            is_full = (
+                sum(state in (JobState.RUNNING, JobState.PREPARING) for state in states) >= spec.max_nodes
+            )
+            is_listed = peer in spec.workers and peer_id_of(keys.public) in spec.workers
+            if is_listed and not is_full and JobState.FINISHED not in states:
+                found.append((spec, job.launch))
+    return sorted(found, key=lambda pair: -pair[0].created_at)
+
+
+def states_of(spec: JobSpec, replies: Replies) -> dict[PeerId, JobState]:
+    """Return what the job's own workers have reported about it."""
+    return {
+        peer: jobs[spec.id].state
+        for peer, jobs in replies.items()
+        if peer in spec.workers and spec.id in jobs
+    }

@@ -1,0 +1,122 @@
+"""The processes of a job: ``frogzmq run`` (see ``cli.worker_job``) and everything that it starts."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from frogzmq.compat import module_command
+from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE
+from frogzmq.platform import children, processes, signals, terminal
+from frogzmq.wire.launch import JobSpec
+
+DRAIN_TIMEOUT_S = 5.0  # a process that has escaped can keep the output pipe open
+KILL_ROUNDS = 5  # a process can start another while it is being killed
+_READ_BYTES = 1 << 16
+
+
+class Installation(NamedTuple):
+    """What a prepared job runs with."""
+
+    python: Path
+    env: Mapping[str, str]
+    nproc: int
+
+
+def working_dir(directory: Path) -> Path:
+    return directory / "work"
+
+
+def launcher_arguments(spec: JobSpec, nproc: int) -> list[str]:
+    """Return the arguments of ``frogzmq run``."""
+    nnodes = f"{spec.min_nodes}:{spec.max_nodes}" if spec.elastic else str(spec.min_nodes)
+    script = f"./{spec.script}" if spec.script.startswith("-") else spec.script
+    return [
+        f"--nnodes={nnodes}",
+        f"--nproc-per-node={nproc}",
+        f"--job={spec.full_name}",
+        f"--timeout={max(spec.timeout_s, 1)}",
+        *["--module"] * spec.module,
+        script,
+        *spec.arguments,
+    ]
+
+
+def kill_job_processes(directory: Path) -> None:
+    """Kill all other processes of the job in ``directory``, even those that have left its process tree.
+
+    They are recognized by a variable that they inherit. A peer that the job has started is spared.
+    """
+    for _ in range(KILL_ROUNDS):
+        marked = processes.with_variable(WORKER_JOB_VARIABLE, os.fspath(directory))
+        found = {pid for root in marked for pid in (root, *processes.descendants_of(root))}
+        victims = [
+            pid
+            for pid in found - {os.getpid(), children.parent_pid()}
+            if processes.is_alive(pid) and "frogzmq.daemon" not in processes.command_line_of(pid)
+        ]
+        if not victims:
+            return
+        for pid in victims:
+            signals.send(pid, signals.KILL)
+
+
+class JobProcesses:
+    """Starts a job's processes. Create it in the main thread.
+
+    ``on_output`` and then ``on_exit(code)`` are called in other threads.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        spec: JobSpec,
+        installation: Installation,
+        *,
+        is_restart: bool,
+        on_output: Callable[[bytes], None],
+        on_exit: Callable[[int], None],
+    ) -> None:
+        self._directory = directory
+        command = [os.fspath(installation.python), *module_command("frogzmq.cli.worker_job")[1:]]
+        command += [str(os.getpid()), *launcher_arguments(spec, installation.nproc)]
+        env = {**terminal.UTF8_ENVIRONMENT, **installation.env, WORKER_JOB_VARIABLE: os.fspath(directory)}
+        env |= {"PYTHONUNBUFFERED": "1", RESTARTED_VARIABLE: str(int(is_restart))}
+        reader, writer = os.pipe()
+        try:
+            self._group = children.start_group(command, env, stdout=writer, stderr=writer)
+        except BaseException:
+            os.close(reader)
+            raise
+        finally:
+            os.close(writer)
+        self._copier = threading.Thread(target=_copy, args=[reader, on_output], daemon=True)
+        self._copier.start()
+        threading.Thread(target=self._wait, args=[on_exit], name="frogzmq-job", daemon=True).start()
+
+    def terminate(self) -> None:
+        """Ask the processes to save a checkpoint and exit."""
+        if self._group.process.returncode is None:
+            self._group.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        if self._group.process.returncode is None:
+            kill_job_processes(self._directory)
+            self._group.send_signal(signals.KILL)
+
+    def _wait(self, on_exit: Callable[[int], None]) -> None:
+        code = self._group.process.wait()
+        kill_job_processes(self._directory)
+        self._group.close()
+        self._copier.join(DRAIN_TIMEOUT_S)
+        on_exit(signals.exit_status(code))
+
+
+def _copy(fd: int, on_output: Callable[[bytes], None]) -> None:
+    with open(fd, "rb", buffering=0) as pipe:
+        while data := pipe.read(_READ_BYTES):
+            on_output(data)

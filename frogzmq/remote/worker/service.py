@@ -1,0 +1,305 @@
+"""The worker's jobs, and its answers to requests. Every access check is in this module."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from pathlib import Path
+from typing import TypeVar
+
+from frogzmq.errors import ConfigError, FrogError
+from frogzmq.files import describe_os_error
+from frogzmq.keys.keys import KeyPair, peer_id_of
+from frogzmq.platform import files
+from frogzmq.remote.sealing import open_order
+from frogzmq.remote.worker import lifecycle, orders
+from frogzmq.remote.worker.job import Job, JobContext
+from frogzmq.remote.worker.lifecycle import Origin
+from frogzmq.remote.worker.records import JobRecord, PastJobs
+from frogzmq.remote.worker.settings import Policy
+from frogzmq.remote.worker.validation import check_spec
+from frogzmq.types import PeerId
+from frogzmq.wire import launch, limits
+from frogzmq.wire.launch import JobSpec, JobState, JobStatus, KnownJob, SealedOrder, StopOrder
+from frogzmq.wire.messages import WireModel
+
+ModelT = TypeVar("ModelT", bound=WireModel)
+
+KEPT_JOBS = 10  # that have ended
+PREVIOUS_JOB_WAIT_S = 5.0  # how long a launch waits for a job that is stopping
+PROGRESS_INTERVAL_S = 0.25
+REFUSAL_LOG_INTERVAL_S = 60.0  # for each machine and type of request
+MAX_LOGGED_REFUSALS = 32  # per interval
+REPLY_BYTES = limits.CALL_BYTES - 4096  # leaves space for the header and the encryption
+
+
+class Worker:
+    """Runs one job at a time. Thread-safe.
+
+    Attributes:
+        name: This machine's name.
+        is_exiting: Makes the worker unavailable, like a pause.
+    """
+
+    def __init__(self, directory: Path, keys: KeyPair, policy: Policy, context: JobContext) -> None:
+        self.keys = keys
+        self.name = ""
+        self.is_exiting = False
+        self._policy = policy
+        self._context = context
+        self._changed = context.changed
+        self._jobs_dir = directory / "jobs"
+        self._past = PastJobs(directory)
+        self._names: Mapping[PeerId, str] = {}
+        self._refused: dict[tuple[str, str], float] = {}  # when each was logged
+        self._jobs: dict[str, Job] = {}  # oldest first
+        self._leftovers: list[Path] = []
+        loaded = []
+        for path in self._jobs_dir.glob("*"):
+            if (record := JobRecord.load(path)) is not None:
+                loaded.append((record, path))
+            elif not JobRecord.exists(path):  # a record of another release is left alone
+                self._leftovers.append(path)
+        with self._changed:
+            for record, path in sorted(loaded, key=lambda pair: pair[0].accepted_at):
+                self._jobs[record.spec.id] = Job(path, record, Origin.RESTART, context)
+
+    @property
+    def current(self) -> Job | None:
+        """The job that has not ended. Hold the lock to use it."""
+        return next((job for job in self._jobs.values() if not job.has_ended), None)
+
+    def unavailable(self) -> str:
+        if self.is_exiting:
+            return "The worker was stopped."
+        return self._policy.settings.unavailable(datetime.now())
+
+    def tick(self) -> None:
+        """Apply the settings and the passage of time to the jobs."""
+        with self._changed:
+            try:
+                self._policy.refresh()
+            except ConfigError as error:
+                self._context.announce("warning", str(error))
+            for job in self._jobs.values():
+                if job.has_ended:
+                    continue
+                if not self._policy.allows(job.record.order.sender):
+                    reason = f"{job.record.launcher_name} is no longer allowed to run jobs on {self.name}."
+                    job.post(lifecycle.Stop(reason, lifecycle.LEAVE_GRACE_S))
+                job.post(lifecycle.Tick(self.unavailable()))
+
+    def take_expired(self) -> tuple[list[Job], list[Path]]:
+        """Forget the oldest jobs. Return them, and the directories of incomplete jobs, for deletion."""
+        with self._changed:
+            expired = [job for job in self._jobs.values() if job.has_ended][:-KEPT_JOBS]
+            for job in expired:
+                self._past.add(job.record.spec.id)
+                del self._jobs[job.record.spec.id]
+            leftovers, self._leftovers = self._leftovers, []
+            return expired, leftovers
+
+    # ------------------------------------------------------------------------------------- requests
+    def handle(self, sender: str, request: launch.WorkerRequest) -> WireModel:
+        """Answer an authenticated request from the owner of the public key ``sender``."""
+        with self._changed:
+            self.tick()  # a command that has just changed the settings expects them to be in effect
+            if isinstance(request, launch.OrdersRequest):
+                return self._list_orders(peer_id_of(sender), request)
+            self._require_allowed(sender, request.type)
+            match request:
+                case launch.StatusRequest():
+                    jobs = _fit(job.status() for job in reversed(self._jobs.values()))
+                    return launch.WorkerStatus(name=self.name, unavailable=self.unavailable(), jobs=jobs)
+                case launch.LaunchRequest():
+                    return self._launch(request.order)
+                case launch.StopRequest():
+                    self._require_allowed(request.order.sender, request.type)
+                    order = open_order(self.keys, request.order, StopOrder)
+                    self._stop(order, request.order)
+                    return self._find(order.id).status()
+                case launch.LogRequest():
+                    return self._read_log(sender, request)
+
+    def _require_allowed(self, key: str, action: str) -> None:
+        if self._policy.allows(key):
+            return
+        name = self._name_of(key)
+        peer = peer_id_of(key)
+        self._log_refusal(
+            key, action, f"Refused a {action} request from {name} ({peer}), which is not allowed."
+        )
+        raise ConfigError(
+            f"{name} is not allowed to use the worker on {self.name}. To allow it, the owner of {self.name} "
+            f"must run `frogzmq worker allow {peer}` there."
+        )
+
+    def _log_refusal(self, key: str, subject: str, text: str) -> None:
+        now = time.monotonic()
+        self._refused = {each: at for each, at in self._refused.items() if now - at < REFUSAL_LOG_INTERVAL_S}
+        if (key, subject) not in self._refused and len(self._refused) < MAX_LOGGED_REFUSALS:
+            self._refused[key, subject] = now
+            self._context.announce("refused", text)
+
+    def _name_of(self, key: str) -> str:
+        peer = peer_id_of(key)
+        if key == self.keys.public:
+            return self.name
+        return self._names.get(peer) or self._policy.settings.allowed.get(key) or peer
+
+    def _find(self, job_id: str) -> Job:
+        if job_id not in self._jobs:
+            raise ConfigError(f"The worker on {self.name} has no job {job_id[:6]}.")
+        return self._jobs[job_id]
+
+    def _launch(self, order: SealedOrder) -> JobStatus:
+        self._require_allowed(order.sender, "launch")
+        spec = open_order(self.keys, order, JobSpec)
+        self._changed.wait_for(
+            lambda: spec.id in self._jobs or (job := self.current) is None or job.machine.outcome is None,
+            PREVIOUS_JOB_WAIT_S,
+        )
+        self._require_allowed(order.sender, "launch")
+        job = self._jobs.get(spec.id)
+        if job is None:
+            return self._accept(spec, order, Origin.LAUNCHER).status()
+        record = job.record
+        if order.sender != record.order.sender:
+            raise ConfigError(
+                f"Only {record.launcher_name} can change job {job.name}, because it launched it."
+            )
+        record.order = order
+        record.spec = record.spec.model_copy(update={"workers": spec.workers})
+        job.save()
+        return job.status()
+
+    def _accept(self, spec: JobSpec, order: SealedOrder, origin: Origin) -> Job:
+        name = self._name_of(order.sender)
+        directory = self._jobs_dir / spec.id
+        record = JobRecord(spec=spec, order=order, launcher_name=name, accepted_at=time.time())
+        try:
+            self._check_acceptable(spec)
+            try:
+                files.make_private_dir(directory)
+            except OSError as error:
+                raise ConfigError(
+                    f"Cannot create {directory}: {describe_os_error(error, directory)}."
+                ) from None
+            record.save(directory)
+        except FrogError as error:
+            self._log_refusal(order.sender, spec.id, f"Refused job {spec.full_name} from {name}. {error}")
+            raise
+        job = self._jobs[spec.id] = Job(directory, record, origin, self._context)
+        route = " Another worker passed it on." if origin is Origin.OTHER_WORKER else ""
+        self._context.announce(
+            "launch",
+            f"Job {spec.full_name} from {name} ({peer_id_of(order.sender)}) runs {spec.script} in the "
+            f"working directory {spec.project[:12]}.{route}",
+        )
+        job.post(lifecycle.Tick(self.unavailable()))
+        return job
+
+    def _check_acceptable(self, spec: JobSpec) -> None:
+        check_spec(spec)
+        if peer_id_of(self.keys.public) not in spec.workers:
+            raise ConfigError(f"{self.name} is not among the machines of job {spec.full_name}.")
+        if spec.id in self._past:
+            raise ConfigError(f"Job {spec.full_name} has already ended on {self.name}.")
+        if (job := self.current) is not None:
+            raise ConfigError(
+                f"{self.name} runs one job at a time, and job {job.name} from {job.record.launcher_name} is "
+                f"{job.machine.state} there. Wait for it to end, or run `frogzmq stop {job.name}`."
+            )
+        if self.is_exiting:
+            raise ConfigError(f"The worker on {self.name} is exiting.")
+        if (reason := self.unavailable()) and not spec.elastic:
+            raise ConfigError(
+                f"{reason} Until then, {self.name} accepts only elastic jobs (--nnodes MIN:MAX)."
+            )
+
+    def _stop(self, order: StopOrder, sealed: SealedOrder) -> None:
+        job = self._jobs.get(order.id)
+        if job is None:
+            self._past.add(order.id)
+            return
+        if job.record.stop is None or (order.force and job.record.stop != sealed and not job.has_ended):
+            job.record.stop = sealed
+            job.save()
+        reason = f"`frogzmq stop` was run on {self._name_of(sealed.sender)}."
+        job.post(lifecycle.Stop(reason, 0.0 if order.force else lifecycle.STOP_GRACE_S))
+
+    def _read_log(self, sender: str, request: launch.LogRequest) -> launch.LogReply:
+        job = self._find(request.id)
+        before = job.status()
+        deadline = time.monotonic() + request.wait_s
+        while not job.has_ended and job.log.size <= request.offset and job.status() == before:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0 or self.is_exiting:
+                break
+            self._changed.wait(min(remaining_s, PROGRESS_INTERVAL_S))
+        self._require_allowed(sender, request.type)
+        offset, data = job.log.read(request.offset, limits.LOG_BYTES)
+        return launch.LogReply(offset=offset, data=data, size=job.log.size, status=job.status())
+
+    def _list_orders(self, peer: PeerId, request: launch.OrdersRequest) -> launch.OrdersReply:
+        """Describe the jobs that list ``peer``. Their orders are encrypted for their recipients."""
+        rows = []
+        for job_id, job in reversed(self._jobs.items()):
+            record = job.record
+            is_known = job_id in request.known
+            is_joinable = record.spec.elastic and job.machine.outcome is None and not is_known
+            if peer in record.spec.workers and (is_known or is_joinable):
+                order = record.order if is_joinable else None
+                rows.append(KnownJob(id=job_id, state=job.machine.state, launch=order, stop=record.stop))
+            elif peer in record.spec.workers:
+                rows.append(KnownJob(id=job_id, state=job.machine.state))
+        rows += [
+            KnownJob(id=job_id, state=JobState.STOPPED) for job_id in request.known if job_id in self._past
+        ]
+        return launch.OrdersReply(jobs=_fit(sorted(rows, key=lambda row: row.id not in request.known)))
+
+    # ------------------------------------------------------------------------- orders of other workers
+    def begin_round(self, names: Mapping[PeerId, str]) -> tuple[launch.OrdersRequest, list[PeerId] | None]:
+        """Return the request for other workers, and the machines of the current job, if there is one."""
+        with self._changed:
+            self._names = names
+            job = self.current
+            if job is not None:
+                return launch.OrdersRequest(known=[job.record.spec.id]), job.record.spec.workers
+            return launch.OrdersRequest(known=list(self._jobs)[-1:]), None
+
+    def end_round(self, replies: orders.Replies, asked_at: float) -> None:
+        """Act on the replies to a request that was sent after ``asked_at``."""
+        with self._changed:
+            allows = self._policy.allows
+            for jobs in replies.values():
+                for row in jobs.values():
+                    stop = orders.verify(self.keys, allows, row.id, row.stop, StopOrder)
+                    if stop is not None and row.stop is not None:
+                        self._stop(stop, row.stop)
+            if (job := self.current) is not None:
+                spec = job.record.spec
+                states = orders.states_of(spec, replies)
+                named = {self._names.get(peer, peer): state for peer, state in states.items()}
+                is_complete = {*replies, peer_id_of(self.keys.public)} >= set(spec.workers)
+                job.post(lifecycle.Reports(named, asked_at, is_complete))
+                return
+            for spec, order in orders.joinable_jobs(self.keys, allows, replies):
+                if spec.id not in self._jobs and spec.id not in self._past and self.current is None:
+                    try:
+                        self._accept(spec, order, Origin.OTHER_WORKER)
+                    except FrogError:  # it is in the event log
+                        continue
+
+
+def _fit(rows: Iterable[ModelT]) -> list[ModelT]:
+    """Return the first rows that fit into a reply."""
+    kept: list[ModelT] = []
+    remaining = REPLY_BYTES - limits.TEXT_CHARS
+    for row in rows:
+        size = len(row.model_dump_json().encode()) + 1
+        if size <= remaining and len(kept) < limits.LISTED_JOBS:
+            kept.append(row)
+            remaining -= size
+    return kept

@@ -1,0 +1,150 @@
+"""The owner's settings: which machines may run jobs here, and when.
+
+They are stored in ``worker/settings.json`` in the peer's state directory. Commands replace that file
+atomically, and a running worker polls it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import datetime
+from pathlib import Path
+from typing import Literal
+
+from pydantic import BaseModel, ConfigDict
+
+from frogzmq.config import as_settings
+from frogzmq.errors import ConfigError
+from frogzmq.files import describe_os_error, parse_json, write_atomic
+from frogzmq.keys.keys import peer_id_of
+from frogzmq.keys.known_hosts import Key, KnownHosts
+from frogzmq.platform import files
+from frogzmq.remote.hours import Hours
+
+LOCK_TIMEOUT_S = 10.0
+_DESCRIPTION = "worker's settings"
+
+
+def worker_dir(state: Path) -> Path:
+    """Return the directory for the worker's files in a peer's state directory."""
+    return state / "worker"
+
+
+class WorkerSettings(BaseModel):
+    model_config = ConfigDict(extra="forbid", strict=True)
+
+    format: Literal[1] = 1
+    allowed: dict[Key, str] = {}  # public key -> the machine's name when it was allowed, for display only
+    hours: str = ""  # empty for the whole day
+    paused: bool = False
+
+    def unavailable(self, now: datetime) -> str:
+        """Return why no job may run at ``now``, as a sentence, or an empty string if jobs may run."""
+        if self.paused:
+            return "The worker is paused until its owner runs `frogzmq worker resume`."
+        if self.hours and not (hours := Hours.parse(self.hours)).contains(now):
+            return (
+                f"The worker is paused until {hours.next_change(now):%H:%M}, because its hours are {hours}."
+            )
+        return ""
+
+
+class SettingsFile:
+    """Reads and edits the settings. Any problem with the file raises ``ConfigError``."""
+
+    def __init__(self, state: Path) -> None:
+        self.path = worker_dir(state) / "settings.json"
+
+    def fingerprint(self) -> tuple[int, int, int] | None:
+        """Return a value that changes whenever the file does."""
+        try:
+            info = self.path.stat()
+        except OSError:
+            return None
+        return info.st_ino, info.st_mtime_ns, info.st_size
+
+    def read(self) -> WorkerSettings:
+        try:
+            with open(files.open_file(self.path, os.O_RDONLY), "rb") as file:
+                access = files.access_of(file.fileno())
+                data = file.read()
+        except FileNotFoundError:
+            return WorkerSettings()
+        except OSError as error:
+            raise ConfigError(f"Cannot read the {_DESCRIPTION} from {self.path}: {error.strerror}.") from None
+        if not (access.is_own and access.is_private):
+            raise ConfigError(
+                f"Other users can access {self.path}, which lists the machines that may run code here. Check "
+                f"its content, then run: {files.make_private_command(self.path)}"
+            )
+        settings = as_settings(str(self.path), parse_json(data, self.path, "settings file"), WorkerSettings)
+        if settings.hours:
+            try:
+                Hours.parse(settings.hours)
+            except ConfigError as error:
+                raise ConfigError(f"{self.path}: {error}") from None
+        return settings
+
+    @contextmanager
+    def edit(self) -> Iterator[WorkerSettings]:
+        """Lock the file and yield the settings. Changes are saved, unless the block raises."""
+        directory = self.path.parent
+        try:
+            files.make_private_dir(directory)
+            fd = files.open_directory_lock(directory)
+        except OSError as error:
+            raise ConfigError(
+                f"Cannot store the {_DESCRIPTION} in {directory}: {describe_os_error(error, directory)}."
+            ) from None
+        try:
+            if not files.lock(fd, LOCK_TIMEOUT_S):
+                raise ConfigError(
+                    f"Another process has kept {self.path} locked for {LOCK_TIMEOUT_S:g} s. If a frogzmq "
+                    "command is suspended (Ctrl-Z), resume or end it, then try again."
+                )
+            settings = self.read()
+            original = settings.model_copy(deep=True)
+            yield settings
+            if settings != original:
+                write_atomic(self.path, settings.model_dump_json(indent=1) + "\n", _DESCRIPTION, private=True)
+        finally:
+            os.close(fd)
+
+
+class Policy:
+    """The settings that are in effect, without the machines that were denied, revoked or forgotten."""
+
+    def __init__(self, state: Path, own_key: str) -> None:
+        self.own_key = own_key
+        self.settings = WorkerSettings()
+        self._file = SettingsFile(state)
+        self._hosts = KnownHosts(state)
+        self._fingerprints: object = None
+        self.refresh()
+
+    def allows(self, key: str) -> bool:
+        return key == self.own_key or key in self.settings.allowed
+
+    def refresh(self) -> None:
+        """Read the files if they have changed. Each unusable version raises ``ConfigError`` once."""
+        fingerprints = self._file.fingerprint(), self._hosts.fingerprint()
+        if fingerprints == self._fingerprints:
+            return
+        self._fingerprints = fingerprints
+        self.settings = self._file.read()
+        distrusted = {host.key for host in self._hosts.read().machines if not host.trusted}
+        if revoked := distrusted & self.settings.allowed.keys():
+            for key in revoked:
+                del self.settings.allowed[key]
+            # Any paired machine can undo a revocation, so the permission must not return with it.
+            with self._file.edit() as stored:
+                for key in revoked:
+                    stored.allowed.pop(key, None)
+
+
+def describe_allowed(settings: WorkerSettings) -> str:
+    """List the machines that may run jobs, as a fragment."""
+    names = sorted(f"{name} ({peer_id_of(key)})" for key, name in settings.allowed.items())
+    return ", ".join([*names, "this machine"]) if names else "only this machine"

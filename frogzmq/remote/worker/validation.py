@@ -1,0 +1,91 @@
+"""Checks the paths and variables of a ``JobSpec`` before anything is written."""
+
+from __future__ import annotations
+
+import itertools
+import re
+import unicodedata
+from pathlib import Path
+
+from frogzmq.errors import ConfigError
+from frogzmq.wire.launch import JobSpec
+
+RESERVED_VARIABLES = frozenset(
+    {
+        "FROGZMQ_CONFIG",
+        "FROGZMQ_NNODES",
+        "FROGZMQ_PLATFORM",
+        "FROGZMQ_RESTARTED",
+        "FROGZMQ_RUNTIME_DIR",
+        "FROGZMQ_STORE",
+        "FROGZMQ_WORKER_JOB",
+        "HOME",
+        "LOCALAPPDATA",
+        "USERPROFILE",
+        "XDG_RUNTIME_DIR",
+        "XDG_STATE_HOME",
+    }
+)
+"""They select the peer, its key and its store, or the worker sets them."""
+
+_MODULE = re.compile(r"\w[\w.-]*")
+
+
+def check_spec(spec: JobSpec) -> None:
+    """Raise ``ConfigError`` if the job is invalid or would use a path outside its working directory."""
+    if not spec.module:
+        _check_path("script", spec.script)
+    elif not _MODULE.fullmatch(spec.script):
+        raise ConfigError(f"{spec.script[:200]!r} is not the name of a Python module.")
+    if not 1 <= spec.min_nodes <= spec.max_nodes:
+        raise ConfigError(f"{spec.min_nodes}:{spec.max_nodes} is not a valid range of machines.")
+    _check_directories(spec)
+    _check_variables(spec)
+
+
+def _check_directories(spec: JobSpec) -> None:
+    if spec.output:
+        _check_path("output directory", spec.output)
+    for share in spec.shares:
+        _check_path("shared path", share.name)
+    for model in spec.models:
+        _check_path("model name", model.name)
+    names = [unicodedata.normalize("NFC", share.name).casefold() + "/" for share in spec.shares]
+    for outer, inner in itertools.pairwise(sorted(names)):
+        if inner.startswith(outer):
+            raise ConfigError(f"The shared paths {outer!r} and {inner!r} overlap. Share only the first.")
+    if any(f"{spec.output}/".startswith(f"{share.name}/") for share in spec.shares):
+        raise ConfigError(
+            f"The output directory {spec.output!r} is inside a shared path, which is read-only."
+        )
+
+
+def _check_variables(spec: JobSpec) -> None:
+    for name in spec.env:
+        if not name or "=" in name or "\0" in name:
+            raise ConfigError(f"{name!r} is not a valid name for an environment variable.")
+        if name.upper() in RESERVED_VARIABLES:
+            raise ConfigError(f"A job cannot set {name}, because frogzmq needs the worker's own value.")
+    if any("\0" in text for text in (*spec.arguments, *spec.env.values())):
+        raise ConfigError("The job's arguments and environment variables must not contain NUL characters.")
+
+
+def _check_path(what: str, path: str) -> None:
+    # Windows ignores trailing dots and spaces, so a component that has nothing else can mean "..".
+    has_special_part = any(not part.strip(". ") for part in path.split("/"))
+    if has_special_part or "\\" in path or "\0" in path or ":" in path:
+        raise ConfigError(
+            f"The {what} {path[:200]!r} must be a relative path inside the working directory, without '..', "
+            "backslashes or colons."
+        )
+
+
+def resolve_inside(root: Path, relative: str) -> Path:
+    """Resolve a path below ``root``. Raises ``ConfigError`` if a symbolic link leads out of ``root``."""
+    try:
+        path = (root / relative).resolve()
+    except RuntimeError:
+        raise ConfigError(f"{relative!r} is a loop of symbolic links.") from None
+    if not path.is_relative_to(root.resolve()):
+        raise ConfigError(f"{relative!r} leads out of the job's working directory through a symbolic link.")
+    return path
