@@ -35,6 +35,7 @@ MAX_COPIES = 3  # concurrent requests for one chunk
 DUPLICATE_SPEEDUP = 2.0  # a request is duplicated if that would deliver the chunk this many times as fast
 MIN_DUPLICATE_GAIN_S = 0.1
 MAX_ASKED_NEIGHBORS = 32
+CORRUPT_SOURCE_CHUNKS = 32  # a source is abandoned if its corrupt chunks outnumber its intact ones by this
 
 
 class Fetcher:
@@ -262,12 +263,14 @@ class Fetcher:
             self._abandon(source, [digest for digest in set(message.digests) if digest in source.requests])
 
     def on_corrupt(self, peer: PeerId, digest: str) -> None:
-        for _, source in self._sources(peer):
+        for fetch, source in self._sources(peer):
             if digest in source.requests:
                 source.corrupt[digest] += 1
                 source.timed_out.discard(digest)
                 if source.corrupt[digest] >= MAX_CORRUPT_COPIES:
                     source.refused.add(digest)
+                if source.corrupt.total() > CORRUPT_SOURCE_CHUNKS + source.received_bytes // CUT_BYTES:
+                    source.refused.update(fetch.wanted)
                 self._abandon(source, [digest])
 
     def on_chunk(self, event: events.StoreChunkReceived, now: float, out: list[Effect]) -> None:
