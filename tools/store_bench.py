@@ -14,6 +14,7 @@ import filecmp
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -40,7 +41,7 @@ class Machine:
         self.directory = root / self.name
         self.directory.mkdir(mode=0o700)
         self.env = {key: value for key, value in os.environ.items() if not key.startswith("FROGZMQ_")}
-        self.env |= {"FROGZMQ_RUNTIME_DIR": str(self.directory / "run"), "FROGZMQ_NAME": self.name}
+        self.env |= {"FROGZMQ_RUNTIME_DIR": str(self.directory / "run")}
 
     def start(self, *command: object, **options: Any) -> subprocess.Popen[str]:
         arguments = ["ip", "netns", "exec", self.namespace, *map(str, command)]
@@ -109,7 +110,7 @@ def start_paired_peers(machines: Sequence[Machine], stack: ExitStack) -> None:
         machine.frogzmq("join", max(machines[0].frogzmq("invite").split(), key=len))
 
     def is_connected(machine: Machine) -> bool:
-        peers = json.loads(machine.frogzmq("peek", "--json"))["peers"]
+        peers = json.loads(machine.frogzmq("peek", "--once", "--json"))["peers"]
         return sum(peer["state"] == "up" for peer in peers) == len(machines) - 1
 
     wait_until(lambda: all(map(is_connected, machines)), "the peers to connect")
@@ -173,6 +174,7 @@ def main() -> None:
         parser.error(f"Install {', '.join(missing)} first.")
     if os.geteuid():
         parser.error("Creating network namespaces requires root.")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # remove the namespaces
     with tempfile.TemporaryDirectory(prefix="store-bench-") as root, ExitStack() as stack:
         results = run(Path(root), args.mb, args.mbit, stack)
     ratio = results["store_3_copies"]["seconds"] / results["store_1_copy"]["seconds"]
