@@ -1,25 +1,39 @@
-"""``frogzmq service``: keep this machine's peer running as a systemd user service."""
+"""``frogzmq service``: keep this machine's peer and worker running as systemd user services."""
 
 from __future__ import annotations
 
 import os
+import re
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from frogzmq.cli import systemd
+from frogzmq.cli import worker as worker_commands
 from frogzmq.cli.query import PeerQuery
-from frogzmq.cli.systemd import UNIT_NAME, systemctl
-from frogzmq.commands import new_app
+from frogzmq.cli.systemd import UNIT_NAME, WORKER_UNIT_NAME, short_name, systemctl
+from frogzmq.commands import EXIT_CHECK_FAILED, new_app
 from frogzmq.compat import module_command
-from frogzmq.config import SOCKET_NAME, environment, load_config, locate_runtime_dir, runtime_dir, xdg_dir
+from frogzmq.config import (
+    SOCKET_NAME,
+    environment,
+    load_config,
+    locate_runtime_dir,
+    runtime_dir,
+    state_dir,
+    xdg_dir,
+)
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.files import describe_os_error, expand_path, write_atomic
 from frogzmq.platform import local_socket, processes
 from frogzmq.platform.files import current_user, make_private_dir
+from frogzmq.remote.worker.settings import Policy, describe_allowed
+from frogzmq.wire.launch import JobState
+from frogzmq.wire.reports import printable
 
 START_TIMEOUT_S = 60.0
 # How long the service waits for another peer to exit. After that, it exits and systemd starts it again.
@@ -27,96 +41,152 @@ TAKEOVER_TIMEOUT_S = 3600.0
 POLL_INTERVAL_S = 0.1
 TAKEOVER_POLL_INTERVAL_S = 1.0
 RESTART_COMMAND = "systemctl --user restart frogzmq-peer"
+# The settings of the installing shell that select the worker's GPUs, caches and package indexes.
+_WORKER_VARIABLE = re.compile(
+    r"PATH|\w+_VISIBLE_DEVICES|CUDA_DEVICE_ORDER|CUDA_HOME|ZE_AFFINITY_MASK|ONEAPI_DEVICE_SELECTOR"
+    r"|HSA_OVERRIDE_GFX_VERSION"
+    r"|XDG_CACHE_HOME|HF_(HOME|HUB_CACHE|ENDPOINT)|(UV|PIP)_(?!\w*(TOKEN|PASSWORD))\w+"
+    r"|SSL_CERT_(FILE|DIR)|(?i:(https?|all|no)_proxy)"
+)
 
-app = new_app("Keep this machine's peer running as a systemd user service.")
+app = new_app("Keep this machine's peer and worker running as systemd user services.")
+
+
+ConfigOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--config",
+        metavar="FILE",
+        help="TOML file with the peer's settings. Default: FROGZMQ_CONFIG if set, else "
+        "~/.config/frogzmq/peer.toml if it exists.",
+    ),
+]
+RuntimeOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--runtime-dir",
+        metavar="DIR",
+        help="Runtime directory for the peer. Default: FROGZMQ_RUNTIME_DIR if set, else the directory of "
+        "this user's default peer.",
+    ),
+]
 
 
 @app.command()
 def install(
-    config: Annotated[
-        Path | None,
-        typer.Option(
-            "--config",
-            metavar="FILE",
-            help="TOML file with the peer's settings. Default: FROGZMQ_CONFIG if set, else "
-            "~/.config/frogzmq/peer.toml if it exists.",
-        ),
-    ] = None,
-    runtime: Annotated[
-        Path | None,
-        typer.Option(
-            "--runtime-dir",
-            metavar="DIR",
-            help="Runtime directory for the peer. Default: FROGZMQ_RUNTIME_DIR if set, else the directory of "
-            "this user's default peer.",
-        ),
-    ] = None,
+    config: ConfigOption = None,
+    runtime: RuntimeOption = None,
     linger: Annotated[
         bool, typer.Option(help="Enable lingering, so that the peer starts at boot and survives logout.")
     ] = True,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Print the systemd unit file and change nothing.")
     ] = False,
+    worker: Annotated[
+        bool, typer.Option("--worker", help="Also install a service that runs 'frogzmq worker'.")
+    ] = False,
+    allow: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="With --worker: let this machine run jobs here. Can be repeated."),
+    ] = None,
+    hours: Annotated[
+        str | None,
+        typer.Option(metavar="RANGE", help="With --worker: when jobs may run, such as 19:00-07:00."),
+    ] = None,
 ) -> None:
     """Install, enable and start the service. Running jobs are not interrupted."""
+    if not worker and (allow or hours is not None):
+        raise ConfigError("--allow and --hours configure the worker. Add --worker to install it.")
     settings = _settings_file(config)
     load_config(settings)  # report mistakes here, not in the journal
-    # -P: a file such as ~/random.py must not be imported. sys.executable is not resolved, because a virtual
-    # environment's python is a symbolic link that leads out of the environment.
-    command = [*module_command("frogzmq"), "service", "run"]
-    text = systemd.unit_text(command, _service_variables(settings, runtime))
+    units = _unit_texts(_service_variables(settings, runtime), worker)
     if dry_run:
-        print(text, end="")
+        print("\n".join(units.values()), end="")
         return
     if problem := systemd.unavailable_reason():
         raise ConfigError(problem)
-    runtime_dir(explicit=runtime)  # raises if it is unusable
-    path = _unit_path()
-    _write_unit(path, text)
-    print(f"Installed {path} with {f'the settings in {settings}' if settings else 'default settings'}.")
+    directory = runtime_dir(explicit=runtime)  # raises if it is unusable
+    if worker:
+        worker_commands.configure(directory, allow or [], hours)
+    for unit, text in units.items():
+        _write_unit(_unit_path(unit), text)
+        used = f"the settings in {settings}" if settings else "default settings"
+        print(f"Installed {_unit_path(unit)} with {used}.")
     systemctl("daemon-reload")
-    systemctl("enable", os.fspath(path))  # by path: systemd may not share this shell's XDG_CONFIG_HOME
+    for unit in units:  # by path: systemd may not share this shell's XDG_CONFIG_HOME
+        systemctl("enable", os.fspath(_unit_path(unit)))
     _set_up_lingering(linger)
+    if worker:
+        _start_with_worker(runtime)
+        return
     _start(runtime)
+    if os.path.lexists(_unit_path(WORKER_UNIT_NAME)):
+        print("The worker's service was not changed. To update it too, add --worker.")
 
 
 @app.command()
 def uninstall(
     force: Annotated[bool, typer.Option("--force", help="Stop the peer even if jobs are using it.")] = False,
+    worker: Annotated[bool, typer.Option("--worker", help="Remove only the worker's service.")] = False,
 ) -> None:
-    """Stop and remove the service. This machine's key, known hosts and settings are kept."""
-    path = _unit_path()
-    if not os.path.lexists(path):
-        print(f"The service is not installed: there is no {path}.")
+    """Stop and remove the services. This machine's key, known hosts and settings are kept."""
+    named = [WORKER_UNIT_NAME] if worker else [WORKER_UNIT_NAME, UNIT_NAME]
+    units = [unit for unit in named if os.path.lexists(_unit_path(unit))]
+    if not units:
+        print(f"The service is not installed: there is no {_unit_path(named[-1])}.")
         return
     reachable = not systemd.unavailable_reason()
-    if reachable:
-        if not force and _service_is_busy():
-            raise ConfigError(
-                "Jobs may be using the service's peer. Wait until they finish, or add --force to end them."
-            )
-        systemctl("stop", UNIT_NAME)
-        systemctl("disable", UNIT_NAME)
-    try:
-        (path.parent / "default.target.wants" / UNIT_NAME).unlink(missing_ok=True)
-        path.unlink(missing_ok=True)
-    except OSError as error:
-        raise ConfigError(f"Cannot remove {error.filename}: {error.strerror}.") from None
-    print(f"Removed {path}.")
+    if reachable and not force:
+        _refuse_if_busy(units)
+    for unit in units:
+        if reachable:
+            systemctl("stop", unit)
+            systemctl("disable", unit)
+        _remove_unit(_unit_path(unit))
     if not reachable:
         print(
             "systemd could not be reached. If the service is still running, log in directly and run "
-            "`systemctl --user stop frogzmq-peer`."
+            f"`systemctl --user stop {' '.join(map(short_name, units))}`."
         )
         return
     systemctl("daemon-reload")
-    if systemd.is_lingering():
+    if not worker and systemd.is_lingering():
         print("Lingering stays on, as other services may need it. To turn it off: loginctl disable-linger")
 
 
 @app.command()
-def run() -> None:
+def status(
+    worker: Annotated[bool, typer.Option("--worker", help="Show only the worker's service.")] = False,
+) -> None:
+    """Show whether the services are installed and running.
+
+    The exit code is 1 if an installed service is not running, or if none is installed.
+    """
+    states = []
+    for unit in [WORKER_UNIT_NAME] if worker else [UNIT_NAME, WORKER_UNIT_NAME]:
+        name = short_name(unit)
+        if not os.path.lexists(_unit_path(unit)):
+            print(f"{name} is not installed.")
+            continue
+        if problem := systemd.unavailable_reason():
+            raise ConfigError(problem)
+        states.append(pid := systemd.main_pid(unit))
+        state = f"is running (pid {pid})" if pid else "is installed, but not running"
+        print(f"{name} {state}. Its log: journalctl --user -u {name}")
+    if not states or not all(states):
+        raise typer.Exit(EXIT_CHECK_FAILED)
+
+
+@app.command()
+def run(
+    worker: Annotated[
+        bool, typer.Option("--worker", help="Run the worker instead, as soon as the peer is running.")
+    ] = False,
+) -> None:
     """Run the peer as soon as no other peer is running. This is the command that systemd starts."""
+    if worker:
+        _run_worker()
+        return
     from frogzmq.daemon.main import run as run_peer
 
     deadline = time.monotonic() + TAKEOVER_TIMEOUT_S
@@ -140,8 +210,23 @@ def _config_home() -> Path:
     return base
 
 
-def _unit_path() -> Path:
-    return _config_home() / "systemd" / "user" / UNIT_NAME
+def _unit_path(unit: str) -> Path:
+    return _config_home() / "systemd" / "user" / unit
+
+
+def _unit_texts(variables: dict[str, str | None], worker: bool) -> dict[str, str]:
+    # -P: a file such as ~/random.py must not be imported. sys.executable is not resolved, because a virtual
+    # environment's python is a symbolic link that leads out of the environment.
+    command = [*module_command("frogzmq"), "service", "run"]
+    units = {UNIT_NAME: systemd.unit_text(command, variables)}
+    if worker:
+        copied = {
+            name: value for name, value in sorted(environment().items()) if _WORKER_VARIABLE.fullmatch(name)
+        }
+        units[WORKER_UNIT_NAME] = systemd.unit_text(
+            [*command, "--worker"], variables | copied, WORKER_UNIT_NAME
+        )
+    return units
 
 
 def _settings_file(explicit: Path | None) -> Path | None:
@@ -163,7 +248,7 @@ def _service_variables(settings: Path | None, runtime: Path | None) -> dict[str,
     variables = {
         "FROGZMQ_RUNTIME_DIR": os.fspath(_directory(runtime)) if has_explicit_dir else None,
         "FROGZMQ_CONFIG": os.fspath(settings) if settings else None,
-        "XDG_STATE_HOME": env.get("XDG_STATE_HOME"),
+        "XDG_STATE_HOME": env.get("XDG_STATE_HOME") or None,
     }
     for name in ("PYTHONPATH", "LD_LIBRARY_PATH"):
         if entries := [os.path.abspath(entry) for entry in env.get(name, "").split(os.pathsep) if entry]:
@@ -176,11 +261,21 @@ def _write_unit(path: Path, text: str) -> None:
     try:
         make_private_dir(path.parent)
         if path.exists() and not path.read_bytes().startswith(systemd.UNIT_HEADER.encode()):
-            backup = path.replace(path.with_name(f"{UNIT_NAME}.bak"))
+            backup = path.replace(path.with_name(f"{path.name}.bak"))
             print(f"Moved the previous unit to {backup}.")
     except OSError as error:
         raise ConfigError(f"Cannot write {path}: {describe_os_error(error, path)}.") from None
-    write_atomic(path, text, "systemd unit")
+    # The address of a proxy or a package index may contain a password.
+    write_atomic(path, text, "systemd unit", private=path.name == WORKER_UNIT_NAME)
+
+
+def _remove_unit(path: Path) -> None:
+    try:
+        (path.parent / "default.target.wants" / path.name).unlink(missing_ok=True)
+        path.unlink(missing_ok=True)
+    except OSError as error:
+        raise ConfigError(f"Cannot remove {error.filename}: {error.strerror}.") from None
+    print(f"Removed {path}.")
 
 
 def _set_up_lingering(enable: bool) -> None:
@@ -262,3 +357,78 @@ def _is_idle(directory: Path) -> bool:
 def _peer_pid(directory: Path) -> int | None:
     """Return the pid of the peer (of any release) that listens in ``directory``, or None if there is none."""
     return local_socket.listener_pid(directory / SOCKET_NAME)
+
+
+# -------------------------------------------------------------------------------- the running worker
+def _run_worker() -> None:
+    """Run the worker. It waits for the peer's service, whose place a peer that it started would take."""
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while _peer_pid(_directory()) is None:
+        if time.monotonic() >= deadline:
+            raise PeerUnreachable(
+                f"No peer has started in {_directory()}. `journalctl --user -u frogzmq-peer` shows why."
+            )
+        time.sleep(POLL_INTERVAL_S)
+    worker_commands.serve_under_service_manager(_directory())
+
+
+def _start_with_worker(runtime: Path | None) -> None:
+    """Start both services, or restart them unless the worker has a job."""
+    if _worker_is_busy():
+        print(
+            "The services were not restarted, because the worker has a job. --allow and --hours apply at "
+            f"once. To apply other changes after the job: {RESTART_COMMAND} frogzmq-worker"
+        )
+        return
+    systemctl("stop", WORKER_UNIT_NAME)
+    other_is_running = _has_worker(_directory(runtime))
+    try:
+        _start(runtime)
+    finally:
+        systemctl("start", WORKER_UNIT_NAME)  # also if the peer is late, since systemd retries both
+    if other_is_running:
+        print("Another worker is running, probably in a terminal. The service takes over when it exits.")
+        return
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while worker_commands.query_status(_directory(runtime)) is None:
+        if systemd.has_exited(WORKER_UNIT_NAME) or time.monotonic() >= deadline:
+            raise PeerUnreachable(
+                "The worker's service is installed, but has not started. systemd keeps retrying; "
+                f"`journalctl --user -u frogzmq-worker` shows the log.\n{systemd.status(WORKER_UNIT_NAME)}"
+            )
+        time.sleep(POLL_INTERVAL_S)
+    allowed = describe_allowed(Policy(state_dir(_directory(runtime)), "").settings)
+    print(
+        f"The worker is running (pid {systemd.main_pid(WORKER_UNIT_NAME)}). Its log: journalctl --user -u "
+        f"frogzmq-worker\nMachines that may run any code as this user: {printable(allowed)}"
+    )
+
+
+def _has_worker(directory: Path) -> bool:
+    from frogzmq.remote.worker.main import exclusive
+
+    with suppress(ConfigError), exclusive(state_dir(directory)):
+        return False
+    return True
+
+
+def _worker_is_busy() -> bool:
+    """Whether the worker's service has a job. A paused job does not count, as it survives a restart."""
+    pid = systemd.main_pid(WORKER_UNIT_NAME)
+    if not pid:
+        return False
+    try:
+        report = worker_commands.query_status(locate_runtime_dir(processes.environment_of(pid))[0])
+    except FrogError:  # for example, it runs another release; its peer tells whether a job is running
+        return _service_is_busy()
+    jobs = report.jobs if report is not None else []
+    return any(not job.state.is_final and job.state is not JobState.PAUSED for job in jobs)
+
+
+def _refuse_if_busy(units: list[str]) -> None:
+    if WORKER_UNIT_NAME in units and _worker_is_busy():
+        raise ConfigError("The worker has a job. Wait until it finishes, or add --force to end it here.")
+    if UNIT_NAME in units and _service_is_busy():
+        raise ConfigError(
+            "Jobs may be using the service's peer. Wait until they finish, or add --force to end them."
+        )

@@ -1,4 +1,4 @@
-"""The systemd side of ``frogzmq service``: the unit's text, and calls to ``systemctl`` and ``loginctl``."""
+"""The systemd side of ``frogzmq service``: the units' text, and calls to ``systemctl`` and ``loginctl``."""
 
 from __future__ import annotations
 
@@ -11,14 +11,13 @@ from frogzmq.platform.processes import shell_command
 from frogzmq.runtime.process import USER_UNIT
 
 UNIT_NAME = USER_UNIT
+WORKER_UNIT_NAME = "frogzmq-worker.service"
 COMMAND_TIMEOUT_S = 60.0
-UNIT_HEADER = (
-    "# Written by `frogzmq service install`, which replaces this file.\n"
-    "# To change it, use `systemctl --user edit frogzmq-peer`.\n"
-)
+WORKER_STOP_TIMEOUT_S = 45  # more than the worker needs to end its job, and less than COMMAND_TIMEOUT_S
+UNIT_HEADER = "# Written by `frogzmq service install`, which replaces this file.\n"
 # There is no RuntimeDirectory=, because systemd would delete the directory when the unit stops, even if
 # another peer is using it. The peer creates the directory itself.
-_UNIT = """\
+_PEER_UNIT = """\
 [Unit]
 Description=frogzmq peer
 # Never stop retrying: a user unit cannot wait for the network, which may come up late.
@@ -38,10 +37,34 @@ NoNewPrivileges=yes
 [Install]
 WantedBy=default.target
 """
+_WORKER_UNIT = f"""\
+[Unit]
+Description=frogzmq worker
+Wants={UNIT_NAME}
+# The worker also stops before the peer, which a job needs in order to leave its team.
+After={UNIT_NAME}
+StartLimitIntervalSec=0
+
+[Service]
+Type=exec
+ExecStart={{command}}
+{{environment}}
+Restart=always
+RestartSec=5
+# Only the worker receives SIGTERM. It asks its job to leave, and waits for that.
+KillMode=mixed
+TimeoutStopSec={WORKER_STOP_TIMEOUT_S}
+# If a job runs out of memory, the worker keeps running and reports the failure.
+OOMPolicy=continue
+NoNewPrivileges=yes
+
+[Install]
+WantedBy=default.target
+"""
 
 
-def unit_text(command: Sequence[str], variables: Mapping[str, str | None]) -> str:
-    """The text of the unit file.
+def unit_text(command: Sequence[str], variables: Mapping[str, str | None], unit: str = UNIT_NAME) -> str:
+    """The text of the peer's or the worker's unit file.
 
     Args:
         command: The absolute path of the executable, and its arguments.
@@ -50,11 +73,19 @@ def unit_text(command: Sequence[str], variables: Mapping[str, str | None]) -> st
     """
     if any(char in command[0] for char in "\"'\\$"):  # systemd allows these only in arguments
         command = ["/usr/bin/env", *command]
-    lines = [f"Environment={_quote(f'{name}={value}')}" for name, value in variables.items() if value]
-    if unset := [name for name, value in variables.items() if not value]:
+    lines = [
+        f"Environment={_quote(f'{name}={value}')}" for name, value in variables.items() if value is not None
+    ]
+    if unset := [name for name, value in variables.items() if value is None]:
         lines.append(f"UnsetEnvironment={' '.join(unset)}")
     words = [_quote(word.replace("$", "$$")) for word in command]
-    return UNIT_HEADER + _UNIT.format(command=" ".join(words), environment="\n".join(lines))
+    hint = f"# To change it, use `systemctl --user edit {short_name(unit)}`.\n"
+    template = _WORKER_UNIT if unit == WORKER_UNIT_NAME else _PEER_UNIT
+    return UNIT_HEADER + hint + template.format(command=" ".join(words), environment="\n".join(lines))
+
+
+def short_name(unit: str) -> str:
+    return unit.removesuffix(".service")
 
 
 def _quote(word: str) -> str:
@@ -89,24 +120,24 @@ def systemctl(*arguments: str) -> str:
     return _run("systemctl", "--user", *arguments)
 
 
-def main_pid() -> int:
+def main_pid(unit: str = UNIT_NAME) -> int:
     """The process id of the service, or 0 if it is not running."""
-    text = _property("MainPID")
+    text = _property("MainPID", unit)
     return int(text) if text.isdigit() else 0
 
 
-def has_exited() -> bool:
+def has_exited(unit: str = UNIT_NAME) -> bool:
     """Whether the service has exited, including if it is about to be restarted."""
-    return _property("SubState").startswith(("auto-restart", "failed", "dead"))
+    return _property("SubState", unit).startswith(("auto-restart", "failed", "dead"))
 
 
-def status() -> str:
+def status(unit: str = UNIT_NAME) -> str:
     """The state of the service and the end of its log."""
-    return _run("systemctl", "--user", "status", "--no-pager", "--full", UNIT_NAME, check=False)
+    return _run("systemctl", "--user", "status", "--no-pager", "--full", unit, check=False)
 
 
-def _property(name: str) -> str:
-    return systemctl("show", f"--property={name}", "--value", UNIT_NAME)
+def _property(name: str, unit: str) -> str:
+    return systemctl("show", f"--property={name}", "--value", unit)
 
 
 def is_lingering() -> bool:

@@ -17,7 +17,7 @@ from frogzmq.errors import ConfigError, ServiceUnavailable
 from frogzmq.keys.keys import load_or_create, peer_id_of, read_key
 from frogzmq.remote.channel import WorkerChannel
 from frogzmq.remote.hours import Hours
-from frogzmq.remote.worker.settings import Policy, SettingsFile, describe_allowed
+from frogzmq.remote.worker.settings import Policy, SettingsFile, WorkerSettings, describe_allowed
 from frogzmq.runtime.directories import is_listening
 from frogzmq.types import PeerId
 from frogzmq.wire.launch import StatusRequest, WorkerStatus
@@ -74,13 +74,8 @@ def worker(
     from frogzmq.remote.worker.main import WorkerProcess, exclusive
 
     directory = _directory(ctx, runtime)
-    new_hours = None if hours is None else _parse_hours(hours)
-    machines = [_find_allowable(directory, name) for name in allowed or ()]
-    state = state_dir(directory)
-    with exclusive(state):
-        with SettingsFile(state).edit() as settings:
-            settings.allowed |= {machine.key: machine.name for machine in machines if not machine.is_local}
-            settings.hours = settings.hours if new_hours is None else new_hours
+    with exclusive(state_dir(directory)):
+        settings = configure(directory, allowed or [], hours)
         if settings.allowed:
             print(
                 "Allowed machines can run any code as this user. Press Ctrl-C to stop the worker.", flush=True
@@ -170,12 +165,7 @@ def status(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
     directory = _directory(ctx, runtime)
     state = state_dir(directory)
     settings = Policy(state, "").settings
-    report = None
-    if is_listening(directory):
-        keys = load_or_create(state)
-        with RemoteCalls(directory) as calls, suppress(ServiceUnavailable):
-            channel = WorkerChannel(calls, keys)
-            report = channel.request(keys.public, StatusRequest(), WorkerStatus, STATUS_TIMEOUT_S)
+    report = query_status(directory)
     running = "is not running. Start it with `frogzmq worker`." if report is None else "is running."
     print(f"The worker {running} {settings.unavailable(datetime.now())}".strip())
     _print(f"Allowed: {describe_allowed(settings)}")
@@ -185,6 +175,34 @@ def status(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
     print("Jobs:" if report.jobs else "Jobs: none")
     for job in report.jobs:
         _print(f"  {job.name}-{job.id[:6]} from {job.launcher_name}: {job.state}. {job.detail}".rstrip())
+
+
+def configure(directory: Path, allowed: list[str], hours: str | None) -> WorkerSettings:
+    """Store the options ``--allow`` and ``--hours`` for the peer in ``directory``."""
+    new_hours = None if hours is None else _parse_hours(hours)
+    machines = [_find_allowable(directory, name) for name in allowed]
+    with SettingsFile(state_dir(directory)).edit() as settings:
+        settings.allowed |= {machine.key: machine.name for machine in machines if not machine.is_local}
+        settings.hours = settings.hours if new_hours is None else new_hours
+    return settings
+
+
+def serve_under_service_manager(directory: Path) -> None:
+    """Run the worker beside a peer that a service manager restarts."""
+    from frogzmq.remote.worker.main import WorkerProcess, exclusive
+
+    with exclusive(state_dir(directory)), RemoteCalls(directory, persistent=True) as calls:
+        WorkerProcess(calls, dict(environment()), _other_machines, starts_peer=False).run()
+
+
+def query_status(directory: Path) -> WorkerStatus | None:
+    """Ask this machine's worker for its status. Returns None if it is not running."""
+    if is_listening(directory):
+        keys = load_or_create(state_dir(directory))
+        with RemoteCalls(directory) as calls, suppress(ServiceUnavailable):
+            channel = WorkerChannel(calls, keys)
+            return channel.request(keys.public, StatusRequest(), WorkerStatus, STATUS_TIMEOUT_S)
+    return None
 
 
 def _directory(ctx: typer.Context, runtime: Path | None) -> Path:

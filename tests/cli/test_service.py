@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from support import fake_systemd
@@ -21,13 +22,17 @@ from support.fake_systemd import directives
 from support.fleet import ROOT
 from typer.testing import CliRunner
 
+from frogzmq.cli import worker as worker_commands
 from frogzmq.cli.main import app
 from frogzmq.cli.query import PeerQuery
+from frogzmq.cli.systemd import systemctl
 from frogzmq.client import Client
 from frogzmq.compat import module_command
 from frogzmq.config import locate_runtime_dir, runtime_dir
 from frogzmq.errors import PeerUnreachable
-from frogzmq.keys.keys import format_key
+from frogzmq.keys.keys import format_key, load_or_create
+from frogzmq.remote.worker.main import EXIT_TIMEOUT_S
+from frogzmq.wire.launch import JobState
 from frogzmq.wire.local import JobJoin, LocalWelcome
 
 LOOPBACK = 'bind = "127.0.0.1"\nport = 0\nbulk_port = 0\ndiscover = false\n'
@@ -44,6 +49,7 @@ class Login:
         for directory in (self.home, self.state, self.bin, root / "run"):
             directory.mkdir(mode=0o700)
         self.unit = self.home / ".config/systemd/user/frogzmq-peer.service"
+        self.worker_unit = self.unit.with_name("frogzmq-worker.service")
         self.settings = self.home / ".config/frogzmq/peer.toml"
         self.settings.parent.mkdir(parents=True)
         self.settings.write_text(LOOPBACK)
@@ -68,6 +74,10 @@ class Login:
     def service_pid(self) -> int:
         return fake_systemd.main_pid(self.state)
 
+    @property
+    def worker_pid(self) -> int:
+        return fake_systemd.main_pid(self.state / "worker")
+
     def peer(self) -> LocalWelcome | None:
         """Return the welcome message of the peer that a job in this shell would use, if one is running."""
         with suppress(PeerUnreachable), PeerQuery(locate_runtime_dir()[0], timeout_s=60) as peer:
@@ -82,6 +92,7 @@ class Login:
         return self.peers[-1]
 
     def close(self) -> None:
+        fake_systemd.stop(self.state / "worker")
         fake_systemd.stop(self.state)
         for peer in self.peers:
             peer.terminate()
@@ -249,3 +260,85 @@ def test_uninstall_removes_the_files_without_a_user_bus(login: Login) -> None:
     (login.state / "no-bus").touch()
     assert "systemd could not be reached" in login.run("service", "uninstall")
     assert list(login.unit.parent.rglob("*.service")) == []
+
+
+def test_the_worker_is_a_second_service_that_uses_the_first_ones_peer(
+    login: Login, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    laptop = load_or_create(login.home / "laptop")
+    assert "frogzmq-peer is not installed" in login.run("service", "status", code=1)
+    options = ["--allow", format_key(laptop.public), "--hours", "19-7"]
+    assert "The worker is running" in login.run("service", "install", "--worker", *options)
+    assert login.peer().pid == login.service_pid
+    assert f"frogzmq-worker is running (pid {login.worker_pid})" in login.run("service", "status")
+    report = login.run("worker", "status")
+    assert "Hours: 19:00-07:00" in report
+    assert "only this machine" not in report
+    assert login.worker_unit.stat().st_mode & 0o077 == 0
+
+    pids = login.service_pid, login.worker_pid
+    with monkeypatch.context() as patch:
+        busy = SimpleNamespace(jobs=[SimpleNamespace(state=JobState.PREPARING)])
+        patch.setattr(worker_commands, "query_status", lambda directory: busy)
+        assert "not restarted" in login.run("service", "install", "--worker")
+        assert "--force" in login.run("service", "uninstall", "--worker", code=2)
+    assert (login.service_pid, login.worker_pid) == pids
+
+    login.run("service", "uninstall", "--worker")
+    assert (login.service_pid, login.worker_pid, login.worker_unit.exists()) == (pids[0], 0, False)
+    login.run("service", "status", "--worker", code=1)
+
+
+def test_the_worker_waits_for_the_peers_service_at_boot_and_is_removed_with_it(login: Login) -> None:
+    login.run("service", "install", "--worker")
+    for state in (login.state / "worker", login.state):
+        fake_systemd.stop(state)
+    assert "installed, but not running" in login.run("service", "status", code=1)
+    systemctl("start", login.worker_unit.name)
+    time.sleep(2)  # a worker that did not wait would start a peer of its own
+    systemctl("start", login.unit.name)
+    wait_until(lambda: worker_commands.query_status(runtime_dir()))
+    assert login.peer().pid == login.service_pid
+    login.run("service", "uninstall")
+    assert (login.peer(), login.worker_pid, list(login.unit.parent.iterdir())) == (None, 0, [])
+
+
+def test_the_workers_unit_keeps_the_owners_gpu_choice_and_lets_jobs_leave(
+    login: Login, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    variables = {
+        "CUDA_VISIBLE_DEVICES": "",
+        "UV_OFFLINE": "1",
+        "HF_TOKEN": "secret",
+        "UV_PUBLISH_TOKEN": "secret",
+    }
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    peer, _, unit = login.run("service", "install", "--worker", "--dry-run").partition("\n\n# Written")
+    assert {"CUDA_VISIBLE_DEVICES=", "UV_OFFLINE=1"} <= set(directives(unit, "Environment"))
+    assert "secret" not in unit
+    assert (directives(unit, "After"), directives(unit, "KillMode")) == ([login.unit.name], ["mixed"])
+    assert int(directives(unit, "TimeoutStopSec")[0]) > EXIT_TIMEOUT_S
+    if ANALYZE is not None:
+        paths = [login.state / login.unit.name, login.state / login.worker_unit.name]
+        for path, text in zip(paths, [peer, f"# Written{unit}"], strict=True):
+            path.write_text(text)
+        result = subprocess.run(
+            [ANALYZE, "--user", "verify", *paths], capture_output=True, text=True, check=True
+        )
+        assert "frogzmq-" not in result.stderr + result.stdout
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        (["--allow", "laptop"], "Add --worker"),
+        (["--worker", "--allow", "stranger"], "stranger"),
+        (["--worker", "--hours", "evenings"], "Invalid hours"),
+    ],
+)
+def test_nothing_is_installed_with_invalid_worker_options(
+    login: Login, options: list[str], expected: str
+) -> None:
+    assert expected in login.run("service", "install", *options, code=2)
+    assert not login.unit.parent.exists()

@@ -2,7 +2,8 @@
 
 ``start`` really runs the unit's command, in the environment of a user manager (``manager.json``) rather than
 the caller's. Files in STATE_DIR: ``calls`` logs every call, ``no-bus`` and ``no-permission`` inject failures,
-and ``linger``, ``enabled``, ``loaded``, ``pid`` and ``journal`` hold the state.
+and ``linger``, ``enabled``, ``loaded``, ``pid`` and ``journal`` hold the state. The subdirectory ``worker``
+has the state of the worker's unit.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def start(state: Path) -> None:
     if main_pid(state):
         return
     unit = (state / "loaded").read_text()
-    env = json.loads((state / "manager.json").read_text())
+    env = json.loads(((state.parent if state.name == "worker" else state) / "manager.json").read_text())
     env |= dict(word.split("=", 1) for word in directives(unit, "Environment"))
     for name in directives(unit, "UnsetEnvironment"):
         env.pop(name, None)
@@ -62,6 +63,9 @@ def start(state: Path) -> None:
 def systemctl(state: Path, arguments: list[str]) -> None:
     if (state / "no-bus").exists():
         sys.exit("Failed to connect to bus: No medium found")
+    if arguments[-1].endswith("frogzmq-worker.service"):
+        state /= "worker"
+        state.mkdir(exist_ok=True)
     match arguments:
         case ["--user", "show", "--property=MainPID", "--value", _]:
             print(main_pid(state))

@@ -64,6 +64,7 @@ class WorkerProcess:
     Args:
         calls: The connection to the peer.
         list_machines: Returns the other machines that the peer in a runtime directory knows.
+        starts_peer: Whether to start a peer if the lost one does not return.
     """
 
     def __init__(
@@ -71,7 +72,10 @@ class WorkerProcess:
         calls: RemoteCalls,
         env: Mapping[str, str],
         list_machines: Callable[[Path], Mapping[PeerId, Machine]],
+        *,
+        starts_peer: bool = True,
     ) -> None:
+        self._starts_peer = starts_peer
         self._calls = calls
         self._env = env
         self._state = state_dir(calls.directory, env)
@@ -190,7 +194,8 @@ class WorkerProcess:
         reported = ""
         start_at = time.monotonic() + PEER_RESTART_WAIT_S
         while not self._exiting.wait(TICK_S) and not self._signal_count:
-            if time.monotonic() < start_at and not is_listening(self._calls.directory):
+            may_start = self._starts_peer and time.monotonic() >= start_at
+            if not may_start and not is_listening(self._calls.directory):
                 continue
             calls = None
             try:

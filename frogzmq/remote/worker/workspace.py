@@ -92,6 +92,8 @@ class Workspace:
             each.name: resources.checkouts.get(each.digest, each.name, downloader) for each in spec.models
         }
         env |= huggingface.prepare_cache(self._directory / "huggingface", models, env)
+        if models and huggingface.OFFLINE_VARIABLE not in {**resources.env, **spec.env}:
+            self._note(huggingface.OFFLINE_NOTICE)
         script = None if spec.module else self._root / spec.script
         if script is not None and not script.exists():
             raise ConfigError(f"The script {spec.script} is not among the files that were shipped.")
