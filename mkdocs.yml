@@ -90,6 +90,7 @@ nav:
       - repository/CONTRIBUTING.md
       - repository/DESIGN.md
       - development/membership.md
+      - development/transfers.md
       - development/testbed.md
       - repository/SECURITY.md
       - repository/CHANGELOG.md

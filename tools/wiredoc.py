@@ -254,6 +254,7 @@ def peer_part() -> Iterator[str]:
         local.MetricUpdate,
         local.StoppingMember,
         messages.HostRecord,
+        messages.Holding,
         messages.Heartbeat,
     )
     for shared in shared_objects:

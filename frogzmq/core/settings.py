@@ -86,10 +86,10 @@ class Counters:
 
     chunks_sent: int = 0
     chunk_bytes_sent: int = 0
-    bytes_saved: int = 0  # The portion of `chunk_bytes_sent` that compression saved.
+    bytes_saved: int = 0  # What compression saved of `chunk_bytes_sent` and `store_bytes_sent`.
     chunks_received: int = 0
     chunk_bytes_received: int = 0
-    store_bytes_sent: int = 0  # Chunks of the store, before compression. The counters above exclude them.
+    store_bytes_sent: int = 0  # Chunks of the store, before compression. Not part of `chunk_bytes_sent`.
     store_bytes_received: int = 0
     duplicates: int = 0  # Chunks that were already present or not expected.
     rejected_chunks: int = 0  # Chunks that did not match their digest.

@@ -26,7 +26,10 @@ from support.machines import (
 )
 from support.nets import Net, nets_unavailable_reason
 
+from frogzmq.client.store import StoreClient
 from frogzmq.errors import RankLost
+from frogzmq.store.disk import Store
+from frogzmq.store.importing import add_path
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 pytestmark = pytest.mark.netns
@@ -165,6 +168,23 @@ def pair_with_public_machine(net: Net, peers: list[PeerProcess]) -> None:
     for number in range(2):
         token = frogzmq(peers[2].runtime_dir, "invite").strip()
         frogzmq(peers[number].runtime_dir, "join", token, on=partial(net.command, f"home{number}"))
+
+
+def test_stored_content_travels_through_a_relay_and_over_return_links(net: Net, tmp_path: Path) -> None:
+    create_two_homes(net)
+    with Fleet(tmp_path) as fleet:
+        peers = start_peers(fleet, net, {"home0": "", "home1": "", "public": ""})
+        pair_with_public_machine(net, peers)
+        for source, receiver in ((2, 0), (0, 2), (0, 1)):
+            path = tmp_path / f"from{source}to{receiver}"
+            path.write_bytes(os.urandom(5_000_000))
+            with Store.of_peer(peers[source].runtime_dir) as store:
+                manifest = add_path(store, path)
+            with StoreClient(peers[source].runtime_dir) as client:
+                client.refresh()
+            with StoreClient(peers[receiver].runtime_dir) as client:
+                assert client.fetch(manifest.digest) == manifest
+        assert 5_000_000 < peers[2].peek()["fabric"]["relayed_bytes"] < 7_000_000
 
 
 @pytest.mark.soak

@@ -105,7 +105,7 @@ class ChunkExchange:
             while True:
                 while self._link_changes:
                     peer, up = self._link_changes.popleft()
-                    self.fetcher.on_link_change(peer, up=up)
+                    self.fetcher.on_link_change(peer, now, up=up)
                     self._server.on_link_change(peer, now, produced, up=up)
                 self.fetcher.advance(now, produced)
                 if not produced:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from random import Random
 
 from frogzmq.core import effects, events
+from frogzmq.core.connections.table import SUSPEND_THRESHOLD_S
 from frogzmq.core.effects import Effect, Send
 from frogzmq.core.store.fetch import Fetch
 from frogzmq.core.store.links import Links
@@ -147,14 +148,14 @@ class Fetcher:
         for other in status.receivers:
             self.on_other_receiver(other, status.content, now, out)
 
-    def on_link_change(self, peer: PeerId, *, up: bool) -> None:
+    def on_link_change(self, peer: PeerId, now: float, *, up: bool) -> None:
         """Forget the requests to ``peer``, because messages in flight may have been lost."""
         for _, source in self._sources(peer):
             self._abandon(source, list(source.requests))
             source.is_lost = True
             if up:
                 source.on_reconnected()
-                self.deadline = -math.inf
+                self.deadline = min(self.deadline, now)
 
     # ------------------------------------------------------------------- requesting
     def advance(self, now: float, out: list[Effect]) -> None:
@@ -332,7 +333,10 @@ class Fetcher:
 
     # ----------------------------------------------------------------------- timers
     def tick(self, now: float, out: list[Effect]) -> None:
+        late_s = now - self.deadline
         for fetch in self.active():
+            if late_s > SUSPEND_THRESHOLD_S:  # the time during which this machine slept is not a stall
+                fetch.progress_at = min(fetch.progress_at + late_s, now)
             for source in fetch.sources.values():
                 self._abandon(source, source.expire_requests(now))
             self._query(fetch, now, out)

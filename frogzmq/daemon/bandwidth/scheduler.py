@@ -430,8 +430,10 @@ class SendScheduler:
         now: float,
         cost: int = 0,
         build_frames: FrameBuilder | None = None,
+        *,
+        background: bool = False,
     ) -> bool:
-        """Queue a chunk for paced sending. See ``LaneSet.put`` for the arguments.
+        """Queue a chunk for paced sending, behind all others if ``background``. See ``LaneSet.put``.
 
         Returns False if the caller must send the chunk directly, because the peer is on the LAN or the meter
         has not found any of its lanes yet.
@@ -442,7 +444,7 @@ class SendScheduler:
             return False
         priority = self._op_priorities.get(op)
         if priority is None:
-            priority = self._op_priorities[op] = next(self._count) + (op[1] & BACKGROUND_SEQ)
+            priority = self._op_priorities[op] = next(self._count) + background * BACKGROUND_SEQ
             if len(self._op_priorities) > MAX_TRACKED_OPS:
                 del self._op_priorities[next(iter(self._op_priorities))]
         peer.put(priority, head, payload, cost, build_frames)

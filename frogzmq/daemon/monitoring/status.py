@@ -156,7 +156,8 @@ class UplinkTraffic:
             if tcp.HAS_STATISTICS:
                 self._sample(now)
             else:
-                totals.append((now, stats.chunk_bytes_sent - stats.bytes_saved, stats.chunk_bytes_received))
+                sent = stats.chunk_bytes_sent + stats.store_bytes_sent - stats.bytes_saved
+                totals.append((now, sent, stats.chunk_bytes_received + stats.store_bytes_received))
         while len(totals) > 2 and totals[0][0] < now - RATE_WINDOW_S - CACHE_TTL_S:
             totals.popleft()
         start_time, *before = totals[0]

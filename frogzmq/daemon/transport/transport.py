@@ -19,7 +19,13 @@ from frogzmq.core.connections.flow_control import cost_of
 from frogzmq.core.events import AUTH_FAILED, OWN_ADDRESS, LinkDown, LinkReceived, LinkUp, Received
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.bandwidth.measurement import MIN_PROGRESS_BYTES, SATURATED_DELAY_S
-from frogzmq.daemon.bandwidth.scheduler import Compressor, FrameBuilder, SendScheduler, is_slow_link
+from frogzmq.daemon.bandwidth.scheduler import (
+    BACKGROUND_SEQ,
+    Compressor,
+    FrameBuilder,
+    SendScheduler,
+    is_slow_link,
+)
 from frogzmq.daemon.driver import Driver, WorkerThreads
 from frogzmq.daemon.transport.acks import AckRequester
 from frogzmq.daemon.transport.aes_port import AesPort, AesSender
@@ -391,7 +397,10 @@ class Transport:
         now = time.monotonic()
         # ``header[:2]`` is (group id, operation number).
         cost = 0 if header.role == Role.STORE else cost_of(header)
-        if self.scheduler.put(link.lane_set, header[:2], head, payload, now, cost, build_frames):
+        background = bool(header.seq & BACKGROUND_SEQ)
+        if self.scheduler.put(
+            link.lane_set, header[:2], head, payload, now, cost, build_frames, background=background
+        ):
             link.messages_out += 1
             link.bytes_out += len(head) + len(payload)
             return True

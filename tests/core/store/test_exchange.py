@@ -55,7 +55,7 @@ def test_the_source_uploads_each_chunk_about_once(latency_s, receivers):
     source, others = distribute(network, size, receivers)
     network.run()
     assert max(map(finished_at, others)) < 1.05 * seconds(size) + 0.5 * receivers
-    assert source.sent_bytes < 1.1 * size
+    assert source.sent_bytes < size + 5 * MB * receivers
     for machine in others:
         assert machine.disk == source.disk
         assert machine.stats.store_bytes_received < 1.03 * size
@@ -102,6 +102,15 @@ def test_the_last_chunks_do_not_wait_for_a_frozen_source(frozen_at):
     network.after(frozen_at, lambda: setattr(donors[0], "frozen", True))
     network.run()
     assert finished_at(joiner) < seconds(100 * MB) - frozen_at + 0.5
+
+
+def test_a_receiver_that_sleeps_longer_than_the_stall_timeout_continues():
+    network = Network(0)
+    _, (receiver,) = distribute(network, 50 * MB, 1)
+    network.after(2, lambda: setattr(receiver, "frozen", True))
+    network.after(300, lambda: setattr(receiver, "frozen", False))
+    network.run()
+    assert finished_at(receiver) < 305
 
 
 def test_a_very_slow_link_carries_each_chunk_once():
