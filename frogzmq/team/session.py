@@ -49,11 +49,13 @@ class TeamSession:
         control: The connection for heartbeats and state transfers, which the heartbeat thread reads.
         steps: The connection for steps. It is separate so that a waiting thread reads its own results.
         heartbeat_arrived: Set whenever another member's heartbeat has been handled.
+        under_worker: Whether a worker has started this process.
         failure: Why heartbeats have stopped, if they have.
     """
 
     def __init__(self, job: str, make_machine: Callable[[Member, float], MemberMachine]) -> None:
         self.job = job
+        self.under_worker = bool(environment().get(WORKER_JOB_VARIABLE))
         self.id = secrets.token_hex(8)
         self.lock = threading.RLock()
         self.heartbeat_arrived = threading.Event()
@@ -86,7 +88,7 @@ class TeamSession:
                 last_call_s=0.0,
                 timeout_s=0.0,
                 member=True,
-                protected=bool(environment().get(WORKER_JOB_VARIABLE)),
+                protected=self.under_worker,
             )
         )
 

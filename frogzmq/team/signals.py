@@ -15,6 +15,7 @@ from frogzmq.team.member import TeamMember
 DEFERRAL_S = 20.0  # how long a signal waits for the current step to be applied
 # Without a checkpoint, Ctrl-C waits only this long, so that a notebook can continue the loop exactly.
 SHORT_DEFERRAL_S = 2.0
+LEAVE_TIMEOUT_S = 2.0
 REPEAT_S = 1.0  # an earlier second Ctrl-C is the same one, forwarded by a launcher
 
 
@@ -45,8 +46,8 @@ class SignalGuard:
             return
         for signum in signals.STOP_REQUESTS:
             previous = signal.getsignal(signum)
-            # A Python handler does not run while C code blocks, so SIGTERM is wrapped only for a checkpoint.
-            is_needed = self._member.has_checkpoint or callable(previous)
+            # A Python handler does not run while C code blocks, so SIGTERM is wrapped only if necessary.
+            is_needed = self._member.has_checkpoint or self._member.session.under_worker or callable(previous)
             if is_needed and previous not in (signal.SIG_IGN, None):
                 self._previous[signum] = signal.signal(signum, self._handle)
 
@@ -122,7 +123,12 @@ class SignalGuard:
             # The default action ends the process. Another thread leaves the team first, because this one may
             # have been interrupted while it held a lock.
             reason = f"it received {signal.Signals(signum).name}"
-            threading.Thread(target=self._member.session.close, args=[False, reason], daemon=True).start()
+            session = self._member.session
+            is_clean = session.under_worker  # a worker pauses a job with SIGTERM, which is not a failure
+            leaving = threading.Thread(target=session.close, args=[is_clean, reason], daemon=True)
+            leaving.start()
+            if is_clean:
+                leaving.join(LEAVE_TIMEOUT_S)
             self._member.wait_for_checkpoint()
         signal.signal(signum, signal.SIG_DFL)
         signal.raise_signal(signum)

@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 import pytest
 from support.workers import Cluster, wait_until
 
+from frogzmq.cli.stop import stop_team
 from frogzmq.errors import ConfigError, IntegrityError
 from frogzmq.platform import processes
 from frogzmq.store.checkout import checkout
@@ -25,6 +26,22 @@ with open("out/starts", "a") as file:
     file.write(os.environ["FROGZMQ_RESTARTED"])
 print("started", os.getppid(), os.getpid(), daemon.pid)
 while not os.path.exists("done"):
+    time.sleep(0.05)
+"""
+
+TEAM = """
+import time, torch, frogzmq
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
+team = frogzmq.Team(model, optimizer, alone="wait")
+shared = False
+for batch in team.batches(torch.ones(64, 1), 8, steps=10**6):
+    model(batch).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    if shared != (len(batch) < 8):
+        shared = not shared
+        print("batch is", "shared" if shared else "whole")
     time.sleep(0.05)
 """
 
@@ -236,3 +253,20 @@ def test_old_jobs_are_deleted_and_cannot_be_replayed(cluster):
         laptop.launch(first, [a])
     with pytest.raises(ConfigError, match="must be a relative path"):
         laptop.launch(laptop.spec({"a.py": ""}, [a], output="../keys"), [a])
+
+
+@pytest.mark.torch
+def test_a_team_ignores_the_plain_stop_request_and_continues_without_a_paused_member(cluster):
+    laptop, a, b = cluster.machines
+    for worker in (a, b):
+        worker.start_worker("--allow", "laptop", env={"OMP_NUM_THREADS": "1"})
+    job = laptop.launch(laptop.spec({"train.py": TEAM}, [a, b]), [a, b])
+    laptop.wait_for_log(a, job, "batch is shared")
+    with pytest.raises(ConfigError, match="launched through the worker on"):
+        stop_team(laptop.runtime_dir, job.full_name, 30)
+    b.frogzmq("worker", "pause")
+    laptop.wait_for(b, job, JobState.PAUSED)
+    # With alone="wait", the last member continues only if the other has left cleanly.
+    log = laptop.wait_for_log(a, job, "batch is whole")
+    assert re.search(r"left at step \d+: it received SIGTERM", log), log
+    assert "frogzmq stop" not in log
