@@ -459,7 +459,7 @@ def test_launchers_start_members_instead_of_a_process_group(peer, tmp_path, laun
 
 
 def run_example(directory):
-    """Run the example twice on a tiny model, the second time with more steps."""
+    """Run the example on a tiny model, resume it with more steps, and restart it as a worker does."""
     import runpy
 
     make_trainer(directory).model.save_pretrained(directory / "model")
@@ -467,7 +467,8 @@ def run_example(directory):
     paragraphs = [" ".join(f"w{token:02}" for token in row["input_ids"]) for row in make_samples(40, 0)]
     (directory / "text.txt").write_text("\n\n".join(paragraphs))
     os.chdir(directory)
-    for arguments in (["--steps", "2"], ["--steps", "4", "--resume"]):
+    for arguments in (["--steps", "2"], ["--steps", "4", "--resume"], ["--steps", "5"]):
+        os.environ["FROGZMQ_RESTARTED"] = str(int("5" in arguments))
         sys.argv = ["finetune_lora.py", "text.txt", "--model", "model", *arguments]
         runpy.run_path(str(ROOT / "examples" / "finetune_lora.py"), run_name="__main__")
 
@@ -476,7 +477,8 @@ def test_the_example_trains_prints_samples_and_resumes(members, tmp_path):
     (member,) = members.start(partial(run_example, tmp_path))
     members.finish()
     succeeded(member)
-    assert (member.log.count("Before: w"), member.log.count("After: w")) == (2, 2)
+    assert (member.log.count("Before: w"), member.log.count("After: w")) == (3, 3)
+    assert "Loaded the checkpoint for step 4" in member.log
     assert "Loaded the checkpoint for step 2" in member.log
     assert (tmp_path / "lora-run" / "checkpoint-4").is_dir()
     assert (tmp_path / "lora-run" / "adapter_model.safetensors").is_file()

@@ -20,7 +20,7 @@ from frogzmq.remote.worker.processes import Installation, JobProcesses, kill_job
 from frogzmq.remote.worker.records import JobRecord
 from frogzmq.remote.worker.workspace import Resources, Workspace
 from frogzmq.wire import limits
-from frogzmq.wire.launch import JobStatus
+from frogzmq.wire.launch import JobState, JobStatus
 
 logger = logging.getLogger("frogzmq")
 
@@ -152,7 +152,11 @@ class Job:
         record.exit_code = machine.exit_code
         if self.has_ended:
             record.ended_at = time.time()
-            self._context.announce("ended", f"Job {self.name} has {record.outcome}. {record.reason}".strip())
+            reason = record.reason
+            if record.outcome is JobState.FAILED and not record.starts:
+                # All known hosts can read events, and an installer's error may quote a variable's value.
+                reason = "It did not start. `frogzmq worker status` shows why."
+            self._context.announce("ended", f"Job {self.name} has {record.outcome}. {reason}".strip())
         self.save()
 
     def _schedule(self, effects: list[Effect]) -> None:

@@ -242,6 +242,7 @@ def test_old_jobs_are_deleted_and_cannot_be_replayed(cluster):
     a.start_worker("--allow", "laptop", before="import frogzmq.remote.worker.service as s; s.KEPT_JOBS = 1")
     first = laptop.launch(laptop.spec({"a.py": ""}, [a], script="missing.py"), [a])
     assert "missing.py is not among the files" in laptop.wait_for(a, first, JobState.FAILED).detail
+    assert "not among the files" not in a.frogzmq("events")
     second = laptop.launch(laptop.spec({"a.py": ""}, [a], project="0" * 64), [a])
     laptop.stop(second, [a])
     laptop.wait_for(a, second, JobState.STOPPED)

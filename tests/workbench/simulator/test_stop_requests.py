@@ -70,3 +70,23 @@ def test_stop_does_not_reach_a_job_without_a_team() -> None:
     cluster.world.advance(2)
     assert run_stop(cluster, "A").received(TeamStopReply)[-1].members == []
     assert not any(map(requesters, launchers))
+
+
+def test_a_member_that_a_worker_has_started_protects_its_whole_team() -> None:
+    cluster = PairedCluster(3)
+    protected = cluster.launch(JOB, "B", member=True, protected=True)
+    members = [*protected, *cluster.launch(JOB, "C", member=True)]
+    cluster.world.advance(5)
+    for name in "AC":
+        command = run_stop(cluster, name, seconds=1)
+        reply = command.received(TeamStopReply)[0]
+        assert (reply.members, "through the worker on B" in reply.refusal) == ([], True)
+        cluster.end([command])
+    # The members' machines refuse too, because the requester's peer may not follow the rules.
+    cluster.call("A", lambda now: [Send(cluster.peers[name].id, TeamStop(job=JOB)) for name in "BC"])
+    cluster.world.advance(1)
+    assert [requesters(member) for member in members] == [set(), set()]
+    cluster.end(protected)
+    cluster.world.advance(5)
+    run_stop(cluster, "A")
+    assert requesters(members[1]) == {"A"}
