@@ -66,6 +66,7 @@ nav:
       - guides/lightning.md
   - Guides:
       - guides/launching.md
+      - guides/remote-launch.md
       - guides/networking.md
       - guides/fault-tolerance.md
       - guides/training-loop.md

@@ -14,6 +14,7 @@ from typing import Annotated
 import typer
 
 from frogzmq import platform
+from frogzmq.cli import jobs, options
 from frogzmq.commands import EXIT_CHECK_FAILED, new_app, show_version
 from frogzmq.config import as_range, locate_runtime_dir, unknown_variables
 from frogzmq.errors import ConfigError
@@ -37,15 +38,7 @@ ConfigFile = Annotated[
         help="TOML file with the peer's settings. Default: FROGZMQ_CONFIG if set, else the default settings.",
     ),
 ]
-RuntimeDir = Annotated[
-    Path | None,
-    typer.Option(
-        "--runtime-dir",
-        metavar="DIR",
-        help="Runtime directory of the peer to use. Default: FROGZMQ_RUNTIME_DIR if set, else the directory "
-        "of this user's default peer.",
-    ),
-]
+RuntimeDir = options.RuntimeDir
 OtherMachine = Annotated[
     str,
     typer.Argument(
@@ -101,7 +94,7 @@ def peer(
 
 
 @app.command(context_settings=PASS_THROUGH_ARGS)
-def run(
+def run(  # noqa: PLR0913  one parameter per option
     script: Annotated[
         str,
         typer.Argument(metavar="SCRIPT", help="The Python script that each rank runs, or a module with -m."),
@@ -112,17 +105,24 @@ def run(
             metavar="ARGS", help="Arguments for the script. Everything after SCRIPT is passed to it."
         ),
     ] = None,
+    *,
     nnodes: Annotated[
-        str,
+        str | None,
         typer.Option(
             metavar="N",
             help="Number of machines in the job. For an elastic script that uses frogzmq.Team, give a range "
-            "MIN:MAX, such as 2:8.",
+            "MIN:MAX, such as 2:8. Default: 1, or with --on all available machines.",
         ),
-    ] = "1",
+    ] = None,
     nproc_per_node: Annotated[
-        int, typer.Option(min=1, max=4096, help="Number of ranks to start on this machine.")
-    ] = 1,
+        int | None,
+        typer.Option(
+            min=1,
+            max=4096,
+            help="Number of ranks to start on this machine, or with --on on each machine. Default: 1, or "
+            "with --on one per accelerator.",
+        ),
+    ] = None,
     job: Annotated[
         str,
         typer.Option(
@@ -136,7 +136,7 @@ def run(
             min=-1,
             max=4095,
             help="This machine's position in the job, which determines its ranks. With -1, a position is "
-            "assigned automatically. Not allowed with --nnodes MIN:MAX.",
+            "assigned automatically. Not allowed with --nnodes MIN:MAX or --on.",
         ),
     ] = -1,
     module: Annotated[
@@ -146,6 +146,11 @@ def run(
         float,
         typer.Option(min=1, help="Seconds to wait for all machines to join. Not used with --nnodes MIN:MAX."),
     ] = 1800,
+    on: options.Workers = None,
+    share: options.Shares = None,
+    output: options.OutputDir = None,
+    env: options.Variables = None,
+    detach: options.Detach = False,
     runtime: RuntimeDir = None,
 ) -> None:
     """Run a training script on one or more machines, like torchrun but without a master address.
@@ -157,14 +162,34 @@ def run(
     one rank fails. The exit code is 0 if every rank succeeded. With --nnodes MIN:MAX, the processes start
     immediately and exit independently, their output is prefixed with the local rank, and the exit code covers
     only this machine's processes.
+
+    With --on, run the command on one machine only. It starts the job on the workers, shows their output, and
+    exits with 0 if the job has finished. Ctrl-C stops the job, but a closed terminal does not.
     """
+    _warn_about_unknown_variables()
+    if on is not None:
+        if node_rank >= 0:
+            raise ConfigError("--node-rank cannot be combined with --on, which assigns the ranks by itself.")
+        from frogzmq.cli.launch import LaunchOptions, launch
+        from frogzmq.remote.launcher.contents import CommandLine
+
+        line = CommandLine(script, arguments or (), module, share or (), output, env or ())
+        raise typer.Exit(
+            launch(line, LaunchOptions(on, job, nnodes, nproc_per_node or 0, timeout, detach, runtime))
+        )
+    for option, value in {"--share": share, "--output": output, "--env": env, "--detach": detach}.items():
+        if value not in (None, False, []):
+            raise ConfigError(
+                f"{option} requires --on, as in `frogzmq run --on all`. If the option is meant for the "
+                "script, put it after the script's name."
+            )
     from frogzmq.cli.run import Launcher, LaunchSpec, run_members
 
-    _warn_about_unknown_variables()
+    nnodes = "1" if nnodes is None else nnodes
     command = [sys.executable, *(["-m"] if module else []), script, *(arguments or [])]
     name = job or Path(script).name
     min_nodes, max_nodes = as_range(nnodes, "--nnodes")
-    spec = LaunchSpec(command, name[:64], min_nodes, nproc_per_node, node_rank, timeout)
+    spec = LaunchSpec(command, name[:64], min_nodes, nproc_per_node or 1, node_rank, timeout)
     if ":" in nnodes:
         if node_rank >= 0:
             raise ConfigError(
@@ -180,27 +205,40 @@ def stop_job(
         str,
         typer.Argument(
             metavar="JOB",
-            help="The script's file name, the name given with --job, or the name that 'frogzmq peek' shows.",
+            help="The script's file name, the name given with --job, or the name that 'frogzmq jobs' or "
+            "'frogzmq peek' shows.",
         ),
     ],
     timeout: Annotated[
         float, typer.Option(min=1, help="Seconds to wait until all members have left the job.")
     ] = 600,
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force", help="Kill the processes of a job that was started with --on, without a checkpoint."
+        ),
+    ] = False,
     runtime: RuntimeDir = None,
 ) -> None:
-    """Checkpoint and stop all members of a Team, so that the run can be resumed later.
+    """Checkpoint and stop all members of a Team, or stop any job that was started with 'frogzmq run --on'.
 
-    Run it on any paired machine. The members finish their current step, write a checkpoint if the Team has a
-    checkpoint directory, and leave their training loops. If no peer is running on this machine, a temporary
-    one is started.
+    A job that was started with --on can be stopped from the machines that its workers allow. Any other Team
+    can be stopped from any paired machine.
+
+    The members finish their current step, write a checkpoint if the Team has a checkpoint directory, and
+    leave their training loops. If no peer is running on this machine, a temporary one is started.
 
     The exit code is 0 if all members have left, 1 if a member failed or its machine was lost, and 2 if the
     job was not found or did not stop in time.
     """
-    from frogzmq.cli.stop import stop_team
+    from frogzmq.cli.stop import stop
 
     _warn_about_unknown_variables()
-    raise typer.Exit(0 if stop_team(runtime, job, timeout) else EXIT_CHECK_FAILED)
+    raise typer.Exit(stop(runtime, job, timeout, force=force))
+
+
+app.command()(jobs.jobs)
+app.command()(jobs.logs)
 
 
 @app.command()

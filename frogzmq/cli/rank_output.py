@@ -144,7 +144,7 @@ def print_status(text: str) -> None:
         print(f"frogzmq run: {text}", file=sys.stderr, flush=True)
 
 
-def _open_display(target: TextIO) -> Log | Terminal:
+def open_display(target: TextIO) -> Log | Terminal:
     can_redraw = environment().get("TERM") != "dumb" and terminal.enable_escape_sequences(target)
     return Terminal(target) if can_redraw else Log(target)
 
@@ -182,8 +182,8 @@ class RankOutput:
         global _active_terminal
         self._reader = terminal.create_output_reader()
         self._streams: dict[int, _Stream] = {}  # by file descriptor
-        self._stdout = _open_display(sys.stdout)
-        self._stderr = _open_display(sys.stderr)
+        self._stdout = open_display(sys.stdout)
+        self._stderr = open_display(sys.stderr)
         if isinstance(self._stderr, Terminal):
             _active_terminal = self._stderr
             if sys.stdout.isatty() and os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno()):

@@ -1,4 +1,4 @@
-"""``frogzmq stop``: asks the members of a team to write a checkpoint and stop, and waits until they have."""
+"""``frogzmq stop``: stops a job on workers, or asks the members of a team to write a checkpoint and stop."""
 
 from __future__ import annotations
 
@@ -8,16 +8,21 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+from frogzmq.cli.workers import open_cluster
 from frogzmq.client.client import Client
 from frogzmq.client.connection import PendingReply
 from frogzmq.client.jobs import derive_job_name
+from frogzmq.commands import EXIT_CHECK_FAILED
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable
+from frogzmq.remote.launcher.cluster import Answers, Survey
+from frogzmq.remote.launcher.listing import Job, explain_missing, find_job, list_jobs, refusals
 from frogzmq.types import PeerId
 from frogzmq.wire import local
 from frogzmq.wire.reports import printable
 
 # A peer that has run for less than this may not have received the other machines' job records yet.
 DISCOVERY_S = 8.0
+WORKER_SURVEY_S = 1.0  # Slower workers are awaited only if no team has the name.
 RESEND_INTERVAL_S = 0.25
 DEPARTURE_GRACE_S = 1.0  # how long a member's departure notice may lag behind its job record
 MAX_LISTED = 20  # jobs or members named in one message
@@ -25,20 +30,52 @@ MAX_LISTED = 20  # jobs or members named in one message
 MemberKey = tuple[PeerId, int]  # (machine, participant id)
 
 
-def stop_team(directory: Path | None, name: str, timeout_s: float) -> bool:
-    """Stop the team that the user calls ``name``. Return whether all members were seen to leave.
+class _TeamNotFound(ConfigError):
+    """No running team has the name."""
 
-    If no peer is running, a temporary one is started.
+
+def stop(directory: Path | None, name: str, timeout_s: float, *, force: bool = False) -> int:
+    """Stop the job that the user calls ``name``, and return the command's exit code.
+
+    A job on workers takes precedence over a team. If no peer is running, a temporary one is started.
 
     Raises:
-        ConfigError: There is no such team, or this machine may not stop it.
-        DeadlineExceeded: Some members are still in the job after ``timeout_s``.
+        ConfigError: There is no such job, or this machine may not stop it.
+        DeadlineExceeded: Some members of a team are still in the job after ``timeout_s``.
     """
-    with closing(Client(directory)) as client:
-        return TeamStopper(client, _find_team(client, name)).run(timeout_s)
+    with open_cluster(directory) as cluster:
+        survey = Survey(cluster, cluster.machines)
+        answers = survey.of_connected(WORKER_SURVEY_S, wait_for_links=False)
+        job = _find_on_workers(answers, name)
+        if job is None or not job.is_active:
+            try:
+                if force:
+                    raise _TeamNotFound("--force applies only to jobs that were started with --on.")
+                with closing(Client(directory)) as client:
+                    stopper = TeamStopper(client, _find_team(client, name, survey))
+                    return 0 if stopper.run(timeout_s) else EXIT_CHECK_FAILED
+            except ConfigError as error:
+                answers = survey.of_connected()
+                job = _find_on_workers(answers, name)
+                if not isinstance(error, _TeamNotFound) and (job is None or not job.is_active):
+                    raise
+                if job is None:
+                    has_workers = list_jobs(answers) or refusals(answers)
+                    on_workers = f" {explain_missing(name, answers)}" if has_workers else ""
+                    raise ConfigError(f"{error}{on_workers}") from None
+        if not job.is_active:
+            _print(f"Job {job.full_name} has already ended ({job.state}).")
+            return 0
+        from frogzmq.cli.job_commands import stop_job
+
+        return stop_job(cluster, job, survey.of_connected(), force=force, timeout_s=timeout_s)
 
 
-def _find_team(client: Client, name: str) -> str:
+def _find_on_workers(answers: Answers, name: str) -> Job | None:
+    return find_job(list_jobs(answers), name, must_be_unique=True) if name else None
+
+
+def _find_team(client: Client, name: str, survey: Survey) -> str:
     """Return the full job name of a team. A peer that has just started gets time to find the job."""
     names = [
         name,
@@ -47,18 +84,21 @@ def _find_team(client: Client, name: str) -> str:
     ]  # `frogzmq run` shortens a name, and drops a script's directory
     team_names = [name, *(derive_job_name("team", variant) for variant in names)]
     while True:
+        job = _find_on_workers(survey.answers(), name)
+        if job is not None and job.is_active:
+            raise _TeamNotFound(f"Job {name!r} runs on workers.")
         snapshot = client.peek()
         teams = _jobs_in_state(snapshot, ("member",))
-        for job in team_names:
-            if job in teams:
-                return job
+        for team in team_names:
+            if team in teams:
+                return team
         if snapshot["uptime_s"] >= DISCOVERY_S or not snapshot["peers"]:
             break
         time.sleep(RESEND_INTERVAL_S)
     others = _jobs_in_state(snapshot, ("waiting", "running")) | {group["job"] for group in snapshot["groups"]}
     others -= {"", "none", *teams}
     if others & {*names, *(derive_job_name("torchrun", variant) for variant in names)}:
-        raise ConfigError(
+        raise _TeamNotFound(
             f"Job {name!r} is not a Team, or has not created its Team yet. Only a Team can checkpoint and "
             "stop on request. To end another job, press Ctrl-C where it was started."
         )
@@ -66,7 +106,7 @@ def _find_team(client: Client, name: str) -> str:
     text = f"Running jobs: {_join(known)}." if known else "No job is running on any reachable machine."
     if not any(row["state"] in ("up", "slow") for row in snapshot["peers"]):
         text += " This machine is not connected to any other. Check `frogzmq peers`."
-    raise ConfigError(f"No job named {name!r} was found. {text}")
+    raise _TeamNotFound(f"No job named {name!r} was found. {text}")
 
 
 def _jobs_in_state(snapshot: dict[str, Any], states: tuple[str, ...]) -> set[str]:

@@ -67,7 +67,7 @@ def _check_root(root: Path, env: Mapping[str, str]) -> None:
         problem = "is the root of the file system"
     elif home_path is not None and home_path.is_relative_to(root):
         problem = f"{'is' if home_path == root else 'contains'} your home directory"
-    elif any(os.path.lexists(root / name) for name in _ENVIRONMENT_MARKERS):
+    elif is_environment(root):
         problem = "is a virtual environment"
     elif os.path.lexists(root / KEY_FILE):
         problem = "holds this machine's secret key"
@@ -85,7 +85,11 @@ def _relative_forms(root: Path, path: Path) -> list[str]:
     return [form.relative_to(root).as_posix() for form in forms if form.is_relative_to(root)]
 
 
-def _is_never_shipped(name: str) -> bool:
+def is_environment(directory: Path) -> bool:
+    return any(os.path.lexists(directory / name) for name in _ENVIRONMENT_MARKERS)
+
+
+def is_never_shipped(name: str) -> bool:
     name = name.casefold()
     return name in _NEVER_SHIPPED or name.startswith(".env.")
 
@@ -108,7 +112,7 @@ def _walk(root: Path, excluded: set[str]) -> tuple[list[str], list[str]]:
         rules = rules.inside(directory, root_prefix + prefix, entries)
         for name, entry in entries.items():
             path, is_directory = prefix + name, entry.is_dir(follow_symlinks=False)
-            if _is_never_shipped(name):
+            if is_never_shipped(name):
                 secrets.update(_relative_forms(root, root / path) if entry.is_symlink() else ())
             elif path in excluded or rules.ignores(root_prefix + path, is_directory):
                 continue

@@ -106,6 +106,7 @@ class JobStatus(WireModel):
     detail: Text = ""  #: What the worker is doing, or why the job has ended.
     exit_code: int | None = None  #: None unless the processes have exited.
     ended_ago_s: float | None = None  #: Time since the job reached a final state.
+    has_files: bool = False  #: Whether all of the job's content has arrived.
     done_bytes: U63 = 0  #: Progress of the current download.
     total_bytes: U63 = 0
     output: RelativePath = ""  #: As in the ``JobSpec``.

@@ -107,6 +107,7 @@ class Job:
             detail=limits.clip(detail.encode(errors="replace").decode()),
             exit_code=machine.exit_code,
             ended_ago_s=None if record.ended_at is None else max(time.time() - record.ended_at, 0.0),
+            has_files=self.workspace.has_files,
             done_bytes=done,
             total_bytes=total,
             output=spec.output,

@@ -60,6 +60,7 @@ class Workspace:
         report: Callable[[str, int, int], None],
     ) -> None:
         self.cancel = threading.Event()
+        self.has_files = False
         self._directory = directory
         self._root = working_dir(directory)
         self._spec = spec
@@ -91,6 +92,7 @@ class Workspace:
         models = {
             each.name: resources.checkouts.get(each.digest, each.name, downloader) for each in spec.models
         }
+        self.has_files = True
         env |= huggingface.prepare_cache(self._directory / "huggingface", models, env)
         if models and huggingface.OFFLINE_VARIABLE not in {**resources.env, **spec.env}:
             self._note(huggingface.OFFLINE_NOTICE)

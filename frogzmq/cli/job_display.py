@@ -1,0 +1,108 @@
+"""Shows a remote job: each machine's output on stdout, and messages and progress on stderr."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Iterable
+
+from frogzmq.cli.rank_output import Terminal, open_display
+from frogzmq.cli.rank_screen import RankScreen, Row
+from frogzmq.compat import Self
+from frogzmq.files import format_bytes
+from frogzmq.wire.reports import printable
+
+PROGRESS_INTERVAL_S = 0.1
+
+
+class JobDisplay:
+    """Prefixes output with its machine's name, and keeps progress bars below the finished lines.
+
+    Use it as a context manager, from one thread.
+    """
+
+    def __init__(self, command: str) -> None:
+        self._command = command
+        self._name_width = 0
+        self._screens: dict[str, RankScreen] = {}
+        self._progress: dict[str, Row] = {}
+        self._shown_at = 0.0
+        self._stdout = open_display(sys.stdout)
+        self._stderr = open_display(sys.stderr)
+        is_terminal = isinstance(self._stderr, Terminal) and sys.stdout.isatty()
+        if is_terminal and os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno()):
+            self._stdout = self._stderr
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is not BrokenPipeError:
+            self.flush()
+
+    def align(self, names: Iterable[str]) -> None:
+        """Make the prefixes of these machines equally wide."""
+        self._name_width = max(map(len, names), default=0)
+
+    def say(self, text: str) -> None:
+        """Print a message of the command."""
+        self.line(f"frogzmq {self._command}: {text}")
+
+    def line(self, text: str) -> None:
+        self._stderr.add([Row("", printable(text))])
+        self.refresh()
+
+    def output(self, machine: str, data: bytes) -> None:
+        """Print the next part of a machine's output. It may end anywhere."""
+        screen = self._screens.get(machine)
+        if screen is None:
+            screen = self._screens[machine] = RankScreen(
+                f"[{printable(machine)}]".ljust(self._name_width + 3)
+            )
+        screen.feed(data, time.monotonic())
+        if reopened := screen.take_reopened():
+            self._stdout.remove(reopened)
+        self.refresh()
+
+    def end_output(self, machine: str) -> None:
+        """Print a machine's unfinished line."""
+        if screen := self._screens.pop(machine, None):
+            screen.close(time.monotonic())
+            self._stdout.add(screen.take_finished(time.monotonic(), hold_s=0.0))
+            self.refresh()
+
+    def progress(self, description: str, done: int, total: int) -> None:
+        """Show the progress of this machine's own work, or remove it if it is complete."""
+        self.activity("", description if done < total else "", done, total)
+
+    def activity(self, machine: str, text: str, done: int = 0, total: int = 0) -> None:
+        """Show what a machine is doing, in a row that is redrawn. An empty ``text`` removes the row."""
+        if not text:
+            if self._progress.pop(machine, None):
+                self.refresh()
+            return
+        prefix = f"frogzmq {self._command}: " + f"{machine}: " * bool(machine)
+        amount = f": {100 * done // total} % of {format_bytes(total)}" if total else ""
+        row = self._progress.setdefault(machine, Row(prefix, redrawn=True))
+        row.text = printable(text).rstrip(".") + amount
+        if time.monotonic() >= self._shown_at + PROGRESS_INTERVAL_S:
+            self.refresh()
+
+    def refresh(self) -> None:
+        self._shown_at = time.monotonic()
+        for screen in self._screens.values():
+            self._stdout.add(screen.take_finished(self._shown_at))
+        output_rows = [row for screen in self._screens.values() for row in screen.live_rows]
+        if self._stdout is self._stderr:
+            self._stdout.show([*output_rows, *self._progress.values()])
+        else:
+            self._stdout.show(output_rows)
+            self._stderr.show(list(self._progress.values()))
+
+    def flush(self) -> None:
+        """Print all unfinished lines, and remove the progress."""
+        self._progress.clear()
+        for machine in list(self._screens):
+            self.end_output(machine)
+        self.refresh()

@@ -1,0 +1,194 @@
+"""What the commands for jobs on workers share: the connection, following a job, and fetching its results."""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+from frogzmq.cli.job_display import JobDisplay
+from frogzmq.client.downloads import download
+from frogzmq.client.store import StoreClient
+from frogzmq.commands import EXIT_ERROR
+from frogzmq.config import state_dir
+from frogzmq.files import format_bytes
+from frogzmq.remote.launcher.cluster import Cluster
+from frogzmq.remote.launcher.follower import Absent, Follower, Report
+from frogzmq.remote.launcher.listing import Job
+from frogzmq.remote.launcher.machines import Machine
+from frogzmq.remote.launcher.records import Records
+from frogzmq.remote.launcher.results import Delivery
+from frogzmq.remote.launcher.supervisor import Notice, Outcome, Participant, Supervisor, describe
+from frogzmq.store.disk import Store
+from frogzmq.wire.launch import JobState
+
+POLL_INTERVAL_S = 0.1
+REPEAT_S = 0.3  # A wrapper such as `uv run` forwards Ctrl-C, so that it arrives twice.
+
+
+class JobSession:
+    """Shows the job ``name`` to the user, and executes the supervisor's decisions."""
+
+    def __init__(
+        self, cluster: Cluster, name: str, follower: Follower, supervisor: Supervisor, display: JobDisplay
+    ) -> None:
+        self._cluster = cluster
+        self._name = name
+        self._follower = follower
+        self._supervisor = supervisor
+        self._display = display
+        self._interrupts: deque[float] = deque()  # the times of Ctrl-Cs that have not been handled yet
+        self._handled: list[float] = []
+        display.align(each.machine.name for each in supervisor.participants)
+
+    @contextmanager
+    def stopping_on_interrupt(self) -> Iterator[None]:
+        """Make Ctrl-C stop the job. Otherwise it raises ``KeyboardInterrupt``, and the job continues."""
+        is_main = threading.current_thread() is threading.main_thread()
+        if not is_main or signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+            yield
+            return
+        previous = signal.signal(signal.SIGINT, lambda *_: self._interrupts.append(time.monotonic()))
+        try:
+            yield
+        finally:
+            signal.signal(signal.SIGINT, previous)
+
+    def watch(self, *, until_independent: bool = False) -> None:
+        """Follow the job until it has ended, or until it no longer needs this machine."""
+        supervisor = self._supervisor
+        while True:
+            self._handle_interrupts()
+            for effect in supervisor.tick(time.monotonic()):
+                if isinstance(effect, Notice):
+                    self._display.say(effect.text)
+                else:
+                    self._follower.withdraw()
+                    self._follower.stop(effect.machines, force=effect.force)
+            if supervisor.is_done or (until_independent and supervisor.is_independent):
+                self._display.flush()
+                return
+            if not supervisor.accepts_machines:
+                self._follower.withdraw()
+            report = self._follower.receive(POLL_INTERVAL_S)
+            self._cluster.require_peer(f"The job continues. Follow it with `frogzmq logs -f {self._name}`.")
+            if report is not None:
+                self._show(report)
+            self._display.refresh()
+
+    def _show(self, report: Report) -> None:
+        name = report.machine.name
+        if isinstance(report, Absent):
+            self._display.activity(name, "")
+            self._supervisor.on_absence(report.machine, report.absence, time.monotonic())
+            return
+        status = report.status
+        show_log(self._display, name, report.data, report.skipped_bytes)
+        if report.is_complete:
+            self._display.end_output(name)
+        is_working = status.state is JobState.PREPARING or status.total_bytes
+        self._display.activity(
+            name, status.detail if is_working else "", status.done_bytes, status.total_bytes
+        )
+        # The final state is shown after the output, which may take many more reports.
+        if report.is_complete or not status.state.is_final:
+            self._supervisor.on_status(report.machine, status, is_complete=report.is_complete)
+
+    def _handle_interrupts(self) -> None:
+        while self._interrupts:
+            pressed_at = self._interrupts.popleft()
+            if self._handled and pressed_at < self._handled[-1] + REPEAT_S:
+                continue
+            self._handled.append(pressed_at)
+            if len(self._handled) == 1:
+                self._display.say(
+                    "Stopping the job. A Team saves a checkpoint first. Press Ctrl-C to kill it."
+                )
+            elif len(self._handled) == 2:
+                self._display.say("Killing the job's processes. Press Ctrl-C to stop waiting for that.")
+            else:
+                raise KeyboardInterrupt
+            self._supervisor.request_stop(time.monotonic(), force=len(self._handled) > 1)
+
+    def summarize(self) -> None:
+        """Print how the job has ended on each machine."""
+        participants = self._supervisor.participants
+        self._display.say(f"Job {self._name} {self._supervisor.outcome.value}.")
+        width = max((len(each.machine.name) for each in participants), default=0)
+        for each in participants:
+            self._display.line(f"  {each.machine.name:<{width}}  {_describe_end(each)}")
+
+    def conclude(self, output: Path | None) -> int:
+        """Print the summary, fetch the results and release the job's content. Return the exit code."""
+        self.summarize()
+        supervisor = self._supervisor
+        statuses = {each.machine: each.status for each in supervisor.participants if each.status}
+        is_delivered = True
+        if supervisor.outcome is Outcome.UNKNOWN:
+            self._display.say(f"To follow it again, run `frogzmq logs -f {self._name}`.")
+        elif statuses:
+            release(self._cluster, Job(statuses))
+            is_delivered = fetch_results(self._cluster, Job(statuses), output, self._display)
+        return supervisor.exit_code or (0 if is_delivered else EXIT_ERROR)
+
+
+def _describe_end(participant: Participant) -> str:
+    status = participant.status
+    if status is None:
+        state = "not started" if participant.has_declined else "unknown"
+        return f"{state:<11}  {participant.absence or ''}".rstrip()
+    if not status.state.is_final:
+        return f"unknown      Its last state was: {describe(status)} {participant.absence or ''}".rstrip()
+    code = "no exit code" if status.exit_code is None else f"exit code {status.exit_code}"
+    return f"{status.state:<11}  {code:<13}  {status.detail}".rstrip()
+
+
+def show_log(display: JobDisplay, machine: str, data: bytes, skipped_bytes: int) -> None:
+    if skipped_bytes:
+        display.end_output(machine)
+        display.say(f"{machine} has discarded {format_bytes(skipped_bytes)} of older output.")
+    if data:
+        display.output(machine, data)
+
+
+def release(cluster: Cluster, job: Job) -> None:
+    """Unpin the content of a job that has ended, if this machine has launched it."""
+    with Store.of_peer(cluster.calls.directory) as store:
+        Records(state_dir(cluster.calls.directory)).unpin(store, job.info.id)
+
+
+def fetch_results(cluster: Cluster, job: Job, output: Path | None, display: JobDisplay) -> bool:
+    """Store the results in ``output``, or else where they were launched from. Return False on a failure."""
+    runtime = cluster.calls.directory
+    records = Records(state_dir(runtime))
+    launch = records.launch(job.info.id)
+    directory = output or (Path(launch.directory) if launch else None)
+    if not job.info.output:
+        return True
+    # The working directory of the launch may have been moved or deleted.
+    if directory is None or not (output or directory.parents[job.info.output.count("/")].is_dir()):
+        display.say(f"To fetch its results, run `frogzmq logs {job.full_name} --output DIR`.")
+        return True
+    with Store.of_peer(runtime) as store, StoreClient(runtime) as client:
+
+        def fetch(digest: str, sources: list[Machine], dest: Path) -> None:
+            progress = partial(display.progress, f"Fetching the results of {sources[0].name}")
+            peers = [machine.peer for machine in sources]
+            try:
+                download(client, store, digest, dest, sources=peers, keep_chunks=True, progress=progress)
+            finally:
+                progress(0, 0)
+
+        try:
+            return Delivery(job, directory, records, display.say).run(store, fetch, again=output is not None)
+        except KeyboardInterrupt:
+            with suppress(OSError):
+                display.say(
+                    f"Interrupted. To fetch the results later, run `frogzmq logs -f {job.full_name}`."
+                )
+            raise

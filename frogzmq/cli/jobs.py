@@ -1,0 +1,60 @@
+"""``frogzmq jobs``, ``frogzmq logs``, and ``frogzmq stop`` for the jobs that run on workers.
+
+The command's docstrings and ``help`` texts are the ``--help`` output, so they are plain text. The heavy
+modules are imported only when a command runs.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from frogzmq.cli.options import RuntimeDir
+
+
+def jobs(
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
+    runtime: RuntimeDir = None,
+) -> None:
+    """List the running and recent jobs that were started with 'frogzmq run --on'.
+
+    Run it on any machine that the workers allow. Jobs that were started without --on are shown by 'frogzmq
+    peek'. The exit code is 2 if every worker refuses this machine.
+    """
+    from frogzmq.cli.job_commands import show_jobs
+
+    show_jobs(runtime, as_json=as_json)
+
+
+def logs(
+    job: Annotated[
+        str,
+        typer.Argument(
+            metavar="JOB",
+            help="The job's name, the full name that 'frogzmq jobs' shows, or the start of its id. Default: "
+            "the newest job that has not ended, or else the newest job.",
+        ),
+    ] = "",
+    follow: Annotated[
+        bool,
+        typer.Option("--follow", "-f", help="Print new output until the job ends. Ctrl-C only detaches."),
+    ] = False,
+    output: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR",
+            help="Store the job's results in this directory. Default: with -f on the machine that launched "
+            "the job, the directory that was given to 'frogzmq run --output'.",
+        ),
+    ] = None,
+    runtime: RuntimeDir = None,
+) -> None:
+    """Print the output of a job that was started with 'frogzmq run --on', and fetch its results.
+
+    Run it on any machine that the job's workers allow. With -f, the exit code is that of the job.
+    """
+    from frogzmq.cli.job_commands import show_logs
+
+    raise typer.Exit(show_logs(runtime, job, follow=follow, output=output))

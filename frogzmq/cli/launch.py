@@ -1,0 +1,190 @@
+"""``frogzmq run --on``: starts a job on the workers of other machines."""
+
+from __future__ import annotations
+
+import secrets
+import shlex
+import sys
+import time
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from frogzmq.cli.job_display import JobDisplay
+from frogzmq.cli.job_session import JobSession
+from frogzmq.cli.workers import find_machines, open_cluster
+from frogzmq.client.store import StoreClient
+from frogzmq.config import as_range, environment, state_dir
+from frogzmq.errors import ConfigError
+from frogzmq.files import format_bytes
+from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
+from frogzmq.remote.launcher.contents import CommandLine, Contents, check_contents
+from frogzmq.remote.launcher.follower import Follower
+from frogzmq.remote.launcher.listing import NAME_CHARS, launch_name
+from frogzmq.remote.launcher.machines import Absence, Cause, Machine
+from frogzmq.remote.launcher.placement import Demand, Placement, is_available, place
+from frogzmq.remote.launcher.records import Records
+from frogzmq.remote.launcher.shipping import add_contents
+from frogzmq.remote.launcher.supervisor import Supervisor
+from frogzmq.remote.sealing import seal_order
+from frogzmq.remote.worker.validation import check_spec
+from frogzmq.store.disk import Store
+from frogzmq.wire.launch import JobSpec
+
+ALL = "all"
+ELASTIC_SURVEY_S = 2.0  # A slower machine joins an elastic job a moment later.
+MAX_SURVEY_AGE_S = 10.0  # If reading the files takes longer, the workers are asked again.
+EXIT_BROKEN_PIPE = 141  # as if by SIGPIPE, because the job's outcome is unknown
+
+
+class LaunchOptions(NamedTuple):
+    """The options of ``frogzmq run --on`` that do not concern files. ``None`` and 0 select the default."""
+
+    on: str
+    name: str = ""
+    nnodes: str | None = None
+    nproc: int = 0
+    timeout_s: float = 1800.0
+    detach: bool = False
+    runtime: Path | None = None
+
+
+def launch(command: CommandLine, options: LaunchOptions) -> int:
+    """Start the job, follow it unless it is detached, and return the command's exit code."""
+    if options.name != launch_name(options.name):
+        raise ConfigError(f"--job: With --on, a name has at most {NAME_CHARS} printable ASCII characters.")
+    nnodes = None if options.nnodes is None else as_range(options.nnodes, "--nnodes")
+    with JobDisplay("run") as display:
+        contents = check_contents(command, Path.cwd(), environment(), display.say)
+        is_elastic = bool(contents.elastic_api) if options.nnodes is None else ":" in options.nnodes
+        demand = Demand(is_elastic, options.on.strip() != ALL, nnodes)
+        spec = _draft_spec(command, contents, options, is_elastic)
+        with open_cluster(options.runtime, persistent=True) as cluster, ExitStack() as holds:
+            seal_order(cluster.keys, [], spec)  # fails if it is too large
+            machines = find_machines(cluster, options.on) if demand.is_named else cluster.machines
+            placement = _choose_machines(cluster, machines, demand)
+            chosen_at = time.monotonic()
+            spec, size = _ship(cluster, spec, contents, holds, display)
+            if time.monotonic() > chosen_at + MAX_SURVEY_AGE_S:
+                placement = _choose_machines(cluster, machines, demand)
+            for note in placement.notes:
+                display.say(note)
+            workers = [machine.peer for machine in placement.addressed]
+            limits = {"min_nodes": placement.min_nodes, "max_nodes": placement.max_nodes}
+            spec = spec.model_copy(update={"workers": workers, **limits})
+            _pin(cluster, spec)
+            display.say(_describe_kind(contents, demand, placement))
+            names = ", ".join(machine.name for machine in placement.accepting)
+            display.say(f"Starting job {spec.full_name} on {names}, with {format_bytes(size)} of files.")
+            return _run(cluster, spec, placement, options, display)
+
+
+def _draft_spec(
+    command: CommandLine, contents: Contents, options: LaunchOptions, is_elastic: bool
+) -> JobSpec:
+    """Return the order without its content and machines, so that it can be checked early."""
+    spec = JobSpec(
+        id=secrets.token_hex(16),
+        name=options.name or launch_name(Path(command.script).name),
+        created_at=time.time(),
+        project="0" * 64,
+        script=contents.script,
+        module=command.module,
+        arguments=list(command.arguments),
+        env=contents.env,
+        output=contents.output,
+        elastic=is_elastic,
+        min_nodes=1,
+        max_nodes=1,
+        nproc=options.nproc,
+        timeout_s=float(options.timeout_s),
+        workers=[],
+    )
+    check_spec(spec)
+    return spec
+
+
+def _choose_machines(cluster: Cluster, machines: list[Machine], demand: Demand) -> Placement:
+    def is_enough(answers: Answers) -> bool:
+        if demand.is_named and not demand.is_elastic:
+            return Absence(Cause.OFFLINE) not in answers.values()
+        needed = demand.nnodes[0] if demand.nnodes and not demand.is_elastic else 1
+        return sum(map(is_available, answers.values())) >= needed
+
+    survey = Survey(cluster, machines)
+    if demand.is_elastic and not demand.is_named:
+        survey.of_connected(ELASTIC_SURVEY_S)
+    else:
+        survey.of_connected()
+    answers = survey.until(is_enough)
+    return place(answers, demand, next(each.name for each in cluster.machines if each.is_local))
+
+
+def _ship(
+    cluster: Cluster, spec: JobSpec, contents: Contents, holds: ExitStack, display: JobDisplay
+) -> tuple[JobSpec, int]:
+    """Add the content to the store. Return the order that names it, and its size."""
+    runtime = cluster.calls.directory
+    if contents.output:
+        Records(state_dir(runtime)).save_launch(
+            spec.id, contents.root / contents.output, contents.output_files
+        )
+    store = holds.enter_context(Store.of_peer(runtime))
+    shipment = add_contents(
+        store, contents, holds, display.progress, lambda text: display.say(f"warning: {text}")
+    )
+    with StoreClient(runtime) as client:
+        client.refresh()
+    content = {"project": shipment.project, "shares": shipment.shares, "models": shipment.models}
+    spec = spec.model_copy(update=content)
+    check_spec(spec)
+    return spec, shipment.size
+
+
+def _pin(cluster: Cluster, spec: JobSpec) -> None:
+    digests = [spec.project, *(share.digest for share in (*spec.shares, *spec.models))]
+    with Store.of_peer(cluster.calls.directory) as store:
+        Records(state_dir(cluster.calls.directory)).pin(store, spec.id, digests)
+
+
+def _describe_kind(contents: Contents, demand: Demand, placement: Placement) -> str:
+    count = f"{placement.min_nodes} machine{'s' * (placement.min_nodes != 1)}"
+    if demand.is_elastic:
+        if demand.nnodes:
+            return f"The job is elastic, with {placement.min_nodes} to {placement.max_nodes} machines."
+        return f"The job is elastic, because {contents.elastic_api}. For a fixed size, pass --nnodes N."
+    if demand.nnodes:
+        return f"The job has a fixed size of {count}."
+    return f"The job has a fixed size of {count}, because it uses no Team. If it does, pass --nnodes MIN:MAX."
+
+
+def _run(
+    cluster: Cluster, spec: JobSpec, placement: Placement, options: LaunchOptions, display: JobDisplay
+) -> int:
+    machines = placement.addressed
+    supervisor = Supervisor(
+        machines, placement.accepting, is_elastic=spec.elastic, launched_at=time.monotonic()
+    )
+    name = shlex.quote(spec.full_name)
+    with closing(Follower(cluster, spec.id, machines, with_logs=not options.detach)) as follower:
+        session = JobSession(cluster, name, follower, supervisor, display)
+        follower.offer(spec)
+        try:
+            with session.stopping_on_interrupt():
+                follower.start(add_new_machines=spec.elastic and options.on.strip() == ALL)
+                session.watch(until_independent=options.detach)
+        except BrokenPipeError:
+            sys.stdout = None  # prevents a failing flush at interpreter exit
+            with suppress(OSError):
+                print(f"frogzmq run: The job continues. Stop it with `frogzmq stop {name}`.", file=sys.stderr)
+            raise SystemExit(EXIT_BROKEN_PIPE) from None
+    if supervisor.is_done:
+        code = session.conclude(None)
+        if options.detach:
+            display.say(f"To see its output, run `frogzmq logs {name}`.")
+        return code
+    display.say("The workers have all files, so the job no longer needs this machine to be online.")
+    display.line(f"  Follow it{' and fetch its results' * bool(spec.output)}: frogzmq logs -f {name}")
+    display.line(f"  Stop it: frogzmq stop {name}")
+    print(spec.full_name)
+    return 0

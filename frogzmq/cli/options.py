@@ -1,0 +1,59 @@
+"""Option declarations that several commands share, and those of ``frogzmq run --on``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+RuntimeDir = Annotated[
+    Path | None,
+    typer.Option(
+        "--runtime-dir",
+        metavar="DIR",
+        help="Runtime directory of the peer to use. Default: FROGZMQ_RUNTIME_DIR if set, else the directory "
+        "of this user's default peer.",
+    ),
+]
+Workers = Annotated[
+    str | None,
+    typer.Option(
+        "--on",
+        metavar="MACHINES",
+        help="Ship the working directory to the workers on these machines, and run the script there: 'all', "
+        "or names separated by commas. See 'frogzmq worker'.",
+    ),
+]
+Shares = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--share",
+        metavar="PATH",
+        help="With --on: also ship this file or directory, even if it is ignored, or with hf:NAME a Hugging "
+        "Face model. Can be repeated.",
+    ),
+]
+OutputDir = Annotated[
+    str | None,
+    typer.Option(
+        "--output",
+        metavar="DIR",
+        help="With --on: a directory in the working directory that the script writes. It is shipped if it "
+        "exists, and brought back when the job ends.",
+    ),
+]
+Variables = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--env",
+        metavar="NAME[=VALUE]",
+        help="With --on: set this environment variable for the script. No others are sent. Can be repeated.",
+    ),
+]
+Detach = Annotated[
+    bool,
+    typer.Option(
+        "--detach", help="With --on: return once the workers have all files, and leave the job running."
+    ),
+]

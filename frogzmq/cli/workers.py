@@ -1,0 +1,67 @@
+"""Connects a command to the workers of the known machines."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from frogzmq.cli.machines import NamedMachine, find_machine, list_machines
+from frogzmq.cli.query import PeerQuery
+from frogzmq.client.calls import RemoteCalls
+from frogzmq.config import state_dir
+from frogzmq.errors import ConfigError
+from frogzmq.keys.keys import load_or_create
+from frogzmq.keys.known_hosts import KnownHosts
+from frogzmq.remote.launcher.cluster import Cluster
+from frogzmq.remote.launcher.machines import Machine
+from frogzmq.wire.reports import printable
+
+_ANSWERING_STATES = ("up", "alive")  # of a link, and in gossip
+
+
+@contextmanager
+def open_cluster(runtime: Path | None, *, persistent: bool = False) -> Iterator[Cluster]:
+    """Start a peer if none is running. With ``persistent``, it keeps running after the command."""
+    with RemoteCalls(runtime, persistent=persistent) as calls:
+        keys = load_or_create(state_dir(calls.directory))
+
+        def current_machines() -> tuple[list[Machine], float]:
+            known, uptime_s = _read_machines(calls.directory)
+            machines = [_as_machine(machine, keys.public) for machine in known if _is_addressable(machine)]
+            return sorted(machines, key=lambda machine: machine.name), uptime_s
+
+        yield Cluster(calls, keys, current_machines)
+
+
+def find_machines(cluster: Cluster, text: str) -> list[Machine]:
+    """Return the machines in a comma-separated list of names."""
+    known = _read_machines(cluster.calls.directory)[0]
+    names = [name.strip() for name in text.split(",") if name.strip()]
+    if not names:
+        raise ConfigError("--on needs `all`, or the names of machines such as a,b. See `frogzmq peers`.")
+    machines = []
+    for name in names:
+        machine = find_machine(known, name, "Pair it with `frogzmq invite`.")
+        if not _is_addressable(machine):
+            raise ConfigError(
+                f"{machine} is not paired with this machine, or has been denied. See `frogzmq peers`."
+            )
+        machines.append(_as_machine(machine, cluster.keys.public))
+    return list(dict.fromkeys(machines))
+
+
+def _read_machines(directory: Path) -> tuple[list[NamedMachine], float]:
+    with PeerQuery(directory) as peer:
+        snapshot = peer.snapshot()
+    return list_machines(KnownHosts(state_dir(directory)).read().machines, snapshot), snapshot["uptime_s"]
+
+
+def _is_addressable(machine: NamedMachine) -> bool:
+    return machine.is_local or (bool(machine.key) and (machine.host is None or machine.host.trusted))
+
+
+def _as_machine(machine: NamedMachine, own_key: str) -> Machine:
+    is_connected = machine.is_local or machine.status.get("state") in _ANSWERING_STATES
+    key = own_key if machine.is_local else machine.key
+    return Machine(key, printable(machine.name), machine.is_local, is_connected)

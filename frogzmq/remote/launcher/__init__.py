@@ -1,0 +1,1 @@
+"""Starts, follows and stops jobs on workers, and brings their results back."""

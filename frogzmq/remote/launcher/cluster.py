@@ -1,0 +1,90 @@
+"""Sends requests to the workers of the known machines, concurrently."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from typing import TypeAlias
+
+from frogzmq.client.calls import RemoteCalls
+from frogzmq.errors import FrogError, PeerUnreachable
+from frogzmq.keys.keys import KeyPair
+from frogzmq.remote.channel import WorkerChannel
+from frogzmq.remote.launcher.machines import Absence, Cause, Machine
+from frogzmq.wire.launch import StatusRequest, WorkerStatus
+
+REQUEST_TIMEOUT_S = 15.0
+CONNECT_GRACE_S = 0.3  # how long a survey waits for a machine that is not connected
+PEER_STARTUP_S = 3.0  # A younger peer may still be connecting to machines that are online.
+
+Answers: TypeAlias = dict[Machine, WorkerStatus | Absence]
+MachineLister: TypeAlias = Callable[[], tuple[list[Machine], float]]
+"""Returns the known machines, including this one, and the seconds since the peer was started."""
+
+
+class Cluster:
+    """The workers as this machine sees them. Thread-safe.
+
+    Attributes:
+        machines: The known machines at the time of construction.
+        connected_by: The time by which the peer should have connected to all machines that are online.
+    """
+
+    def __init__(self, calls: RemoteCalls, keys: KeyPair, list_machines: MachineLister) -> None:
+        self.calls = calls
+        self.keys = keys
+        self.channel = WorkerChannel(calls, keys)
+        self.list_machines = list_machines
+        self.machines, uptime_s = list_machines()
+        self.connected_by = time.monotonic() + max(PEER_STARTUP_S - uptime_s, CONNECT_GRACE_S)
+
+    def ask(self, machine: Machine) -> WorkerStatus | Absence:
+        try:
+            return self.channel.request(machine.key, StatusRequest(), WorkerStatus, REQUEST_TIMEOUT_S)
+        except FrogError as error:
+            return Absence.of(error)
+
+    def require_peer(self, advice: str = "Run the command again.") -> None:
+        """Raise ``PeerUnreachable`` if this machine's peer has stopped."""
+        if self.calls.lost is not None:
+            raise PeerUnreachable(f"{self.calls.lost} {advice}")
+
+
+class Survey:
+    """Asks machines for their status in the background. A machine without an answer counts as offline."""
+
+    def __init__(self, cluster: Cluster, machines: Iterable[Machine]) -> None:
+        self._cluster = cluster
+        self._futures: dict[Machine, Future[WorkerStatus | Absence]] = {each: Future() for each in machines}
+        for machine in self._futures:
+            threading.Thread(target=self._ask, args=[machine], name="frogzmq-survey", daemon=True).start()
+
+    def _ask(self, machine: Machine) -> None:
+        self._futures[machine].set_result(self._cluster.ask(machine))
+
+    def of_connected(self, timeout_s: float = REQUEST_TIMEOUT_S, *, wait_for_links: bool = True) -> Answers:
+        """Wait for the connected machines, and with ``wait_for_links`` briefly for the others to connect."""
+        wait([future for machine, future in self._futures.items() if machine.is_connected], timeout_s)
+        if wait_for_links:
+            wait(self._futures.values(), max(0.0, self._cluster.connected_by - time.monotonic()))
+        return self.answers()
+
+    def until(self, is_enough: Callable[[Answers], object]) -> Answers:
+        """Wait until the answers satisfy ``is_enough``, or until every request has ended."""
+        while True:
+            pending = [future for future in self._futures.values() if not future.done()]
+            answers = self.answers()
+            if not pending or is_enough(answers):
+                return answers
+            if not wait(pending, 2 * REQUEST_TIMEOUT_S, FIRST_COMPLETED).done:
+                return answers
+
+    def answers(self) -> Answers:
+        """Return the answers so far."""
+        self._cluster.require_peer()
+        return {
+            machine: future.result() if future.done() else Absence(Cause.OFFLINE)
+            for machine, future in self._futures.items()
+        }

@@ -1,0 +1,58 @@
+"""The machines that a command addresses, and the reasons why one cannot take part."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import NamedTuple
+
+from frogzmq.errors import DeadlineExceeded, FrogError, PeerUnreachable, ServiceUnavailable
+from frogzmq.keys.keys import peer_id_of
+from frogzmq.types import PeerId
+
+
+@dataclass(frozen=True)
+class Machine:
+    """A known machine, which its public key identifies."""
+
+    key: str
+    name: str = field(compare=False)
+    is_local: bool = field(default=False, compare=False)
+    is_connected: bool = field(default=False, compare=False)  #: At the time when it was listed.
+
+    @property
+    def peer(self) -> PeerId:
+        return peer_id_of(self.key)
+
+    def __str__(self) -> str:
+        return f"{self.name} (this machine)" if self.is_local else self.name
+
+
+class Cause(Enum):
+    OFFLINE = "offline"
+    NO_WORKER = "no worker"
+    REFUSED = "refused"
+    NO_JOB = "no job"  #: The worker does not know the job.
+
+
+class Absence(NamedTuple):
+    """Why a machine gives no information. ``text`` is the worker's explanation of a refusal."""
+
+    cause: Cause
+    text: str = ""
+
+    @classmethod
+    def of(cls, error: FrogError) -> Absence:
+        if isinstance(error, ServiceUnavailable):
+            return cls(Cause.NO_WORKER)
+        if isinstance(error, PeerUnreachable | DeadlineExceeded):
+            return cls(Cause.OFFLINE)
+        return cls(Cause.REFUSED, str(error))
+
+    def __str__(self) -> str:
+        """A sentence to follow the machine's name and a colon."""
+        return {
+            Cause.OFFLINE: "It is offline or does not answer.",
+            Cause.NO_WORKER: "No worker is running there.",
+            Cause.NO_JOB: "Its worker does not know this job.",
+        }.get(self.cause, self.text)

@@ -1,0 +1,109 @@
+"""Chooses the machines of a job from the workers' answers. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from frogzmq.errors import ConfigError
+from frogzmq.remote.launcher.machines import Absence, Cause, Machine
+from frogzmq.wire import limits
+from frogzmq.wire.launch import JobState, JobStatus, WorkerStatus
+
+
+class Demand(NamedTuple):
+    """The machines that the user has asked for."""
+
+    is_elastic: bool
+    is_named: bool  #: Whether the machines were named, instead of ``all``.
+    nnodes: tuple[int, int] | None = None
+
+
+class Placement(NamedTuple):
+    addressed: list[Machine]  #: The machines that may run the job.
+    accepting: list[Machine]  #: Those whose workers can take the order now, including paused ones.
+    min_nodes: int
+    max_nodes: int
+    notes: list[str]
+
+
+def is_available(answer: WorkerStatus | Absence) -> bool:
+    return isinstance(answer, WorkerStatus) and not answer.unavailable and _current_job(answer) is None
+
+
+def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own_name: str) -> Placement:
+    """Choose the machines. ``own_name`` is how their owners would allow this machine.
+
+    Raises:
+        ConfigError: A named machine cannot take part, or there are too few machines.
+    """
+    reasons = {
+        machine: _reason(answer, own_name) for machine, answer in answers.items() if not is_available(answer)
+    }
+    available = [machine for machine in answers if machine not in reasons]
+    paused = [machine for machine in reasons if _accepts_elastic_job(answers[machine])]
+    may_join = [machine for machine in reasons if demand.is_elastic and _may_join_later(answers[machine])]
+    if demand.is_named and (unable := [machine for machine in reasons if machine not in may_join]):
+        raise ConfigError("The job was not started." + _lines({each: reasons[each] for each in unable}))
+    if not available and not (demand.is_elastic and paused):
+        hint = "\nTo add a machine, pair it with `frogzmq invite`." * (
+            len(answers) == 1 and not demand.is_named
+        )
+        raise ConfigError(f"No worker can run the job.{_lines(reasons)}{hint}")
+    notes = [
+        f"{machine} {'can join later' if machine in may_join else 'does not take part'}: {reason}"
+        for machine, reason in reasons.items()
+    ]
+    if demand.is_elastic:
+        addressed = list(dict.fromkeys([*available, *paused, *may_join, *reasons]))[: limits.JOB_WORKERS]
+        # With `all`, machines that are paired later need a slot too.
+        low, high = demand.nnodes or (1, len(addressed) if demand.is_named else limits.JOB_WORKERS)
+        if low > len(addressed):
+            raise ConfigError(f"--nnodes asks for at least {low} machines, but --on has {len(addressed)}.")
+        if low > len(available):
+            notes.append(f"Training waits until {low} of the machines can run it; {len(available)} can now.")
+        accepting = [machine for machine in addressed if _accepts_elastic_job(answers[machine])]
+        return Placement(addressed, accepting, low, high, notes)
+    count = demand.nnodes[0] if demand.nnodes else min(len(available), limits.JOB_WORKERS)
+    if count > min(len(available), limits.JOB_WORKERS):
+        raise ConfigError(
+            f"--nnodes asks for {count} machines, but only {min(len(available), limits.JOB_WORKERS)} can run "
+            f"the job now.{_lines(reasons)}"
+        )
+    notes += [f"{machine} does not take part: The job needs only {count}." for machine in available[count:]]
+    return Placement(available[:count], available[:count], count, count, notes)
+
+
+def _accepts_elastic_job(answer: WorkerStatus | Absence) -> bool:
+    return isinstance(answer, WorkerStatus) and _current_job(answer) is None
+
+
+def _current_job(status: WorkerStatus) -> JobStatus | None:
+    """A worker runs one job at a time. It delays a new job briefly for one that is stopping."""
+    return next(
+        (job for job in status.jobs if not job.state.is_final and job.state is not JobState.STOPPING), None
+    )
+
+
+def _may_join_later(answer: WorkerStatus | Absence) -> bool:
+    return _accepts_elastic_job(answer) or answer == Absence(Cause.OFFLINE)
+
+
+def _reason(answer: WorkerStatus | Absence, own_name: str) -> str:
+    if isinstance(answer, WorkerStatus):
+        job = _current_job(answer)
+        if job is None:
+            return as_sentence(answer.unavailable)
+        name = f"{job.name}-{job.id[:6]}"
+        return f"It is busy with job {name} from {job.launcher_name}. To end that, run `frogzmq stop {name}`."
+    if answer.cause is Cause.NO_WORKER:
+        return f"{answer} Start one with `frogzmq worker --allow {own_name}`."
+    return str(answer)
+
+
+def as_sentence(text: str) -> str:
+    return text if not text or text[-1] in ".!?" else f"{text}."
+
+
+def _lines(reasons: Mapping[Machine, str]) -> str:
+    return "".join(f"\n  {machine}: {reason}" for machine, reason in reasons.items())

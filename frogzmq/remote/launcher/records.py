@@ -1,0 +1,184 @@
+"""What this machine remembers about its launches, and about the directories that received their results.
+
+The records are JSON files in ``launches/`` in the peer's state directory.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Literal, NamedTuple, TypeVar
+
+from blake3 import blake3
+from pydantic import BaseModel, ConfigDict, ValidationError
+
+from frogzmq.errors import ConfigError, DeadlineExceeded
+from frogzmq.files import describe_os_error, write_atomic
+from frogzmq.platform import files
+from frogzmq.store.disk import Store
+
+MAX_RECORDS = 200  # of each kind
+MAX_PINNED_LAUNCHES = 8
+MAX_PIN_AGE_S = 14 * 86400.0
+LOCK_TIMEOUT_S = 60.0
+READ_BYTES = 1 << 20
+
+
+class Fingerprint(NamedTuple):
+    """A file's digest, and the metadata by which a later change is noticed."""
+
+    size: int
+    mtime_ns: int
+    digest: str
+
+
+def fingerprint(path: Path, *known: Fingerprint | None) -> Fingerprint:
+    """Hash a file, unless its metadata matches one of the ``known`` fingerprints."""
+    info = path.stat()
+    for candidate in known:
+        if candidate is not None and candidate[:2] == (info.st_size, info.st_mtime_ns):
+            return candidate
+    hasher = blake3()
+    with path.open("rb") as file:
+        while data := file.read(READ_BYTES):
+            hasher.update(data)
+    return Fingerprint(info.st_size, info.st_mtime_ns, hasher.hexdigest())
+
+
+class _Record(BaseModel):
+    model_config = ConfigDict(defer_build=True)
+
+    format: Literal[1] = 1
+
+
+class LaunchRecord(_Record):
+    """A launch from this machine that has an output directory."""
+
+    directory: str  #: The output directory, as an absolute path.
+    shipped: dict[str, Fingerprint]  #: Its files at the launch.
+
+
+class DeliveryRecord(_Record):
+    """The latest results that an output directory has received."""
+
+    job: str = ""  #: The job's full name.
+    created_at: float = 0.0  #: When that job was launched.
+    digests: list[str] = []  #: The machines' output directories that were merged.
+    files: dict[str, Fingerprint] = {}  #: The files that deliveries have written.
+
+
+class _PinnedLaunch(BaseModel):
+    model_config = ConfigDict(defer_build=True)
+
+    pinned_at: float
+    digests: list[str]
+
+
+class _Pins(_Record):
+    launches: dict[str, _PinnedLaunch] = {}  # by job id, oldest first
+
+
+RecordT = TypeVar("RecordT", bound=_Record)
+
+
+class Records:
+    """Reads and writes the records. One that is damaged or has another format counts as missing."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._directory = state_dir / "launches"
+
+    def launch(self, job_id: str) -> LaunchRecord | None:
+        return self._read(f"job-{job_id}", LaunchRecord)
+
+    def save_launch(self, job_id: str, directory: Path, paths: Iterable[str]) -> None:
+        """Remember the files with which the output ``directory`` is about to be shipped."""
+        delivered = self.delivery(directory).files
+        try:
+            shipped = {path: fingerprint(directory / path, delivered.get(path)) for path in paths}
+        except OSError as error:
+            raise ConfigError(f"Cannot read {error.filename}: {error.strerror}.") from None
+        self._write(f"job-{job_id}", LaunchRecord(directory=os.fspath(directory), shipped=shipped))
+        self._prune("job")
+
+    def delivery(self, directory: Path) -> DeliveryRecord:
+        return self._read(_delivery_name(directory), DeliveryRecord) or DeliveryRecord()
+
+    def save_delivery(self, directory: Path, record: DeliveryRecord) -> None:
+        self._write(_delivery_name(directory), record)
+        self._prune("output")
+
+    def pin(self, store: Store, job_id: str, digests: Iterable[str]) -> None:
+        """Pin a job's content until ``unpin``, or until it is old. The user's own pins are left alone."""
+        with self._edit_pins(store) as launches:
+            ours = _pinned_digests(launches)
+            entries = {digest: store.entry(digest) for digest in digests}
+            new = [
+                digest for digest, entry in entries.items() if entry and (digest in ours or not entry.pinned)
+            ]
+            launches[job_id] = _PinnedLaunch(pinned_at=time.time(), digests=new)
+            self._write("pins", _Pins(launches=launches))  # first, so that a crash leaves no unknown pin
+            for digest in new:
+                store.pin(digest)
+
+    def unpin(self, store: Store, job_id: str) -> None:
+        if job_id in (self._read("pins", _Pins) or _Pins()).launches:
+            with self._edit_pins(store) as launches:
+                launches.pop(job_id, None)
+
+    @contextmanager
+    def _edit_pins(self, store: Store) -> Iterator[dict[str, _PinnedLaunch]]:
+        self._create_directory()
+        fd = files.open_directory_lock(self._directory)
+        try:
+            if not files.lock(fd, LOCK_TIMEOUT_S):
+                raise DeadlineExceeded(
+                    f"Another process has kept {self._directory} locked for {LOCK_TIMEOUT_S:g} s. If a "
+                    "frogzmq command is suspended (Ctrl-Z), resume or end it, then try again."
+                )
+            launches = dict((self._read("pins", _Pins) or _Pins()).launches)
+            before = _pinned_digests(launches)
+            yield launches
+            newest = list(launches.items())[-MAX_PINNED_LAUNCHES:]
+            kept = {job: launch for job, launch in newest if time.time() - launch.pinned_at < MAX_PIN_AGE_S}
+            for digest in before - _pinned_digests(kept):
+                if store.entry(digest) is not None:
+                    store.unpin(digest)
+            self._write("pins", _Pins(launches=kept))
+        finally:
+            os.close(fd)
+
+    def _read(self, name: str, kind: type[RecordT]) -> RecordT | None:
+        try:
+            return kind.model_validate_json((self._directory / f"{name}.json").read_bytes())
+        except (OSError, ValidationError):
+            return None
+
+    def _write(self, name: str, record: _Record) -> None:
+        self._create_directory()
+        write_atomic(
+            self._directory / f"{name}.json", record.model_dump_json(), "launch record", private=True
+        )
+
+    def _create_directory(self) -> None:
+        try:
+            files.make_private_dir(self._directory)
+        except OSError as error:
+            reason = describe_os_error(error, self._directory)
+            raise ConfigError(f"Cannot store the launch record in {self._directory}: {reason}.") from None
+
+    def _prune(self, kind: str) -> None:
+        with suppress(OSError):  # another command may be pruning too
+            paths = sorted(self._directory.glob(f"{kind}-*.json"), key=lambda path: path.stat().st_mtime_ns)
+            for path in paths[:-MAX_RECORDS]:
+                files.remove(path)
+
+
+def _delivery_name(directory: Path) -> str:
+    return f"output-{blake3(os.fsencode(os.path.realpath(directory))).hexdigest(16)}"
+
+
+def _pinned_digests(launches: Mapping[str, _PinnedLaunch]) -> set[str]:
+    return {digest for launch in launches.values() for digest in launch.digests}

@@ -1,0 +1,303 @@
+"""Decides when a job has ended, which workers must be stopped, and what to tell the user.
+
+This module does no I/O. Reports go in, and ``Supervisor.tick`` returns the effects.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from enum import Enum
+from typing import NamedTuple, TypeAlias
+
+from frogzmq.commands import EXIT_CHECK_FAILED, EXIT_ERROR, EXIT_INTERRUPTED
+from frogzmq.platform.signals import exit_status
+from frogzmq.remote.launcher.machines import Absence, Cause, Machine
+from frogzmq.remote.launcher.placement import as_sentence
+from frogzmq.wire.launch import JobState, JobStatus
+
+FINISH_GRACE_S = 300.0  # for the other machines of an elastic job, after it has finished on one
+LAUNCH_WINDOW_S = 15.0  # A very short elastic job still runs on machines that are slightly slower to start.
+FAILURE_GRACE_S = 20.0  # for the other machines of a fixed job, which normally notice a failure themselves
+STOP_TIMEOUT_S = 600.0  # for a checkpoint and for storing the output
+ABSENCE_GRACE_S = 15.0  # for a machine that is absent and cannot change the outcome
+ABSENCE_TIMEOUT_S = 600.0  # for absent machines on which the job may still be running
+REMINDER_INTERVAL_S = 600.0
+
+
+class Notice(NamedTuple):
+    """Effect: tell the user."""
+
+    text: str
+
+
+class Stop(NamedTuple):
+    """Effect: stop the job on these machines, and on no others."""
+
+    machines: tuple[Machine, ...]
+    force: bool = False
+
+
+Effect: TypeAlias = Notice | Stop
+
+
+class Outcome(Enum):
+    FINISHED = "finished"
+    FAILED = "failed"
+    STOPPED = "was stopped"
+    UNKNOWN = "may still be running"
+
+
+@dataclass
+class Participant:
+    """What is known about the job on one machine."""
+
+    machine: Machine
+    is_expected: bool = False  #: Its worker should have the job.
+    is_offered: bool = False  #: This command sends it the order.
+    status: JobStatus | None = None
+    is_complete: bool = False  #: The status is final, and the whole log has been received.
+    absence: Absence | None = None
+    absent_since: float = math.inf
+    may_have_run: bool = False
+    was_stopped: bool = False  #: By this supervisor.
+
+    @property
+    def state(self) -> JobState | None:
+        return None if self.status is None else self.status.state
+
+    @property
+    def takes_part(self) -> bool:
+        lacks_job = self.absence is not None and self.absence.cause is Cause.NO_JOB
+        return self.status is not None or self.is_offered or (self.is_expected and not lacks_job)
+
+    @property
+    def has_declined(self) -> bool:
+        """Whether the machine should have accepted the order, but did not."""
+        return self.is_offered and self.status is None and self.absence is not None
+
+    @property
+    def has_ended(self) -> bool:
+        return self.has_declined or (self.state is not None and self.state.is_final)
+
+    @property
+    def has_failed(self) -> bool:
+        return self.has_declined or self.state is JobState.FAILED
+
+
+class Supervisor:
+    """Follows one job on all machines that it addresses.
+
+    Args:
+        expected: The machines whose workers have the job, or are about to receive it.
+        launched_at: The current time if the job is being launched, so that its whole history will be seen.
+    """
+
+    def __init__(
+        self,
+        machines: Iterable[Machine],
+        expected: Collection[Machine],
+        *,
+        is_elastic: bool,
+        launched_at: float = -math.inf,
+    ) -> None:
+        is_new = launched_at > -math.inf
+        self._launched_at = launched_at
+        self._all = {
+            each: Participant(each, each in expected, is_new and each in expected, may_have_run=not is_new)
+            for each in machines
+        }
+        self._is_elastic = is_elastic
+        self._effects: list[Effect] = []
+        self._decided_at = math.inf  # when the job finished or, if it is fixed, ended on one machine
+        self._stop_deadline = math.inf
+        self._remind_at = 0.0
+        self._absence_deadline = math.inf
+        self.was_stop_requested = False
+        self.is_done = False
+
+    @property
+    def participants(self) -> list[Participant]:
+        """The machines that have or should have the job."""
+        return [each for each in self._all.values() if each.takes_part]
+
+    @property
+    def accepts_machines(self) -> bool:
+        """Whether a machine that does not have the order yet should still receive it."""
+        return self._decided_at == math.inf and not self.was_stop_requested
+
+    @property
+    def is_independent(self) -> bool:
+        """Whether the job is alive, and no reachable worker still needs this machine's files."""
+        present = [each for each in self.participants if each.absence is None]
+        if not all(each.status is not None and (each.status.has_files or each.has_ended) for each in present):
+            return False
+        if not self._is_elastic and any(each.has_failed or each.absence for each in self.participants):
+            return False
+        return not self.was_stop_requested and any(
+            not each.has_ended and not each.was_stopped for each in present
+        )
+
+    # ------------------------------------------------------------------------ reports
+    def on_status(self, machine: Machine, status: JobStatus, *, is_complete: bool) -> None:
+        each = self._all.setdefault(machine, Participant(machine))
+        previous = each.status
+        if previous is not None and each.absence is not None:
+            self._notice(f"{machine.name} is reachable again.")
+        elif previous is None and not each.is_expected and not status.state.is_final:
+            self._notice(f"{machine.name} has joined the job.")
+        if status.state is not (JobState.PREPARING if each.is_offered and previous is None else each.state):
+            self._notice(f"{machine.name}: {describe(status)}")
+        each.status = status
+        each.is_complete = is_complete
+        each.absence = None
+        each.absent_since = math.inf
+        each.may_have_run |= status.state in (JobState.RUNNING, JobState.STOPPING)
+
+    def on_absence(self, machine: Machine, absence: Absence, now: float) -> None:
+        each = self._all.setdefault(machine, Participant(machine))
+        if each.absence is None or each.absence.cause is not absence.cause:
+            if each.status is not None:
+                self._notice(f"Lost contact with {machine.name}: {absence}")
+            elif each.is_offered:
+                self._notice(f"{machine.name} has not accepted the job: {absence}")
+        each.absence = absence
+        each.absent_since = min(each.absent_since, now)
+
+    def request_stop(self, now: float, *, force: bool, timeout_s: float = STOP_TIMEOUT_S) -> None:
+        """Stop the job everywhere, including on the machines that are absent now."""
+        self.was_stop_requested = True
+        self._stop_deadline = min(self._stop_deadline, now + timeout_s)
+        for each in self._all.values():
+            each.was_stopped |= not each.has_ended
+        self._effects.append(Stop(tuple(self._all), force))
+
+    # ---------------------------------------------------------------------- decisions
+    def tick(self, now: float) -> list[Effect]:
+        """Return the effects since the last call, and update ``is_done``."""
+        if not self.was_stop_requested:
+            (self._supervise_elastic if self._is_elastic else self._supervise_fixed)(now)
+        self._check_end(now)
+        effects, self._effects = self._effects, []
+        return effects
+
+    def _supervise_elastic(self, now: float) -> None:
+        remaining = [each for each in self.participants if not each.has_ended]
+        if self._any(JobState.FINISHED):
+            self._decided_at = min(self._decided_at, now)
+            idle = [
+                JobState.PAUSED,
+                *([JobState.PREPARING] if now >= self._launched_at + LAUNCH_WINDOW_S else []),
+            ]
+            self._stop([each for each in remaining if each.state in idle], "the job has finished", now)
+            if now >= self._decided_at + FINISH_GRACE_S:
+                self._stop(remaining, f"the job finished elsewhere {FINISH_GRACE_S / 60:g} minutes ago", now)
+        elif self._any(JobState.FAILED) and all(
+            each.state is JobState.PAUSED and not each.may_have_run for each in remaining
+        ):
+            self._decided_at = min(self._decided_at, now)
+            self._stop(remaining, "the job has failed on every machine that started it", now)
+
+    def _supervise_fixed(self, now: float) -> None:
+        ended = [each for each in self.participants if each.has_ended]
+        if ended:
+            self._decided_at = min(self._decided_at, now)
+        cause = next((each for each in ended if each.state is not JobState.FINISHED), None)
+        if cause is None:
+            return
+        has_started = cause.status is not None and cause.status.exit_code is not None
+        is_overdue = not has_started or now >= self._decided_at + FAILURE_GRACE_S
+        # A machine that has not confirmed the order may have received it anyway.
+        others = [each for each in self.participants if each.state is None or not each.state.is_final]
+        waiting = [
+            each for each in others if is_overdue or each.state in (JobState.PREPARING, JobState.PAUSED)
+        ]
+        self._stop(waiting, f"the job cannot run without {cause.machine.name}", now)
+
+    def _stop(self, participants: list[Participant], reason: str, now: float) -> None:
+        new = [each for each in participants if not each.was_stopped]
+        if not new:
+            return
+        for each in new:
+            each.was_stopped = True
+        if names := ", ".join(each.machine.name for each in new if not each.has_declined):
+            self._notice(f"Stopping {names}, because {reason}.")
+        self._effects.append(Stop(tuple(each.machine for each in new)))
+        self._stop_deadline = now + FINISH_GRACE_S + STOP_TIMEOUT_S
+
+    def _check_end(self, now: float) -> None:
+        waiting = [each for each in self.participants if not each.is_complete and not each.has_declined]
+        names = ", ".join(each.machine.name for each in waiting)
+        present = [each for each in waiting if each.absence is None]
+        if not waiting:
+            self.is_done = True
+        elif now >= self._stop_deadline:
+            self._notice(f"The job has not stopped in time on {names}. The request stays in effect.")
+            self.is_done = True
+        elif not present:
+            self._wait_for_absent(waiting, names, now)
+        elif any(each.state is not JobState.PAUSED or each.was_stopped for each in present):
+            self._remind_at = 0.0
+        elif now >= self._remind_at:
+            self._remind_at = now + REMINDER_INTERVAL_S
+            paused = ", ".join(each.machine.name for each in present)
+            self._notice(
+                f"The job is not running anywhere. It continues when a paused worker resumes: {paused}."
+            )
+        if present:
+            self._absence_deadline = math.inf
+
+    def _wait_for_absent(self, absent: list[Participant], names: str, now: float) -> None:
+        may_return = any(
+            each.absence is not None and each.absence.cause in (Cause.OFFLINE, Cause.NO_WORKER)
+            for each in absent
+        )
+        timeout_s = ABSENCE_TIMEOUT_S if may_return and self.accepts_machines else ABSENCE_GRACE_S
+        deadline = max(each.absent_since for each in absent) + timeout_s
+        if now >= deadline:
+            self.is_done = True
+        elif deadline != self._absence_deadline:
+            self._absence_deadline = deadline
+            self._notice(f"Waiting up to {math.ceil(deadline - now)} s for {names} to be reachable again.")
+
+    def _any(self, state: JobState) -> bool:
+        return any(each.state is state for each in self._all.values())
+
+    def _notice(self, text: str) -> None:
+        self._effects.append(Notice(text))
+
+    # ------------------------------------------------------------------------- result
+    @property
+    def outcome(self) -> Outcome:
+        participants = self.participants
+        finished = [each.state is JobState.FINISHED for each in participants]
+        if any(finished) and (self._is_elastic or all(finished)):
+            return Outcome.FINISHED
+        has_failure = any(each.has_failed for each in participants)
+        if has_failure and not self._is_elastic and not self.was_stop_requested:
+            return Outcome.FAILED
+        if not participants or not all(each.has_ended for each in participants):
+            return Outcome.UNKNOWN
+        was_stopped = any(each.state is JobState.STOPPED and not each.was_stopped for each in participants)
+        return (
+            Outcome.STOPPED if self.was_stop_requested or was_stopped or not has_failure else Outcome.FAILED
+        )
+
+    @property
+    def exit_code(self) -> int:
+        outcome = self.outcome
+        if outcome is Outcome.FAILED:
+            failures = [each.status for each in self.participants if each.status and each.has_failed]
+            codes = [exit_status(status.exit_code) for status in failures if status.exit_code]
+            # The machines that only noticed another one's failure exit with 1.
+            return next((code for code in codes if code != EXIT_CHECK_FAILED), EXIT_CHECK_FAILED)
+        return {Outcome.FINISHED: 0, Outcome.STOPPED: EXIT_INTERRUPTED, Outcome.UNKNOWN: EXIT_ERROR}[outcome]
+
+
+def describe(status: JobStatus) -> str:
+    """Describe a job's state on one machine, as in ``Failed with exit code 1.``"""
+    code = (
+        f" with exit code {status.exit_code}" if status.state is JobState.FAILED and status.exit_code else ""
+    )
+    return f"{status.state.capitalize()}{code}. {as_sentence(status.detail)}".rstrip()

@@ -1,0 +1,253 @@
+"""``frogzmq run --on``, ``jobs``, ``logs`` and ``stop`` with real peers and workers."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from support.workers import WAIT_S, Cluster, Machine, wait_until
+
+from frogzmq.keys.keys import load_or_create
+from frogzmq.keys.known_hosts import KnownHosts
+from frogzmq.store.disk import Store
+
+WAITING_SCRIPT = """
+import os, pathlib, signal, sys, time
+
+out = pathlib.Path("out")
+out.mkdir(exist_ok=True)
+runs = int((out / "runs").read_text()) + 1 if (out / "runs").exists() else 1
+
+def leave(*_):
+    (out / "runs").write_text(str(runs))
+    sys.exit(0)
+
+signal.signal(signal.SIGTERM, signal.SIG_IGN if "--stubborn" in sys.argv else leave)
+print("waiting in run", runs)
+while not os.path.exists(os.environ["GATE"]):
+    time.sleep(0.05)
+leave()
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """Workers on a and b that allow the laptop. The machine b also allows a, and `attic` is offline."""
+    with Cluster(tmp_path_factory.mktemp("launch"), "laptop", "a", "b") as cluster:
+        laptop, a, b = cluster.machines
+        with KnownHosts(laptop.runtime_dir).edit() as hosts:
+            hosts.allow(load_or_create(cluster.fleet.directory / "attic").public, "attic")
+        a.start_worker("--allow", "laptop", ready=False)
+        b.start_worker("--allow", "laptop", "--allow", "a", ready=False)
+        a.wait_for_worker()
+        b.wait_for_worker()
+        yield cluster
+
+
+@pytest.fixture
+def laptop(cluster, tmp_path, monkeypatch):
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.setenv("GATE", os.fspath(tmp_path / "gate"))
+    Path("wait.py").write_text(WAITING_SCRIPT, encoding="utf-8")
+    Path(".gitignore").write_text("out/\ndata/\n", encoding="utf-8")
+    laptop, *workers = cluster.machines
+    yield laptop
+    open_gate()
+    wait_until(lambda: all(job.state.is_final for each in workers for job in laptop.status(each).jobs))
+
+
+def open_gate():
+    Path(os.environ["GATE"]).touch()
+
+
+class Command:
+    """A command in its own process. Its stdout and stderr go to one file."""
+
+    def __init__(self, machine: Machine, *arguments: str, cwd: str = ".", stdout=None) -> None:
+        self._log = Path(os.environ["GATE"]).with_name(f"{id(self)}.log")
+        with self._log.open("wb") as log:
+            self.process = subprocess.Popen(
+                [sys.executable, "-m", "frogzmq", *arguments],
+                env=machine.env,
+                cwd=cwd,
+                stdout=stdout or log,
+                stderr=log,
+            )
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.process.kill()
+        self.process.wait()
+        print(self.text())
+
+    def text(self) -> str:
+        return self._log.read_text("utf-8", "replace")
+
+    def expect(self, text: str, count: int = 1) -> None:
+        def appeared():
+            has_exited = self.process.poll() is not None
+            assert self.text().count(text) >= count or not has_exited
+            return self.text().count(text) >= count
+
+        wait_until(appeared)
+
+    def finish(self, code: int = 0) -> str:
+        assert self.process.wait(WAIT_S) == code
+        return self.text()
+
+
+WAIT = ("--output", "out", "--env", "GATE", "wait.py")
+ELASTIC = ("--nnodes", "1:2")
+
+
+def sent_bytes(machine: Machine) -> int:
+    return sum(link["bytes_sent"] for link in machine.peer.peek()["fabric"]["links"])
+
+
+def test_a_fixed_job_and_a_second_run_after_an_edit(laptop, monkeypatch):
+    script = """
+import os, pathlib, sys
+rank = os.environ["RANK"]
+size = sum(os.path.getsize(path) for path in ("data/big.bin", "weights.bin"))
+print("world", os.environ["WORLD_SIZE"], size, os.environ["NAMED"], os.environ.get("UNNAMED"), sys.argv[1:])
+sys.stdout.buffer.write(b"invalid \\xff\\n" + b"x" * 200_000 + b"\\n10 %\\r100 %\\nno newline")
+pathlib.Path("out").mkdir(exist_ok=True)
+pathlib.Path("out", rank).write_text("first")
+"""
+    Path("train.py").write_text(script, encoding="utf-8")
+    Path("data").mkdir()
+    Path("data/big.bin").write_bytes(os.urandom(2 << 20))
+    Path("weights.bin").write_bytes(os.urandom(2 << 20))
+    monkeypatch.setenv("UNNAMED", "secret")
+    arguments = (
+        "run",
+        "--on",
+        "all",
+        "--share",
+        "data/",
+        "--output",
+        "out",
+        "--env",
+        "NAMED=1",
+        "train.py",
+        "-h",
+    )
+    before = sent_bytes(laptop)
+    with Command(laptop, *arguments) as run:
+        text = run.finish()
+    assert sent_bytes(laptop) - before > 4 << 20
+    assert "laptop (this machine) does not take part: No worker is running there." in text
+    assert "attic does not take part: It is offline" in text
+    assert "fixed size of 2 machines" in text
+    for name in "ab":
+        output = "\n".join(line for line in text.splitlines() if line.startswith(f"[{name}] "))
+        assert f"world 2 {4 << 20} 1 None ['-h']" in output
+        assert output.count("x") >= 200_000
+        assert all(part in output for part in ("invalid \ufffd", "100 %", "no newline"))
+        assert f"  {name}  finished     exit code 0" in text
+    assert {path.name: path.read_text("utf-8") for path in Path("out").iterdir()} == {
+        "0": "first",
+        "1": "first",
+    }
+
+    Path("train.py").write_text(
+        script.replace("first", "second") + "sys.exit(7 * int(rank))", encoding="utf-8"
+    )
+    before = sent_bytes(laptop)
+    assert "exit code 7" in laptop.frogzmq(*arguments, code=7)
+    assert sent_bytes(laptop) - before < 1 << 20
+    assert Path("out/1").read_text("utf-8") == "second"
+    with Store.of_peer(laptop.runtime_dir) as store:
+        assert not any(entry.pinned for entry in store.entries())
+
+
+def test_a_killed_launcher_is_reattached_from_another_directory(laptop):
+    with Command(laptop, "run", "--on", "a,b", *ELASTIC, *WAIT) as run:
+        run.expect("waiting in run 1", 2)
+    job = json.loads(laptop.frogzmq("jobs", "--json"))["jobs"][0]
+    assert [(row["name"], row["state"]) for row in job["machines"]] == [("a", "running"), ("b", "running")]
+    assert re.search(rf"{job['name']} +running .* laptop +a \(running\), b", laptop.frogzmq("jobs"))
+    assert laptop.frogzmq("logs") == "[a] [0] waiting in run 1\n[b] [0] waiting in run 1\n"
+    assert "Add -f" in laptop.frogzmq("logs", "--output", "copy", code=2)
+    assert f"a: It is busy with job {job['name']}" in laptop.frogzmq("run", "--on", "a", *WAIT, code=2)
+    with Command(laptop, "logs", "-f", job["id"][:8]) as logs:
+        logs.expect("waiting in run 1", 2)
+        logs.process.send_signal(signal.SIGINT)
+        assert "Detached" in logs.finish(130)
+    with Command(laptop, "logs", "-f", "wait.py", cwd="..") as logs:
+        logs.expect("waiting in run 1", 2)
+        open_gate()
+        logs.finish(0)
+    assert Path("out/runs").read_text("utf-8") == "1"
+    assert "has already ended (finished)" in laptop.frogzmq("stop", "wait.py")
+
+
+def test_ctrl_c_stops_the_job_and_the_next_run_resumes(cluster, laptop):
+    with Command(laptop, "run", "--on", "a", *ELASTIC, *WAIT) as run:
+        run.expect("waiting in run 1")
+        run.process.send_signal(signal.SIGINT)
+        assert "was stopped" in run.finish(130)
+    assert Path("out/runs").read_text("utf-8") == "1"
+
+    name = laptop.frogzmq("run", "--on", "b", "--detach", *ELASTIC, *WAIT).strip()
+    wait_until(lambda: "waiting in run 2" in laptop.frogzmq("logs", name))
+    a = cluster.machines[1]
+    a.frogzmq("stop", name)
+    a.frogzmq("logs", name, "--output", "copy")
+    assert Path("copy/runs").read_text("utf-8") == "2"
+    laptop.frogzmq("logs", "-f", code=130)
+    assert Path("out/runs").read_text("utf-8") == "2"
+
+
+def test_a_closed_pipe_leaves_the_job_running_and_force_kills_it(cluster, laptop):
+    with Command(laptop, "run", "--on", "a", *ELASTIC, *WAIT, "--stubborn", stdout=subprocess.PIPE) as run:
+        run.process.stdout.close()
+        assert "The job continues." in run.finish(141)
+    b = cluster.machines[2]
+    name = json.loads(laptop.frogzmq("jobs", "--json"))["jobs"][0]["name"]
+    for arguments in (("stop", name), ("logs", name), ("run", "--on", "a", "wait.py")):
+        assert "b is not allowed to use the worker on a" in b.frogzmq(*arguments, code=2)
+    assert "has not stopped in time on a" in laptop.frogzmq("stop", "wait.py", "--timeout", "1", code=2)
+    laptop.frogzmq("stop", "wait.py", "--force")
+    assert json.loads(laptop.frogzmq("jobs", "--json"))["jobs"][0]["state"] == "stopped"
+
+
+def test_a_paused_worker_is_stopped_when_the_job_has_finished(cluster, laptop):
+    b = cluster.machines[2]
+    b.frogzmq("worker", "pause")
+    try:
+        assert "The job was not started.\n  b: " in laptop.frogzmq("run", "--on", "a,b", *WAIT, code=2)
+        open_gate()
+        with Command(laptop, "run", "--on", "a,b", *ELASTIC, *WAIT) as run:
+            text = run.finish()
+    finally:
+        b.frogzmq("worker", "resume")
+    assert "b can join later" in text
+    assert "  b  stopped" in text
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--share", "data", "wait.py"], "--share requires --on"),
+        (["--detach", "wait.py"], "--detach requires --on"),
+        (["--on", "a", "--node-rank", "0", "wait.py"], "--node-rank cannot be combined"),
+        (["--on", "nobody", "wait.py"], "'nobody' is not a known machine"),
+        (["--on", ",", "wait.py"], "--on needs `all`"),
+        (["--on", "laptop", "wait.py"], "frogzmq worker --allow laptop"),
+        (["--on", "a", "--env", "HOME", "wait.py"], "A job cannot set HOME"),
+        (["--on", "a", "--job", "x" * 49, "wait.py"], "at most 48"),
+        (["--on", "a", "wait.py", "x" * 40_000], "the limit is"),
+    ],
+)
+def test_mistakes_start_nothing(cluster, laptop, arguments, message):
+    before = laptop.status(cluster.machines[1]).jobs
+    assert message in laptop.frogzmq("run", *arguments, code=2)
+    assert [job.id for job in laptop.status(cluster.machines[1]).jobs] == [job.id for job in before]

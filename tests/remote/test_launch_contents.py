@@ -1,0 +1,155 @@
+"""The local checks of ``frogzmq run --on``, and the detection of elastic scripts."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from frogzmq.errors import ConfigError
+from frogzmq.remote.launcher import contents
+from frogzmq.remote.launcher.contents import CommandLine, check_contents
+
+
+def write(root: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text, encoding="utf-8")
+
+
+@pytest.fixture
+def root(tmp_path):
+    files = {
+        "project/.gitignore": "data/\nout/\nscratch.py\n",
+        "project/train.py": "",
+        "project/scratch.py": "",
+        "project/.env": "",
+        "project/data/a.txt": "",
+        "project/out/model.pt": "",
+        "project/out/.env": "",
+        "project/out/.frogzmq-other-versions/b/model.pt": "",
+        "project/configs/base.toml": "",
+        "outside.py": "",
+        "sets/images/1.png": "",
+        "sets/configs/x": "",
+    }
+    write(tmp_path, files)
+    return tmp_path / "project"
+
+
+def check(root, script="train.py", **fields):
+    notes = []
+    env = {"HOME": os.fspath(root.parent / "home"), "TOKEN": "secret"}
+    return check_contents(CommandLine(script, **fields), root, env, notes.append), "\n".join(notes)
+
+
+def test_shares_and_output_are_shipped_although_ignored(root):
+    shares = ["data/", os.fspath(root / "data" / "a.txt"), "../sets/images"]
+    found, notes = check(
+        root, os.fspath(root / "train.py"), shares=shares, output="./out/", env=["TOKEN", "A=b=c"]
+    )
+    assert found.script == "train.py"
+    assert found.files == [".gitignore", "configs/base.toml", "train.py"]
+    assert [(share.name, share.files) for share in found.shares] == [("data", None), ("images", None)]
+    assert (found.output, found.output_files) == ("out", ["model.pt"])
+    assert found.env == {"TOKEN": "secret", "A": "b=c"}
+    assert notes == "../sets/images is outside the working directory. The script finds it as ./images."
+
+
+def test_a_shared_directory_leaves_out_secrets(root):
+    write(root, {"data/.env": "", "data/.git/HEAD": "", "data/venv/pyvenv.cfg": ""})
+    assert check(root, shares=["data"])[0].shares[0].files == ["a.txt"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"script": "missing.py"}, "does not exist"),
+        ({"script": "configs"}, "is not a file"),
+        ({"script": "../outside.py"}, "outside the working directory"),
+        ({"script": "scratch.py"}, "ignored by .gitignore"),
+        ({"script": "scratch", "module": True}, "scratch.py would not be shipped"),
+        ({"script": "a/b", "module": True}, "not the name of a module"),
+        ({"shares": ["owner/model"]}, "write hf:owner/model"),
+        ({"shares": ["."]}, "is the working directory"),
+        ({"shares": [".."]}, "contains the working directory"),
+        ({"shares": [".env"]}, "never shipped"),
+        ({"shares": ["../sets/configs"]}, "configs/base.toml is shipped too"),
+        ({"shares": ["data"], "output": "data/out"}, "overlaps --output"),
+        ({"output": ""}, "inside the working directory"),
+        ({"output": "../out"}, "inside the working directory"),
+        ({"output": "train.py/out"}, "is not a directory"),
+        ({"env": ["UNSET"]}, "is not set"),
+        ({"env": ["=1"]}, "not the name of a variable"),
+        ({"arguments": ["\udcff"]}, "not valid UTF-8"),
+    ],
+)
+def test_mistakes_are_refused(root, fields, message):
+    with pytest.raises(ConfigError, match=message):
+        check(root, **fields)
+
+
+def test_requirements_are_checked(root):
+    write(root, {"requirements.txt": "-r data/more.txt\n", "data/more.txt": ""})
+    with pytest.raises(ConfigError, match="more.txt, which is ignored"):
+        check(root)
+    check(root, shares=["data"])
+
+
+def test_arguments_that_name_missing_paths_get_a_warning(root):
+    harmless = ["configs/base.toml", "--dir=configs", ".", "", "no-such-file", "x" * 5000, os.devnull]
+    assert check(root, arguments=harmless)[1] == ""
+    assert "add --share data/a.txt" in check(root, arguments=["--text=data/a.txt"])[1]
+    assert check(root, arguments=["data/a.txt", "out"], shares=["data"], output="out")[1] == ""
+    assert "Pass train.py instead" in check(root, arguments=[os.fspath(root / "train.py")])[1]
+    assert (
+        "Pass images/1.png" in check(root, arguments=["../sets/images/1.png"], shares=["../sets/images"])[1]
+    )
+
+
+def test_a_large_project_names_its_largest_entries(root, monkeypatch):
+    monkeypatch.setattr(contents, "LARGE_PROJECT_BYTES", 1000)
+    write(root, {"wandb/1": "x" * 1024, "wandb/2": "x" * 1024})
+    assert "The largest entries are wandb/ (2.0 KiB), " in check(root)[1]
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ({"train.py": "import frogzmq as f\nf.Team()"}, "train.py uses frogzmq.Team"),
+        ({"train.py": "from frogzmq import *\nTeam()"}, "train.py uses frogzmq.Team"),
+        (
+            {"train.py": "def f():\n import frogzmq.integrations.transformers"},
+            "train.py uses frogzmq.integrations",
+        ),
+        (
+            {
+                "train.py": "from lib import a",
+                "lib/a.py": "from . import b",
+                "lib/b.py": "from frogzmq import Team",
+            },
+            "lib/b.py uses frogzmq.Team",
+        ),
+        (
+            {"train.py": "f('frogzmq://x?size=2:8')"},
+            "train.py uses a frogzmq:// rendezvous with a range of sizes",
+        ),
+        ({"train.py": "f('frogzmq://x?size=2')"}, ""),
+        (
+            {
+                "train.py": "import frogzmq, train  # frogzmq.Team\nTeam()",
+                "other.py": "from frogzmq import Team",
+            },
+            "",
+        ),
+        ({"train.py": "def ("}, ""),
+    ],
+)
+def test_elastic_apis_are_detected(root, files, expected):
+    write(root, files)
+    assert check(root)[0].elastic_api == expected
+
+
+def test_a_package_is_searched_for_elastic_apis(root):
+    write(root, {"app/__init__.py": "", "app/__main__.py": "from frogzmq import Team"})
+    assert check(root, "app", module=True)[0].elastic_api == "app/__main__.py uses frogzmq.Team"
+    assert check(root, "installed.module", module=True)[0].elastic_api == ""

@@ -1,0 +1,191 @@
+"""Which machines run a job, when it has ended, and which job a name means. All in virtual time."""
+
+import pytest
+from support.launches import A, B, C, status
+
+from frogzmq.errors import ConfigError
+from frogzmq.remote.launcher import supervisor as rules
+from frogzmq.remote.launcher.listing import find_job, list_jobs
+from frogzmq.remote.launcher.machines import Absence, Cause
+from frogzmq.remote.launcher.placement import Demand, place
+from frogzmq.remote.launcher.supervisor import Notice, Outcome, Stop, Supervisor
+from frogzmq.wire.launch import JobState, WorkerStatus
+
+PREPARING, RUNNING, PAUSED, STOPPING, FINISHED, FAILED, STOPPED = JobState
+OFFLINE = Absence(Cause.OFFLINE)
+REFUSED = Absence(Cause.REFUSED, "Not allowed.")
+IDLE = WorkerStatus(name="", jobs=[])
+RESTING = WorkerStatus(name="", jobs=[], unavailable="It is paused.")
+BUSY = WorkerStatus(name="", jobs=[status(RUNNING)])
+
+
+# ------------------------------------------------------------------------------------------ placement
+@pytest.mark.parametrize("answer", [OFFLINE, REFUSED, Absence(Cause.NO_WORKER), RESTING, BUSY])
+def test_a_machine_that_cannot_take_part(answer):
+    answers = {A: IDLE, B: answer}
+    fixed = place(answers, Demand(is_elastic=False, is_named=False), "laptop")
+    assert fixed[:4] == ([A], [A], 1, 1)
+    assert [note.partition(":")[0] for note in fixed.notes] == ["b does not take part"]
+    elastic = place(answers, Demand(is_elastic=True, is_named=False), "laptop")
+    assert (elastic.addressed, elastic.accepting) == ([A, B], [A, B] if answer is RESTING else [A])
+    assert elastic.max_nodes > 2  # for machines that are paired later
+    with pytest.raises(ConfigError, match="not started.\n  b: "):
+        place(answers, Demand(is_elastic=False, is_named=True), "laptop")
+    if answer in (OFFLINE, RESTING):
+        assert place(answers, Demand(is_elastic=True, is_named=True), "laptop")[2:4] == (1, 2)
+    else:
+        with pytest.raises(ConfigError, match="not started.\n  b: "):
+            place(answers, Demand(is_elastic=True, is_named=True), "laptop")
+
+
+def test_the_number_of_machines():
+    answers = {A: OFFLINE, B: IDLE, C: IDLE}
+    assert place(answers, Demand(False, False, (1, 1)), "")[:4] == ([B], [B], 1, 1)
+    assert "waits until 3" in place(answers, Demand(True, False, (3, 8)), "").notes[-1]
+    for demand in (Demand(False, False, (3, 3)), Demand(True, False, (4, 8))):
+        with pytest.raises(ConfigError, match="--nnodes asks for"):
+            place(answers, demand, "")
+    with pytest.raises(ConfigError, match="No worker can run the job"):
+        place({A: OFFLINE, B: REFUSED}, Demand(True, False), "")
+    assert place({A: RESTING}, Demand(True, False), "").accepting == [A]
+
+
+# ----------------------------------------------------------------------------------------- supervision
+class Job:
+    def __init__(self, *, elastic, attached_later=False):
+        launch = {} if attached_later else {"launched_at": 0.0}
+        self.supervisor = Supervisor([A, B, C], [A, B], is_elastic=elastic, **launch)
+        self.now = 0.0
+        self.notices = []
+
+    def report(self, machine, what, **fields):
+        """Return the machines that are stopped as a result."""
+        if isinstance(what, Absence):
+            self.supervisor.on_absence(machine, what, self.now)
+        else:
+            self.supervisor.on_status(machine, status(what, **fields), is_complete=what.is_final)
+        return self.wait(0)
+
+    def wait(self, seconds):
+        self.now += seconds
+        effects = self.supervisor.tick(self.now)
+        self.notices += [effect.text for effect in effects if isinstance(effect, Notice)]
+        return [machine for effect in effects if isinstance(effect, Stop) for machine in effect.machines]
+
+    @property
+    def result(self):
+        return (self.supervisor.outcome, self.supervisor.exit_code) if self.supervisor.is_done else None
+
+
+@pytest.mark.parametrize("failure", [FAILED, REFUSED, OFFLINE])
+def test_a_fixed_job_is_stopped_at_once_if_a_machine_cannot_start(failure):
+    job = Job(elastic=False)
+    job.report(A, RUNNING)
+    assert A in job.report(B, failure)
+    assert job.result is None
+    assert not job.supervisor.accepts_machines
+    job.report(A, STOPPED, exit_code=130)
+    assert job.result == (Outcome.FAILED, 1)
+
+
+def test_a_fixed_job_reports_the_exit_code_of_the_cause():
+    job = Job(elastic=False)
+    job.report(A, RUNNING)
+    assert job.report(B, FAILED, exit_code=7) == []
+    assert job.wait(rules.FAILURE_GRACE_S) == [A]
+    job.report(A, FAILED, exit_code=1)
+    assert job.result == (Outcome.FAILED, 7)
+
+
+def test_reattaching_does_not_stop_a_fixed_job_that_has_an_unreachable_machine():
+    job = Job(elastic=False, attached_later=True)
+    assert job.report(A, RUNNING) + job.report(B, OFFLINE) + job.wait(1e5) == []
+    assert job.result is None
+    job.report(A, FINISHED, exit_code=0)
+    job.wait(0)
+    assert job.result == (Outcome.UNKNOWN, 2)
+
+
+def test_an_elastic_job_ends_the_other_machines_after_it_has_finished():
+    job = Job(elastic=True)
+    job.report(B, RUNNING)
+    job.report(C, PREPARING)
+    assert job.report(A, FINISHED, exit_code=0) == []
+    assert job.wait(rules.LAUNCH_WINDOW_S) == [C]
+    job.report(C, STOPPED)
+    assert job.wait(rules.FINISH_GRACE_S) == [B]
+    job.report(B, FAILED, exit_code=3)
+    assert job.result == (Outcome.FINISHED, 0)
+    assert "c has joined the job." in job.notices
+
+
+def test_a_paused_job_is_awaited_unless_it_has_failed_wherever_it_ran():
+    job = Job(elastic=True)
+    job.report(A, RUNNING)
+    job.report(B, PAUSED)
+    assert job.report(A, PAUSED) + job.wait(1) + job.wait(1e5) == []
+    assert sum("paused worker resumes: a, b" in text for text in job.notices) == 2
+    assert job.report(A, FAILED, exit_code=3) == [B]
+    job.report(B, STOPPED)
+    assert job.result == (Outcome.FAILED, 3)
+
+    job = Job(elastic=True)
+    job.report(B, RUNNING)
+    job.report(B, PAUSED)
+    assert job.report(A, FAILED, exit_code=3) + job.wait(1e5) == []
+    assert job.result is None
+
+
+def test_unreachable_machines_are_given_up_after_a_while():
+    job = Job(elastic=True)
+    for what in (RUNNING, OFFLINE, RUNNING, OFFLINE):
+        job.wait(rules.ABSENCE_TIMEOUT_S - 1)
+        job.report(A, what)
+        job.report(B, what)
+        assert job.result is None
+    assert job.notices.count("a is reachable again.") == 1
+    assert job.notices.count("Waiting up to 600 s for a, b to be reachable again.") == 2
+    assert job.wait(rules.ABSENCE_TIMEOUT_S) == []
+    assert job.result == (Outcome.UNKNOWN, 2)
+
+
+def test_a_stop_includes_absent_machines_and_has_a_deadline():
+    job = Job(elastic=True)
+    job.report(A, RUNNING)
+    job.report(B, RUNNING)
+    job.supervisor.request_stop(0.0, force=False, timeout_s=30)
+    assert job.wait(0) == [A, B, C]
+    job.report(A, STOPPED)
+    job.report(B, STOPPING)
+    job.wait(30)
+    assert job.result == (Outcome.UNKNOWN, 2)
+    job.report(B, STOPPED)
+    assert job.result == (Outcome.STOPPED, 130)
+
+
+def test_detaching_waits_until_every_worker_has_the_files():
+    job = Job(elastic=True)
+    job.report(A, RUNNING, has_files=True)
+    assert not job.supervisor.is_independent
+    job.report(B, PREPARING)
+    assert not job.supervisor.is_independent
+    job.report(B, PREPARING, has_files=True)
+    assert job.supervisor.is_independent
+
+
+# --------------------------------------------------------------------------------------------- names
+def test_finding_a_job():
+    rows = [
+        status(FINISHED, id="abcd1" + "0" * 27, created_at=3.0),
+        status(RUNNING, id="abcd2" + "0" * 27, created_at=2.0),
+        status(FAILED, id="f" * 32, created_at=4.0, name="caf_.py"),
+    ]
+    jobs = list_jobs({A: WorkerStatus(name="", jobs=rows), B: OFFLINE})
+    for text, index in {"": 1, "src/train.py": 1, "train.py-abcd10": 0, "ABCD1": 0, "café.py": 2}.items():
+        assert find_job(jobs, text).info == rows[index]
+    assert find_job(jobs, "f") is None
+    with pytest.raises(ConfigError, match="matches several jobs"):
+        find_job(jobs, "abcd")
+    jobs = list_jobs({A: WorkerStatus(name="", jobs=rows), B: BUSY})
+    with pytest.raises(ConfigError, match="train.py-abcd20, train.py-111111"):
+        find_job(jobs, "train.py", must_be_unique=True)

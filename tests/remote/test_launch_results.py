@@ -1,0 +1,193 @@
+"""Merging the machines' output directories into the local one, and the launcher's pins."""
+
+import itertools
+import shutil
+from pathlib import Path
+
+import pytest
+from support.launches import A, B, C, status
+
+from frogzmq.errors import PeerUnreachable
+from frogzmq.remote.launcher import records
+from frogzmq.remote.launcher.listing import Job
+from frogzmq.remote.launcher.merging import OTHER_VERSIONS
+from frogzmq.remote.launcher.results import Delivery
+from frogzmq.store.checkout import checkout
+from frogzmq.store.disk import Store
+from frogzmq.store.importing import add_path
+from frogzmq.wire.launch import JobState
+
+
+def write(root: Path, files: dict[str, str]) -> None:
+    root.mkdir(exist_ok=True)
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text, encoding="utf-8")
+
+
+def read(root: Path) -> dict[str, str]:
+    paths = (path for path in root.rglob("*") if path.is_file() and path.name != ".gitignore")
+    return {path.relative_to(root).as_posix(): path.read_text("utf-8") for path in paths}
+
+
+def checkpoint(*steps: int) -> dict[str, str]:
+    files = {f"ckpt/step-{step:012}.json": str(step) for step in steps}
+    return files | {f"ckpt/chunks/{step:064}": str(step) for step in steps}
+
+
+class Laptop:
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.out = root / "out"
+        self.store = Store(root / "store", 1 << 30)
+        self.records = records.Records(root)
+        self.numbers = itertools.count(1)
+        self.offline = []
+        self.messages = []
+
+    def launch(self) -> int:
+        number = next(self.numbers)
+        self.records.save_launch(str(number) * 32, self.out, read(self.out) if self.out.exists() else [])
+        return number
+
+    def deliver(self, number, finished, stopped=None, directory=None):
+        statuses = {}
+        for machine, files in (finished | (stopped or {})).items():
+            write(self.root / "work", files)
+            digest = add_path(self.store, self.root / "work", copy=True).digest
+            shutil.rmtree(self.root / "work")
+            state = JobState.FINISHED if machine in finished else JobState.STOPPED
+            fields = {"id": str(number) * 32, "created_at": float(number), "output": "out"}
+            statuses[machine] = status(state, output_digest=digest, **fields)
+        delivery = Delivery(Job(statuses), directory or self.out, self.records, self.messages.append)
+        return delivery.run(self.store, self.download, again=directory is not None)
+
+    def download(self, digest, sources, dest):
+        if sources == self.offline:
+            raise PeerUnreachable("It is offline.")
+        checkout(self.store, digest, dest, keep_chunks=True)
+
+
+@pytest.fixture
+def laptop(tmp_path):
+    laptop = Laptop(tmp_path)
+    with laptop.store:
+        yield laptop
+
+
+def test_machines_are_merged_and_other_versions_do_not_pile_up(laptop):
+    job = laptop.launch()
+    assert laptop.deliver(
+        job, {B: {"model": "b", "same": "x"}}, {A: {"model": "a", "same": "x", "only/a": "1"}}
+    )
+    assert read(laptop.out) == {"model": "b", "same": "x", "only/a": "1", f"{OTHER_VERSIONS}/a/model": "a"}
+    assert "These files differ between the machines: model. The versions of a" in laptop.messages[-1]
+    laptop.deliver(laptop.launch(), {A: {"model": "new", "same": "x"}})
+    assert read(laptop.out) == {"model": "new", "same": "x"}
+    assert sorted(path.name for path in laptop.out.iterdir()) == ["model", "same"]
+
+
+def test_a_shipped_file_never_hides_another_machines_result(laptop):
+    write(laptop.out, {"model": "old", "notes": "kept"})
+    busy = {"model": "old", "notes": "kept", "log1": "", "log2": ""}
+    laptop.deliver(laptop.launch(), {A: busy, B: {"model": "new", "notes": "kept"}})
+    assert read(laptop.out) == busy | {"model": "new"}
+
+
+def test_local_changes_survive(laptop):
+    write(laptop.out, {"model": "old", "notes": "old", "temp": "old"})
+    job = laptop.launch()
+    mine = {"model": "mine", "notes": "mine", "temp": "mine", "new": "mine", "dir/file": "mine"}
+    write(laptop.out, mine)
+    laptop.deliver(job, {A: {"model": "job", "notes": "old", "new": "job", "dir": "job", "temp/x": "job"}})
+    aside = {f"{OTHER_VERSIONS}/a/{name}": "job" for name in ("model", "new", "dir", "temp/x")}
+    assert read(laptop.out) == mine | aside
+    assert "would replace local changes" in laptop.messages[-1]
+
+
+def test_only_a_finished_job_deletes_files(laptop):
+    write(laptop.out, {"model": "old"})
+    laptop.deliver(laptop.launch(), {}, {A: {"log": "1"}})
+    assert read(laptop.out) == {"model": "old", "log": "1"}
+
+
+def test_results_are_not_written_through_a_link(laptop):
+    write(laptop.out, {})
+    write(laptop.root / "elsewhere", {})
+    (laptop.out / "link").symlink_to(laptop.root / "elsewhere")
+    laptop.deliver(laptop.launch(), {A: {"link/file": "job"}})
+    assert read(laptop.root / "elsewhere") == {}
+    assert read(laptop.out / OTHER_VERSIONS) == {"a/link/file": "job"}
+
+
+@pytest.mark.parametrize("order", [(1, 2), (2, 1)])
+def test_the_newer_job_wins_in_either_order(laptop, order):
+    laptop.launch()
+    laptop.launch()
+    for job in order:
+        laptop.deliver(job, {A: {"model": str(job)}})
+    assert read(laptop.out) == {"model": "2"}
+    assert laptop.deliver(1, {A: {"model": "1"}}, directory=laptop.root / "other")
+    assert read(laptop.root / "other") == {"model": "1"}
+
+
+def test_a_checkpoint_comes_from_one_machine(laptop):
+    write(laptop.out, checkpoint(1, 2))
+    stopped = {A: checkpoint(1, 2) | {"x": "", "y": ""}, B: checkpoint(5, 6), C: checkpoint(2, 3)}
+    laptop.deliver(laptop.launch(), {}, stopped)
+    assert read(laptop.out) == checkpoint(5, 6) | {"x": "", "y": ""}
+    assert "of b (step 6), and not that of c (step 3)" in laptop.messages[-1]
+    # After a rollback, the higher steps must not remain, or the next run would resume from them.
+    laptop.deliver(laptop.launch(), {A: checkpoint(4)}, {B: checkpoint(8, 9)})
+    assert read(laptop.out) == checkpoint(4)
+
+
+def test_a_checkpoint_that_was_written_locally_is_not_mixed_with_the_jobs(laptop):
+    job = laptop.launch()
+    write(laptop.out, checkpoint(7))
+    laptop.deliver(job, {A: checkpoint(5)})
+    assert read(laptop.out / OTHER_VERSIONS / "a") == checkpoint(5)
+    shutil.rmtree(laptop.out / OTHER_VERSIONS)
+    assert read(laptop.out) == checkpoint(7)
+
+
+def test_another_directory_gets_the_unchanged_files_too(laptop):
+    write(laptop.out, checkpoint(1) | {"config": "x"})
+    files = read(laptop.out) | {"model": "new"}
+    laptop.deliver(laptop.launch(), {A: files}, directory=laptop.root / "other")
+    assert read(laptop.root / "other") == files
+
+
+def test_results_of_an_offline_machine_are_added_later(laptop):
+    job = laptop.launch()
+    outputs = {A: {"model": "final"}}, {B: {"model": "early"}}
+    laptop.offline = [A]
+    assert not laptop.deliver(job, *outputs)
+    assert read(laptop.out) == {"model": "early"}
+    laptop.offline = []
+    assert laptop.deliver(job, *outputs)
+    assert read(laptop.out) == {"model": "final", f"{OTHER_VERSIONS}/b/model": "early"}
+    (laptop.out / "model").unlink()
+    assert laptop.deliver(job, *outputs)
+    assert "already stored" in laptop.messages[-1]
+    assert not (laptop.out / "model").exists()
+
+
+def test_pins_are_bounded_and_leave_the_users_pins_alone(laptop, monkeypatch):
+    monkeypatch.setattr(records, "MAX_PINNED_LAUNCHES", 2)
+    digests = []
+    for number in range(5):
+        write(laptop.out, {"file": str(number)})
+        digests.append(add_path(laptop.store, laptop.out, copy=True, pin=number == 4).digest)
+    common, users = digests[3:]
+
+    def pinned():
+        return {entry.digest for entry in laptop.store.entries() if entry.pinned}
+
+    for number in range(3):
+        laptop.records.pin(laptop.store, str(number), [digests[number], common, users])
+    assert pinned() == set(digests[1:])
+    laptop.records.unpin(laptop.store, "2")
+    assert pinned() == {digests[1], common, users}
+    laptop.records.unpin(laptop.store, "1")
+    assert pinned() == {users}
