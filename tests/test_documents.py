@@ -19,6 +19,7 @@ from typer.main import get_command
 import frogzmq
 from frogzmq.cli.main import app
 from frogzmq.cli.service import app as service
+from frogzmq.cli.worker import app as worker
 from frogzmq.config import VARIABLES
 from frogzmq.workbench.bench.lab.main import bench as lab_bench
 from frogzmq.workbench.bench.main import app as bench
@@ -158,6 +159,7 @@ def command_tree() -> dict[str, Any]:
         "lab": get_command(lab),
         "campaign": get_command(campaign),
         "service": get_command(service),
+        "worker": get_command(worker),
     }
 
 

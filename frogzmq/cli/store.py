@@ -13,7 +13,7 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
-from frogzmq.cli.main import RuntimeDir
+from frogzmq.cli.options import RuntimeDir
 from frogzmq.cli.progress import ProgressBars
 from frogzmq.client.downloads import LOOKUP_TIMEOUT_S, download, resolve_digest
 from frogzmq.client.store import CatalogRow, StoreClient
