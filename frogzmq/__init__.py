@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from frogzmq.client.progress import stats
     from frogzmq.errors import (
         ConfigError,
+        ContentNotFound,
         DeadlineExceeded,
         DuplicateIdentity,
         FrogError,
@@ -43,6 +44,7 @@ __all__ = [
     "Checkpoint",
     "Client",
     "ConfigError",
+    "ContentNotFound",
     "DeadlineExceeded",
     "DuplicateIdentity",
     "FrogError",

@@ -33,6 +33,7 @@ def test_public_names_are_pinned() -> None:
         "Checkpoint",
         "Client",
         "ConfigError",
+        "ContentNotFound",
         "DeadlineExceeded",
         "DuplicateIdentity",
         "FrogError",

@@ -61,7 +61,7 @@ class ProgressBars:
             if now >= self._next_line_at.setdefault(description, now + LINE_INTERVAL_S):
                 self._next_line_at[description] = now + LINE_INTERVAL_S
                 amount = f"{format_bytes(done)} of {format_bytes(total)} ({done / max(total, 1):.0%})"
-                print(f"{description}: {amount}", file=sys.stderr, flush=True)
+                print(f"{description}: {amount if total else 'starting'}", file=sys.stderr, flush=True)
 
     def note(self, text: str) -> None:
         """Print a line on stderr, above the bars."""

@@ -54,6 +54,7 @@ def add(
     """
     with Store.of_peer(runtime) as store, ProgressBars() as bars:
         progress = bars.reporter(f"Adding {path}")
+        progress(0, 0)
         manifest = add_path(store, path, copy=copy, label=label, pin=pin, progress=progress, warn=bars.note)
     was_running = _peer_is_running(runtime)
     with StoreClient(runtime, persistent=True) as client:
@@ -90,13 +91,15 @@ def get(
     match_prefix(digest, ())  # refuse a malformed digest before a peer is started
     with StoreClient(runtime) as client, Store.of_peer(runtime) as store, ProgressBars() as bars:
         digest = resolve_digest(client, store, digest, min(timeout, LOOKUP_TIMEOUT_S))
+        progress = bars.reporter(f"Fetching {digest[:SHOWN_DIGEST_CHARS]}")
+        progress(0, 0)
         download(
             client,
             store,
             digest,
             dest,
             merge=force,
-            progress=bars.reporter(f"Fetching {digest[:SHOWN_DIGEST_CHARS]}"),
+            progress=progress,
             write_progress=bars.reporter(f"Writing {dest}"),
             stall_timeout_s=timeout,
         )

@@ -108,8 +108,9 @@ def checkout(
             for path in (new / entry.path for entry in entries if read_only and not entry.is_directory):
                 with suppress(OSError):  # some file systems have no permissions
                     path.chmod(stat.S_IMODE(path.stat().st_mode) & ~0o222)
-            _publish(new, dest, entries, merge)
-            _record(store, manifest, entries, dest, keep_chunks)
+            file_states = _publish(store, digest, new, dest, entries, merge)
+            if file_states is not None and not keep_chunks:
+                _refer_to(store, manifest, entries, file_states, dest)
 
 
 def is_intact(store: Store, digest: str, dest: str | Path) -> bool:
@@ -269,34 +270,66 @@ def _create(root: Path, entry: FileEntry) -> int | None:
     return fd
 
 
-def _publish(new: Path, dest: Path, entries: Sequence[FileEntry], merge: bool) -> None:
+def _publish(
+    store: Store, digest: str, new: Path, dest: Path, entries: Sequence[FileEntry], merge: bool
+) -> list[FileState] | None:
+    """Give the files their final names, and record the checkout.
+
+    Returns the state of each file, or None if another program has already changed one.
+    """
+    written = _states(new, entries)
+    _let_timestamps_settle(written)
     if new.is_dir() and dest.is_dir() and (merge or new.is_relative_to(dest)):
-        _check_targets(dest, entries, True)  # again, because writing may have taken a long time
-        for entry in entries:
-            if entry.is_directory:
-                (dest / entry.path).mkdir(exist_ok=True)
-            else:
-                files.replace(new / entry.path, dest / entry.path)
-        files.sync_many((), [dest, *(dest / entry.path for entry in entries if entry.is_directory)])
-        return
-    if not merge and os.path.lexists(dest):
+        _merge(new, dest, entries)
+    elif not merge and os.path.lexists(dest):
         raise _exists(dest)
-    files.replace(new, dest)
-    files.sync_directory(dest.parent)
+    else:
+        is_directory = new.is_dir()
+        if is_directory:  # recorded first, because a process that finds `dest` does not wait for the lock
+            _record(store, digest, dest, written)
+        files.replace(new, dest)
+        files.sync_directory(dest.parent)
+        if is_directory:
+            return written
+    try:
+        renamed = _states(dest, entries)  # renaming a file changes its ctime
+    except FileNotFoundError:
+        return None
+    if any((a.size, a.mtime_ns) != (b.size, b.mtime_ns) for a, b in zip(written, renamed, strict=True)):
+        return None
+    _record(store, digest, dest, renamed)
+    return renamed
 
 
-def _record(
-    store: Store, manifest: ContentManifest, entries: Sequence[FileEntry], dest: Path, keep_chunks: bool
-) -> None:
-    """Remember a finished checkout, and let the store refer to it."""
-    file_states = _states(dest, entries)
+def _let_timestamps_settle(file_states: Sequence[FileState]) -> None:
+    """Wait until any further write to these files is certain to change their timestamps."""
     now_ns = time.time_ns()
-    # Wait until a write by the caller is certain to change the timestamps that are recorded here.
     time.sleep(max((state.unsettled_ns(now_ns) for state in file_states), default=0) / 1e9)
-    row = (os.fsencode(dest), manifest.digest, stamp_of(file_states))
+
+
+def _merge(new: Path, dest: Path, entries: Sequence[FileEntry]) -> None:
+    _check_targets(dest, entries, True)  # again, because writing may have taken a long time
+    for entry in entries:
+        if entry.is_directory:
+            (dest / entry.path).mkdir(exist_ok=True)
+        else:
+            files.replace(new / entry.path, dest / entry.path)
+    files.sync_many((), [dest, *(dest / entry.path for entry in entries if entry.is_directory)])
+
+
+def _record(store: Store, digest: str, dest: Path, file_states: Sequence[FileState]) -> None:
+    row = (os.fsencode(dest), digest, stamp_of(file_states))
     store.index.write(lambda db: db.execute("INSERT OR REPLACE INTO checkouts VALUES (?, ?, ?)", row))
-    if keep_chunks:
-        return
+
+
+def _refer_to(
+    store: Store,
+    manifest: ContentManifest,
+    entries: Sequence[FileEntry],
+    file_states: Sequence[FileState],
+    dest: Path,
+) -> None:
+    """Replace the store's copy of the content by references to its checkout."""
     if manifest.kind == "state":
         store.add_references(_tensor_references(read_state(store, manifest), dest))
     else:

@@ -89,6 +89,7 @@ class Store:
         self.max_bytes = max_bytes
         self.private_dirs = (self.directory, *private_dirs)
         self._files = ChunkFiles(self.directory)
+        self._writing: dict[str, holds.Hold] = {}
         self.index = Index(self.directory, functools.partial(_recover, self._files))
 
     @classmethod
@@ -101,7 +102,9 @@ class Store:
         return cls(found.directory, found.max_bytes, private_dirs=[found.state_dir / "keys"])
 
     def close(self) -> None:
-        """Close the index. It is reopened if the store is used again."""
+        """Abandon unfinished content and close the index. It is reopened if the store is used again."""
+        for digest in list(self._writing):
+            self.abandon(digest)
         self.index.close()
 
     def __enter__(self) -> Self:
@@ -135,16 +138,10 @@ class Store:
             raise IntegrityError(f"These {ref.size} bytes are not the chunk {digest[:12]}.")
 
         def record(db: Database, staged: Path) -> None:
-            now = time.time()
-            db.execute(
-                "UPDATE entries SET written_at = ? "
-                "WHERE id IN (SELECT entry FROM members WHERE chunk = ?) AND written_at",
-                (now, digest),
-            )
             db.execute("DELETE FROM owned WHERE chunk = ?", (digest,))
             if tables.owned_bytes(db) + ref.size > self.max_bytes:
                 self._files.delete(eviction.make_space(db, self.directory, self.max_bytes, ref.size))
-            db.execute("INSERT INTO owned VALUES (?, ?, ?)", (*ref, now))
+            db.execute("INSERT INTO owned VALUES (?, ?, ?)", (*ref, time.time()))
             self._files.publish(staged, digest)
 
         try:
@@ -211,14 +208,17 @@ class Store:
         """Try the chunk's locations, newest first. With ``trust_stamps``, an unchanged one returns b""."""
         query = "SELECT key, stamp, spans FROM locations WHERE chunk = ? ORDER BY rowid DESC LIMIT 1"
         while row := self.index.read(lambda db: db.execute(query, (digest,)).fetchone()):
-            key, stamp, spans = row[0], row[1], decode_spans(row[2])
+            key, stamp, text = row
             try:
+                spans = decode_spans(text)
                 if trust_stamps and stamp == stamp_of(current_states(spans)):
                     return b""
                 data, new_stamp = read_spans(spans)
             except OSError as error:
                 if error.errno in _TRANSIENT_ERRNOS:
                     raise
+            except (ValueError, TypeError):  # the row is damaged
+                pass
             else:
                 if (ref := ChunkRef.of(data)).digest == digest:
                     if trust_stamps:
@@ -231,7 +231,7 @@ class Store:
     def begin(self, manifest: ContentManifest, *, copy: bool = False) -> None:
         """Record content that is about to be written, and make space for its missing chunks.
 
-        It is safe from eviction until ``commit`` or ``abandon``, as long as its chunks keep arriving. With
+        It is safe from eviction until ``commit``, ``abandon``, ``close`` or the end of this process. With
         ``copy``, the store will own all its chunks, and never replaces them by references.
 
         Raises:
@@ -240,17 +240,20 @@ class Store:
 
         def record(db: Database) -> None:
             entry = tables.record_entry(db, manifest)
-            db.execute(
-                "UPDATE entries SET written_at = ?, keeps_copy = keeps_copy OR ? WHERE id = ?",
-                (time.time(), copy, entry),
-            )
+            db.execute("UPDATE entries SET keeps_copy = keeps_copy OR ? WHERE id = ?", (copy, entry))
+            if manifest.digest not in self._writing:
+                self._writing[manifest.digest] = holds.take(self.directory, holds.WRITING + manifest.digest)
             needed = sum(ref.size for ref in tables.missing(db, manifest.chunks, owned=copy))
             if needed:
-                needed += eviction.promised_bytes(db, entry)
+                needed += eviction.promised_bytes(db, self.directory, manifest.digest)
                 self._files.delete(eviction.make_space(db, self.directory, self.max_bytes, needed))
 
-        self.index.write(record)
-        self._write_pages(manifest)
+        try:
+            self.index.write(record)
+            self._write_pages(manifest)
+        except BaseException:
+            self.abandon(manifest.digest)
+            raise
 
     @contextmanager
     def writing(self, manifest: ContentManifest, *, copy: bool = False) -> Iterator[None]:
@@ -261,16 +264,16 @@ class Store:
                 self.begin(manifest, copy=copy)
                 yield
         except BaseException:
-            with suppress(FrogError):
-                if not (is_new and self.remove(manifest.digest)):
-                    self.abandon(manifest.digest)
+            self.abandon(manifest.digest)
+            if is_new:
+                with suppress(FrogError):
+                    self.remove(manifest.digest)
             raise
 
     def abandon(self, digest: str) -> None:
         """End the protection that ``begin`` gave. The chunks stay until they are evicted."""
-        self.index.write(
-            lambda db: db.execute("UPDATE entries SET written_at = 0 WHERE digest = ?", (digest,))
-        )
+        if (hold := self._writing.pop(digest, None)) is not None:
+            hold.release()
 
     def commit(
         self, manifest: ContentManifest, *, name: str = "", label: str = "", pin: bool = False
@@ -287,7 +290,7 @@ class Store:
             if absent := tables.missing(db, manifest.chunks):
                 raise MissingChunks(f"The store lacks {len(absent)} chunks of {manifest.digest[:12]}.")
             db.execute(
-                "UPDATE entries SET complete = 1, written_at = 0, name = COALESCE(NULLIF(?, ''), name), "
+                "UPDATE entries SET complete = 1, name = COALESCE(NULLIF(?, ''), name), "
                 "label = COALESCE(NULLIF(?, ''), label) WHERE id = ?",
                 (name, label, tables.record_entry(db, manifest)),
             )
@@ -295,6 +298,7 @@ class Store:
         with self.hold(manifest.digest):
             self._write_pages(manifest)
             self.index.write(record)
+            self.abandon(manifest.digest)
             if pin:
                 self.pin(manifest.digest)
 
@@ -444,19 +448,20 @@ class Store:
         """
 
         def delete(db: Database) -> bool:
-            if digest in holds.held(self.directory):
+            if not holds.held(self.directory).isdisjoint((digest, holds.WRITING + digest)):
                 return False
             for (entry,) in db.execute("SELECT id FROM entries WHERE digest = ?", (digest,)).fetchall():
                 self._files.delete(tables.delete_entry(db, entry))
             return True
 
+        self.abandon(digest)
         return self.index.write(delete)
 
     def gc(self, *, everything: bool = False, grace_s: float = eviction.GRACE_S) -> GcReport:
         """Remove incomplete content and the leftovers of crashes, and enforce the size limit.
 
-        With ``everything``, complete content is removed too. Content that is pinned or held always stays, and
-        so does anything that was being written within the last ``grace_s`` seconds.
+        With ``everything``, complete content is removed too. Content that is pinned, held or being written
+        always stays, and so do leftovers that are younger than ``grace_s`` seconds.
         """
 
         def collect(db: Database) -> GcReport:
@@ -465,12 +470,13 @@ class Store:
             held = holds.held(self.directory)
             deleted = eviction.delete_orphans(db, held, grace_s)
             removed = []
-            for entry in sorted(eviction.candidates(db, held, grace_s), key=lambda entry: entry.complete):
+            for entry in sorted(eviction.candidates(db, held), key=lambda entry: entry.complete):
                 if everything or not entry.complete or tables.owned_bytes(db) > self.max_bytes:
                     deleted += tables.delete_entry(db, entry.id)
                     removed.append(entry.digest)
             self._files.delete(deleted)
-            db.execute("DELETE FROM checkouts WHERE digest NOT IN (SELECT digest FROM entries)")
+            gone = [row for row in db.execute("SELECT path FROM checkouts") if not os.path.exists(row[0])]
+            db.executemany("DELETE FROM checkouts WHERE path = ?", gone)
             return GcReport(removed, before - tables.owned_bytes(db))
 
         if not self.directory.exists():

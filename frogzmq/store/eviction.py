@@ -12,8 +12,7 @@ from frogzmq.files import disk_of, format_bytes
 from frogzmq.store import holds, tables
 from frogzmq.store.index import Database
 
-GRACE_S = 60.0
-"""A transfer counts as active, and a new chunk is kept without an entry, for this long after a write."""
+GRACE_S = 60.0  # for which a new chunk is kept without an entry, and a temporary file is kept
 RESERVED_DISK_BYTES = 4 << 20  # left free for the index and the peer's logs
 
 
@@ -23,7 +22,7 @@ class Candidate(NamedTuple):
     complete: bool
 
 
-def candidates(db: Database, held: Collection[str], grace_s: float) -> list[Candidate]:
+def candidates(db: Database, held: Collection[str]) -> list[Candidate]:
     """Return the entries that may be evicted, in the order of eviction.
 
     The least recently used come first. Complete entries that only refer to users' files come last, because
@@ -33,11 +32,10 @@ def candidates(db: Database, held: Collection[str], grace_s: float) -> list[Cand
         f"SELECT 1 FROM members AS m WHERE entry = id AND is_data AND {tables.is_owned_sql('m.chunk')}"
     )
     rows = db.execute(
-        "SELECT id, digest, complete FROM entries WHERE NOT pinned AND written_at <= ? "
-        f"ORDER BY complete AND NOT EXISTS ({owns_data}), used_at",
-        (time.time() - grace_s,),
+        "SELECT id, digest, complete FROM entries WHERE NOT pinned "
+        f"ORDER BY complete AND NOT EXISTS ({owns_data}), used_at"
     )
-    return [Candidate(*row) for row in rows if row[1] not in held]
+    return [Candidate(*row) for row in rows if row[1] not in held and holds.WRITING + row[1] not in held]
 
 
 def delete_orphans(db: Database, held: Collection[str], grace_s: float) -> list[str]:
@@ -52,16 +50,19 @@ def delete_orphans(db: Database, held: Collection[str], grace_s: float) -> list[
     return chunks
 
 
-def promised_bytes(db: Database, except_entry: int) -> int:
-    """Return the size of the chunks that active transfers of other entries have yet to write."""
-    row = db.execute(
-        "SELECT TOTAL(size) FROM (SELECT DISTINCT chunk, size FROM members AS m "
-        "WHERE entry IN (SELECT id FROM entries WHERE written_at > :cutoff AND id != :entry) "
-        "AND NOT EXISTS (SELECT 1 FROM members WHERE entry = :entry AND chunk = m.chunk) "
-        f"AND NOT {tables.is_present_sql('m.chunk')})",
-        {"cutoff": time.time() - GRACE_S, "entry": except_entry},
-    ).fetchone()
-    return int(row[0])
+def promised_bytes(db: Database, directory: Path, digest: str) -> int:
+    """Return the size of the chunks that other transfers have yet to write, except those of ``digest``."""
+    query = (
+        "SELECT chunk, size FROM members AS m WHERE entry = (SELECT id FROM entries WHERE digest = :other) "
+        "AND NOT EXISTS (SELECT 1 FROM members JOIN entries ON id = entry "
+        "WHERE digest = :own AND chunk = m.chunk) "
+        f"AND NOT {tables.is_present_sql('m.chunk')}"
+    )
+    sizes: dict[str, int] = {}
+    for name in holds.held(directory):
+        if name.startswith(holds.WRITING):
+            sizes.update(db.execute(query, {"other": name.removeprefix(holds.WRITING), "own": digest}))
+    return sum(sizes.values())
 
 
 def make_space(db: Database, directory: Path, max_bytes: int, needed: int) -> list[str]:
@@ -77,7 +78,7 @@ def make_space(db: Database, directory: Path, max_bytes: int, needed: int) -> li
         return []
     held = holds.held(directory)
     deleted = delete_orphans(db, held, GRACE_S)
-    for candidate in candidates(db, held, GRACE_S):
+    for candidate in candidates(db, held):
         if tables.owned_bytes(db) <= target:
             break
         deleted += tables.delete_entry(db, candidate.id)

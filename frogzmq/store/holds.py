@@ -14,6 +14,7 @@ from typing import NamedTuple
 from frogzmq.platform import files
 
 IMPORT = "import"  # held instead of a digest while chunks are recorded whose entry does not exist yet
+WRITING = "writing-"  # prefixed to a digest from ``Store.begin`` until its content is complete
 
 
 class Hold(NamedTuple):

@@ -92,23 +92,29 @@ def _add(
     store: Store, root: str, sources: list[Source], copy: bool, progress: Callable[[int, int], None] | None
 ) -> ContentManifest:
     total = sum(source.entry.size for source in sources)
+    done = 0
+
+    def advance(size: int) -> None:
+        nonlocal done
+        done += size
+        if progress is not None:
+            progress(done // 2 if copy else done, total)  # copying is a second pass
+
     _let_timestamps_settle(sources)
     data: list[ChunkRef] = []
-    done = 0
     for ref in _hash(store, _pieces(root, sources)):
         data.append(ref)
-        done += ref.size
-        if progress is not None:
-            progress(done, total)
+        advance(ref.size)
     index = [(ChunkRef.of(chunk), chunk) for chunk in listing.encode(source.entry for source in sources)]
     kind: ContentKind = "file" if sources and not sources[0].entry.path else "directory"
     manifest, _ = build_manifest(kind, [ref for ref, _ in index], data)
     with store.writing(manifest, copy=copy):
         for ref, chunk in index:
             store.ensure_owned(ref, chunk)
-        for ref in dict.fromkeys(data) if copy else ():
+        for ref in data if copy else ():
             if store.missing([ref], owned=True):
                 store.write_chunk(ref.digest, store.require_chunk(manifest, ref))
+            advance(ref.size)
     return manifest
 
 

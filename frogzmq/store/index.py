@@ -37,8 +37,7 @@ _SCHEMA = (
         name TEXT NOT NULL DEFAULT '', label TEXT NOT NULL DEFAULT '',
         complete INTEGER NOT NULL DEFAULT 0, pinned INTEGER NOT NULL DEFAULT 0,
         keeps_copy INTEGER NOT NULL DEFAULT 0,  -- its chunks are never replaced by references
-        used_at REAL NOT NULL DEFAULT 0,
-        written_at REAL NOT NULL DEFAULT 0  -- when its transfer last made progress; 0 if there is none
+        used_at REAL NOT NULL DEFAULT 0
     )""",
     """CREATE TABLE members (
         entry INTEGER NOT NULL, chunk TEXT NOT NULL, size INTEGER NOT NULL, is_data INTEGER NOT NULL,
@@ -84,6 +83,9 @@ class _Slot:
         elif self.db is not None:
             self.db.close()
         self.db = None
+
+    def __del__(self) -> None:
+        self.close()
 
 
 class Index:

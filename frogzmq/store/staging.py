@@ -97,6 +97,16 @@ def _owner_of_new_file(directory: Path) -> str:
 
 
 def _delete_content(directory: Path) -> None:
+    try:
+        _delete_children(directory)
+    except PermissionError:  # Windows does not delete read-only files
+        for path in directory.rglob("*"):
+            if not path.is_symlink():
+                path.chmod(0o700)
+        _delete_children(directory)
+
+
+def _delete_children(directory: Path) -> None:
     for path in directory.iterdir():
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)

@@ -154,6 +154,31 @@ def test_concurrent_checkouts_to_one_destination(store, manifest, dest):
     assert os.listdir(dest.parent) == ["dest"]
 
 
+def test_a_directory_is_intact_as_soon_as_it_appears(store, manifest, dest, monkeypatch):
+    seen = []
+
+    def sync_directory(path):
+        if dest.exists():
+            seen.append(is_intact(store, manifest.digest, dest))
+
+    monkeypatch.setattr(files, "sync_directory", sync_directory)
+    checkout(store, manifest.digest, dest)
+    assert seen == [True]
+
+
+def test_a_file_that_is_edited_during_a_merge_is_not_trusted(store, manifest, dest, monkeypatch):
+    def replace(source, target):
+        os.replace(source, target)
+        if target.name == "z":
+            (dest / "a/small").write_bytes(b"SMALL")
+
+    dest.mkdir()
+    monkeypatch.setattr(files, "replace", replace)
+    checkout(store, manifest.digest, dest)
+    assert not is_intact(store, manifest.digest, dest)
+    assert store.check(manifest.digest, read=True)
+
+
 def test_a_destination_that_appears_meanwhile_is_not_replaced(tmp_path, store, dest):
     digest = add_path(store, write_tree(tmp_path / "src", FILES) / "big").digest
     with pytest.raises(ConfigError, match="already exists"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
+import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -143,6 +144,16 @@ def test_transfers_in_progress_reserve_their_space(small):
     small.begin(planned(3, 4))
 
 
+def test_a_killed_transfer_reserves_nothing(small):
+    code = (
+        "import os, sys; from frogzmq.store.disk import Store; from frogzmq.wire.content import *; "
+        "Store(sys.argv[1]).begin(build_manifest('file', [], [ChunkRef('a' * 64, 300_000)])[0]); os._exit(0)"
+    )
+    subprocess.run([sys.executable, "-c", code, str(small.directory)], check=True, timeout=60)
+    small.begin(planned(1, 2))
+    assert len(small.gc().removed) == 1
+
+
 def test_gc_removes_leftovers_only(store):
     kept, pinned = put(store, 1), put(store, 2)
     store.pin(pinned)
@@ -150,6 +161,7 @@ def test_gc_removes_leftovers_only(store):
     store.begin(planned(3, 4))
     for data in (noise(SIZE, 3), b"orphan"):
         store.write_chunk(ChunkRef.of(data).digest, data)
+    store.abandon(planned(3, 4).digest)
     write_tree(store.directory, {"tmp/killed.chunk": b"x", f"chunks/aa/{'a' * 64}": b"not indexed"})
     assert store.gc(grace_s=0).removed == [planned(3, 4).digest]
     assert digests(store) == {kept, pinned}
