@@ -54,7 +54,7 @@ class ProgressBars:
         with self._lock:
             if self._display is not None:
                 if description not in self._tasks:
-                    self._tasks[description] = self._display.add_task(description)
+                    self._tasks[description] = self._display.add_task(description, total=None)
                 self._display.update(self._tasks[description], completed=done, total=total or None)
                 return
             now = time.monotonic()
