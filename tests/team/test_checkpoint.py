@@ -28,7 +28,6 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from frogzmq import Checkpoint, ConfigError, DeadlineExceeded, IntegrityError
 from frogzmq.backend.state_content import METADATA_KEY, Assembly, Content
 from frogzmq.platform import files as platform_files
-from frogzmq.team.state.checkpoint_files import CheckpointFiles
 from frogzmq.team.state.dcp import restore_keys
 from frogzmq.team.state.resume import seal
 from frogzmq.wire.team import Position, StateManifest
@@ -315,7 +314,8 @@ def test_file_locks_are_optional(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 def test_loading_without_a_lock_survives_pruning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     writer = Checkpoint(tmp_path)
     writer.save(snapshot(1))
-    files = CheckpointFiles(tmp_path)
+    reader = Checkpoint(tmp_path)
+    files = reader._files
     read_chunk = files.read_chunk
     later_steps = [2, 3]
 
@@ -326,7 +326,7 @@ def test_loading_without_a_lock_survives_pruning(tmp_path: Path, monkeypatch: py
 
     monkeypatch.setattr(files, "_locked", failing(errno.EROFS))
     monkeypatch.setattr(files, "read_chunk", read_after_saves)
-    assert files.load().position.step == 3
+    assert reader.load().position.step == 3
 
 
 READ_ONLY_SCRIPT = """

@@ -13,8 +13,8 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from frogzmq.config import RESTARTED_VARIABLE, environment
 from frogzmq.errors import ConfigError, DeadlineExceeded
+from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
 from frogzmq.team.state.checkpoint import Checkpoint
-from frogzmq.team.state.checkpoint_files import DISK_TIMEOUT_S, CheckpointFiles
 
 logger = logging.getLogger("frogzmq")
 

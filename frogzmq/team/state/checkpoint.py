@@ -1,6 +1,6 @@
 """``Checkpoint``: decides when a team's state is saved, and reports saves that fail.
 
-The files are managed by ``checkpoint_files``, and the writer thread by ``checkpoint_thread``.
+The files are managed by ``store.checkpoints``, and the writer thread by ``checkpoint_thread``.
 """
 
 from __future__ import annotations
@@ -13,14 +13,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from frogzmq.backend.state_content import Content
+from frogzmq.backend.state_content import Assembly, Content
 from frogzmq.backend.tensors import Bytes
 from frogzmq.config import environment
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.files import expand_path
-from frogzmq.team.state.checkpoint_files import DISK_TIMEOUT_S, CheckpointFiles
+from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
 from frogzmq.team.state.checkpoint_thread import BackgroundWriter
 from frogzmq.team.state.finite import FiniteCheck
+from frogzmq.wire.team import StateManifest
 
 if TYPE_CHECKING:
     from frogzmq.team.state.dcp import CheckpointReader, CheckpointWriter
@@ -29,6 +30,15 @@ logger = logging.getLogger("frogzmq")
 
 DEFAULT_INTERVAL_S = 60.0
 REPEAT_ERROR_INTERVAL_S = 600.0  # a failure that persists is logged again this often
+
+
+def _load_newest(files: CheckpointFiles) -> Content | None:
+    def read(manifest: StateManifest) -> Content | None:
+        assembly = Assembly([manifest])
+        assembly.fill(files.read_chunk)
+        return None if assembly.missing else assembly.contents()[0]
+
+    return files.load(read)
 
 
 class Checkpoint:
@@ -124,7 +134,7 @@ class Checkpoint:
         from frogzmq.team.state.dcp import CheckpointReader
 
         self.wait()
-        content = CheckpointFiles(self.folder).load() if self.folder.is_dir() else None
+        content = _load_newest(CheckpointFiles(self.folder)) if self.folder.is_dir() else None
         if content is None:
             raise ConfigError(
                 f"There is no checkpoint in {self.folder}. Pass the directory that the Team saved to."
@@ -183,7 +193,7 @@ class Checkpoint:
         self._last_time = time.monotonic()
         self._logged_cause = ""
         self._set_error(self._files.prepare())
-        content = self._files.load()
+        content = _load_newest(self._files)
         if content is not None:
             self._last_step = content.position.step
         return content
@@ -245,7 +255,11 @@ class Checkpoint:
             IntegrityError: If `content` has NaN or infinity in a tensor that is finite on disk.
         """
         try:
-            self._files.save(content, self._finite_check.check)
+            self._files.save(
+                content.manifest,
+                {digest: chunk.data for digest, chunk in content.chunks.items()},
+                lambda existing: self._finite_check.check(content, existing, self._files.read_chunk),
+            )
         except Exception as error:
             reason = str(error) if isinstance(error, FrogError) else f"{type(error).__name__}: {error}"
             self._set_error(f"Could not save the checkpoint for step {content.position.step}: {reason}")

@@ -1,4 +1,4 @@
-"""The files in a checkpoint directory.
+"""The files in a checkpoint directory, which is self-contained: it needs neither a store nor a peer.
 
 ``chunks/DIGEST``       tensor data, shared by all checkpoints that contain it
 ``step-N.json``         the manifest of the checkpoint for step N
@@ -19,22 +19,23 @@ import re
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple, TypeVar
 
 import numpy as np
+from numpy.typing import NDArray
 from pydantic import ValidationError
 
-from frogzmq.backend.state_content import Assembly, Content
-from frogzmq.backend.tensors import Bytes
 from frogzmq.errors import ConfigError, DeadlineExceeded, IntegrityError
 from frogzmq.files import describe_os_error, write_atomic
 from frogzmq.platform import files, forks
-from frogzmq.team.state.finite import ChunkReader
 from frogzmq.wire.team import StateManifest
 
 logger = logging.getLogger("frogzmq")
+
+T = TypeVar("T")
 
 KEPT_CHECKPOINTS = 2
 DISK_TIMEOUT_S = 600.0  # for one save, by this process or by another that shares the directory
@@ -45,6 +46,14 @@ _CHUNK_NAME = re.compile(r"[0-9a-f]{64}")
 _NO_LOCK_ERRNOS = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.ENOLCK)
 
 _thread_locks: dict[str, threading.Lock] = {}  # by directory; a record lock excludes only other processes
+
+
+class SavedCheckpoint(NamedTuple):
+    """A manifest in a checkpoint directory. ``saved_at`` is its modification time, in Unix seconds."""
+
+    path: Path
+    manifest: StateManifest
+    saved_at: float
 
 
 class CheckpointFiles:
@@ -86,14 +95,30 @@ class CheckpointFiles:
             raise self._cannot("read", error) from None
         return sorted((path for path in paths if path.suffix == suffix), reverse=True)
 
-    def read_chunk(self, digest: str) -> Bytes | None:
+    def saved(self) -> list[SavedCheckpoint]:
+        """Return the checkpoints that are not known to be damaged, highest step first. No chunk is read."""
+        found = []
+        for path, text in self._read_manifests().items():
+            if text != self._damaged.get(path):
+                with suppress(FileNotFoundError):
+                    found += [SavedCheckpoint(path, each, path.stat().st_mtime) for each in _parse([text])]
+        return found
+
+    def chunk_path(self, digest: str) -> Path:
+        return self._chunk_directory / digest
+
+    def read_chunk(self, digest: str) -> NDArray[np.uint8] | None:
+        """Return a chunk without verifying it, or None if it cannot be read."""
         try:
-            return np.fromfile(self._chunk_directory / digest, np.uint8)
+            return np.fromfile(self.chunk_path(digest), np.uint8)
         except OSError:
             return None
 
-    def load(self) -> Content | None:
-        """Load the newest intact checkpoint, or return None if there is none. Needs no write access."""
+    def load(self, read: Callable[[StateManifest], T | None]) -> T | None:
+        """Load the newest intact checkpoint, or return None if there is none. Needs no write access.
+
+        ``read`` loads and verifies the chunks of a manifest. It returns None if one is missing or damaged.
+        """
         with ExitStack() as stack:
             with suppress(OSError):
                 stack.enter_context(self._locked())
@@ -101,7 +126,7 @@ class CheckpointFiles:
                 # Without the lock, a concurrent save can prune a checkpoint while it is being read.
                 for _ in range(LOAD_ATTEMPTS):
                     manifests = self._read_manifests()
-                    content = self._load_newest(manifests)
+                    content = self._load_newest(manifests, read)
                     if not self._damaged or manifests == self._read_manifests():
                         break
             except OSError as error:
@@ -122,28 +147,32 @@ class CheckpointFiles:
                 manifests[path] = path.read_bytes()
         return manifests
 
-    def _load_newest(self, manifests: dict[Path, bytes]) -> Content | None:
+    def _load_newest(
+        self, manifests: dict[Path, bytes], read: Callable[[StateManifest], T | None]
+    ) -> T | None:
         self._verified = set()
         self._damaged = {}
         self._last_step = 0
         for path, text in manifests.items():
             for manifest in _parse([text]):
-                assembly = Assembly([manifest])
-                assembly.fill(self.read_chunk)
-                if not assembly.missing:
-                    self._verified = set(assembly.found)
+                content = read(manifest)
+                if content is not None:
+                    self._verified = _digests([manifest])
                     self._last_step = manifest.position.step
-                    return assembly.contents()[0]
+                    return content
             self._damaged[path] = text
         return None
 
     # ------------------------------------------------------------------------------ writing
     def save(
-        self, content: Content, check: Callable[[Content, list[StateManifest], ChunkReader], None]
+        self,
+        manifest: StateManifest,
+        chunks: Mapping[str, NDArray[np.uint8]],
+        check: Callable[[list[StateManifest]], None],
     ) -> None:
-        """Write ``content``, unless ``check`` raises an error when given the existing manifests."""
-        step = content.position.step
-        text = content.manifest.model_dump_json()
+        """Write a checkpoint, unless ``check`` raises an error when given the existing manifests."""
+        step = manifest.position.step
+        text = manifest.model_dump_json()
         path = self._directory / f"step-{step:012}.json"
         try:
             self._chunk_directory.mkdir(parents=True, exist_ok=True)
@@ -152,11 +181,9 @@ class CheckpointFiles:
                 # Another process may have replaced a damaged manifest since it was loaded.
                 damaged = [each for each in existing if existing[each] == self._damaged.get(each)]
                 intact = _parse(existing[each] for each in existing if each not in damaged)
-                check(content, intact, self.read_chunk)
+                check(intact)
                 try:
-                    _run_concurrently(
-                        lambda name: self._store(name, content.chunks[name].data), content.chunks
-                    )
+                    _run_concurrently(lambda name: self._store(name, chunks[name]), chunks)
                     files.sync_directory(self._chunk_directory)
                     for each in damaged:
                         with suppress(FileNotFoundError):
@@ -171,16 +198,16 @@ class CheckpointFiles:
                         with suppress(OSError, ConfigError):  # free the space that the partial save took
                             self._prune_chunks(None)
                     raise
-                self._verified = set(content.chunks)
+                self._verified = set(chunks)
                 self._last_step = step
                 self._prune_manifests(path)
                 self._prune_chunks(None if exclusive else _digests(intact))
         except OSError as error:
             raise self._cannot("store", error) from None
 
-    def _store(self, digest: str, data: Bytes) -> None:
+    def _store(self, digest: str, data: NDArray[np.uint8]) -> None:
         """Make sure that a chunk is intact on disk. Called from several threads."""
-        path = self._chunk_directory / digest
+        path = self.chunk_path(digest)
         if digest in self._verified and path.exists():
             return
         found = self.read_chunk(digest)
