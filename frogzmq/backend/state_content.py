@@ -19,10 +19,7 @@ import torch
 from frogzmq.backend.tensors import Bytes, as_bytes, dtype_name, host_copy, is_plain
 from frogzmq.digests import digest_chunk
 from frogzmq.errors import ConfigError, WireError
-from frogzmq.wire.team import STATE_CHUNK_BYTES, Position, StateManifest, TensorEntry
-
-METADATA_KEY = "frogzmq"
-"""Reserved top-level key of a state, for parameter names and settings. Format-1 and DiLoCo states lack it."""
+from frogzmq.wire.team import METADATA_KEY, STATE_CHUNK_BYTES, Position, StateManifest, TensorEntry
 
 
 def encode(value: Any, tensors: list[torch.Tensor], where: str) -> Any:

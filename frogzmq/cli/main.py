@@ -570,6 +570,14 @@ def worker(ctx: typer.Context) -> None:
 
 
 @app.command(context_settings=DELEGATED_COMMAND)
+def checkpoint(ctx: typer.Context) -> None:
+    """List the checkpoints of all machines, or export a model's weights from one."""
+    from frogzmq.cli.checkpoint import app as command
+
+    command(args=ctx.args, prog_name="frogzmq checkpoint")
+
+
+@app.command(context_settings=DELEGATED_COMMAND)
 def service(ctx: typer.Context) -> None:
     """Install or uninstall the systemd user service that keeps this machine's peer running."""
     if not platform.IS_LINUX:

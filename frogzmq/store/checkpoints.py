@@ -60,7 +60,7 @@ class CheckpointFiles:
     """Loads, saves and prunes the checkpoints in one directory."""
 
     def __init__(self, directory: Path) -> None:
-        self._directory = directory
+        self.directory = directory
         self._chunk_directory = directory / "chunks"
         self._verified: set[str] = set()  # chunks that this process has written, or read and found intact
         self._damaged: dict[Path, bytes] = {}  # renamed by the next save, or they would evict intact ones
@@ -74,23 +74,23 @@ class CheckpointFiles:
         """
         try:
             self._chunk_directory.mkdir(parents=True, exist_ok=True)
-            for directory in (self._directory, self._chunk_directory):
+            for directory in (self.directory, self._chunk_directory):
                 _check_writable(directory)
         except OSError as error:
-            if isinstance(error, FileExistsError) or not os.path.isdir(self._directory):
+            if isinstance(error, FileExistsError) or not os.path.isdir(self.directory):
                 raise self._cannot("store", error) from None
             return f"{self._cannot('store', error)} Training progress will not be saved on this machine."
         return ""
 
     def _cannot(self, verb: str, error: OSError) -> ConfigError:
-        reason = describe_os_error(error, self._directory)
-        return ConfigError(f"Cannot {verb} checkpoints in {self._directory}: {reason}.")
+        reason = describe_os_error(error, self.directory)
+        return ConfigError(f"Cannot {verb} checkpoints in {self.directory}: {reason}.")
 
     # ------------------------------------------------------------------------------ reading
     def manifest_paths(self, suffix: str = ".json") -> list[Path]:
         """Return the paths of the manifests, highest step first."""
         try:
-            paths = [path for path in self._directory.iterdir() if _MANIFEST_STEM.fullmatch(path.stem)]
+            paths = [path for path in self.directory.iterdir() if _MANIFEST_STEM.fullmatch(path.stem)]
         except OSError as error:
             raise self._cannot("read", error) from None
         return sorted((path for path in paths if path.suffix == suffix), reverse=True)
@@ -135,7 +135,7 @@ class CheckpointFiles:
             logger.warning("Skipping the checkpoint %s. It is damaged or from a newer release.", path)
         if content is None and self._damaged:
             raise IntegrityError(
-                f"All checkpoints in {self._directory} are damaged. First start another machine that has an "
+                f"All checkpoints in {self.directory} are damaged. First start another machine that has an "
                 "intact checkpoint, or move the directory away to start from scratch."
             )
         return content
@@ -173,7 +173,7 @@ class CheckpointFiles:
         """Write a checkpoint, unless ``check`` raises an error when given the existing manifests."""
         step = manifest.position.step
         text = manifest.model_dump_json()
-        path = self._directory / f"step-{step:012}.json"
+        path = self.directory / f"step-{step:012}.json"
         try:
             self._chunk_directory.mkdir(parents=True, exist_ok=True)
             with self._locked() as exclusive:
@@ -192,7 +192,7 @@ class CheckpointFiles:
                     write_atomic(path, text, "checkpoint")
                     if step < self._last_step:
                         self._supersede_after(path)
-                    files.sync_directory(self._directory)
+                    files.sync_directory(self.directory)
                 except Exception:
                     if exclusive:
                         with suppress(OSError, ConfigError):  # free the space that the partial save took
@@ -261,9 +261,9 @@ class CheckpointFiles:
     @contextmanager
     def _locked(self) -> Iterator[bool]:
         """Lock the directory. Yield False if the file system has no locks to exclude other processes."""
-        lock_path = self._directory / "lock"
+        lock_path = self.directory / "lock"
         deadline = time.monotonic() + DISK_TIMEOUT_S
-        thread_lock = _thread_locks.setdefault(os.path.realpath(self._directory), forks.lock())
+        thread_lock = _thread_locks.setdefault(os.path.realpath(self.directory), forks.lock())
         if not thread_lock.acquire(timeout=DISK_TIMEOUT_S):
             raise DeadlineExceeded(
                 f"Another thread has held the checkpoint lock {lock_path} for {DISK_TIMEOUT_S:g} s. "

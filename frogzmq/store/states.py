@@ -185,8 +185,7 @@ def write_safetensors(
         ConfigError: If safetensors does not support a dtype, or if the file cannot be written.
         IntegrityError: If a chunk is missing or damaged.
     """
-    # With the widest dtypes first, every tensor is aligned without padding, which the format forbids.
-    ordered = dict(sorted(tensors.items(), key=lambda pair: -DTYPES[pair[1].dtype].itemsize))
+    ordered = _in_file_order(tensors)
     header = _safetensors_header(ordered, metadata or {})
     total_bytes = sum(map(tensor_bytes, ordered.values()))
     done_bytes = 0
@@ -207,6 +206,16 @@ def write_safetensors(
     finally:
         with suppress(OSError):
             files.remove(temporary)
+
+
+def safetensors_chunks(tensors: Mapping[str, TensorEntry]) -> list[ChunkRef]:
+    """Return the chunks in the order in which ``write_safetensors`` reads them."""
+    return [chunk for entry in _in_file_order(tensors).values() for chunk in tensor_chunks(entry)]
+
+
+def _in_file_order(tensors: Mapping[str, TensorEntry]) -> dict[str, TensorEntry]:
+    """With the widest dtypes first, every tensor is aligned without padding, which the format forbids."""
+    return dict(sorted(tensors.items(), key=lambda pair: -DTYPES[pair[1].dtype].itemsize))
 
 
 def _safetensors_header(tensors: Mapping[str, TensorEntry], metadata: Mapping[str, str]) -> bytes:

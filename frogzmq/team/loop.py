@@ -35,11 +35,10 @@ from frogzmq.team.schedule import Spans
 from frogzmq.team.signals import SignalGuard
 from frogzmq.team.state.shared import SharedState
 from frogzmq.wire.messages import StopRequest
-from frogzmq.wire.team import UNBOUNDED_END, MetricTotals, Position
+from frogzmq.wire.team import RUN_ID_BYTES, UNBOUNDED_END, MetricTotals, Position
 
 NOT_JOINED = "This process has not joined the team yet. Use this inside or after the `team.batches()` loop."
 LOGGED_INDICES = 32
-RUN_ID_BYTES = 8
 MIN_METRIC_WEIGHT = 1e-9  # lets a value count if it is the only one, even from a member without samples
 
 
@@ -173,7 +172,7 @@ class TrainingLoop(ABC):
     def run_id(self) -> str:
         position = self.member.position
         # Older checkpoints record no run ID.
-        return (position.setup and position.setup.run_id) or position.origin[: 2 * RUN_ID_BYTES]
+        return position.run_id
 
     def resumable_position(self) -> Position | None:
         """Return the position from which another loop can continue with the state in memory."""

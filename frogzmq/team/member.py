@@ -80,6 +80,8 @@ class TeamMember:
         self._state = state
         self._plan = plan
         self._checkpoint = checkpoint = options.checkpoint
+        if checkpoint is not None:
+            checkpoint.serve_as(options.job.removeprefix("team "))
         progress.start_run(options.job)
         self._start = start = find_start(state, plan.setup, plan.data, checkpoint, plan.interrupted)
         stopped_with = start.position.stopped_with

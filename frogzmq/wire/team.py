@@ -40,6 +40,10 @@ LEASE_SPANS = 16
 """Maximum number of batch ranges that a DiLoCo member may lease (reserve for itself to train on). An
 ``OuterReport`` with the maximum number of both ``held`` and ``done`` ranges still fits in ``REPORT_BYTES``.
 """
+RUN_ID_BYTES = 8
+METADATA_KEY = "frogzmq"
+"""Reserved top-level key of a state, for parameter names and settings. A state may lack it."""
+OMITTED_KEY = "frozen"  #: Under ``METADATA_KEY``: the frozen tensors of the model that a state omits.
 UNBOUNDED_END = 1 << 62  #: End of the initial ``Position.pool``, because a dataset's length may be unknown.
 
 
@@ -76,6 +80,10 @@ class Position(WireModel):
     stopped_with: tuple[U63, U63] | None = None
     """Only in a checkpoint: the ``(epochs, steps)`` limits of a run that ``Team.stop()`` ended."""
     bad_samples: BadSamples = Field(default=[])  #: Only in a checkpoint.
+
+    @property
+    def run_id(self) -> str:
+        return (self.setup and self.setup.run_id) or self.origin[: 2 * RUN_ID_BYTES]
 
 
 class TensorEntry(WireModel):

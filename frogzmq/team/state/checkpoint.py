@@ -10,7 +10,7 @@ import os
 import re
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any
 
 from frogzmq.backend.state_content import Assembly, Content
@@ -18,7 +18,9 @@ from frogzmq.backend.tensors import Bytes
 from frogzmq.config import environment
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.files import expand_path
+from frogzmq.store import checkpoint_entries
 from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
+from frogzmq.store.disk import Store
 from frogzmq.team.state.checkpoint_thread import BackgroundWriter
 from frogzmq.team.state.finite import FiniteCheck
 from frogzmq.wire.team import StateManifest
@@ -102,6 +104,8 @@ class Checkpoint:
         self._last_time = time.monotonic()
         self._logged_cause = ""
         self._logged_time = 0.0
+        self._job = ""  # the name under which the peer serves the checkpoints, if it does
+        self._is_served = True
 
     def reader(self) -> CheckpointReader:
         """Open the newest intact checkpoint for `torch.distributed.checkpoint.load`.
@@ -196,6 +200,7 @@ class Checkpoint:
         content = _load_newest(self._files)
         if content is not None:
             self._last_step = content.position.step
+        self._register()
         return content
 
     def chunk(self, digest: str) -> Bytes | None:
@@ -265,6 +270,30 @@ class Checkpoint:
             self._set_error(f"Could not save the checkpoint for step {content.position.step}: {reason}")
             raise
         self._set_error("")
+        self._register()
+
+    def serve_as(self, job: str) -> None:
+        """Let this machine's peer serve the checkpoints that are loaded or saved from now on. Used by `Team`."""
+        self._job = job
+
+    def _register(self) -> None:
+        """Update the directory's entries in this machine's store. Training does not depend on them."""
+        if not self._job:
+            return
+        try:
+            with closing(Store.of_peer()) as store:
+                checkpoint_entries.register(store, self._files, self._job)
+        except Exception as error:
+            if self._is_served:
+                logger.warning(
+                    "The checkpoints in %s are saved, but cannot be added to this machine's store. To export "
+                    "them, pass that directory to `frogzmq checkpoint export`. Cause: %s",
+                    self.folder,
+                    error,
+                )
+            self._is_served = False
+        else:
+            self._is_served = True
 
     def _save_in_background(self, content: Content) -> None:
         with suppress(Exception):  # ``save`` has reported it

@@ -15,7 +15,7 @@ from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPla
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, WriteResult
 from torch.futures import Future
 
-from frogzmq.backend.state_content import METADATA_KEY, Content
+from frogzmq.backend.state_content import Content
 from frogzmq.backend.tensors import host_copy
 from frogzmq.errors import ConfigError
 from frogzmq.team.state.frozen import omitted_tensors
@@ -26,7 +26,7 @@ from frogzmq.team.state.optimizer_names import (
     is_optimizer_state,
 )
 from frogzmq.team.state.tensor_digests import tensor_digest
-from frogzmq.wire.team import Position
+from frogzmq.wire.team import METADATA_KEY, Position
 
 T = TypeVar("T")
 

@@ -14,11 +14,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from frogzmq.backend.state_content import METADATA_KEY, Content, encode
+from frogzmq.backend.state_content import Content, encode
 from frogzmq.backend.tensors import Bytes, dtype_name, read_bytes
 from frogzmq.digests import digest_chunk
 from frogzmq.errors import IntegrityError
-from frogzmq.wire.team import STATE_CHUNK_BYTES, StateManifest, TensorEntry
+from frogzmq.wire.team import METADATA_KEY, STATE_CHUNK_BYTES, StateManifest, TensorEntry
 
 TensorPath = tuple[str, ...]  # the keys that lead to a tensor in a state
 ChunkReader = Callable[[str], Bytes | None]

@@ -15,15 +15,14 @@ import torch
 from torch import Tensor, nn
 
 from frogzmq.algorithms.quantized_layers import is_quantized, quantization_keys
-from frogzmq.backend.state_content import METADATA_KEY
 from frogzmq.errors import ConfigError
 from frogzmq.team.protocol.setups import FROZEN_MODE, frozen_fields
 from frogzmq.team.state.settings import plain_name
 from frogzmq.team.state.tensor_digests import sample_values, tensor_digest
+from frogzmq.wire.team import METADATA_KEY, OMITTED_KEY
 
 logger = logging.getLogger("frogzmq")
 
-OMITTED_KEY = "frozen"
 WATCHED_VALUES = 64  # per tensor
 LARGE_BUFFER_BYTES = 32 << 20
 _LOADED_FLAG = "_is_hf_initialized"

@@ -12,7 +12,6 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
-from frogzmq.backend.state_content import METADATA_KEY
 from frogzmq.errors import ConfigError
 from frogzmq.team.protocol.setups import field_label, part_label
 from frogzmq.team.state import settings
@@ -23,6 +22,7 @@ from frogzmq.team.state.model_state import fit_model_state, load_model_state
 from frogzmq.team.state.overrides import OptimizerSetup
 from frogzmq.team.state.preflight import check_round_trip, warn_about_unsaved_parameters
 from frogzmq.team.state.settings import optimizer_settings, plain_name
+from frogzmq.wire.team import METADATA_KEY
 
 __all__ = ["METADATA_KEY", "REQUIRES_GRAD_KEY", "SharedState", "config_settings", "optimizer_settings"]
 

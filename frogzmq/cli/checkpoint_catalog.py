@@ -1,0 +1,134 @@
+"""Finds checkpoints in the catalog that the peers gossip, and prints ``frogzmq checkpoint list``."""
+
+from __future__ import annotations
+
+import re
+import sys
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from rich.table import Table
+from rich.text import Text
+
+from frogzmq.cli.query import PeerQuery
+from frogzmq.cli.stop import DISCOVERY_S, MAX_LISTED
+from frogzmq.cli.view import format_bytes
+from frogzmq.client.jobs import derive_job_name
+from frogzmq.client.store import StoreClient
+from frogzmq.commands import console
+from frogzmq.config import find_runtime_dir
+from frogzmq.errors import ConfigError
+from frogzmq.store.checkpoint_entries import CheckpointLabel, forget_deleted
+from frogzmq.store.disk import Store
+from frogzmq.types import PeerId
+
+POLL_INTERVAL_S = 0.2
+RUN_ID_CHARS = 8  # shown to users
+SERVING_ADVICE = (
+    "A machine serves its checkpoints only while its peer runs. Start `frogzmq peer` on a machine that has "
+    "trained, and check `frogzmq peers`."
+)
+_WORKER_SUFFIX = re.compile(r"-[0-9a-f]{6}$")  # of a job that was launched on workers
+
+
+@dataclass
+class Listing:
+    """One checkpoint, and the names of the machines that have it."""
+
+    digest: str
+    label: CheckpointLabel
+    size: int
+    holders: dict[PeerId, str] = field(default_factory=dict)
+
+    @property
+    def run(self) -> str:
+        return self.label.run[:RUN_ID_CHARS] or "unknown"
+
+    @property
+    def machines(self) -> str:
+        return ", ".join(sorted(self.holders.values()))
+
+    @property
+    def saved_at(self) -> str:
+        return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(self.label.saved_at_ms / 1000))
+
+
+Run = list[Listing]
+"""The checkpoints of one training run under one job name, most advanced first."""
+
+
+class CheckpointCatalog:
+    """The checkpoints of all reachable machines. Creating it waits for gossip if the peer has just started."""
+
+    def __init__(self, client: StoreClient, runtime: Path | None) -> None:
+        self._client = client
+        self.store = Store.of_peer(runtime)
+        forget_deleted(self.store)
+        client.refresh()
+        self._wait_for_gossip(find_runtime_dir(None, runtime))
+
+    def _wait_for_gossip(self, directory: Path) -> None:
+        """Wait for the other machines, even if a checkpoint is known already: they may have a newer one."""
+        with PeerQuery(directory) as query:
+            snapshot = query.snapshot()
+        deadline = time.monotonic() + DISCOVERY_S - snapshot["uptime_s"]
+        if not snapshot["peers"] or time.monotonic() >= deadline:
+            return
+        print("This machine's peer has just started. Waiting for the other machines.", file=sys.stderr)
+        time.sleep(max(0.0, deadline - time.monotonic()))
+
+    def runs(self) -> list[Run]:
+        """Return all runs, beginning with the one that saved a checkpoint last."""
+        runs: dict[tuple[str, str], dict[str, Listing]] = {}
+        for row in self._client.catalog():
+            label = CheckpointLabel.parse(row.label)
+            if label is not None and row.kind == "state":
+                listings = runs.setdefault((label.job, label.run), {})
+                listing = listings.setdefault(row.digest, Listing(row.digest, label, row.size))
+                listing.label = max(listing.label, label)
+                listing.holders[row.peer] = row.machine
+        ordered = [sorted(run.values(), key=lambda each: each.label, reverse=True) for run in runs.values()]
+        return sorted(ordered, key=lambda run: max(each.label.saved_at_ms for each in run), reverse=True)
+
+    def runs_of(self, name: str, run_id: str) -> list[Run]:
+        """Return the runs of the job that the user calls ``name``, whose IDs begin with ``run_id``.
+
+        Raises:
+            ConfigError: If there is none.
+        """
+        # `frogzmq run` shortens a name and drops a script's directory, and `frogzmq peek` shows a prefix.
+        variants = (name, name[:64], Path(name).name, name.removeprefix("team "))
+        jobs = {derive_job_name("team", each).removeprefix("team ") for each in variants}
+        runs = self.runs()
+        named = [run for run in runs if jobs & {run[0].label.job, _WORKER_SUFFIX.sub("", run[0].label.job)}]
+        if not named:
+            known = _join([repr(job) for job in dict.fromkeys(run[0].label.job for run in runs)])
+            text = f"Jobs with checkpoints: {known}." if known else "No reachable machine has a checkpoint."
+            raise ConfigError(
+                f"{name!r} is neither a job with a checkpoint nor a checkpoint directory. {text} "
+                f"The Team needs a checkpoint= directory. {SERVING_ADVICE}"
+            )
+        matching = [run for run in named if run[0].label.run.startswith(run_id.lower())]
+        if not matching:
+            known = _join([f"{run[0].run} (step {run[0].label.step}, {run[0].saved_at})" for run in named])
+            raise ConfigError(f"Job {name!r} has no run {run_id!r}. Its runs are: {known}.")
+        return matching
+
+
+def _join(items: list[str]) -> str:
+    hidden = len(items) - MAX_LISTED
+    return ", ".join(items[:MAX_LISTED]) + (f" and {hidden} more" if hidden > 0 else "")
+
+
+def show_checkpoints(runtime: Path | None) -> None:
+    with StoreClient(runtime) as client:
+        runs = CheckpointCatalog(client, runtime).runs()
+    if not runs:
+        print(f"No reachable machine has a checkpoint. {SERVING_ADVICE}")
+        return
+    table = Table("JOB", "RUN", "STEP", "SAVED", "SIZE", "MACHINES", box=None, pad_edge=False)
+    for newest, *_ in runs:
+        cells = (newest.label.job, newest.run, str(newest.label.step), newest.saved_at)
+        table.add_row(*map(Text, (*cells, format_bytes(newest.size), newest.machines)))
+    console().print(table)

@@ -1,0 +1,218 @@
+"""``frogzmq checkpoint export``: writes a checkpoint's model weights as safetensors, without torch."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from frogzmq.cli.checkpoint_catalog import CheckpointCatalog, Listing
+from frogzmq.cli.view import format_bytes
+from frogzmq.client.store import StoreClient
+from frogzmq.config import environment
+from frogzmq.digests import digest_chunk
+from frogzmq.errors import ConfigError, FrogError, IntegrityError, WireError
+from frogzmq.files import check_parent_dir, expand_path
+from frogzmq.store import states
+from frogzmq.store.checkpoints import CheckpointFiles
+from frogzmq.store.disk import Store
+from frogzmq.wire.content import ChunkRef
+from frogzmq.wire.team import METADATA_KEY, OMITTED_KEY, StateManifest, TensorEntry
+
+STALL_TIMEOUT_S = 30.0
+BATCH_BYTES = 64 << 20  # fetched at a time, and held in memory
+MAX_ATTEMPTS = 6
+# Where a Team keeps the model, and where torch's tutorials do for a state that `Checkpoint.writer` imports.
+_MODEL_KEYS = (("model",), ("app", "model"), ("app_state", "model"))
+_TRAINER_SUBDIRECTORY = "_team"  # in the `output_dir` of a Transformers trainer
+
+
+@dataclass(frozen=True)
+class _Weights:
+    """The model in a checkpoint. ``omitted`` are the names of the frozen tensors that were not saved."""
+
+    state: StateManifest
+    tensors: dict[str, TensorEntry]
+    omitted: list[str]
+
+    @classmethod
+    def of(cls, state: StateManifest) -> _Weights:
+        keys = next((each for each in _MODEL_KEYS if states.subtree(state.tree, *each)), None)
+        if keys is None:
+            raise ConfigError(
+                f"The checkpoint for step {state.position.step} has no 'model' key, only "
+                f"{', '.join(states.children(state.tree)) or 'values without keys'}. Load it with "
+                "Checkpoint.reader() instead."
+            )
+        named = states.named_tensors(state, *keys).items()
+        tensors = {name.replace("_orig_mod.", ""): entry for name, entry in named}  # as without torch.compile
+        omitted = states.children(states.subtree(state.tree, METADATA_KEY, OMITTED_KEY))
+        return cls(state, tensors, list(omitted))
+
+    def write(self, path: Path, read_chunk: states.ReadChunk) -> None:
+        position = self.state.position
+        metadata = {"step": str(position.step), "run_id": position.run_id}
+        with transfer_bar(f"Exporting step {position.step}") as progress:
+            states.write_safetensors(path, self.tensors, read_chunk, metadata=metadata, progress=progress)
+
+    def report(self, path: Path, source: str) -> None:
+        size = format_bytes(sum(map(states.tensor_bytes, self.tensors.values())))
+        print(
+            f"Wrote {len(self.tensors)} tensors ({size}) from step {self.state.position.step} of {source} to {path}."
+        )
+        if self.omitted:
+            _note(
+                f"The file lacks {len(self.omitted)} frozen tensors, such as {self.omitted[0]}, which "
+                'frozen="verify" does not save. Load the base model first, and then this file with '
+                "strict=False."
+            )
+
+
+def _note(text: str) -> None:
+    print(text, file=sys.stderr)
+
+
+def export_weights(name: str, path: Path, run_id: str, runtime: Path | None) -> None:
+    """Export the newest intact checkpoint of the job or the checkpoint directory ``name``."""
+    path = expand_path(path, environment(), "FILE")
+    check_parent_dir(path, "FILE")
+    if path.is_dir():
+        raise ConfigError(f"FILE: {path} is a directory. Name a file, such as {path / 'model.safetensors'}.")
+    if path.suffix == ".py":
+        raise ConfigError(
+            f"FILE: {path} is a Python script. Name the job first, and the file to write second."
+        )
+    directory = _checkpoint_directory(name)
+    if directory is None:
+        with StoreClient(runtime) as client:
+            _export_job(client, CheckpointCatalog(client, runtime), name, run_id, path)
+    elif run_id:
+        raise ConfigError(f"--run selects a run of a job, but {name} is a checkpoint directory.")
+    else:
+        _export_directory(directory, path)
+
+
+# ------------------------------------------------------------------------------ from a directory
+def _checkpoint_directory(name: str) -> CheckpointFiles | None:
+    directory = Path(os.path.expanduser(name))
+    for candidate in (directory, directory / _TRAINER_SUBDIRECTORY):
+        files = CheckpointFiles(candidate)
+        if os.path.isdir(candidate) and files.manifest_paths():
+            return files
+    return None
+
+
+def _export_directory(files: CheckpointFiles, path: Path) -> None:
+    def read_chunk(digest: str) -> bytes | None:
+        data = files.read_chunk(digest)
+        return data.tobytes() if data is not None and digest_chunk(data).hex() == digest else None
+
+    def export(state: StateManifest) -> _Weights | None:
+        try:
+            weights = _Weights.of(state)
+            weights.write(path, read_chunk)
+        except (IntegrityError, WireError):
+            return None
+        return weights
+
+    try:
+        weights = files.load(export)
+    except IntegrityError:
+        weights = None
+    if weights is None:
+        raise IntegrityError(
+            f"All checkpoints in {files.directory} are damaged. To use another machine's checkpoint, pass the "
+            "job's name instead of the directory."
+        )
+    weights.report(path, str(files.directory))
+
+
+# ------------------------------------------------------------------------------ from the peers
+def _export_job(client: StoreClient, catalog: CheckpointCatalog, name: str, run_id: str, path: Path) -> None:
+    """Try the checkpoints of one run, newest first. If it is still training, new ones replace the old."""
+    runs = catalog.runs_of(name, run_id)
+    first = runs[0][0]
+    source = f"job {first.label.job!r} (run {first.run})"
+    if len(runs) > 1:
+        _note(
+            f"Job {name!r} has {len(runs)} runs. Using {first.run}, which saved a checkpoint last. To choose "
+            "another, see `frogzmq checkpoint list` and pass --run."
+        )
+    tried: set[str] = set()
+    while len(tried) < MAX_ATTEMPTS:
+        listings = [each for run in catalog.runs() for each in run if each.digest not in tried]
+        listing = next(
+            (
+                each
+                for each in listings
+                if (each.label.job, each.label.run) == (first.label.job, first.label.run)
+            ),
+            None,
+        )
+        if listing is None:
+            break
+        tried.add(listing.digest)
+        try:
+            weights = _export_listing(client, catalog.store, listing, path)
+        except ConfigError:
+            raise
+        except FrogError as error:
+            _note(f"Skipping the checkpoint for step {listing.label.step} on {listing.machines}: {error}")
+        else:
+            weights.report(path, source)
+            return
+    raise IntegrityError(
+        f"No checkpoint of {source} could be read. Its files are damaged or were deleted, or its machines "
+        "became unreachable. If the job is running, it may replace its checkpoints faster than they can be "
+        "fetched: stop it, or export on one of its machines."
+    )
+
+
+def _export_listing(client: StoreClient, store: Store, listing: Listing, path: Path) -> _Weights:
+    manifest, index = client.read_manifest(listing.digest, list(listing.holders), timeout_s=STALL_TIMEOUT_S)
+    weights = _Weights.of(states.from_content(manifest, index))
+
+    def fetch(chunks: list[ChunkRef], on_chunk: Callable[[str, bytes], None]) -> None:
+        holders = dict.fromkeys(listing.holders, {chunk.digest for chunk in chunks})
+        client.fetch_chunks(chunks, holders, on_chunk, stall_timeout_s=STALL_TIMEOUT_S)
+
+    weights.write(path, _BatchReader(states.safetensors_chunks(weights.tensors), store, fetch).read)
+    return weights
+
+
+class _BatchReader:
+    """Reads chunks in a known order, and fetches those that this machine lacks in batches.
+
+    Nothing is added to the store, so an export needs no disk space besides its file.
+    """
+
+    def __init__(
+        self,
+        order: list[ChunkRef],
+        store: Store,
+        fetch: Callable[[list[ChunkRef], Callable[[str, bytes], None]], None],
+    ) -> None:
+        self._order = order
+        self._store = store
+        self._fetch = fetch
+        self._position = 0
+        self._batch: dict[str, bytes] = {}
+
+    def read(self, digest: str) -> bytes | None:
+        data = self._batch.get(digest) or self._store.read_chunk(digest)
+        if data is None:
+            self._batch = {}
+            self._fetch(self._next_batch(), self._batch.__setitem__)
+            data = self._batch.get(digest)
+        self._position += 1
+        return data
+
+    def _next_batch(self) -> list[ChunkRef]:
+        end, size = self._position, 0
+        while end < len(self._order) and size < BATCH_BYTES:
+            size += self._order[end].size
+            end += 1
+        current, *upcoming = self._order[self._position : end]
+        return list(dict.fromkeys([current, *self._store.missing(upcoming)]))
