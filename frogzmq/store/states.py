@@ -61,10 +61,15 @@ def data_chunks(state: StateManifest) -> list[ChunkRef]:
     return [chunk for entry in state.tensors for chunk in tensor_chunks(entry)]
 
 
+def index_pieces(state: StateManifest) -> list[bytes]:
+    """Return the JSON of a state's manifest, cut into chunks."""
+    text = state.model_dump_json().encode()
+    return [text[at : at + STATE_CHUNK_BYTES] for at in range(0, len(text), STATE_CHUNK_BYTES)]
+
+
 def to_content(state: StateManifest) -> tuple[ContentManifest, dict[str, bytes]]:
     """Return the store's manifest of a state, and the bytes of its pages and index chunks by digest."""
-    text = state.model_dump_json().encode()
-    pieces = [text[at : at + STATE_CHUNK_BYTES] for at in range(0, len(text), STATE_CHUNK_BYTES)]
+    pieces = index_pieces(state)
     index = [ChunkRef.of(piece) for piece in pieces]
     manifest, pages = build_manifest("state", index, data_chunks(state))
     return manifest, pages | {chunk.digest: piece for chunk, piece in zip(index, pieces, strict=True)}

@@ -170,9 +170,7 @@ class TrainingLoop(ABC):
 
     @property
     def run_id(self) -> str:
-        position = self.member.position
-        # Older checkpoints record no run ID.
-        return position.run_id
+        return self.member.position.run_id
 
     def resumable_position(self) -> Position | None:
         """Return the position from which another loop can continue with the state in memory."""

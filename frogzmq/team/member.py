@@ -108,8 +108,12 @@ class TeamMember:
         self.on_publish: Callable[[], None] = lambda: None
         if self._stays_finished:
             self.notify(events.StopRequested(StopRequest.FINISH, at_once=True))
-        session.start(self._donor.start_requested_transfers)
+        session.start(self._on_tick, self._donor.answer)
         self._report_start()
+
+    def _on_tick(self) -> None:
+        self._donor.update_transfers()
+        self._fetcher.check_donors()
 
     def _report_start(self) -> None:
         session = self.session
@@ -245,7 +249,6 @@ class TeamMember:
             raise self._start.damage
         try:
             self._group = session.join_group(
-                session.steps,
                 view.id,
                 f"steps {step} and later",
                 view.members,

@@ -9,12 +9,14 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
+from frogzmq.client.calls import Handler, RemoteCalls
 from frogzmq.client.client import Client
 from frogzmq.client.connection import PendingReply
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.script import describe_difference, main_script_digest
+from frogzmq.client.store import StoreClient
 from frogzmq.config import WORKER_JOB_VARIABLE, environment
-from frogzmq.errors import FrogError, GroupBroken, PeerUnreachable, RankLost
+from frogzmq.errors import FrogError, GroupBroken, PeerUnreachable, RankLost, ServiceUnavailable
 from frogzmq.team.progress_bars import above_progress_bars
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import Effect, Event, Member
@@ -35,10 +37,15 @@ def is_recoverable(error: BaseException) -> bool:
     The traceback of such an error is dropped. It forms a reference cycle with the handle that raised it, and
     would keep whole states and gradients alive until the next garbage collection.
     """
-    recoverable = type(error) in (RankLost, PeerUnreachable, GroupBroken)
+    recoverable = type(error) in (RankLost, PeerUnreachable, ServiceUnavailable, GroupBroken)
     if recoverable:
         error.__traceback__ = None
     return recoverable
+
+
+def service_of(member_id: str) -> str:
+    """Return the name of the service through which a member answers ``StateRequest`` calls."""
+    return f"team-{member_id}"
 
 
 class TeamSession:
@@ -46,8 +53,10 @@ class TeamSession:
 
     Attributes:
         machine: The state machine. Hold ``lock`` to query it.
-        control: The connection for heartbeats and state transfers, which the heartbeat thread reads.
+        control: The connection for heartbeats, which the heartbeat thread reads.
         steps: The connection for steps. It is separate so that a waiting thread reads its own results.
+        calls: Asks donors what they can offer, and receives such requests.
+        store: Offers and fetches the chunks of states and results.
         heartbeat_arrived: Set whenever another member's heartbeat has been handled.
         under_worker: Whether a worker has started this process.
         failure: Why heartbeats have stopped, if they have.
@@ -67,6 +76,7 @@ class TeamSession:
         self._reported_scripts: set[tuple[str, str]] = set()  # (peer, digest)
         self._wakeup = PendingReply()
         self._thread: threading.Thread | None = None
+        self._on_request: Handler | None = None
         self._connect()
         beat = Heartbeat(id=self.id, pid=os.getpid(), setup="", script=self._script, started_at=time.time())
         self.machine = make_machine(Member(self.control.welcome.who, beat), time.monotonic())
@@ -75,6 +85,10 @@ class TeamSession:
     def _connect(self) -> None:
         self.control = Client()
         self.steps = Client()
+        self.calls = RemoteCalls()
+        self.store = StoreClient()
+        if self._on_request is not None:
+            self.calls.serve(service_of(self.id), self._on_request)
         self.control.jobs.on_heartbeat = self._on_heartbeat
         self.control.jobs.on_note = self.log
         self.control.jobs.on_stop = self._on_stop
@@ -92,8 +106,13 @@ class TeamSession:
             )
         )
 
-    def start(self, on_tick: Callable[[], None]) -> None:
-        """Start sending heartbeats. ``on_tick`` is called with ``lock`` held, and must not block."""
+    def start(self, on_tick: Callable[[], None], on_request: Handler) -> None:
+        """Start sending heartbeats, and answering other members' calls with ``on_request``.
+
+        ``on_tick`` is called with ``lock`` held, and must not block.
+        """
+        self._on_request = on_request
+        self.calls.serve(service_of(self.id), on_request)
         self._thread = threading.Thread(target=self._run, args=[on_tick], name="frogzmq-team", daemon=True)
         self._thread.start()
 
@@ -107,8 +126,14 @@ class TeamSession:
         self.failure = self.failure or GroupBroken(reason)
         self.steps.close(clean, reason)
         self.control.close(clean, reason)
-        if self._thread is not None and self._thread is not threading.current_thread():
+        if self._thread is None:
+            self._close_transfers()
+        elif self._thread is not threading.current_thread():
             self._thread.join(GROUP_FORMATION_TIMEOUT_S)
+
+    def _close_transfers(self) -> None:
+        self.store.close()
+        self.calls.close()
 
     def log(self, text: str) -> None:
         with above_progress_bars():
@@ -156,12 +181,14 @@ class TeamSession:
                 self._wakeup = PendingReply()
                 self._tick(on_tick)
                 self.control.connection.wait_for(self._wakeup, time.monotonic() + POLL_INTERVAL_S)
-                lost = self.control.connection.lost or self.steps.connection.lost
+                lost = self.control.connection.lost or self.steps.connection.lost or self.calls.lost
                 if lost and not (self._closed or self.control.departed or self.steps.departed):
                     self._reconnect(lost)
         except Exception as error:  # the training thread raises it
             self.failure = error
             self.steps.close(False, str(error))
+        finally:
+            self._close_transfers()
 
     def _tick(self, on_tick: Callable[[], None]) -> None:
         self.dispatch(events.Tick(self.control.welcome.who, self._uplink))
@@ -177,16 +204,18 @@ class TeamSession:
         self.log(f"Lost the connection to this machine's peer. Continuing with a new one. Cause: {error}")
         for client in (self.steps, self.control):
             client.close(False, str(error))
+        self._close_transfers()
         self._connect()
 
     # ----------------------------------------------------------------------------------------- groups
     def join_group(
-        self, client: Client, gid: str, name: str, members: Sequence[Member], problem: Callable[[], str]
+        self, gid: str, name: str, members: Sequence[Member], problem: Callable[[], str]
     ) -> GroupHandle:
         """Form a process group, which is left as soon as ``problem`` returns a reason.
 
         ``problem`` is called with ``lock`` held.
         """
+        client = self.steps
         # Bandwidth affects the plans of three or more machines. An unmeasured machine counts as the slowest.
         uplinks = [member.beat.uplink if len(members) > 2 else 0.0 for member in members]
         slowest = min(filter(None, uplinks), default=0.0)
@@ -213,7 +242,6 @@ class TeamSession:
             options=GroupOptions(),
         )
         group = client.offer(request)
-        group.blocks_training = client is self.steps
         with self.lock:
             self._watched[group] = problem
         client.join(request, group).timeout_s = self.timeout_s + WITHDRAWAL_MARGIN_S

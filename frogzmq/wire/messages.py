@@ -802,9 +802,7 @@ class Heartbeat(WireModel):
     speed: PerSecond = 0.0  #: Samples per second; 0 if unknown.
     uplink: PerSecond = 0.0  #: Upload bandwidth in bits per second.
     fetch: MaybeRound = ""
-    """ID of the member's state transfer. It identifies the two-rank groups that the member forms with its
-    donors.
-    """
+    """ID of the member's state transfer. Its donors keep what they have offered while this is unchanged."""
     donors: Annotated[list[MemberId], Field(max_length=limits.TEAM_DONORS)] = []
     """The members from which it fetches the training state."""
     lost: Annotated[list[tuple[MemberId, U63]], Field(max_length=limits.TEAM_LOSSES)] = []

@@ -21,7 +21,6 @@ from frogzmq.wire.messages import (
     Count,
     HexDigest,
     HexGroup,
-    MaybeDigest,
     MaybeRound,
     Name,
     PerSecond,
@@ -34,7 +33,6 @@ STATE_CHUNK_BYTES = 512 << 10
 """Chunk size for state transfer. A chunk takes about 0.2 s on a slow link, so all donors finish at nearly the
 same time.
 """
-REQUEST_BYTES = 256  #: Every ``StateRequest`` is padded to this size, because a receive needs a known size.
 REPORT_BYTES = 2048  #: Every ``OuterReport`` is padded to this size.
 LEASE_SPANS = 16
 """Maximum number of batch ranges that a DiLoCo member may lease (reserve for itself to train on). An
@@ -83,6 +81,7 @@ class Position(WireModel):
 
     @property
     def run_id(self) -> str:
+        """The ID of the run. Older checkpoints record none, so it is derived from their origin."""
         return (self.setup and self.setup.run_id) or self.origin[: 2 * RUN_ID_BYTES]
 
 
@@ -115,23 +114,37 @@ class StateManifest(WireModel):
 
 
 class StateRequest(WireModel):
-    """A request to a donor.
+    """Asks a donor what it can offer. It is the body of a call to the donor's process.
 
-    ``what`` selects the data: ``"steps"`` for the results of the steps after ``lineage``, ``"state"`` for the
-    state at ``step`` or later, and ``"chunk"`` for the chunk with ``digest``.
+    ``what`` selects the data: ``"steps"`` for the results of the steps after ``lineage``, and ``"state"`` for
+    the state at ``step`` or later.
     """
 
-    what: Literal["steps", "state", "chunk"]
+    transfer: MaybeRound  #: The ``fetch`` field of the caller's heartbeat.
+    what: Literal["steps", "state"]
     lineage: MaybeRound = ""
     step: U63 = 0
-    digest: MaybeDigest = ""
+
+
+ManifestChunks: TypeAlias = list[tuple[HexDigest, Annotated[int, Field(ge=1, le=STATE_CHUNK_BYTES)]]]
+"""The digest and the size of each chunk of a ``StateManifest``'s JSON."""
 
 
 class StateOffer(WireModel):
-    """A donor's reply to a ``StateRequest``. The donor keeps the offered chunks until its next offer."""
+    """A donor's reply to a ``StateRequest``.
 
-    manifests: list[StateManifest] | None  #: None if the donor does not have the requested data.
+    The donor's peer serves the chunks of the manifests and of their tensors until the transfer's next request.
+    """
+
+    manifests: list[ManifestChunks] | None  #: None if the donor does not have the requested data.
     soon: U63  #: An upper estimate of the donor's step when the next request arrives.
+
+    @model_validator(mode="after")
+    def _check_size(self) -> Self:
+        size = sum(size for chunks in self.manifests or () for _, size in chunks)
+        if size > limits.TEAM_OFFER_BYTES:
+            raise ValueError(f"The manifests have {size} bytes, but the limit is {limits.TEAM_OFFER_BYTES}")
+        return self
 
 
 MetricTotals: TypeAlias = dict[Name, tuple[float, float]]

@@ -13,7 +13,7 @@ from frogzmq.cli import run
 from frogzmq.cli.main import app
 from frogzmq.commands import console
 
-COMMAND_GROUPS = ("bench", "campaign", "lab", "service")
+COMMAND_GROUPS = ("bench", "campaign", "checkpoint", "lab", "service")
 """Commands that have their own options or subcommands."""
 
 

@@ -49,7 +49,7 @@ class Backlog:
         return self.results.popleft()
 
     def add_results(self, results: Sequence[Payload], donors: frozenset[str]) -> None:
-        self._connected = donors
+        self._set_connected(donors)
         if results and self._last_fetch_size and len(results) >= GAINING_FACTOR * self._last_fetch_size:
             self._roster.update(phase=TeamPhase.READY)
         self._last_fetch_size = len(results) or self._last_fetch_size
@@ -57,8 +57,13 @@ class Backlog:
 
     def set_state(self, state: Payload | None, donors: frozenset[str]) -> None:
         self.state = state
-        self._connected = donors
+        self._set_connected(donors)
         self._last_fetch_size = None
+
+    def _set_connected(self, donors: frozenset[str]) -> None:
+        """Record the donors that still answer. The next heartbeat tells the others to release their offers."""
+        self._connected = donors
+        self._roster.update(donors=[each for each in self._roster.me.beat.donors if each in donors])
 
     def start_transfer(self, decision: CatchUp) -> Transfer:
         """Return the transfer to use. The current one is preferred, because its donors keep their results."""

@@ -1,8 +1,10 @@
-"""Sends this member's state and its recent results to members that catch up, while training continues.
+"""Offers this member's state and its recent results to members that catch up, while training continues.
 
 A state is outdated by the time that it arrives. A donor therefore keeps the results of the steps since (the
 averaged gradients, a third of the size of a state with Adam), and the joining member replays them. A member
 that missed the result of a single step fetches it in the same way.
+
+The peer transfers the chunks, and reads them from this process's memory.
 """
 
 from __future__ import annotations
@@ -12,19 +14,26 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
+from pydantic import ValidationError
 
-from frogzmq.backend.state_content import Content, StateChunk
-from frogzmq.client.group import GroupHandle
-from frogzmq.platform import processes
+from frogzmq.backend.state_content import Content
+from frogzmq.client.calls import RemoteCalls
+from frogzmq.client.store import Offer
+from frogzmq.digests import Buffer
+from frogzmq.errors import FrogError, GroupBroken, WireError
+from frogzmq.platform import forks, processes
+from frogzmq.store import states
 from frogzmq.team.protocol.events import Member
-from frogzmq.team.schedule import name_of
 from frogzmq.team.session import POLL_INTERVAL_S, TeamSession, is_recoverable
-from frogzmq.team.state import channel
+from frogzmq.types import PeerId
+from frogzmq.wire.content import ChunkRef, build_manifest
 from frogzmq.wire.messages import TeamPhase
-from frogzmq.wire.team import Position, StateOffer
+from frogzmq.wire.team import ManifestChunks, Position, StateOffer, StateRequest
 
 MIN_KEPT_STEPS = 2  # for a member that has missed more, the state is no larger than the results
 LARGE_RESULT_BYTES = 16 << 20  # see ``Donor``
@@ -38,6 +47,8 @@ REQUEST_LATENCY_S = 0.3
 SNAPSHOT_WAIT_S = 2.0  # how long a donor waits to reach that step
 # After each step, a donor leaves its link to a joining member for this fraction of the exchange's duration.
 YIELDED_FRACTION = 0.3
+HEARTBEAT_WAIT_S = 30.0  # how long a request waits for the heartbeat that announces its transfer
+_ENDED = "the state transfer has ended"
 
 
 class _LoggedResult(NamedTuple):
@@ -55,8 +66,25 @@ def _tensor_bytes(value: Any) -> int:
     return value.nbytes if isinstance(value, torch.Tensor) else 0
 
 
+@dataclass
+class _Transfer:
+    """A transfer in which this member is a donor. ``lock`` is held while a request is being answered."""
+
+    id: str
+    receiver: Member
+    lock: threading.Lock = field(default_factory=forks.lock)
+    has_ended: bool = False
+    offer: Offer | None = None
+
+    def withdraw_offer(self) -> None:
+        offer, self.offer = self.offer, None
+        if offer is not None:
+            with suppress(FrogError):  # a peer that is gone has no offers
+                offer.close()
+
+
 class Donor:
-    """Serves each transfer in a thread of its own.
+    """Answers the requests of members that catch up. A transfer lasts while their heartbeats name this member.
 
     ``read_state`` returns the state dicts. Any thread may call it while the state is *stable*, which is from
     ``publish`` until ``record``: a step changes the state only after its backward pass.
@@ -79,7 +107,9 @@ class Donor:
         self._needed_after: dict[str, int] = {}  # by transfer: the step after which it needs every result
         self._awaited_step: dict[str, int] = {}  # by transfer: the step whose state it is waiting for
         self._snapshots: weakref.WeakValueDictionary[str, Content] = weakref.WeakValueDictionary()
-        self._threads: dict[str, threading.Thread] = {}
+        self._transfers: dict[str, _Transfer] = {}  # by ID; guarded by the session's lock
+        self._transfer_started = threading.Condition(session.lock)
+        self._cleanup_threads: list[threading.Thread] = []
         self._step_times: deque[float] = deque(maxlen=16)
 
     # ---------------------------------------------------------------------------- the training thread
@@ -138,7 +168,9 @@ class Donor:
 
     def close(self) -> None:
         """Call after closing the session. No thread may be inside torch when the interpreter exits."""
-        for thread in list(self._threads.values()):
+        with self._session.lock:
+            self._end_transfers(set(self._transfers))
+        for thread in self._cleanup_threads:
             thread.join(2 * SNAPSHOT_WAIT_S)
         self._log.clear()
 
@@ -149,62 +181,90 @@ class Donor:
         while self._log and self._log[0].result.position.step <= oldest_step:
             self._log.popleft()
 
-    # --------------------------------------------------------------------------- the transfer threads
-    def start_requested_transfers(self) -> None:
-        """Serve every member whose heartbeat names this one as a donor. Hold the session's lock."""
-        machine = self._session.machine
-        requests = machine.backlog.requests()
-        self._threads = {
-            key: each for key, each in self._threads.items() if key in requests or each.is_alive()
-        }
-        for transfer_id in requests.keys() - self._threads.keys():
-            pair = [requests[transfer_id], machine.roster.me]
+    # --------------------------------------------------------------------------- the heartbeat thread
+    def update_transfers(self) -> None:
+        """Start and end transfers according to the other members' heartbeats. Hold the session's lock."""
+        requests = self._session.machine.backlog.requests()
+        self._end_transfers(self._transfers.keys() - requests.keys())
+        for transfer_id in requests.keys() - self._transfers.keys():
+            self._transfers[transfer_id] = _Transfer(transfer_id, requests[transfer_id])
+            self._transfer_started.notify_all()
+
+    def _end_transfers(self, transfer_ids: set[str]) -> None:
+        for transfer_id in transfer_ids:
+            transfer = self._transfers.pop(transfer_id)
+            transfer.has_ended = True
             thread = threading.Thread(
-                target=self._run, args=[transfer_id, pair], name="frogzmq-donor", daemon=True
+                target=self._release, args=[transfer], name="frogzmq-donor", daemon=True
             )
-            thread.start()
-            self._threads[transfer_id] = thread
+            with suppress(RuntimeError):  # Python 3.12 starts no threads at exit
+                thread.start()
+            self._cleanup_threads = [each for each in (*self._cleanup_threads, thread) if each.is_alive()]
 
-    def _run(self, transfer_id: str, pair: list[Member]) -> None:
-        try:
-            self._serve(transfer_id, pair)
-        finally:
+    def _release(self, transfer: _Transfer) -> None:
+        """Free what a transfer has kept. This may wait for a snapshot, so it has a thread of its own."""
+        with transfer.lock:
+            transfer.withdraw_offer()
             with self._changed:
-                self._needed_after.pop(transfer_id, None)
+                self._needed_after.pop(transfer.id, None)
                 self._trim_log()
-            # glibc would keep the memory that this thread has freed: one copy of the state for every join.
-            processes.trim_heap()
+        # glibc would keep the memory that other threads have allocated: one copy of the state for every join.
+        processes.trim_heap()
 
-    def _serve(self, transfer_id: str, pair: list[Member]) -> None:
-        session = self._session
-        group = None
+    # ---------------------------------------------------------------------- one thread for each request
+    def answer(self, caller: PeerId, body: bytes) -> bytes:
+        """Reply to a ``StateRequest`` with a ``StateOffer``. After an error, the caller uses its other donors."""
         try:
-            group = session.join_group(
-                session.control,
-                name_of(transfer_id, session.id),
-                channel.GROUP_NAME,
-                pair,
-                lambda: "" if transfer_id in session.machine.backlog.requests() else channel.ENDED,
-            )
-            offered: dict[str, StateChunk] = {}
-            while True:
-                request = channel.receive_request(group)
-                if request.what == "chunk":
-                    data, dtype = offered[request.digest]
-                    group.messages.send(channel.FETCHER_RANK, channel.TAG, dtype, data).wait()
-                    continue
+            request = StateRequest.model_validate_json(body)
+        except ValidationError:
+            raise WireError("The request for the training state is malformed.") from None
+        session = self._session
+        calls = session.calls
+        transfer = self._announced_transfer(request.transfer, calls)
+        if transfer is None or transfer.receiver.who.peer != caller:
+            raise GroupBroken(_ENDED)
+
+        def has_ended() -> bool:
+            return transfer.has_ended or calls.lost is not None
+
+        try:
+            with transfer.lock:
+                if has_ended():
+                    raise GroupBroken(_ENDED)
+                transfer.withdraw_offer()
                 if request.what == "steps":
-                    contents = self._results_after(transfer_id, request.lineage)
+                    contents = self._results_after(transfer.id, request.lineage)
                 else:
-                    contents = self._state_at(transfer_id, request.step, group)
-                offered = {digest: chunk for each in contents or () for digest, chunk in each.chunks.items()}
-                manifests = None if contents is None else [each.manifest for each in contents]
-                channel.send_offer(group, StateOffer(manifests=manifests, soon=self._upcoming_step()))
-        except Exception as error:  # the fetching member turns to its other donors
+                    contents = self._state_at(transfer.id, request.step, has_ended)
+                manifests = None if contents is None else self._offer(transfer, contents)
+            return StateOffer(manifests=manifests, soon=self._upcoming_step()).model_dump_json().encode()
+        except Exception as error:
             if not is_recoverable(error):
-                session.log(f"Cannot send the training state to {pair[0]}: {error!r}")
-            if group is not None:
-                group.leave(True, str(error))
+                session.log(f"Cannot send the training state to {transfer.receiver}: {error!r}")
+            raise GroupBroken(str(error)) from None
+
+    def _announced_transfer(self, transfer_id: str, calls: RemoteCalls) -> _Transfer | None:
+        """Wait for the heartbeat that names this member as a donor. The request may have overtaken it."""
+        deadline = time.monotonic() + HEARTBEAT_WAIT_S
+        with self._transfer_started:
+            while transfer_id not in self._transfers and calls.lost is None and time.monotonic() < deadline:
+                self._transfer_started.wait(POLL_INTERVAL_S)
+            return self._transfers.get(transfer_id)
+
+    def _offer(self, transfer: _Transfer, contents: list[Content]) -> list[ManifestChunks]:
+        """Let the peer serve ``contents`` from memory. Return the chunks of their manifests."""
+        chunks: dict[str, tuple[Buffer, str]] = {}
+        indexes = []
+        for content in contents:
+            pieces = [(ChunkRef.of(piece), piece) for piece in states.index_pieces(content.manifest)]
+            indexes.append([chunk for chunk, _ in pieces])
+            chunks |= {chunk.digest: (piece, "") for chunk, piece in pieces} | content.chunks
+        if contents:
+            data = [chunk for content in contents for chunk in states.data_chunks(content.manifest)]
+            manifest, pages = build_manifest("state", [chunk for index in indexes for chunk in index], data)
+            chunks |= {digest: (page, "") for digest, page in pages.items()}
+            transfer.offer = self._session.store.offer(manifest, chunks.get)
+        return [[(digest, size) for digest, size in index] for index in indexes]
 
     def _results_after(self, transfer_id: str, lineage: str) -> list[Content] | None:
         with self._changed:
@@ -217,7 +277,7 @@ class Donor:
             self._trim_log()
             return results[:MAX_OFFERED_RESULTS]
 
-    def _state_at(self, transfer_id: str, step: int, group: GroupHandle) -> list[Content] | None:
+    def _state_at(self, transfer_id: str, step: int, has_ended: Callable[[], bool]) -> list[Content] | None:
         with self._changed:
             self._awaited_step[transfer_id] = step
             try:
@@ -226,7 +286,7 @@ class Donor:
                 )
                 self._awaited_step[transfer_id] = 0
                 while not self._changed.wait_for(lambda: self.is_stable, POLL_INTERVAL_S):
-                    if group.left or group.error():  # the fetching member enforces the deadline
+                    if has_ended():  # the fetching member enforces the deadline
                         return None
                 self._needed_after[transfer_id] = self._position.step
                 return [self.snapshot()]

@@ -1,31 +1,36 @@
-"""Fetches a state or the results of recent steps from several donors at once."""
+"""Fetches a state or the results of recent steps from several donors at once.
+
+This takes three round trips: asking the donors for their offers, fetching the offered manifests, and fetching
+the missing chunks. The peer divides the chunks among the donors' machines.
+"""
 
 from __future__ import annotations
 
+import threading
 import time
-from collections import Counter, deque
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from collections import Counter
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future
+from functools import cache
+from typing import Literal, TypeVar
 
 import numpy as np
+from pydantic import BaseModel, ValidationError
 
 from frogzmq.backend.state_content import Assembly, Content
 from frogzmq.backend.tensors import Bytes
-from frogzmq.client.group import GroupHandle
-from frogzmq.client.messages import MessageHandle
-from frogzmq.errors import FrogError, IntegrityError
-from frogzmq.team.protocol.events import Transfer
-from frogzmq.team.schedule import name_of
-from frogzmq.team.session import TeamSession, is_recoverable
-from frogzmq.team.state import channel
-from frogzmq.wire.team import STATE_CHUNK_BYTES, Position, StateOffer, StateRequest
+from frogzmq.errors import FrogError, GroupBroken, WireError
+from frogzmq.store import states
+from frogzmq.team.protocol.events import Member, Transfer
+from frogzmq.team.protocol.stalls import WITHDRAWAL_MARGIN_S
+from frogzmq.team.session import POLL_INTERVAL_S, TeamSession, is_recoverable, service_of
+from frogzmq.types import PeerId
+from frogzmq.wire.content import ChunkRef
+from frogzmq.wire.team import Position, StateManifest, StateOffer, StateRequest
 
-T = TypeVar("T")
-
-# Limits on the requests in flight to one donor. It gets more as it delivers, so faster donors send more.
-WINDOW_BYTES = 4 * STATE_CHUNK_BYTES
-WINDOW_CHUNKS = 32
+M = TypeVar("M", bound=BaseModel)
+Offers = dict[str, list[StateManifest] | None]
+"""What each donor offers, by its ID. None if it does not have the requested data."""
 
 
 class Fetcher:
@@ -33,51 +38,49 @@ class Fetcher:
 
     def __init__(self, session: TeamSession) -> None:
         self._session = session
+        self._timeout_s = session.timeout_s + WITHDRAWAL_MARGIN_S
+        # The transfer and its remaining donors by ID. They are changed with the session's lock held.
         self._transfer: Transfer | None = None
-        self._groups: dict[str, GroupHandle] = {}  # by donor ID
-        self._names: dict[str, str] = {}
+        self._donors: dict[str, Member] = {}
+        self._interrupt = threading.Event()  # set when a donor has replied or is lost
         self._upcoming_step = 0
         # The chunks of a state whose donors were lost before it was complete.
         self._salvaged: dict[str, Bytes] = {}
 
     @property
     def connected_donors(self) -> frozenset[str]:
-        return frozenset(self._groups)
+        with self._session.lock:
+            return frozenset(self._donors)
 
     def connect(self, transfer: Transfer) -> None:
-        if transfer is self._transfer:
-            return
-        self.close()
-        self._transfer = transfer
-        session = self._session
-        donors = {member.beat.id: member for member in transfer.donors}
-        self._names = {donor_id: str(member) for donor_id, member in donors.items()}
-
-        def join(donor_id: str) -> GroupHandle:
-            return session.join_group(
-                session.control,
-                name_of(transfer.id, donor_id),
-                channel.GROUP_NAME,
-                [session.machine.roster.me, donors[donor_id]],
-                lambda: session.machine.backlog.donor_problem(transfer, donors[donor_id]),
-            )
-
-        self._groups = self._for_each_donor(list(donors), join)
+        with self._session.lock:
+            if transfer is not self._transfer:
+                self._transfer = transfer
+                self._donors = {member.beat.id: member for member in transfer.donors}
 
     def close(self) -> None:
-        self._transfer = None
-        for donor_id in list(self._groups):
-            self._groups.pop(donor_id).leave(True, channel.ENDED)
+        with self._session.lock:
+            self._transfer = None
+            self._donors = {}
+
+    def check_donors(self) -> None:
+        """Stop waiting for donors that have failed, stalled or left. Hold the session's lock."""
+        backlog = self._session.machine.backlog
+        for donor_id, donor in list(self._donors.items()):
+            if self._transfer is None or backlog.donor_problem(self._transfer, donor):
+                del self._donors[donor_id]
+                self._interrupt.set()
 
     def fetch_results(self, position: Position) -> list[Content] | None:
         """Return the results after ``position``: an empty list if the donors were lost, None if not kept."""
-        offers = self._request_offers(StateRequest(what="steps", lineage=position.lineage))
-        self._upcoming_step = max([position.step, *(offer.soon for offer in offers.values())])
-        available = [offer.manifests for offer in offers.values() if offer.manifests is not None]
+        replies = self._request_offers("steps", lineage=position.lineage)
+        self._upcoming_step = max([position.step, *(reply.soon for reply in replies.values())])
+        offers = self._read_manifests(replies)
+        available = [manifests for manifests in offers.values() if manifests is not None]
         if offers and not available:
             return None
         assembly = Assembly(max(available, key=len, default=[]))
-        self._download(assembly, offers)
+        self._download_tensors(assembly, offers)
         return [] if assembly.missing else assembly.contents()
 
     def fetch_state(
@@ -88,8 +91,8 @@ class Fetcher:
         Chunks that are in ``own`` or in one of ``local_sources`` are not downloaded.
         """
         started_at = time.monotonic()
-        offers = self._request_offers(StateRequest(what="state", step=self._upcoming_step))
-        manifests = [manifest for offer in offers.values() for manifest in offer.manifests or ()]
+        offers = self._read_manifests(self._request_offers("state", step=self._upcoming_step))
+        manifests = [manifest for offered in offers.values() for manifest in offered or ()]
         manifests = [manifest for manifest in manifests if manifest.position.step >= step]
         if not manifests:
             return None
@@ -104,7 +107,7 @@ class Fetcher:
         for source in local_sources:
             assembly.fill(source)
         downloaded_bytes = assembly.missing_bytes
-        senders = self._download(assembly, offers)
+        senders = self._download_tensors(assembly, offers)
         self._salvaged = assembly.found if assembly.missing else {}
         if assembly.missing:
             return None
@@ -116,66 +119,121 @@ class Fetcher:
         )
         return assembly.contents()[0]
 
-    def _for_each_donor(self, donor_ids: list[str], action: Callable[[str], T]) -> dict[str, T]:
-        """Run ``action`` for all donors concurrently, and disconnect from those for which it fails."""
-        results = {}
-        with ThreadPoolExecutor(max(1, len(donor_ids)), "frogzmq-fetch") as threads:
-            for donor_id, future in [(each, threads.submit(action, each)) for each in donor_ids]:
-                try:
-                    results[donor_id] = future.result()
-                except FrogError as error:
-                    if not is_recoverable(error):
-                        self._session.log(
-                            f"Cannot fetch the training state from {self._names[donor_id]}: {error}"
-                        )
-                    if donor_id in self._groups:
-                        self._groups.pop(donor_id).leave(True, str(error))
-                except BaseException:  # after Ctrl-C, the other threads end when their groups are closed
-                    self.close()
-                    raise
-        return results
+    def _drop(self, donor_id: str, error: FrogError) -> None:
+        with self._session.lock:
+            donor = self._donors.pop(donor_id, None)
+        if not is_recoverable(error) and donor is not None:
+            self._session.log(f"Cannot fetch the training state from {donor}: {error}")
 
-    def _request_offers(self, request: StateRequest) -> dict[str, StateOffer]:
-        def request_offer(donor_id: str) -> StateOffer:
-            group = self._groups[donor_id]
-            channel.send_request(group, request)
-            return channel.receive_offer(group)
+    def _remaining_donors(self) -> dict[str, Member]:
+        """Return the donors. ``_interrupt`` is set as soon as one of them is lost."""
+        with self._session.lock:
+            self._interrupt.clear()
+            return dict(self._donors)
 
-        return self._for_each_donor(list(self._groups), request_offer)
+    def _request_offers(
+        self, what: Literal["steps", "state"], *, lineage: str = "", step: int = 0
+    ) -> dict[str, StateOffer]:
+        """Ask all donors concurrently, and wait until each has replied or is lost."""
+        assert self._transfer is not None
+        request = StateRequest(transfer=self._transfer.id, what=what, lineage=lineage, step=step)
+        body = request.model_dump_json().encode()
+        calls: dict[str, Future[bytes]] = {}
+        for donor_id, donor in self._remaining_donors().items():
+            calls[donor_id] = self._session.calls.submit(
+                donor.who.peer, service_of(donor_id), body, self._timeout_s
+            )
+            calls[donor_id].add_done_callback(lambda call: call.cancelled() or self._interrupt.set())
+        while not all(calls[donor_id].done() for donor_id in self._remaining_donors()):
+            self._interrupt.wait(POLL_INTERVAL_S)  # every call has a deadline
+        replies = {}
+        for donor_id, call in calls.items():
+            try:
+                if not call.cancel():
+                    replies[donor_id] = _parse(StateOffer, call.result())
+            except FrogError as error:
+                self._drop(donor_id, error)
+        return replies
 
-    def _download(self, assembly: Assembly, offers: dict[str, StateOffer]) -> int:
-        """Download the missing chunks that the remaining donors have. Return how many donors sent any."""
+    def _read_manifests(self, replies: dict[str, StateOffer]) -> Offers:
+        """Download the offered manifests. One that several donors offer is downloaded once."""
+        held = {
+            donor_id: {ChunkRef(*chunk) for chunks in reply.manifests or () for chunk in chunks}
+            for donor_id, reply in replies.items()
+        }
+        pieces: dict[str, bytes] = {}
+        self._download(set().union(*held.values()), held, pieces.__setitem__)
+        parse = cache(lambda *digests: _parse(StateManifest, b"".join(pieces[each] for each in digests)))
+        offers: Offers = {}
+        for donor_id, reply in replies.items():
+            try:
+                if any(chunk.digest not in pieces for chunk in held[donor_id]):
+                    raise GroupBroken("It was lost before it had sent its manifests.")
+                offers[donor_id] = reply.manifests and [
+                    parse(*(digest for digest, _ in chunks)) for chunks in reply.manifests
+                ]
+            except FrogError as error:
+                self._drop(donor_id, error)
+        return offers
+
+    def _download_tensors(self, assembly: Assembly, offers: Offers) -> int:
+        """Download the missing chunks that the remaining donors have. Return how many donors supplied any."""
+
+        def put(digest: str, data: bytes) -> None:
+            if digest in assembly.missing:
+                assembly.put(digest, np.frombuffer(data, np.uint8))
+
+        held = {
+            donor_id: {chunk for manifest in manifests or () for chunk in states.data_chunks(manifest)}
+            for donor_id, manifests in offers.items()
+        }
+        wanted = [ChunkRef(digest, len(targets[0])) for digest, targets in assembly.missing.items()]
+        return len(self._download(wanted, held, put))
+
+    def _download(
+        self,
+        chunks: Iterable[ChunkRef],
+        held: dict[str, set[ChunkRef]],
+        on_chunk: Callable[[str, bytes], None],
+    ) -> set[str]:
+        """Fetch chunks from the donors that hold them. Return the donors whose machines sent any."""
+        missing = {chunk.digest: chunk for chunk in chunks}
         senders: set[str] = set()
-        claimed_by: dict[str, str] = {}
 
-        def download_from(donor_id: str) -> None:
-            group = self._groups[donor_id]
-            window = deque[tuple[str, Bytes, MessageHandle]]()
-            entries = [entry for manifest in offers[donor_id].manifests or () for entry in manifest.tensors]
+        def receive(digest: str, data: bytes) -> None:
+            on_chunk(digest, data)
+            missing.pop(digest, None)
 
-            def receive_oldest() -> None:
-                digest, buffer, message = window.popleft()
-                message.wait()
-                if not assembly.put(digest, buffer):
-                    raise IntegrityError(
-                        f"Chunk {digest[:16]} does not match its digest. Check that machine's memory."
-                    )
-                senders.add(donor_id)
+        while missing:
+            donors = self._remaining_donors()
+            holders: dict[PeerId, set[str]] = {}
+            useful = {}
+            for donor_id, donor in donors.items():
+                if digests := {chunk.digest for chunk in held.get(donor_id, ())} & missing.keys():
+                    holders.setdefault(donor.who.peer, set()).update(digests)
+                    useful[donor_id] = donor.who.peer
+            if not holders:
+                break
+            try:
+                report = self._session.store.fetch_chunks(
+                    list(missing.values()),
+                    holders,
+                    receive,
+                    stall_timeout_s=self._timeout_s,
+                    cancel=self._interrupt,
+                )
+            except FrogError as error:
+                for donor_id in useful:
+                    self._drop(donor_id, error)
+                break
+            senders |= {donor_id for donor_id, peer in useful.items() if report.received.get(peer)}
+            if not self._interrupt.is_set():  # otherwise, continue without the donor that was lost
+                break
+        return senders
 
-            for digest, dtype in {d: entry.dtype for entry in entries for d in entry.chunks}.items():
-                if claimed_by.setdefault(digest, donor_id) == donor_id and digest in assembly.missing:
-                    buffer = np.empty_like(assembly.missing[digest][0])
-                    message = group.messages.receive(channel.DONOR_RANK, channel.TAG, dtype, [buffer])
-                    window.append((digest, buffer, message))
-                    channel.send_request(group, StateRequest(what="chunk", digest=digest))
-                    while len(window) >= WINDOW_CHUNKS or sum(len(row[1]) for row in window) >= WINDOW_BYTES:
-                        receive_oldest()
-            while window:
-                receive_oldest()
 
-        donor_ids: list[str] = []
-        while assembly.missing and donor_ids != list(self._groups):  # repeat for the chunks of a lost donor
-            donor_ids = list(self._groups)
-            claimed_by.clear()
-            self._for_each_donor(donor_ids, download_from)
-        return len(senders)
+def _parse(model: type[M], data: bytes) -> M:
+    try:
+        return model.model_validate_json(data)
+    except ValidationError as error:
+        raise WireError(f"Its manifest is malformed: {error.errors()[0]['msg']}.") from None
