@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from frogzmq.cli.checkpoint_catalog import CheckpointCatalog, Listing
+from frogzmq.cli.progress import progress_bar
 from frogzmq.cli.view import format_bytes
 from frogzmq.client.store import StoreClient
 from frogzmq.config import environment
@@ -54,7 +55,7 @@ class _Weights:
     def write(self, path: Path, read_chunk: states.ReadChunk) -> None:
         position = self.state.position
         metadata = {"step": str(position.step), "run_id": position.run_id}
-        with transfer_bar(f"Exporting step {position.step}") as progress:
+        with progress_bar(f"Exporting step {position.step}") as progress:
             states.write_safetensors(path, self.tensors, read_chunk, metadata=metadata, progress=progress)
 
     def report(self, path: Path, source: str) -> None:
