@@ -63,8 +63,8 @@ class CheckpointCatalog:
 
     def __init__(self, client: StoreClient, runtime: Path | None) -> None:
         self._client = client
-        self.store = Store.of_peer(runtime)
-        forget_deleted(self.store)
+        with Store.of_peer(runtime) as store:
+            forget_deleted(store)
         client.refresh()
         self._wait_for_gossip(find_runtime_dir(None, runtime))
 

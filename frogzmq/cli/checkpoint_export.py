@@ -87,8 +87,8 @@ def export_weights(name: str, path: Path, run_id: str, runtime: Path | None) -> 
         )
     directory = _checkpoint_directory(name)
     if directory is None:
-        with StoreClient(runtime) as client:
-            _export_job(client, CheckpointCatalog(client, runtime), name, run_id, path)
+        with StoreClient(runtime) as client, Store.of_peer(runtime) as store:
+            _export_job(client, store, CheckpointCatalog(client, runtime), name, run_id, path)
     elif run_id:
         raise ConfigError(f"--run selects a run of a job, but {name} is a checkpoint directory.")
     else:
@@ -131,7 +131,9 @@ def _export_directory(files: CheckpointFiles, path: Path) -> None:
 
 
 # ------------------------------------------------------------------------------ from the peers
-def _export_job(client: StoreClient, catalog: CheckpointCatalog, name: str, run_id: str, path: Path) -> None:
+def _export_job(
+    client: StoreClient, store: Store, catalog: CheckpointCatalog, name: str, run_id: str, path: Path
+) -> None:
     """Try the checkpoints of one run, newest first. If it is still training, new ones replace the old."""
     runs = catalog.runs_of(name, run_id)
     first = runs[0][0]
@@ -156,7 +158,7 @@ def _export_job(client: StoreClient, catalog: CheckpointCatalog, name: str, run_
             break
         tried.add(listing.digest)
         try:
-            weights = _export_listing(client, catalog.store, listing, path)
+            weights = _export_listing(client, store, listing, path)
         except ConfigError:
             raise
         except FrogError as error:
@@ -177,7 +179,7 @@ def _export_listing(client: StoreClient, store: Store, listing: Listing, path: P
 
     def fetch(chunks: list[ChunkRef], on_chunk: Callable[[str, bytes], None]) -> None:
         holders = dict.fromkeys(listing.holders, {chunk.digest for chunk in chunks})
-        client.fetch_chunks(chunks, holders, on_chunk, stall_timeout_s=STALL_TIMEOUT_S)
+        client.fetch_chunks(chunks, holders, on_chunk, stall_timeout_s=STALL_TIMEOUT_S, urgent=False)
 
     weights.write(path, _BatchReader(states.safetensors_chunks(weights.tensors), store, fetch).read)
     return weights

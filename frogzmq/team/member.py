@@ -6,12 +6,14 @@ What a step computes is defined elsewhere: in ``gradients/`` for averaged gradie
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, cast
 
 from frogzmq.backend.state_content import Content
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.progress import progress
+from frogzmq.client.store import StoreClient
 from frogzmq.errors import DeadlineExceeded, FrogError, InternalError, Mismatch
 from frogzmq.team import schedule
 from frogzmq.team.protocol import events
@@ -97,9 +99,10 @@ class TeamMember:
 
         self.session = session = TeamSession(options.job, make_machine)
         self.machine = session.machine
+        self._store = StoreClient()
         # DiLoCo runs on slow links, and its results are much smaller than its state.
-        self._donor = Donor(session, start.position, state.read, saves_memory=not background)
-        self._fetcher = Fetcher(session)
+        self._donor = Donor(session, self._store, start.position, state.read, saves_memory=not background)
+        self._fetcher = Fetcher(session, self._store)
         self._group: GroupHandle | None = None
         self._saved = start.position  # the position of the last checkpoint
         self._retried_internal_error = False
@@ -325,14 +328,15 @@ class TeamMember:
 
     def close(self, clean: bool, reason: str) -> None:
         """Leave the team, and wait for the checkpoint. If the run is over, save the final one."""
-        try:
-            if self.finishers:
-                clean, reason = self._save_final_state()
-            progress.flush()
-        finally:
-            self.session.close(clean, reason)
-            self._donor.close()
-        self.wait_for_checkpoint()
+        with closing(self._store):  # it keeps a temporary peer running until the checkpoint is announced
+            try:
+                if self.finishers:
+                    clean, reason = self._save_final_state()
+                progress.flush()
+            finally:
+                self.session.close(clean, reason)
+                self._donor.close()
+            self.wait_for_checkpoint()
 
     def _save_final_state(self) -> tuple[bool, str]:
         """Return whether this member ends successfully, and the reason to give for leaving."""

@@ -14,7 +14,6 @@ from frogzmq.client.client import Client
 from frogzmq.client.connection import PendingReply
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.script import describe_difference, main_script_digest
-from frogzmq.client.store import StoreClient
 from frogzmq.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.errors import FrogError, GroupBroken, PeerUnreachable, RankLost, ServiceUnavailable
 from frogzmq.team.progress_bars import above_progress_bars
@@ -56,7 +55,6 @@ class TeamSession:
         control: The connection for heartbeats, which the heartbeat thread reads.
         steps: The connection for steps. It is separate so that a waiting thread reads its own results.
         calls: Asks donors what they can offer, and receives such requests.
-        store: Offers and fetches the chunks of states and results.
         heartbeat_arrived: Set whenever another member's heartbeat has been handled.
         under_worker: Whether a worker has started this process.
         failure: Why heartbeats have stopped, if they have.
@@ -86,7 +84,6 @@ class TeamSession:
         self.control = Client()
         self.steps = Client()
         self.calls = RemoteCalls()
-        self.store = StoreClient()
         if self._on_request is not None:
             self.calls.serve(service_of(self.id), self._on_request)
         self.control.jobs.on_heartbeat = self._on_heartbeat
@@ -109,7 +106,7 @@ class TeamSession:
     def start(self, on_tick: Callable[[], None], on_request: Handler) -> None:
         """Start sending heartbeats, and answering other members' calls with ``on_request``.
 
-        ``on_tick`` is called with ``lock`` held, and must not block.
+        ``on_tick`` is called with ``lock`` held, and must not block. It is called once more when heartbeats stop.
         """
         self._on_request = on_request
         self.calls.serve(service_of(self.id), on_request)
@@ -127,13 +124,9 @@ class TeamSession:
         self.steps.close(clean, reason)
         self.control.close(clean, reason)
         if self._thread is None:
-            self._close_transfers()
+            self.calls.close()
         elif self._thread is not threading.current_thread():
             self._thread.join(GROUP_FORMATION_TIMEOUT_S)
-
-    def _close_transfers(self) -> None:
-        self.store.close()
-        self.calls.close()
 
     def log(self, text: str) -> None:
         with above_progress_bars():
@@ -188,7 +181,9 @@ class TeamSession:
             self.failure = error
             self.steps.close(False, str(error))
         finally:
-            self._close_transfers()
+            with self.lock:
+                on_tick()
+            self.calls.close()
 
     def _tick(self, on_tick: Callable[[], None]) -> None:
         self.dispatch(events.Tick(self.control.welcome.who, self._uplink))
@@ -204,7 +199,7 @@ class TeamSession:
         self.log(f"Lost the connection to this machine's peer. Continuing with a new one. Cause: {error}")
         for client in (self.steps, self.control):
             client.close(False, str(error))
-        self._close_transfers()
+        self.calls.close()
         self._connect()
 
     # ----------------------------------------------------------------------------------------- groups

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 import torch
-from frogzmq.store.disk import Store
 from safetensors.torch import load_file
 from support.commands import frogzmq as command
 from support.fake_members import connected_peers, wait_until
@@ -25,6 +24,7 @@ from frogzmq.backend.state_content import Content
 from frogzmq.cli import checkpoint_catalog, checkpoint_export
 from frogzmq.cli.main import app
 from frogzmq.diloco import DiLoCo
+from frogzmq.store.disk import Store
 from frogzmq.team.protocol import agreement
 from frogzmq.wire.team import Position, Setup
 

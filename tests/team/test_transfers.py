@@ -16,7 +16,6 @@ from typing import Any
 
 import pytest
 import torch
-from frogzmq.client.store import StoreClient
 from support.fake_members import connected_peers
 from support.fleet import Fleet, PeerProcess
 from support.members import Member, Members, note
@@ -24,6 +23,7 @@ from support.teams import ENDLESS, stop_once_joined
 from torch import nn
 
 import frogzmq
+from frogzmq.client.store import StoreClient
 from frogzmq.team.state.tensor_digests import tensor_digest
 
 pytestmark = pytest.mark.torch

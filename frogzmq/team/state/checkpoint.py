@@ -10,14 +10,16 @@ import os
 import re
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from frogzmq.backend.state_content import Assembly, Content
 from frogzmq.backend.tensors import Bytes
-from frogzmq.config import environment
+from frogzmq.client.store import StoreClient
+from frogzmq.config import environment, locate_runtime_dir
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.files import expand_path
+from frogzmq.runtime.directories import is_listening
 from frogzmq.store import checkpoint_entries
 from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
 from frogzmq.store.disk import Store
@@ -41,6 +43,14 @@ def _load_newest(files: CheckpointFiles) -> Content | None:
         return None if assembly.missing else assembly.contents()[0]
 
     return files.load(read)
+
+
+def _announce() -> None:
+    """Make a running peer gossip its store now, so that an export right after training finds the last step."""
+    directory = locate_runtime_dir()[0]
+    if is_listening(directory):
+        with suppress(FrogError), StoreClient(directory) as client:  # the peer also polls its store
+            client.refresh()
 
 
 class Checkpoint:
@@ -273,7 +283,7 @@ class Checkpoint:
         self._register()
 
     def serve_as(self, job: str) -> None:
-        """Let this machine's peer serve the checkpoints that are loaded or saved from now on. Used by `Team`."""
+        """Let this machine's peer serve the checkpoints that are loaded or saved. Used by `Team`."""
         self._job = job
 
     def _register(self) -> None:
@@ -281,8 +291,9 @@ class Checkpoint:
         if not self._job:
             return
         try:
-            with closing(Store.of_peer()) as store:
+            with Store.of_peer() as store:
                 checkpoint_entries.register(store, self._files, self._job)
+            _announce()
         except Exception as error:
             if self._is_served:
                 logger.warning(

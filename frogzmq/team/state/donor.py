@@ -23,9 +23,9 @@ from pydantic import ValidationError
 
 from frogzmq.backend.state_content import Content
 from frogzmq.client.calls import RemoteCalls
-from frogzmq.client.store import Offer
+from frogzmq.client.store import Offer, StoreClient
 from frogzmq.digests import Buffer
-from frogzmq.errors import FrogError, GroupBroken, WireError
+from frogzmq.errors import GroupBroken, WireError
 from frogzmq.platform import forks, processes
 from frogzmq.store import states
 from frogzmq.team.protocol.events import Member
@@ -79,8 +79,7 @@ class _Transfer:
     def withdraw_offer(self) -> None:
         offer, self.offer = self.offer, None
         if offer is not None:
-            with suppress(FrogError):  # a peer that is gone has no offers
-                offer.close()
+            offer.close()
 
 
 class Donor:
@@ -95,10 +94,17 @@ class Donor:
     """
 
     def __init__(
-        self, session: TeamSession, position: Position, read_state: Callable[[], Any], *, saves_memory: bool
+        self,
+        session: TeamSession,
+        store: StoreClient,
+        position: Position,
+        read_state: Callable[[], Any],
+        *,
+        saves_memory: bool,
     ) -> None:
         self._saves_memory = saves_memory
         self._session = session
+        self._store = store
         self._position = position
         self._read_state = read_state
         self._changed = threading.Condition()
@@ -184,7 +190,7 @@ class Donor:
     # --------------------------------------------------------------------------- the heartbeat thread
     def update_transfers(self) -> None:
         """Start and end transfers according to the other members' heartbeats. Hold the session's lock."""
-        requests = self._session.machine.backlog.requests()
+        requests = {} if self._session.failure else self._session.machine.backlog.requests()
         self._end_transfers(self._transfers.keys() - requests.keys())
         for transfer_id in requests.keys() - self._transfers.keys():
             self._transfers[transfer_id] = _Transfer(transfer_id, requests[transfer_id])
@@ -263,7 +269,7 @@ class Donor:
             data = [chunk for content in contents for chunk in states.data_chunks(content.manifest)]
             manifest, pages = build_manifest("state", [chunk for index in indexes for chunk in index], data)
             chunks |= {digest: (page, "") for digest, page in pages.items()}
-            transfer.offer = self._session.store.offer(manifest, chunks.get)
+            transfer.offer = self._store.offer(manifest, chunks.get)
         return [[(digest, size) for digest, size in index] for index in indexes]
 
     def _results_after(self, transfer_id: str, lineage: str) -> list[Content] | None:

@@ -19,6 +19,7 @@ from pydantic import BaseModel, ValidationError
 
 from frogzmq.backend.state_content import Assembly, Content
 from frogzmq.backend.tensors import Bytes
+from frogzmq.client.store import StoreClient
 from frogzmq.errors import FrogError, GroupBroken, WireError
 from frogzmq.store import states
 from frogzmq.team.protocol.events import Member, Transfer
@@ -36,8 +37,9 @@ Offers = dict[str, list[StateManifest] | None]
 class Fetcher:
     """Carries out the ``FetchResults`` and ``FetchState`` tasks of a member."""
 
-    def __init__(self, session: TeamSession) -> None:
+    def __init__(self, session: TeamSession, store: StoreClient) -> None:
         self._session = session
+        self._store = store
         self._timeout_s = session.timeout_s + WITHDRAWAL_MARGIN_S
         # The transfer and its remaining donors by ID. They are changed with the session's lock held.
         self._transfer: Transfer | None = None
@@ -67,7 +69,11 @@ class Fetcher:
         """Stop waiting for donors that have failed, stalled or left. Hold the session's lock."""
         backlog = self._session.machine.backlog
         for donor_id, donor in list(self._donors.items()):
-            if self._transfer is None or backlog.donor_problem(self._transfer, donor):
+            if (
+                self._session.failure
+                or self._transfer is None
+                or backlog.donor_problem(self._transfer, donor)
+            ):
                 del self._donors[donor_id]
                 self._interrupt.set()
 
@@ -128,6 +134,7 @@ class Fetcher:
     def _remaining_donors(self) -> dict[str, Member]:
         """Return the donors. ``_interrupt`` is set as soon as one of them is lost."""
         with self._session.lock:
+            self.check_donors()
             self._interrupt.clear()
             return dict(self._donors)
 
@@ -215,7 +222,7 @@ class Fetcher:
             if not holders:
                 break
             try:
-                report = self._session.store.fetch_chunks(
+                report = self._store.fetch_chunks(
                     list(missing.values()),
                     holders,
                     receive,
