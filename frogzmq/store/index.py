@@ -65,6 +65,7 @@ _SCHEMA = (
     ),
 )
 
+_setup_thread_lock = forks.lock()  # a record lock excludes only other processes
 _inherited: list[Database] = []  # a forked child must neither use nor close its parent's connections
 
 
@@ -203,13 +204,15 @@ class Index:
 
     @contextmanager
     def _setup_lock(self) -> Iterator[None]:
-        fd = files.open_file(self.directory / "index.lock", os.O_RDWR | os.O_CREAT, private=True)
-        try:
-            if not files.lock(fd, BUSY_TIMEOUT_S):
-                raise sqlite3.OperationalError("database is locked")
-            yield
-        finally:
-            os.close(fd)
+        """Take a record lock. A DataLoader worker that is forked meanwhile would keep any other kind."""
+        with _setup_thread_lock:
+            fd = files.open_file(self.directory / "index.lock", os.O_RDWR | os.O_CREAT, private=True)
+            try:
+                if not files.lock_for_process(fd, BUSY_TIMEOUT_S):
+                    raise sqlite3.OperationalError("database is locked")
+                yield
+            finally:
+                os.close(fd)
 
     def _inode(self) -> int:
         try:
