@@ -297,8 +297,9 @@ class StoreClient:
         *,
         stall_timeout_s: float,
         cancel: threading.Event | None = None,
+        urgent: bool = True,
     ) -> FetchReport:
-        """Download chunks into this process, with the priority of training traffic.
+        """Download chunks into this process. If ``urgent``, they have the priority of training traffic.
 
         ``holders`` lists the digests that each machine, possibly this one, can supply. ``on_chunk`` is called
         in this thread, once per distinct chunk, with its digest and its verified bytes. The call returns when
@@ -320,7 +321,7 @@ class StoreClient:
             for batch in _batches(list(missing.values())):
                 bitmaps = [(peer, _bitmap(batch, digests)) for peer, digests in held.items()]
                 request = local.FetchChunks(
-                    chunks=batch, holders=bitmaps, urgent=True, stall_timeout_s=float(stall_timeout_s)
+                    chunks=batch, holders=bitmaps, urgent=urgent, stall_timeout_s=float(stall_timeout_s)
                 )
                 done = self._receive_chunks(request, receive, cancel)
                 received.update(dict(done.senders))
