@@ -59,7 +59,7 @@ Run = list[Listing]
 
 
 class CheckpointCatalog:
-    """The checkpoints of all reachable machines. Creating it waits for gossip if the peer has just started."""
+    """The checkpoints of all reachable machines. Creating it waits for gossip if the peer is new."""
 
     def __init__(self, client: StoreClient, runtime: Path | None) -> None:
         self._client = client

@@ -60,9 +60,8 @@ class _Weights:
 
     def report(self, path: Path, source: str) -> None:
         size = format_bytes(sum(map(states.tensor_bytes, self.tensors.values())))
-        print(
-            f"Wrote {len(self.tensors)} tensors ({size}) from step {self.state.position.step} of {source} to {path}."
-        )
+        step = self.state.position.step
+        print(f"Wrote {len(self.tensors)} tensors ({size}) from step {step} of {source} to {path}.")
         if self.omitted:
             _note(
                 f"The file lacks {len(self.omitted)} frozen tensors, such as {self.omitted[0]}, which "
@@ -124,8 +123,8 @@ def _export_directory(files: CheckpointFiles, path: Path) -> None:
         weights = None
     if weights is None:
         raise IntegrityError(
-            f"All checkpoints in {files.directory} are damaged. To use another machine's checkpoint, pass the "
-            "job's name instead of the directory."
+            f"All checkpoints in {files.directory} are damaged. To use another machine's checkpoint, pass "
+            "the job's name instead of the directory."
         )
     weights.report(path, str(files.directory))
 
@@ -178,7 +177,7 @@ def _export_listing(client: StoreClient, store: Store, listing: Listing, path: P
     weights = _Weights.of(states.from_content(manifest, index))
 
     def fetch(chunks: list[ChunkRef], on_chunk: Callable[[str, bytes], None]) -> None:
-        holders = dict.fromkeys(listing.holders, {chunk.digest for chunk in chunks})
+        holders = {peer: [chunk.digest for chunk in chunks] for peer in listing.holders}
         client.fetch_chunks(chunks, holders, on_chunk, stall_timeout_s=STALL_TIMEOUT_S, urgent=False)
 
     weights.write(path, _BatchReader(states.safetensors_chunks(weights.tensors), store, fetch).read)

@@ -106,7 +106,8 @@ class TeamSession:
     def start(self, on_tick: Callable[[], None], on_request: Handler) -> None:
         """Start sending heartbeats, and answering other members' calls with ``on_request``.
 
-        ``on_tick`` is called with ``lock`` held, and must not block. It is called once more when heartbeats stop.
+        ``on_tick`` is called with ``lock`` held, and must not block. It is also called after the last
+        heartbeat.
         """
         self._on_request = on_request
         self.calls.serve(service_of(self.id), on_request)

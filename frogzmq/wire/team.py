@@ -133,7 +133,7 @@ ManifestChunks: TypeAlias = list[tuple[HexDigest, Annotated[int, Field(ge=1, le=
 class StateOffer(WireModel):
     """A donor's reply to a ``StateRequest``.
 
-    The donor's peer serves the chunks of the manifests and of their tensors until the transfer's next request.
+    The donor's peer serves the chunks of the manifests and of their tensors until the next request.
     """
 
     manifests: list[ManifestChunks] | None  #: None if the donor does not have the requested data.

@@ -29,6 +29,7 @@ from frogzmq.team.state.tensor_digests import tensor_digest
 pytestmark = pytest.mark.torch
 
 TABLE_ELEMENTS = 4_000_000  # 16 MB
+TRANSFER_THREADS = ("frogzmq-call", "frogzmq-offer", "frogzmq-donor")
 INTACT_CHUNKS = 3  # that a donor serves before its fault
 
 
@@ -80,7 +81,7 @@ def train(final_size: int, fault: str = "", *, is_joining: bool = False) -> dict
     model.common = nn.Parameter(torch.rand(TABLE_ELEMENTS), requires_grad=False)
     model.own = nn.Parameter(torch.rand(TABLE_ELEMENTS) + is_joining, requires_grad=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    team = frogzmq.Team(model, optimizer, job=f"transfers {os.getppid()} {os.environ['TEST_NAME']}")
+    team = frogzmq.Team(model, optimizer)
     shared_steps: list[int] = []
     for x in team.batches(torch.rand(60, 1), 6, steps=ENDLESS):
         team.backward(model(x).square().mean())
@@ -91,13 +92,8 @@ def train(final_size: int, fault: str = "", *, is_joining: bool = False) -> dict
             stop_once_joined(team, final_size, shared_steps)
         else:
             time.sleep(0.02)
-    threads = [each.name for each in threading.enumerate() if each.name.startswith("frogzmq")]
+    threads = [each.name for each in threading.enumerate() if each.name.startswith(TRANSFER_THREADS)]
     return {"state": [tensor_digest(each) for each in model.parameters()], "threads": threads}
-
-
-@pytest.fixture(autouse=True)
-def _job_name(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TEST_NAME", request.node.name)
 
 
 def start_donors(members: Members, *donors: tuple[PeerProcess, str]) -> list[Member]:

@@ -61,7 +61,7 @@ class Backlog:
         self._last_fetch_size = None
 
     def _set_connected(self, donors: frozenset[str]) -> None:
-        """Record the donors that still answer. The next heartbeat tells the others to release their offers."""
+        """Record the donors that still answer. The next heartbeat makes the others release their offers."""
         self._connected = donors
         self._roster.update(donors=[each for each in self._roster.me.beat.donors if each in donors])
 

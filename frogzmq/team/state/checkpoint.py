@@ -46,7 +46,7 @@ def _load_newest(files: CheckpointFiles) -> Content | None:
 
 
 def _announce() -> None:
-    """Make a running peer gossip its store now, so that an export right after training finds the last step."""
+    """Make a running peer gossip its store now, so that an immediate export finds the last step."""
     directory = locate_runtime_dir()[0]
     if is_listening(directory):
         with suppress(FrogError), StoreClient(directory) as client:  # the peer also polls its store

@@ -83,7 +83,7 @@ class _Transfer:
 
 
 class Donor:
-    """Answers the requests of members that catch up. A transfer lasts while their heartbeats name this member.
+    """Answers members that catch up. A transfer lasts while their heartbeats name this member as a donor.
 
     ``read_state`` returns the state dicts. Any thread may call it while the state is *stable*, which is from
     ``publish`` until ``record``: a step changes the state only after its backward pass.
@@ -219,7 +219,7 @@ class Donor:
 
     # ---------------------------------------------------------------------- one thread for each request
     def answer(self, caller: PeerId, body: bytes) -> bytes:
-        """Reply to a ``StateRequest`` with a ``StateOffer``. After an error, the caller uses its other donors."""
+        """Reply to a ``StateRequest`` with a ``StateOffer``. After an error, the caller uses other donors."""
         try:
             request = StateRequest.model_validate_json(body)
         except ValidationError:
