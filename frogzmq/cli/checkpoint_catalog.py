@@ -13,12 +13,12 @@ from rich.text import Text
 
 from frogzmq.cli.query import PeerQuery
 from frogzmq.cli.stop import DISCOVERY_S, MAX_LISTED
-from frogzmq.cli.view import format_bytes
 from frogzmq.client.jobs import derive_job_name
 from frogzmq.client.store import StoreClient
 from frogzmq.commands import console
-from frogzmq.config import find_runtime_dir
+from frogzmq.config import locate_runtime_dir
 from frogzmq.errors import ConfigError
+from frogzmq.files import format_bytes
 from frogzmq.store.checkpoint_entries import CheckpointLabel, forget_deleted
 from frogzmq.store.disk import Store
 from frogzmq.types import PeerId
@@ -66,7 +66,7 @@ class CheckpointCatalog:
         with Store.of_peer(runtime) as store:
             forget_deleted(store)
         client.refresh()
-        self._wait_for_gossip(find_runtime_dir(None, runtime))
+        self._wait_for_gossip(locate_runtime_dir(explicit=runtime)[0])
 
     def _wait_for_gossip(self, directory: Path) -> None:
         """Wait for the other machines, even if a checkpoint is known already: they may have a newer one."""

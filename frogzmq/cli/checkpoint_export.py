@@ -10,12 +10,11 @@ from pathlib import Path
 
 from frogzmq.cli.checkpoint_catalog import CheckpointCatalog, Listing
 from frogzmq.cli.progress import progress_bar
-from frogzmq.cli.view import format_bytes
 from frogzmq.client.store import StoreClient
 from frogzmq.config import environment
 from frogzmq.digests import digest_chunk
 from frogzmq.errors import ConfigError, FrogError, IntegrityError, WireError
-from frogzmq.files import check_parent_dir, expand_path
+from frogzmq.files import check_parent_dir, expand_path, format_bytes
 from frogzmq.store import states
 from frogzmq.store.checkpoints import CheckpointFiles
 from frogzmq.store.disk import Store

@@ -61,6 +61,7 @@ class FetchReport:
 
     received: dict[PeerId, int]  #: Bytes from each machine that sent any. Incomplete after a cancellation.
     missing: list[ChunkRef]
+    corrupt: set[PeerId]  #: The machines that sent chunks with wrong digests.
 
 
 class Offer:
@@ -312,6 +313,7 @@ class StoreClient:
         missing = {ref.digest: ref for ref in chunks}
         held = {peer: set(digests) for peer, digests in list(holders.items())[: limits.FETCH_SOURCES]}
         received: Counter[PeerId] = Counter()
+        corrupt: set[PeerId] = set()
 
         def receive(digest: str, data: bytes) -> None:
             on_chunk(digest, data)
@@ -325,9 +327,10 @@ class StoreClient:
                 )
                 done = self._receive_chunks(request, receive, cancel)
                 received.update(dict(done.senders))
+                corrupt.update(done.corrupt)
                 if done.code not in ("", ContentNotFound.__name__):
                     raise from_code(done.code, done.text)
-        return FetchReport(dict(received), list(missing.values()))
+        return FetchReport(dict(received), list(missing.values()), corrupt)
 
     def read_manifest(
         self, digest: str, sources: Sequence[PeerId], *, timeout_s: float

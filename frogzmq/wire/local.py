@@ -868,6 +868,7 @@ class FetchDone(RankJson):
     code: Name  #: Name of an error class; empty if all chunks have arrived.
     text: Text
     senders: list[tuple[HexId, U63]]  #: ``(machine, bytes received from it)``
+    corrupt: list[HexId] = Field(default=[])  #: The machines that sent chunks with wrong digests.
 
 
 class OfferChunks(RankJson):

@@ -49,6 +49,7 @@ def inject(fault: str) -> None:
     """Make this member fail after it has served a few large chunks."""
     offer = StoreClient.offer
     served = count()
+    damaged: list[Any] = []  # the only offer and chunk that "corrupt once" affects
 
     def faulty_offer(self: StoreClient, manifest: Any, read_chunk: Any) -> Any:
         def read(digest: str) -> Any:
@@ -57,6 +58,10 @@ def inject(fault: str) -> None:
                 return data, dtype
             if not fault:
                 time.sleep(0.02)  # leaves some chunks to the other donor
+            elif fault == "corrupt once":
+                if next(served) == INTACT_CHUNKS:
+                    damaged.extend([read, digest])
+                return (data ^ 1 if damaged == [read, digest] else data), dtype
             elif next(served) >= INTACT_CHUNKS:
                 note("fault")
                 if fault == "corrupt":
@@ -127,8 +132,15 @@ def test_only_missing_chunks_are_downloaded_from_all_donors(members: Members, pe
     assert not list(peers[2].runtime_dir.parent.rglob("chunks/*"))  # the state never touches the disk
 
 
-@pytest.mark.parametrize("shares_machine", [False, True])
-@pytest.mark.parametrize("fault", ["SIGKILL", "corrupt", pytest.param("SIGSTOP", marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    ("fault", "shares_machine"),
+    [
+        ("SIGKILL", False),
+        ("SIGKILL", True),
+        ("corrupt", False),
+        *(pytest.param("SIGSTOP", shares, marks=pytest.mark.soak) for shares in (False, True)),
+    ],
+)
 def test_the_other_donor_replaces_a_failed_one(
     members: Members, peers, fault: str, shares_machine: bool
 ) -> None:
@@ -138,6 +150,15 @@ def test_the_other_donor_replaces_a_failed_one(
     assert "fault" in faulty.notes
     assert download_of(joining)[:2] == (16, 32)
     assert joining.value["state"] == intact.value["state"]
+
+
+def test_a_second_attempt_reuses_the_chunks_of_the_first(members: Members, peers) -> None:
+    (donor,) = start_donors(members, (peers[0], "corrupt once"))
+    joining = join(members, peers[1], 2)
+    members.finish()
+    assert f"from alpha (pid {donor.pid}): A chunk did not match its digest." in joining.log
+    assert 0.1 < download_of(joining)[0] < 1
+    assert joining.value["state"] == donor.value["state"]
 
 
 def test_ctrl_c_interrupts_a_download(members: Members, peers) -> None:

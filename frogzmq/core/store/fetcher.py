@@ -95,7 +95,8 @@ class Fetcher:
         self._stop(fetch, out)
         received = {peer: source.received_bytes for peer, source in fetch.sources.items()}
         senders = [(peer, size) for peer, size in received.items() if size]
-        message = local.FetchDone(code=code, text=limits.clip(text), senders=senders)
+        corrupt = [peer for peer, source in fetch.sources.items() if source.corrupt]
+        message = local.FetchDone(code=code, text=limits.clip(text), senders=senders, corrupt=corrupt)
         out.append(effects.NotifyFetch(fetch.conn, message))
 
     # ------------------------------------------------------------- finding sources

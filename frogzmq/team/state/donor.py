@@ -264,7 +264,8 @@ class Donor:
         for content in contents:
             pieces = [(ChunkRef.of(piece), piece) for piece in states.index_pieces(content.manifest)]
             indexes.append([chunk for chunk, _ in pieces])
-            chunks |= {chunk.digest: (piece, "") for chunk, piece in pieces} | content.chunks
+            chunks |= {chunk.digest: (piece, "") for chunk, piece in pieces}
+            chunks |= content.chunks
         if contents:
             data = [chunk for content in contents for chunk in states.data_chunks(content.manifest)]
             manifest, pages = build_manifest("state", [chunk for index in indexes for chunk in index], data)

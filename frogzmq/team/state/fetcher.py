@@ -20,7 +20,7 @@ from pydantic import BaseModel, ValidationError
 from frogzmq.backend.state_content import Assembly, Content
 from frogzmq.backend.tensors import Bytes
 from frogzmq.client.store import StoreClient
-from frogzmq.errors import FrogError, GroupBroken, WireError
+from frogzmq.errors import FrogError, GroupBroken, IntegrityError, WireError
 from frogzmq.store import states
 from frogzmq.team.protocol.events import Member, Transfer
 from frogzmq.team.protocol.stalls import WITHDRAWAL_MARGIN_S
@@ -28,6 +28,8 @@ from frogzmq.team.session import POLL_INTERVAL_S, TeamSession, is_recoverable, s
 from frogzmq.types import PeerId
 from frogzmq.wire.content import ChunkRef
 from frogzmq.wire.team import Position, StateManifest, StateOffer, StateRequest
+
+_CORRUPT = "A chunk did not match its digest. Check that machine's memory."
 
 M = TypeVar("M", bound=BaseModel)
 Offers = dict[str, list[StateManifest] | None]
@@ -150,7 +152,7 @@ class Fetcher:
             calls[donor_id] = self._session.calls.submit(
                 donor.who.peer, service_of(donor_id), body, self._timeout_s
             )
-            calls[donor_id].add_done_callback(lambda call: call.cancelled() or self._interrupt.set())
+            calls[donor_id].add_done_callback(lambda _: self._interrupt.set())
         while not all(calls[donor_id].done() for donor_id in self._remaining_donors()):
             self._interrupt.wait(POLL_INTERVAL_S)  # every call has a deadline
         replies = {}
@@ -176,9 +178,11 @@ class Fetcher:
             try:
                 if any(chunk.digest not in pieces for chunk in held[donor_id]):
                     raise GroupBroken("It was lost before it had sent its manifests.")
-                offers[donor_id] = reply.manifests and [
-                    parse(*(digest for digest, _ in chunks)) for chunks in reply.manifests
-                ]
+                offers[donor_id] = (
+                    None
+                    if reply.manifests is None
+                    else [parse(*(digest for digest, _ in chunks)) for chunks in reply.manifests]
+                )
             except FrogError as error:
                 self._drop(donor_id, error)
         return offers
@@ -234,6 +238,8 @@ class Fetcher:
                     self._drop(donor_id, error)
                 break
             senders |= {donor_id for donor_id, peer in useful.items() if report.received.get(peer)}
+            for donor_id in [donor_id for donor_id, peer in useful.items() if peer in report.corrupt]:
+                self._drop(donor_id, IntegrityError(_CORRUPT))
             if not self._interrupt.is_set():  # otherwise, continue without the donor that was lost
                 break
         return senders
