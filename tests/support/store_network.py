@@ -75,7 +75,7 @@ class Machine:
         pass
 
     def is_sending(self, peer, now):
-        return now < self.uplink_free_at
+        return self.trains or now < self.uplink_free_at
 
     def is_training(self, now):
         return self.trains or now - self.last_training_at < TRAINING_HOLD_S
@@ -143,6 +143,7 @@ class Network:
         self.rng = Random(seed)
         self.latency_s = latency_s
         self.loss = loss
+        self.lost_chunks = 0  # this many of the next chunks are lost
         self.now = 0.0
         self.machines: dict[str, Machine] = {}
         self.sizes: dict[str, int] = {}
@@ -187,7 +188,9 @@ class Network:
         exchange = sender.exchange
 
         def arrive() -> None:
-            if exchange is sender.exchange and not sender.frozen and self.rng.random() >= self.loss:
+            if self.lost_chunks:
+                self.lost_chunks -= 1
+            elif exchange is sender.exchange and not sender.frozen and self.rng.random() >= self.loss:
                 transit_s = 8 * size / receiver.downlink_bps
                 receiver.downlink_free_at = max(receiver.downlink_free_at + transit_s, self.now)
                 self.after(receiver.downlink_free_at - self.now, lambda: receiver.feed(event))

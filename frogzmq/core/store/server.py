@@ -13,6 +13,7 @@ from frogzmq.types import ConnId, PeerId
 from frogzmq.wire import limits, messages
 
 MAX_READS = 16  # concurrent reads from the disk, and from each process
+MAX_IGNORED_REPEATS = 2  # the data that is still leaving may be other traffic, and the chunk lost
 MAX_WAITING = 8 * limits.REQUESTED_CHUNKS  # unanswered requests per machine; further ones are dropped
 
 
@@ -35,7 +36,8 @@ class ChunkServer:
         self._providers: dict[ConnId | None, _Provider] = {None: _Provider()}  # None is the disk store
         self._waiting: dict[str, dict[PeerId, bool]] = {}  # chunk -> requester -> whether it is urgent
         self._waiting_counts: Counter[PeerId] = Counter()
-        self._sent: dict[PeerId, dict[str, None]] = {}  # the last chunks sent on each current link
+        # The last chunks sent on each current link, and how often each has been requested again.
+        self._sent: dict[PeerId, dict[str, int]] = {}
         self._early: dict[PeerId, messages.RequestChunks] = {}  # requests that arrived before the link was up
 
     def is_offered(self, content: str) -> bool:
@@ -65,7 +67,9 @@ class ChunkServer:
         # On a slow link, a request can time out while its chunk is still in flight.
         in_flight = self._sent.get(peer, {}) if request.repeated and links.is_sending(peer, now) else {}
         for digest in request.digests:
-            if digest not in in_flight and self._waiting_counts[peer] < MAX_WAITING:
+            if digest in in_flight and in_flight[digest] < MAX_IGNORED_REPEATS:
+                in_flight[digest] += 1
+            elif self._waiting_counts[peer] < MAX_WAITING:
                 requesters = self._waiting.setdefault(digest, {})
                 self._waiting_counts[peer] += peer not in requesters
                 requesters[peer] = request.urgent or requesters.get(peer, False)
@@ -146,7 +150,7 @@ class ChunkServer:
         links = self._links
         if peer != links.me:
             sent = self._sent.setdefault(peer, {})
-            sent[event.digest] = None
+            sent[event.digest] = 0
             if len(sent) > limits.REQUESTED_CHUNKS:
                 del sent[next(iter(sent))]
             if urgent:

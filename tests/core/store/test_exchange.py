@@ -58,7 +58,7 @@ def test_the_source_uploads_each_chunk_about_once(latency_s, receivers):
     assert source.sent_bytes < size + 5 * MB * receivers
     for machine in others:
         assert machine.disk == source.disk
-        assert machine.stats.store_bytes_received < 1.03 * size
+        assert machine.stats.store_bytes_received < 1.05 * size
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -179,6 +179,15 @@ def test_a_fetch_into_the_store_yields_to_training_without_starving(trainer):
     machine.trains = False
     network.run()
     assert finished_at(receiver) < 21 + seconds(remaining)
+
+
+def test_a_lost_chunk_is_sent_again_although_training_keeps_the_link_busy():
+    network = Network(0)
+    source, (receiver,) = distribute(network, 10 * MB, 1)
+    source.trains = True
+    network.lost_chunks = 2
+    network.run()
+    assert finished_at(receiver) < 45
 
 
 def test_failures_name_the_machines_that_were_asked():

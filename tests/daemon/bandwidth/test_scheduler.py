@@ -285,6 +285,17 @@ def test_progress_to_an_address_counts_for_all_machines_behind_that_nat() -> Non
         assert progressed == ["a", "b"]
 
 
+def test_background_chunks_wait_for_those_of_later_operations() -> None:
+    scheduler, (lanes,) = make_scheduler(125.0, "one")
+    scheduler.put(lanes, 0, b"", bytes(CHUNK), 1.0)  # uses up the tokens
+    scheduler.put(lanes, 1, b"", bytes(2 * CHUNK), 1.0, background=True)
+    scheduler.put(lanes, 2, b"", bytes(CHUNK), 1.0)
+    assert lanes.queued_bytes == 3 * CHUNK
+    lanes.lanes[:] = [lane(0, 1e9)]
+    lanes.lanes[0].socket = FakeSocket()
+    assert lanes.send_next(2.0) == CHUNK
+
+
 def test_closing_a_link_drops_its_queued_chunks() -> None:
     scheduler, (lanes,) = make_scheduler(125.0, "one")
     for _ in range(3):
