@@ -105,11 +105,13 @@ def read(root: Path, script: Path | None) -> Requirements:
     Raises:
         ConfigError: If a declaration is invalid, or refers to a path that is missing or outside ``root``.
     """
+    if script is not None and script.is_relative_to(root):
+        script = script.relative_to(root)
     root = root.resolve()
     reader = _Reader(root)
     directories = [root]
     if script is not None:
-        script = (root / script).parent.resolve() / script.name
+        script = Path(os.path.normpath(root / script))  # not resolved: on a worker, shares are symlinks
         if script.is_relative_to(root):
             if reader.read_script(script):
                 return reader.result

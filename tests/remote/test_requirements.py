@@ -45,6 +45,13 @@ def test_precedence(tmp_path: Path) -> None:
     assert requirements.read(tmp_path, None).source == "requirements.txt"
 
 
+def test_a_script_in_a_linked_directory_keeps_its_metadata(tmp_path: Path) -> None:
+    read(tmp_path, {"checkout/train.py": INLINE, "real/requirements.txt": "outer"})
+    (tmp_path / "real/shared").symlink_to(tmp_path / "checkout")
+    (tmp_path / "job").symlink_to(tmp_path / "real")
+    assert names(requirements.read(tmp_path / "job", tmp_path / "job/shared/train.py")) == ["inline"]
+
+
 def test_the_requirements_file_format(tmp_path: Path) -> None:
     main = """
         -r more/base.txt  # a comment
