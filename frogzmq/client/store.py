@@ -110,7 +110,7 @@ class Offer:
 class StoreClient:
     """Fetches and offers content through this machine's peer, and starts a peer if none is running.
 
-    All methods are thread-safe. Each call uses a connection of its own, so the client also works after the
+    All methods are thread-safe. Each call uses a separate connection, so the client also works after the
     peer has restarted. A temporary peer keeps running until the client is closed, or permanently with
     ``persistent``.
     """

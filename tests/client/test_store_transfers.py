@@ -94,6 +94,7 @@ def test_content_is_gossiped_fetched_once_and_served_after_its_source_has_left(s
     b.client.fetch(manifest.digest)
     assert b.counter("store_bytes_received") == received
 
+    c.process.wait_for(lambda snapshot: sum(row["state"] == "up" for row in snapshot["peers"]) == 2)
     a.process.stop()
     wait_until(lambda: [row.machine for row in c.client.catalog()] == ["m1"])
     c.client.fetch(manifest.digest)

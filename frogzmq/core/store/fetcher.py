@@ -234,7 +234,7 @@ class Fetcher:
             for source in fetch.sources.values()
             if source.availability and not source.queue and self._links.is_up(source.peer)
         ]
-        if not idle:
+        if not idle or not all(digest in self._pending for digest in fetch.wanted):
             return
         remaining: dict[str, float] = {}
         for other in self.active():
@@ -245,12 +245,13 @@ class Fetcher:
         for source in sorted(idle, key=lambda source: -source.rate):
             batch: list[str] = []
             is_yielding = self._is_yielding(fetch, source, now)
+            requested = {digest for _, same in self._sources(source.peer) for digest in same.requests}
             for digest in sorted(remaining, key=remaining.__getitem__, reverse=True):
                 if not self._can_request(fetch, source) or (is_yielding and source.requests):
                     break
                 time_s = DUPLICATE_SPEEDUP * source.delivery_time(fetch.wanted[digest], now)
                 is_faster = time_s + MIN_DUPLICATE_GAIN_S < remaining[digest]
-                if is_faster and source.can_supply(digest) and digest not in source.requests:
+                if is_faster and source.can_supply(digest) and digest not in requested:
                     self._add_request(fetch, source, digest, now)
                     batch.append(digest)
                     del remaining[digest]

@@ -157,6 +157,17 @@ def test_overlapping_fetches_share_their_downloads_and_outlive_each_other():
     assert source.sent_bytes <= 64 * CUT_BYTES  # requests of the closed fetch may be repeated
 
 
+def test_a_second_fetch_does_not_repeat_the_requests_to_a_slow_source():
+    network = Network(0)
+    chunks = chunks_of(3 * CUT_BYTES)
+    source, machine = network.add("source", 1e6), network.add("receiver")
+    source.hold(chunks)
+    conns = [machine.fetch(chunks), machine.fetch(chunks)]
+    network.run()
+    assert all(finished_at(machine, conn) for conn in conns)
+    assert source.sent_bytes == 3 * CUT_BYTES
+
+
 def test_many_small_chunks_keep_the_link_busy():
     network = Network(0, 0.002)
     chunks = chunks_of(20 * MB, 2000)
