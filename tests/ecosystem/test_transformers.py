@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -467,8 +468,11 @@ def run_example(directory):
     paragraphs = [" ".join(f"w{token:02}" for token in row["input_ids"]) for row in make_samples(40, 0)]
     (directory / "text.txt").write_text("\n\n".join(paragraphs))
     os.chdir(directory)
-    for arguments in (["--steps", "2"], ["--steps", "4", "--resume"], ["--steps", "5"]):
-        os.environ["FROGZMQ_RESTARTED"] = str(int("5" in arguments))
+    # The third run stands for a job that was paused before it trained, so the checkpoint is not its own.
+    for options in ("--steps 2", "--steps 4 --resume", "--steps 1", "--steps 3"):
+        arguments = options.split()
+        if options == "--steps 1":
+            os.environ |= {"FROGZMQ_WORKER_JOB": str(directory), "FROGZMQ_RESTARTED": "1"}
         sys.argv = ["finetune_lora.py", "text.txt", "--model", "model", *arguments]
         runpy.run_path(str(ROOT / "examples" / "finetune_lora.py"), run_name="__main__")
 
@@ -477,8 +481,7 @@ def test_the_example_trains_prints_samples_and_resumes(members, tmp_path):
     (member,) = members.start(partial(run_example, tmp_path))
     members.finish()
     succeeded(member)
-    assert (member.log.count("Before: w"), member.log.count("After: w")) == (3, 3)
-    assert "Loaded the checkpoint for step 4" in member.log
-    assert "Loaded the checkpoint for step 2" in member.log
-    assert (tmp_path / "lora-run" / "checkpoint-4").is_dir()
+    assert (member.log.count("Before: w"), member.log.count("After: w")) == (4, 4)
+    assert re.findall(r"Loaded the checkpoint for step (\d+)", member.log) == ["2", "1"]
+    assert (tmp_path / "lora-run" / "checkpoint-3").is_dir()
     assert (tmp_path / "lora-run" / "adapter_model.safetensors").is_file()

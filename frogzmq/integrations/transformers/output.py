@@ -11,9 +11,10 @@ from pathlib import Path
 from filelock import FileLock, Timeout
 from transformers.trainer_utils import get_last_checkpoint
 
-from frogzmq.config import RESTARTED_VARIABLE, environment
+from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE, environment
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
+from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
 
 logger = logging.getLogger("frogzmq")
@@ -73,8 +74,16 @@ class OutputDirectory:
         return True
 
     def was_paused(self) -> bool:
-        """Whether a worker has restarted this job, which has already saved a checkpoint here."""
-        return environment().get(RESTARTED_VARIABLE) == "1" and self._checkpoint_path.is_dir()
+        """Whether a worker has restarted this job, and the checkpoint here is not one that was shipped."""
+        marker = self._worker_marker()
+        if marker is None or environment().get(RESTARTED_VARIABLE) != "1":
+            return False
+        return marker.exists() and self._checkpoint_path.is_dir()
+
+    def _worker_marker(self) -> Path | None:
+        """Under a worker, return the file that shows that this job has opened the checkpoint before."""
+        directory = environment().get(WORKER_JOB_VARIABLE)
+        return Path(directory, f"trainer-{name_of(str(self._path))[:16]}") if directory else None
 
     def open_checkpoint(self, resume: bool) -> TrainerCheckpoint:
         """Return the team's checkpoint. Unless ``resume`` is set, that of an earlier run is moved aside.
@@ -97,6 +106,8 @@ class OutputDirectory:
                 )
             if resume and not has_state:
                 logger.warning("There is no checkpoint in %s. Using another member's state, if any.", path)
+            if marker := self._worker_marker():
+                marker.touch()
         return TrainerCheckpoint(path)
 
     def close(self) -> None:

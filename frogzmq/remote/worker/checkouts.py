@@ -17,6 +17,7 @@ from frogzmq.errors import ContentNotFound, DeadlineExceeded, FrogError, PeerUnr
 from frogzmq.files import disk_of
 from frogzmq.remote.environments import Canceled
 from frogzmq.remote.worker.records import remove_tree
+from frogzmq.runtime.directories import is_listening
 from frogzmq.store.checkout import MissingChunks, checkout, is_intact
 from frogzmq.store.disk import Store
 from frogzmq.types import PeerId
@@ -68,6 +69,8 @@ class Downloader:
         with self.store.hold(digest):
             while True:
                 try:
+                    if not is_listening(self.runtime_dir):  # a StoreClient would start one
+                        raise PeerUnreachable("This machine's peer is not running.")
                     with StoreClient(self.runtime_dir, self.env, persistent=True) as client:
                         manifest = client.fetch(
                             digest,

@@ -6,10 +6,11 @@ import os
 import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from frogzmq.errors import ConfigError
+from frogzmq.errors import ConfigError, FrogError
+from frogzmq.files import expand_path
 from frogzmq.remote import accelerators, environments, huggingface
 from frogzmq.remote.worker.checkouts import CheckoutCache, Downloader, remove_if_incomplete
 from frogzmq.remote.worker.processes import Installation, working_dir
@@ -30,7 +31,9 @@ class Resources:
 
     def __init__(self, directory: Path, runtime_dir: Path, env: Mapping[str, str]) -> None:
         self.runtime_dir = runtime_dir
-        self.env = env
+        self.env = dict(env)
+        if path := env.get("FROGZMQ_CONFIG"):  # jobs have another working directory
+            self.env["FROGZMQ_CONFIG"] = os.fspath(expand_path(path, env).absolute())
         self.store = Store.of_peer(runtime_dir, env)
         self.checkouts = CheckoutCache(directory / "checkouts", self.store)
         self.environments_dir = directory / "environments"
@@ -153,7 +156,8 @@ class Workspace:
         return manifest.digest
 
     def keep_output(self, digest: str) -> None:
-        self._output.enter_context(self._resources.store.hold(digest))
+        with suppress(FrogError):  # the worker must start even if the disk is full
+            self._output.enter_context(self._resources.store.hold(digest))
 
     def remove(self, output_digest: str) -> None:
         """Delete the job's directory."""
