@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from frogzmq.cli.machines import NamedMachine, find_machine, machine_with_key, read_machines
+from frogzmq.cli.options import RuntimeDir
 from frogzmq.client.calls import RemoteCalls
 from frogzmq.commands import CONTEXT_SETTINGS, EXIT_CHECK_FAILED, Commands
 from frogzmq.config import environment, locate_runtime_dir, state_dir
@@ -37,15 +38,6 @@ app = typer.Typer(
     rich_markup_mode=None,
     context_settings=CONTEXT_SETTINGS,
 )
-RuntimeDir = Annotated[
-    Path | None,
-    typer.Option(
-        "--runtime-dir",
-        metavar="DIR",
-        help="Runtime directory of the peer to use. Default: FROGZMQ_RUNTIME_DIR if set, else the directory "
-        "of this user's default peer.",
-    ),
-]
 MachineName = Annotated[
     str, typer.Argument(metavar="NAME", help="The other machine's name, peer id or public key.")
 ]
