@@ -27,7 +27,7 @@ from frogzmq.cli.rank_output import RankFiles, RankOutput, print_status
 from frogzmq.client.client import Client
 from frogzmq.client.jobs import validate_job_name
 from frogzmq.client.script import command_digest, describe_difference
-from frogzmq.config import environment, locate_runtime_dir, store_variable
+from frogzmq.config import WORKER_JOB_VARIABLE, environment, locate_runtime_dir, store_variable
 from frogzmq.core.connections.contact import host_of
 from frogzmq.core.jobs.kv_store import owner_of
 from frogzmq.errors import FrogError
@@ -274,7 +274,7 @@ class Shutdown:
                 self._terminate_at = math.inf  # after Ctrl-C, SIGTERM could cut off the checkpoint
                 if self.was_signaled and signum == signal.SIGINT:
                     self._kill_at = min(self._kill_at, time.monotonic() + EXIT_GRACE_S)
-                elif not self.was_signaled:
+                elif not self.was_signaled and WORKER_JOB_VARIABLE not in environment():
                     print_status(
                         f"Waiting up to {CHECKPOINT_GRACE_S:g} s for the team's members to save a checkpoint "
                         "and exit. Press Ctrl-C to end them now."
