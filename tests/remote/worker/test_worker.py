@@ -8,7 +8,6 @@ from datetime import datetime, timedelta
 import pytest
 from support.workers import Cluster, wait_until
 
-from frogzmq.cli.stop import stop_team
 from frogzmq.errors import ConfigError, IntegrityError
 from frogzmq.platform import processes
 from frogzmq.store.checkout import checkout
@@ -257,17 +256,17 @@ def test_old_jobs_are_deleted_and_cannot_be_replayed(cluster):
 
 
 @pytest.mark.torch
-def test_a_team_ignores_the_plain_stop_request_and_continues_without_a_paused_member(cluster):
-    laptop, a, b = cluster.machines
-    for worker in (a, b):
-        worker.start_worker("--allow", "laptop", env={"OMP_NUM_THREADS": "1"})
-    job = laptop.launch(laptop.spec({"train.py": TEAM}, [a, b]), [a, b])
-    laptop.wait_for_log(a, job, "batch is shared")
-    with pytest.raises(ConfigError, match="launched through the worker on"):
-        stop_team(laptop.runtime_dir, job.full_name, 30)
-    b.frogzmq("worker", "pause")
-    laptop.wait_for(b, job, JobState.PAUSED)
-    # With alone="wait", the last member continues only if the other has left cleanly.
-    log = laptop.wait_for_log(a, job, "batch is whole")
-    assert re.search(r"left at step \d+: it received SIGTERM", log), log
-    assert "frogzmq stop" not in log
+def test_a_team_ignores_the_plain_stop_request_and_continues_without_a_paused_member(tmp_path):
+    with Cluster(tmp_path, "guest", "a", "b") as cluster:
+        guest, a, b = cluster.machines
+        for worker in (a, b):
+            worker.start_worker("--allow", "a", env={"OMP_NUM_THREADS": "1"})
+        job = a.launch(a.spec({"train.py": TEAM}, [a, b]), [a, b])
+        a.wait_for_log(a, job, "batch is shared")
+        assert "launched through the worker on" in guest.frogzmq("stop", job.full_name, code=2)
+        b.frogzmq("worker", "pause")
+        a.wait_for(b, job, JobState.PAUSED)
+        # With alone="wait", the last member continues only if the other has left cleanly.
+        log = a.wait_for_log(a, job, "batch is whole")
+        assert re.search(r"left at step \d+: it received SIGTERM", log), log
+        assert "frogzmq stop" not in log
