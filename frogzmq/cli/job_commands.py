@@ -207,9 +207,11 @@ def stop_job(cluster: Cluster, job: Job, answers: Answers, *, force: bool, timeo
                 display.say(f"{machine.name} is offline. It receives the order from the other workers later.")
         remaining = [each for each in supervisor.participants if not each.has_ended]
         if not remaining:
-            release(cluster, job)
+            release(cluster, job.info.id)
         if job.info.output:
-            display.say(f"To fetch its results, run `frogzmq logs {name} --output {job.info.output}`.")
+            is_own = job.info.launcher == cluster.calls.me.peer
+            command = f"frogzmq logs -f {name}" if is_own else f"frogzmq logs {name} --output DIR"
+            display.say(f"To fetch its results, run `{command}`.")
     if any(each.absence is None for each in remaining):
         return EXIT_ERROR
     has_failed = any(each.was_stopped and each.has_failed for each in supervisor.participants)

@@ -14,6 +14,7 @@ from frogzmq.files import format_bytes
 from frogzmq.wire.reports import printable
 
 PROGRESS_INTERVAL_S = 0.1
+LOGGED_PROGRESS_INTERVAL_S = 5.0  # if stderr is not a terminal
 
 
 class JobDisplay:
@@ -28,6 +29,7 @@ class JobDisplay:
         self._screens: dict[str, RankScreen] = {}
         self._progress: dict[str, Row] = {}
         self._shown_at = 0.0
+        self._log_progress_at = 0.0
         self._stdout = open_display(sys.stdout)
         self._stderr = open_display(sys.stderr)
         is_terminal = isinstance(self._stderr, Terminal) and sys.stdout.isatty()
@@ -84,7 +86,9 @@ class JobDisplay:
             return
         prefix = f"frogzmq {self._command}: " + f"{machine}: " * bool(machine)
         amount = f": {100 * done // total} % of {format_bytes(total)}" if total else ""
-        row = self._progress.setdefault(machine, Row(prefix, redrawn=True))
+        if not self._progress:
+            self._log_progress_at = time.monotonic() + LOGGED_PROGRESS_INTERVAL_S
+        row = self._progress.setdefault(machine, Row(prefix))
         row.text = printable(text).rstrip(".") + amount
         if time.monotonic() >= self._shown_at + PROGRESS_INTERVAL_S:
             self.refresh()
@@ -96,9 +100,13 @@ class JobDisplay:
         output_rows = [row for screen in self._screens.values() for row in screen.live_rows]
         if self._stdout is self._stderr:
             self._stdout.show([*output_rows, *self._progress.values()])
-        else:
-            self._stdout.show(output_rows)
+            return
+        self._stdout.show(output_rows)
+        if isinstance(self._stderr, Terminal):
             self._stderr.show(list(self._progress.values()))
+        elif self._shown_at >= self._log_progress_at:
+            self._log_progress_at = self._shown_at + LOGGED_PROGRESS_INTERVAL_S
+            self._stderr.add(list(self._progress.values()))
 
     def flush(self) -> None:
         """Print all unfinished lines, and remove the progress."""

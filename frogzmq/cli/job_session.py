@@ -91,7 +91,7 @@ class JobSession:
         show_log(self._display, name, report.data, report.skipped_bytes)
         if report.is_complete:
             self._display.end_output(name)
-        is_working = status.state is JobState.PREPARING or status.total_bytes
+        is_working = status.state in (JobState.PREPARING, JobState.STOPPING)
         self._display.activity(
             name, status.detail if is_working else "", status.done_bytes, status.total_bytes
         )
@@ -131,8 +131,9 @@ class JobSession:
         is_delivered = True
         if supervisor.outcome is Outcome.UNKNOWN:
             self._display.say(f"To follow it again, run `frogzmq logs -f {self._name}`.")
-        elif statuses:
-            release(self._cluster, Job(statuses))
+        else:
+            release(self._cluster, self._follower.job_id)
+        if any(status.state.is_final for status in statuses.values()):
             is_delivered = fetch_results(self._cluster, Job(statuses), output, self._display)
         return supervisor.exit_code or (0 if is_delivered else EXIT_ERROR)
 
@@ -156,10 +157,10 @@ def show_log(display: JobDisplay, machine: str, data: bytes, skipped_bytes: int)
         display.output(machine, data)
 
 
-def release(cluster: Cluster, job: Job) -> None:
+def release(cluster: Cluster, job_id: str) -> None:
     """Unpin the content of a job that has ended, if this machine has launched it."""
     with Store.of_peer(cluster.calls.directory) as store:
-        Records(state_dir(cluster.calls.directory)).unpin(store, job.info.id)
+        Records(state_dir(cluster.calls.directory)).unpin(store, job_id)
 
 
 def fetch_results(cluster: Cluster, job: Job, output: Path | None, display: JobDisplay) -> bool:
@@ -167,11 +168,11 @@ def fetch_results(cluster: Cluster, job: Job, output: Path | None, display: JobD
     runtime = cluster.calls.directory
     records = Records(state_dir(runtime))
     launch = records.launch(job.info.id)
-    directory = output or (Path(launch.directory) if launch else None)
     if not job.info.output:
         return True
     # The working directory of the launch may have been moved or deleted.
-    if directory is None or not (output or directory.parents[job.info.output.count("/")].is_dir()):
+    directory = output or (Path(launch.directory) if launch and Path(launch.root).is_dir() else None)
+    if directory is None:
         display.say(f"To fetch its results, run `frogzmq logs {job.full_name} --output DIR`.")
         return True
     with Store.of_peer(runtime) as store, StoreClient(runtime) as client:

@@ -51,6 +51,18 @@ class LaunchOptions(NamedTuple):
 
 def launch(command: CommandLine, options: LaunchOptions) -> int:
     """Start the job, follow it unless it is detached, and return the command's exit code."""
+    try:
+        return _launch(command, options)
+    except BrokenPipeError:
+        sys.stdout = None  # prevents a failing flush at interpreter exit
+        with suppress(OSError):
+            print(
+                "frogzmq run: The output was closed. The job continues; see `frogzmq jobs`.", file=sys.stderr
+            )
+        return EXIT_BROKEN_PIPE
+
+
+def _launch(command: CommandLine, options: LaunchOptions) -> int:
     if options.name != launch_name(options.name):
         raise ConfigError(f"--job: With --on, a name has at most {NAME_CHARS} printable ASCII characters.")
     nnodes = None if options.nnodes is None else as_range(options.nnodes, "--nnodes")
@@ -127,7 +139,7 @@ def _ship(
     runtime = cluster.calls.directory
     if contents.output:
         Records(state_dir(runtime)).save_launch(
-            spec.id, contents.root / contents.output, contents.output_files
+            spec.id, contents.root, contents.output, contents.output_files
         )
     store = holds.enter_context(Store.of_peer(runtime))
     shipment = add_contents(
@@ -169,22 +181,18 @@ def _run(
     with closing(Follower(cluster, spec.id, machines, with_logs=not options.detach)) as follower:
         session = JobSession(cluster, name, follower, supervisor, display)
         follower.offer(spec)
-        try:
-            with session.stopping_on_interrupt():
-                follower.start(add_new_machines=spec.elastic and options.on.strip() == ALL)
-                session.watch(until_independent=options.detach)
-        except BrokenPipeError:
-            sys.stdout = None  # prevents a failing flush at interpreter exit
-            with suppress(OSError):
-                print(f"frogzmq run: The job continues. Stop it with `frogzmq stop {name}`.", file=sys.stderr)
-            raise SystemExit(EXIT_BROKEN_PIPE) from None
+        with session.stopping_on_interrupt():
+            follower.start(add_new_machines=spec.elastic and options.on.strip() == ALL)
+            session.watch(until_independent=options.detach)
+    if options.detach:
+        print(spec.full_name, flush=True)
     if supervisor.is_done:
         code = session.conclude(None)
         if options.detach:
             display.say(f"To see its output, run `frogzmq logs {name}`.")
         return code
-    display.say("The workers have all files, so the job no longer needs this machine to be online.")
+    runs_here = any(each.machine.is_local for each in supervisor.participants)
+    display.say(f"The workers have all files{'' if runs_here else ', so this machine can go offline'}.")
     display.line(f"  Follow it{' and fetch its results' * bool(spec.output)}: frogzmq logs -f {name}")
     display.line(f"  Stop it: frogzmq stop {name}")
-    print(spec.full_name)
     return 0

@@ -209,7 +209,7 @@ def test_ctrl_c_stops_the_job_and_the_next_run_resumes(cluster, laptop):
 def test_a_closed_pipe_leaves_the_job_running_and_force_kills_it(cluster, laptop):
     with Command(laptop, "run", "--on", "a", *ELASTIC, *WAIT, "--stubborn", stdout=subprocess.PIPE) as run:
         run.process.stdout.close()
-        assert "The job continues." in run.finish(141)
+        assert "The job continues" in run.finish(141)
     b = cluster.machines[2]
     name = json.loads(laptop.frogzmq("jobs", "--json"))["jobs"][0]["name"]
     for arguments in (("stop", name), ("logs", name), ("run", "--on", "a", "wait.py")):
@@ -251,3 +251,33 @@ def test_mistakes_start_nothing(cluster, laptop, arguments, message):
     before = laptop.status(cluster.machines[1]).jobs
     assert message in laptop.frogzmq("run", *arguments, code=2)
     assert [job.id for job in laptop.status(cluster.machines[1]).jobs] == [job.id for job in before]
+
+
+def test_machines_that_are_paired_later_or_return_are_shown(tmp_path, monkeypatch):
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.setenv("GATE", os.fspath(tmp_path / "gate"))
+    Path("wait.py").write_text(WAITING_SCRIPT, encoding="utf-8")
+    cluster = Cluster(tmp_path, "laptop")
+    with cluster:
+        (laptop,) = cluster.machines
+        laptop.start_worker()
+        with Command(laptop, "run", "--on", "all", *ELASTIC, *WAIT) as run:
+            run.expect("[laptop] [0] waiting")
+            late = Machine(cluster.fleet, "late")
+            cluster.machines.append(late)
+            for machine, other in ((laptop, late), (late, laptop)):
+                with KnownHosts(machine.runtime_dir).edit() as hosts:
+                    hosts.allow(other.keys.public, other.name, [f"tcp://127.0.0.1:{other.port}"])
+            late.start_peer()
+            late.peer.wait_ready()
+            late.start_worker("--allow", "laptop")
+            run.expect("late has joined the job.")
+            run.expect("waiting in run", 2)
+            late.stop_worker()
+            run.expect("Lost contact with late")
+            late.start_worker()
+            run.expect("late is reachable again.")
+            run.expect("waiting in run", 3)
+            open_gate()
+            assert "  late    finished" in run.finish()

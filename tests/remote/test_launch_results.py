@@ -47,7 +47,9 @@ class Laptop:
 
     def launch(self) -> int:
         number = next(self.numbers)
-        self.records.save_launch(str(number) * 32, self.out, read(self.out) if self.out.exists() else [])
+        self.records.save_launch(
+            str(number) * 32, self.root, "out", read(self.out) if self.out.exists() else []
+        )
         return number
 
     def deliver(self, number, finished, stopped=None, directory=None):

@@ -26,6 +26,7 @@ from frogzmq.wire.launch import (
 )
 
 LONG_POLL_S = 10.0
+BATCH_INTERVAL_S = 0.05  # limits the requests for a script that prints many short lines
 RETRY_INTERVAL_S = 2.0
 MAX_REFUSAL_INTERVAL_S = 120.0  # Refusals appear in the worker's event log, so they are retried less often.
 DISCOVERY_INTERVAL_S = 5.0  # between checks for newly paired machines
@@ -67,7 +68,7 @@ class Follower:
         self, cluster: Cluster, job_id: str, machines: Iterable[Machine], *, with_logs: bool
     ) -> None:
         self._cluster = cluster
-        self._job_id = job_id
+        self.job_id = job_id
         self._machines = list(machines)
         self._with_logs = with_logs
         self._reports: queue.Queue[Report] = queue.Queue(MAX_QUEUED_REPORTS)
@@ -97,7 +98,7 @@ class Follower:
     def stop(self, machines: Iterable[Machine], *, force: bool) -> None:
         """Send a stop order, now or when a machine returns. Only these machines can read it or pass it on."""
         machines = list(machines)
-        order = self._seal(StopOrder(id=self._job_id, force=force), machines)
+        order = self._seal(StopOrder(id=self.job_id, force=force), machines)
         with self._lock:
             self._stops |= dict.fromkeys(machines, order)
         for machine in machines:  # their own threads are blocked in a long poll
@@ -148,7 +149,7 @@ class Follower:
                     interval_s = self._wait_after(Absent(machine, absence), interval_s)
                     continue
                 self._send_stop(machine)
-                reply = read_log(self._cluster, machine, self._job_id, offset, LONG_POLL_S * is_present)
+                reply = read_log(self._cluster, machine, self.job_id, offset, LONG_POLL_S * is_present)
             except FrogError as error:
                 is_present = False
                 interval_s = self._wait_after(Absent(machine, Absence.of(error)), interval_s)
@@ -163,6 +164,8 @@ class Follower:
                 self._report(Update(machine, reply.status, is_complete=is_complete))
             if is_complete:
                 return
+            if offset >= reply.size:
+                self._closed.wait(BATCH_INTERVAL_S)
 
     def _wait_after(self, report: Absent, interval_s: float) -> float:
         """Report an absence and wait. Return how long to wait after the next refusal."""
@@ -175,7 +178,7 @@ class Follower:
         answer = self._cluster.ask(machine)
         if isinstance(answer, Absence):
             return answer
-        return None if any(job.id == self._job_id for job in answer.jobs) else Absence(Cause.NO_JOB)
+        return None if any(job.id == self.job_id for job in answer.jobs) else Absence(Cause.NO_JOB)
 
     def _send_stop(self, machine: Machine) -> None:
         order = self._stops.get(machine)

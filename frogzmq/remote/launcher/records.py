@@ -57,6 +57,7 @@ class _Record(BaseModel):
 class LaunchRecord(_Record):
     """A launch from this machine that has an output directory."""
 
+    root: str  #: The working directory.
     directory: str  #: The output directory, as an absolute path.
     shipped: dict[str, Fingerprint]  #: Its files at the launch.
 
@@ -93,14 +94,18 @@ class Records:
     def launch(self, job_id: str) -> LaunchRecord | None:
         return self._read(f"job-{job_id}", LaunchRecord)
 
-    def save_launch(self, job_id: str, directory: Path, paths: Iterable[str]) -> None:
-        """Remember the files with which the output ``directory`` is about to be shipped."""
+    def save_launch(self, job_id: str, root: Path, output: str, paths: Iterable[str]) -> None:
+        """Remember the files with which the directory ``output`` in ``root`` is about to be shipped."""
+        directory = root / output
         delivered = self.delivery(directory).files
         try:
             shipped = {path: fingerprint(directory / path, delivered.get(path)) for path in paths}
         except OSError as error:
             raise ConfigError(f"Cannot read {error.filename}: {error.strerror}.") from None
-        self._write(f"job-{job_id}", LaunchRecord(directory=os.fspath(directory), shipped=shipped))
+        self._write(
+            f"job-{job_id}",
+            LaunchRecord(root=os.fspath(root), directory=os.fspath(directory), shipped=shipped),
+        )
         self._prune("job")
 
     def delivery(self, directory: Path) -> DeliveryRecord:

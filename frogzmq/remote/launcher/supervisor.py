@@ -133,7 +133,8 @@ class Supervisor:
         present = [each for each in self.participants if each.absence is None]
         if not all(each.status is not None and (each.status.has_files or each.has_ended) for each in present):
             return False
-        if not self._is_elastic and any(each.has_failed or each.absence for each in self.participants):
+        # If a machine of a fixed job fails to prepare, only this supervisor can stop the others.
+        if not self._is_elastic and any(each.state is not JobState.RUNNING for each in self.participants):
             return False
         return not self.was_stop_requested and any(
             not each.has_ended and not each.was_stopped for each in present
@@ -147,7 +148,8 @@ class Supervisor:
             self._notice(f"{machine.name} is reachable again.")
         elif previous is None and not each.is_expected and not status.state.is_final:
             self._notice(f"{machine.name} has joined the job.")
-        if status.state is not (JobState.PREPARING if each.is_offered and previous is None else each.state):
+        known = JobState.PREPARING if each.is_offered and previous is None else each.state
+        if status.state not in (known, JobState.STOPPING):  # every job stops briefly to store its output
             self._notice(f"{machine.name}: {describe(status)}")
         each.status = status
         each.is_complete = is_complete
