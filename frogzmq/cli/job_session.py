@@ -69,7 +69,7 @@ class JobSession:
                     self._display.say(effect.text)
                 else:
                     self._follower.withdraw()
-                    self._follower.stop(effect.machines, force=effect.force)
+                    self._follower.stop(effect.machines, effect.reason, force=effect.force)
             if supervisor.is_done or (until_independent and supervisor.is_independent):
                 self._display.flush()
                 return
@@ -113,7 +113,9 @@ class JobSession:
                 self._display.say("Killing the job's processes. Press Ctrl-C to stop waiting for that.")
             else:
                 raise KeyboardInterrupt
-            self._supervisor.request_stop(time.monotonic(), force=len(self._handled) > 1)
+            self._supervisor.request_stop(
+                time.monotonic(), force=len(self._handled) > 1, reason="Ctrl-C was pressed"
+            )
 
     def summarize(self) -> None:
         """Print how the job has ended on each machine."""

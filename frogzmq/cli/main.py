@@ -15,6 +15,7 @@ import typer
 
 from frogzmq import platform
 from frogzmq.cli import jobs, options
+from frogzmq.cli.options import RuntimeDir
 from frogzmq.commands import EXIT_CHECK_FAILED, new_app, show_version
 from frogzmq.config import as_range, locate_runtime_dir, unknown_variables
 from frogzmq.errors import ConfigError
@@ -38,7 +39,6 @@ ConfigFile = Annotated[
         help="TOML file with the peer's settings. Default: FROGZMQ_CONFIG if set, else the default settings.",
     ),
 ]
-RuntimeDir = options.RuntimeDir
 OtherMachine = Annotated[
     str,
     typer.Argument(

@@ -65,6 +65,7 @@ class StopOrder(WireModel):
     type: Literal["stop"] = "stop"
     id: JobId
     force: bool = False  #: Whether to kill the processes instead of waiting for a checkpoint.
+    reason: Text = ""  #: A clause such as "the job has finished". Empty for ``frogzmq stop``.
 
 
 class SealedOrder(WireModel):

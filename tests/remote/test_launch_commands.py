@@ -193,7 +193,7 @@ def test_ctrl_c_stops_the_job_and_the_next_run_resumes(cluster, laptop):
     with Command(laptop, "run", "--on", "a", *ELASTIC, *WAIT) as run:
         run.expect("waiting in run 1")
         run.process.send_signal(signal.SIGINT)
-        assert "was stopped" in run.finish(130)
+        assert "laptop ended it, because Ctrl-C was pressed." in run.finish(130)
     assert Path("out/runs").read_text("utf-8") == "1"
 
     name = laptop.frogzmq("run", "--on", "b", "--detach", *ELASTIC, *WAIT).strip()

@@ -95,10 +95,10 @@ class Follower:
         if add_new_machines:
             threading.Thread(target=self._add_new_machines, name="frogzmq-discovery", daemon=True).start()
 
-    def stop(self, machines: Iterable[Machine], *, force: bool) -> None:
+    def stop(self, machines: Iterable[Machine], reason: str, *, force: bool) -> None:
         """Send a stop order, now or when a machine returns. Only these machines can read it or pass it on."""
         machines = list(machines)
-        order = self._seal(StopOrder(id=self.job_id, force=force), machines)
+        order = self._seal(StopOrder(id=self.job_id, force=force, reason=reason), machines)
         with self._lock:
             self._stops |= dict.fromkeys(machines, order)
         for machine in machines:  # their own threads are blocked in a long poll

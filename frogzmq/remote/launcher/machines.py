@@ -36,7 +36,7 @@ class Cause(Enum):
 
 
 class Absence(NamedTuple):
-    """Why a machine gives no information. ``text`` is the worker's explanation of a refusal."""
+    """Why a machine reports no status. ``text`` is the worker's explanation of a refusal."""
 
     cause: Cause
     text: str = ""

@@ -36,6 +36,7 @@ class Stop(NamedTuple):
     """Effect: stop the job on these machines, and on no others."""
 
     machines: tuple[Machine, ...]
+    reason: str
     force: bool = False
 
 
@@ -167,13 +168,15 @@ class Supervisor:
         each.absence = absence
         each.absent_since = min(each.absent_since, now)
 
-    def request_stop(self, now: float, *, force: bool, timeout_s: float = STOP_TIMEOUT_S) -> None:
+    def request_stop(
+        self, now: float, *, force: bool, reason: str = "", timeout_s: float = STOP_TIMEOUT_S
+    ) -> None:
         """Stop the job everywhere, including on the machines that are absent now."""
         self.was_stop_requested = True
         self._stop_deadline = min(self._stop_deadline, now + timeout_s)
         for each in self._all.values():
             each.was_stopped |= not each.has_ended
-        self._effects.append(Stop(tuple(self._all), force))
+        self._effects.append(Stop(tuple(self._all), reason, force))
 
     # ---------------------------------------------------------------------- decisions
     def tick(self, now: float) -> list[Effect]:
@@ -225,7 +228,7 @@ class Supervisor:
             each.was_stopped = True
         if names := ", ".join(each.machine.name for each in new if not each.has_declined):
             self._notice(f"Stopping {names}, because {reason}.")
-        self._effects.append(Stop(tuple(each.machine for each in new)))
+        self._effects.append(Stop(tuple(each.machine for each in new), reason))
         self._stop_deadline = now + FINISH_GRACE_S + STOP_TIMEOUT_S
 
     def _check_end(self, now: float) -> None:

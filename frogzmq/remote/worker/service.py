@@ -226,7 +226,12 @@ class Worker:
         if job.record.stop is None or (order.force and job.record.stop != sealed and not job.has_ended):
             job.record.stop = sealed
             job.save()
-        reason = f"`frogzmq stop` was run on {self._name_of(sealed.sender)}."
+        name = self._name_of(sealed.sender)
+        reason = (
+            f"{name} ended it, because {order.reason}."
+            if order.reason
+            else f"`frogzmq stop` was run on {name}."
+        )
         job.post(lifecycle.Stop(reason, 0.0 if order.force else lifecycle.STOP_GRACE_S))
 
     def _read_log(self, sender: str, request: launch.LogRequest) -> launch.LogReply:
