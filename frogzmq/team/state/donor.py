@@ -208,7 +208,7 @@ class Donor:
             self._cleanup_threads = [each for each in (*self._cleanup_threads, thread) if each.is_alive()]
 
     def _release(self, transfer: _Transfer) -> None:
-        """Free what a transfer has kept. This may wait for a snapshot, so it has a thread of its own."""
+        """Free what a transfer has kept. This may wait for a snapshot, so it runs in a separate thread."""
         with transfer.lock:
             transfer.withdraw_offer()
             with self._changed:
