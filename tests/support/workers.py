@@ -40,9 +40,11 @@ T = TypeVar("T")
 WAIT_S = 90.0
 
 
-def wait_until(condition: Callable[[], T], describe: Callable[[], object] = lambda: "") -> T:
+def wait_until(
+    condition: Callable[[], T], describe: Callable[[], object] = lambda: "", timeout_s: float = WAIT_S
+) -> T:
     """Poll until ``condition()`` is true, and return its value."""
-    deadline = time.monotonic() + WAIT_S
+    deadline = time.monotonic() + timeout_s
     while not (value := condition()):
         assert time.monotonic() < deadline, f"timed out: {describe()}"
         time.sleep(0.05)
