@@ -65,13 +65,20 @@ class Machine:
         self.worker: subprocess.Popen[bytes] | None = None
         self.worker_log = fleet.directory / f"{name}-worker.log"
         self._fleet = fleet
+        self._config = fleet.directory / f"{name}.toml"
+        self._config.write_text(
+            f'name = "{name}"\ndiscover = false\nbind = "127.0.0.1"\nport = {self.port}\n'
+        )
         self._calls: RemoteCalls | None = None
         self._channel: WorkerChannel
 
     @property
     def env(self) -> dict[str, str]:
         """The environment for a command on this machine."""
-        return _environment(self.runtime_dir) | {"HF_HOME": os.fspath(self.runtime_dir / "huggingface")}
+        return _environment(self.runtime_dir) | {
+            "HF_HOME": os.fspath(self.runtime_dir / "huggingface"),
+            "FROGZMQ_CONFIG": os.fspath(self._config),  # a peer that a command starts must stay on loopback
+        }
 
     def start_peer(self) -> None:
         config = f'bind = "127.0.0.1"\nport = {self.port}'
