@@ -735,6 +735,13 @@ class TeamStopRequest(JobJson):
     job: JobName
 
 
+class WorkerStopRequest(JobJson):
+    """A worker stops the team of the members that it has started. The reply is a ``TeamStopReply``."""
+
+    req: U32
+    requester: Name  #: Name of the machine that ordered the stop.
+
+
 class StoppingMember(WireModel):
     """A member that a ``TeamStopRequest`` is addressed to."""
 
@@ -935,6 +942,7 @@ DATAGRAMS: dict[int, type] = {
     46: TeamStopRequest,
     47: KeepRunning,
     48: WriteEvent,
+    49: WorkerStopRequest,
     51: Serve,
     52: StartCall,
     53: FinishCall,

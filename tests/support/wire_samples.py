@@ -264,6 +264,7 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
     local.SendHeartbeat(beat=HEARTBEAT),
     local.LoadingSamples(ranges=[(2, 64, 96)], testing=17),
     local.HeartbeatReceived(who=IDENTITY, beat=HEARTBEAT),
+    local.WorkerStopRequest(req=4, requester="laptop"),
     local.TeamStopRequest(req=4, job="team digits"),
     local.TeamStopReply(
         req=4,

@@ -236,6 +236,7 @@ class Jobs:
             local.SendHeartbeat: self._on_local_heartbeat,
             local.LoadingSamples: self._on_loading_samples,
             local.TeamStopRequest: self.stops.on_command,
+            local.WorkerStopRequest: self.stops.on_worker_request,
         }
         self._handlers: dict[type[Control], Callable[[PeerId, Any, float, list[Effect]], None]] = {
             JobRecordMessage: self._on_row,

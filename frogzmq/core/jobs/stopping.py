@@ -85,6 +85,22 @@ class StopRelay:
         )
         out.append(SendToProcess(event.conn, reply))
 
+    def on_worker_request(
+        self, event: JobRequestReceived, request: local.WorkerStopRequest, now: float, out: list[Effect]
+    ) -> None:
+        """Deliver a stop that this machine's worker has authorized to its members, and reply with them."""
+        me = self._directory.me
+        members = [each for each in self._participants.values() if each.join.member and each.join.protected]
+        out += [
+            SendToProcess(each.conn, local.TeamStopNotice(requester=request.requester)) for each in members
+        ]
+        rows = [
+            local.StoppingMember(peer=me.peer, name=me.name, id=each.id, pid=each.pid, reachable=True)
+            for each in members
+        ]
+        reply = local.TeamStopReply(req=request.req, members=rows, machines=[me.peer], refusal="")
+        out.append(SendToProcess(event.conn, reply))
+
     def on_remote_request(self, peer: PeerId, message: TeamStop, now: float, out: list[Effect]) -> None:
         """Deliver another machine's request, unless the team is protected or has denied that machine."""
         if self._worker_machine(message.job):

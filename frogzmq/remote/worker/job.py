@@ -16,7 +16,7 @@ from frogzmq.keys.keys import peer_id_of
 from frogzmq.remote.worker import lifecycle
 from frogzmq.remote.worker.lifecycle import Effect, Lifecycle, Origin, Outcome, Phase
 from frogzmq.remote.worker.log import JobLog
-from frogzmq.remote.worker.processes import Installation, JobProcesses, kill_job_processes
+from frogzmq.remote.worker.processes import Installation, JobProcesses, kill_job_processes, stop_team
 from frogzmq.remote.worker.records import JobRecord
 from frogzmq.remote.worker.workspace import Resources, Workspace
 from frogzmq.wire import limits
@@ -175,6 +175,8 @@ class Job:
                 self._context.ask_workers()
             case Effect.START:
                 self._start()
+            case Effect.STOP_TEAM:
+                threading.Thread(target=self._stop_team, name="frogzmq-job", daemon=True).start()
             case Effect.TERMINATE if self._processes is not None:
                 self._processes.terminate()
             case Effect.KILL if self._processes is not None:
@@ -182,6 +184,10 @@ class Job:
             case Effect.COLLECT:
                 self._progress = ("", 0, 0)
                 self._in_background(self._collect, lifecycle.Collected)
+
+    def _stop_team(self) -> None:
+        if not stop_team(self._context.resources.runtime_dir, self.machine.stop_requester):
+            self.post(lifecycle.NoTeam())
 
     def _prepare(self) -> None:
         self._installation = self.workspace.prepare(peer_id_of(self.record.order.sender))

@@ -11,7 +11,8 @@ from typing import Any, ClassVar, NamedTuple, TypeAlias
 from frogzmq.wire.launch import JobState
 
 LEAVE_GRACE_S = 8.0  # between SIGTERM and SIGKILL if the owner wants the machine back
-STOP_GRACE_S = 130.0  # the same after a stop order; `frogzmq run` itself allows 120 s for a checkpoint
+TEAM_STOP_S = 120.0  # for a team to finish its step and for the script to end by itself, before SIGTERM
+STOP_GRACE_S = TEAM_STOP_S + 130.0  # until SIGKILL; `frogzmq run` itself allows 120 s after SIGTERM
 RESUME_CHECK_S = 5.0  # how long to wait for the other workers' reports before rejoining a job
 RESTART_CHECK_S = 30.0  # the same after the worker has started, when the machines may still be connecting
 # A short script must run on every machine, even if another machine has finished it first.
@@ -74,8 +75,16 @@ class Exited:
 
 @dataclass(frozen=True)
 class Stop:
+    """Ends the job. With ``requester``, its whole team stops. Otherwise only this machine leaves."""
+
     reason: str
     grace_s: float
+    requester: str = ""
+
+
+@dataclass(frozen=True)
+class NoTeam:
+    """The job's processes are not members of a team, so only a signal can stop them."""
 
 
 @dataclass(frozen=True)
@@ -92,7 +101,7 @@ class Collected:
     error: str = ""
 
 
-Event: TypeAlias = Tick | PreparationEnded | Exited | Stop | Reports | Collected
+Event: TypeAlias = Tick | PreparationEnded | Exited | Stop | NoTeam | Reports | Collected
 
 
 class Effect(enum.Enum):
@@ -100,6 +109,7 @@ class Effect(enum.Enum):
     CANCEL_PREPARATION = enum.auto()
     ASK_WORKERS = enum.auto()  # answered by Reports, if possible
     START = enum.auto()  # answered by Exited
+    STOP_TEAM = enum.auto()  # answered by NoTeam if there is none
     TERMINATE = enum.auto()
     KILL = enum.auto()
     COLLECT = enum.auto()  # answered by Collected
@@ -111,6 +121,7 @@ class Lifecycle:
     Attributes:
         outcome: How the job ends. It is set from ``Phase.STOPPING`` on.
         exit_code: That of the processes, unless they exited because of a pause.
+        stop_requester: The name of the machine that has ordered the team to stop, if any.
     """
 
     def __init__(self, origin: Origin, *, elastic: bool, now: float) -> None:
@@ -118,11 +129,13 @@ class Lifecycle:
         self.outcome: Outcome | None = None
         self.exit_code: int | None = None
         self.unavailable = ""
+        self.stop_requester = ""
         self._origin = origin
         self._elastic = elastic
         self._launch_window_end = now + LAUNCH_WINDOW_S if origin is Origin.LAUNCHER else -math.inf
         self._checking_since = math.inf
         self._check_deadline = math.inf
+        self._terminate_at = math.inf  # finite while a team is stopping by itself
         self._kill_at = math.inf
 
     @classmethod
@@ -162,15 +175,17 @@ class Lifecycle:
     def _on_tick(self, event: Tick, now: float) -> list[Effect]:
         self.unavailable = event.unavailable
         if now >= self._kill_at:
-            self._kill_at = math.inf
+            self._terminate_at = self._kill_at = math.inf
             return [Effect.KILL]
+        if now >= self._terminate_at:
+            return self._terminate()
         if not self.unavailable:
             if self.phase is Phase.HELD:
                 return self._check(now, RESUME_CHECK_S)
             return self._run() if self.phase is Phase.CHECKING and now >= self._check_deadline else []
         if not self._elastic:
             reason = f"{self.unavailable} A job with a fixed number of machines cannot be paused."
-            return self._end(Outcome(JobState.FAILED, reason), now + LEAVE_GRACE_S)
+            return self._end(Outcome(JobState.FAILED, reason), now + LEAVE_GRACE_S) or self._terminate()
         if self.phase is Phase.RUNNING:
             self._enter(Phase.LEAVING)
             self._kill_at = now + LEAVE_GRACE_S
@@ -179,6 +194,7 @@ class Lifecycle:
             self._enter(Phase.HELD)
         elif self.phase is Phase.STOPPING:
             self._kill_at = min(self._kill_at, now + LEAVE_GRACE_S)
+            return self._terminate()
         return []
 
     def _on_preparation_ended(self, event: PreparationEnded, now: float) -> list[Effect]:
@@ -194,7 +210,7 @@ class Lifecycle:
         return self._check(now, RESTART_CHECK_S if self._origin is Origin.RESTART else RESUME_CHECK_S)
 
     def _on_exited(self, event: Exited, now: float) -> list[Effect]:
-        self._kill_at = math.inf
+        self._terminate_at = self._kill_at = math.inf
         if self.phase is Phase.LEAVING:  # a script that exits with 0 on SIGTERM has not finished
             if not self.unavailable:
                 return self._check(now, RESUME_CHECK_S)
@@ -209,9 +225,24 @@ class Lifecycle:
     def _on_stop(self, event: Stop, now: float) -> list[Effect]:
         effects = self._end(Outcome(JobState.STOPPED, event.reason), now + event.grace_s)
         if self._kill_at <= now:
-            self._kill_at = math.inf
+            self._terminate_at = self._kill_at = math.inf
             return [*(effect for effect in effects if effect is not Effect.TERMINATE), Effect.KILL]
-        return effects
+        if not event.requester:
+            return effects or self._terminate()
+        if effects != [Effect.TERMINATE]:
+            return effects
+        self.stop_requester = event.requester
+        self._terminate_at = now + TEAM_STOP_S
+        return [Effect.STOP_TEAM]
+
+    def _on_no_team(self, event: NoTeam, now: float) -> list[Effect]:
+        return self._terminate()
+
+    def _terminate(self) -> list[Effect]:
+        """Stop waiting for a team to stop by itself."""
+        was_waiting = self._terminate_at < math.inf
+        self._terminate_at = math.inf
+        return [Effect.TERMINATE] if was_waiting else []
 
     def _on_reports(self, event: Reports, now: float) -> list[Effect]:
         """A report can keep the job from starting, but it never stops processes: it is not authorized."""
@@ -271,6 +302,7 @@ class Lifecycle:
         PreparationEnded: _on_preparation_ended,
         Exited: _on_exited,
         Stop: _on_stop,
+        NoTeam: _on_no_team,
         Reports: _on_reports,
         Collected: _on_collected,
     }

@@ -6,12 +6,18 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
+from frogzmq.client.local_connection import LocalConnection
 from frogzmq.compat import module_command
 from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE
+from frogzmq.errors import FrogError
 from frogzmq.platform import children, processes, signals, terminal
+from frogzmq.runtime.control import ANSWER_TIMEOUT_S
+from frogzmq.runtime.directories import is_listening
+from frogzmq.wire import local
 from frogzmq.wire.launch import JobSpec
 
 DRAIN_TIMEOUT_S = 5.0  # a process that has escaped can keep the output pipe open
@@ -63,6 +69,22 @@ def kill_job_processes(directory: Path) -> None:
             return
         for pid in victims:
             signals.send(pid, signals.KILL)
+
+
+def stop_team(runtime_dir: Path, requester: str) -> bool:
+    """Ask the job's members to stop their team, so that the script continues after its training loop.
+
+    Returns False if no member could be asked.
+    """
+    if not is_listening(runtime_dir):
+        return False
+    try:
+        with closing(LocalConnection(runtime_dir)) as connection:
+            connection.send(local.WorkerStopRequest(req=1, requester=requester))
+            reply = connection.receive(ANSWER_TIMEOUT_S)
+    except FrogError:
+        return False
+    return isinstance(reply, local.TeamStopReply) and bool(reply.members)
 
 
 class JobProcesses:

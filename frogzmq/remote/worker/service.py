@@ -232,7 +232,7 @@ class Worker:
             if order.reason
             else f"`frogzmq stop` was run on {name}."
         )
-        job.post(lifecycle.Stop(reason, 0.0 if order.force else lifecycle.STOP_GRACE_S))
+        job.post(lifecycle.Stop(reason, 0.0 if order.force else lifecycle.STOP_GRACE_S, name))
 
     def _read_log(self, sender: str, request: launch.LogRequest) -> launch.LogReply:
         job = self._find(request.id)
