@@ -3,10 +3,16 @@
     pip install -c constraints.txt '.[finetune]'
     python examples/finetune_lora.py LICENSE
 
-Run the same command, with the same file, on each paired machine. Machines can join, leave or fail at any
-time. Apart from the import and the call of ``prepare_trainer``, this is an ordinary TRL script. See
-docs/guides/fine-tuning.md.
+Run the same command, with the same file, on each paired machine, or start it on all of them with ``frogzmq
+run --on all``. Machines can join, leave or fail at any time. Apart from the import and the call of
+``prepare_trainer``, this is an ordinary TRL script. See docs/guides/fine-tuning.md.
 """
+
+# A worker installs these if it lacks them.
+#
+# /// script
+# dependencies = ["accelerate>=1.16,<2", "datasets", "peft>=0.22", "transformers>=5.27,<6", "trl>=1.20"]
+# ///
 
 import argparse
 from pathlib import Path
