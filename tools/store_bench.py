@@ -51,6 +51,9 @@ class Machine:
     def frogzmq(self, *arguments: object) -> str:
         return output_of(self.start(*FROGZMQ, *arguments))
 
+    def is_peer_ready(self) -> bool:
+        return "is ready" in (self.directory / "peer.log").read_text(encoding="utf-8")
+
     def sent_bytes(self) -> int:
         """Return the bytes that this machine's network interface has sent."""
         return int(output_of(self.start("cat", "/sys/class/net/eth0/statistics/tx_bytes")))
@@ -102,10 +105,7 @@ def start_paired_peers(machines: Sequence[Machine], stack: ExitStack) -> None:
     for machine in machines:
         stack.enter_context(machine.daemon("peer", *FROGZMQ, "peer"))
     for machine in machines:
-        log = machine.directory / "peer.log"
-        wait_until(
-            lambda log=log: "is ready" in log.read_text(encoding="utf-8"), f"the peer of {machine.name}"
-        )  # type: ignore[misc]
+        wait_until(machine.is_peer_ready, f"the peer of {machine.name}")
     for machine in machines[1:]:
         machine.frogzmq("join", max(machines[0].frogzmq("invite").split(), key=len))
 
