@@ -30,7 +30,8 @@ PORTABLE_TESTS ?= tests/platform tests/keys tests/test_files.py tests/memory/tes
 	tests/daemon/ranks/test_server.py tests/daemon/process/test_killed_peer.py tests/daemon/process/test_restart.py \
 	tests/client/test_client.py tests/backend/collectives/test_bitwise_results.py tests/backend/collectives/test_p2p.py \
 	tests/cli/test_doctor.py tests/cli/test_run.py tests/team/test_membership.py \
-	tests/team/test_resuming.py tests/wire/test_published.py tests/daemon/process/test_finding_the_peer.py
+	tests/team/test_resuming.py tests/wire/test_published.py tests/daemon/process/test_finding_the_peer.py \
+	tests/store/test_disk.py tests/store/test_checkout.py tests/remote/worker/test_worker.py
 
 portable: $(STAMP)
 	@FROGZMQ_PLATFORM=portable $(BIN)/python -m pytest -n $(or $(JOBS),3) --dist loadfile $(PORTABLE_TESTS) $(ARGS)
