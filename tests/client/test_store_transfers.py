@@ -168,7 +168,7 @@ def test_a_canceled_fetch_resumes_after_the_peer_has_restarted(start):
     assert b.store.entry(manifest.digest).complete
 
 
-def test_failures_say_what_to_do_and_leave_the_peer_running(start, tmp_path):
+def test_failures_explain_what_to_do_and_leave_the_peer_running(start, tmp_path):
     a, b = start(), start("store_bytes = 4000000")
     with pytest.raises(ConfigError, match="is not a digest"):
         b.client.fetch("abc")

@@ -96,7 +96,7 @@ def test_an_incomplete_model_is_completed(
     assert snapshot(huggingface.locate("tiny", {"HF_HUB_CACHE": os.fspath(tmp_path)})) == files
 
 
-def test_errors_say_how_to_get_the_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_errors_explain_how_to_get_the_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     env = {"HF_HUB_CACHE": os.fspath(tmp_path)}
     with pytest.raises(ConfigError, match="not in the Hugging Face cache.*pip install huggingface_hub"):
         huggingface.locate("org/tiny", env)

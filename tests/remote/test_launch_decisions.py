@@ -15,23 +15,23 @@ PREPARING, RUNNING, PAUSED, STOPPING, FINISHED, FAILED, STOPPED = JobState
 OFFLINE = Absence(Cause.OFFLINE)
 REFUSED = Absence(Cause.REFUSED, "Not allowed.")
 IDLE = WorkerStatus(name="", jobs=[])
-RESTING = WorkerStatus(name="", jobs=[], unavailable="It is paused.")
+UNAVAILABLE = WorkerStatus(name="", jobs=[], unavailable="It is paused.")
 BUSY = WorkerStatus(name="", jobs=[status(RUNNING)])
 
 
 # ------------------------------------------------------------------------------------------ placement
-@pytest.mark.parametrize("answer", [OFFLINE, REFUSED, Absence(Cause.NO_WORKER), RESTING, BUSY])
+@pytest.mark.parametrize("answer", [OFFLINE, REFUSED, Absence(Cause.NO_WORKER), UNAVAILABLE, BUSY])
 def test_a_machine_that_cannot_take_part(answer):
     answers = {A: IDLE, B: answer}
     fixed = place(answers, Demand(is_elastic=False, is_named=False), "laptop")
     assert fixed[:4] == ([A], [A], 1, 1)
     assert [note.partition(":")[0] for note in fixed.notes] == ["b does not take part"]
     elastic = place(answers, Demand(is_elastic=True, is_named=False), "laptop")
-    assert (elastic.addressed, elastic.accepting) == ([A, B], [A, B] if answer is RESTING else [A])
+    assert (elastic.addressed, elastic.accepting) == ([A, B], [A, B] if answer is UNAVAILABLE else [A])
     assert elastic.max_nodes > 2  # for machines that are paired later
     with pytest.raises(ConfigError, match="not started.\n  b: "):
         place(answers, Demand(is_elastic=False, is_named=True), "laptop")
-    if answer in (OFFLINE, RESTING):
+    if answer in (OFFLINE, UNAVAILABLE):
         assert place(answers, Demand(is_elastic=True, is_named=True), "laptop")[2:4] == (1, 2)
     else:
         with pytest.raises(ConfigError, match="not started.\n  b: "):
@@ -47,7 +47,7 @@ def test_the_number_of_machines():
             place(answers, demand, "")
     with pytest.raises(ConfigError, match="No worker can run the job"):
         place({A: OFFLINE, B: REFUSED}, Demand(True, False), "")
-    assert place({A: RESTING}, Demand(True, False), "").accepting == [A]
+    assert place({A: UNAVAILABLE}, Demand(True, False), "").accepting == [A]
 
 
 # ----------------------------------------------------------------------------------------- supervision
