@@ -4,6 +4,7 @@ import random
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -83,10 +84,7 @@ def test_content_is_gossiped_fetched_once_and_served_after_its_source_has_left(s
     assert b.client.catalog() == [(manifest.digest, "file", manifest.size, "", a.client.peer, "m0")]
 
     reports = []
-    other = threading.Thread(target=b.client.fetch, args=(manifest.digest,))
-    other.start()
     assert b.client.fetch(manifest.digest, progress=lambda *sizes: reports.append(sizes)) == manifest
-    other.join()
     assert reports == sorted(reports)
     assert reports[-1] == (manifest.size, manifest.size)
     received = b.counter("store_bytes_received")
@@ -97,7 +95,8 @@ def test_content_is_gossiped_fetched_once_and_served_after_its_source_has_left(s
     c.process.wait_for(lambda snapshot: sum(row["state"] == "up" for row in snapshot["peers"]) == 2)
     a.process.stop()
     wait_until(lambda: [row.machine for row in c.client.catalog()] == ["m1"])
-    c.client.fetch(manifest.digest)
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(c.client.fetch, [manifest.digest] * 2)) == [manifest] * 2
     checkout(c.store, manifest.digest, tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == (tmp_path / "data").read_bytes()
 
