@@ -60,9 +60,7 @@ def stop(directory: Path | None, name: str, timeout_s: float, *, force: bool = F
                 if not isinstance(error, _TeamNotFound) and (job is None or not job.is_active):
                     raise
                 if job is None:
-                    has_workers = list_jobs(answers) or refusals(answers)
-                    on_workers = f" {explain_missing(name, answers)}" if has_workers else ""
-                    raise ConfigError(f"{error}{on_workers}") from None
+                    raise ConfigError(_explain_not_found(name, answers, error, force=force)) from None
         if not job.is_active:
             _print(f"Job {job.full_name} has already ended ({job.state}).")
             return 0
@@ -73,6 +71,14 @@ def stop(directory: Path | None, name: str, timeout_s: float, *, force: bool = F
 
 def _find_on_workers(answers: Answers, name: str) -> Job | None:
     return find_job(list_jobs(answers), name, must_be_unique=True) if name else None
+
+
+def _explain_not_found(name: str, answers: Answers, team_error: ConfigError, *, force: bool) -> str:
+    """Combine the results of both searches. A refusal comes first, because it may be hiding the job."""
+    if refusals(answers):
+        otherwise = "" if force else f"\nIf the job was started without --on: {team_error}"
+        return explain_missing(name, answers) + otherwise
+    return f"{team_error} {explain_missing(name, answers)}" if list_jobs(answers) else str(team_error)
 
 
 def _find_team(client: Client, name: str, survey: Survey) -> str:

@@ -212,8 +212,13 @@ def test_a_closed_pipe_leaves_the_job_running_and_force_kills_it(cluster, laptop
         assert "The job continues" in run.finish(141)
     b = cluster.machines[2]
     name = json.loads(laptop.frogzmq("jobs", "--json"))["jobs"][0]["name"]
-    for arguments in (("stop", name), ("logs", name), ("run", "--on", "a", "wait.py")):
+    for arguments in (("logs", name), ("run", "--on", "a", "wait.py")):
         assert "b is not allowed to use the worker on a" in b.frogzmq(*arguments, code=2)
+    for arguments in (("stop", name), ("stop", name, "--force")):
+        reason = b.frogzmq(*arguments, code=2).partition("If the job was started without --on")[0]
+        assert "b is not allowed to use the worker on a" in reason
+        assert "Ctrl-C" not in reason
+        assert "--force applies" not in reason
     assert "has not stopped in time on a" in laptop.frogzmq("stop", "wait.py", "--timeout", "1", code=2)
     laptop.frogzmq("stop", "wait.py", "--force")
     assert json.loads(laptop.frogzmq("jobs", "--json"))["jobs"][0]["state"] == "stopped"

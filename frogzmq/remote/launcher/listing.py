@@ -99,7 +99,8 @@ def explain_missing(text: str, answers: Mapping[Machine, WorkerStatus | Absence]
         known = (
             f"Recent jobs: {', '.join(names)}." if names else "Start one with `frogzmq run --on all SCRIPT`."
         )
-        message = f"No reachable worker has a job{f' named {text!r}' if text else ''}. {known}"
+        worker = "worker that allows this machine" if refusals(answers) else "reachable worker"
+        message = f"No {worker} has a job{f' named {text!r}' if text else ''}. {known}"
     elif refusals(answers):
         message = "No worker shows its jobs to this machine."
     else:

@@ -147,4 +147,4 @@ class Policy:
 def describe_allowed(settings: WorkerSettings) -> str:
     """List the machines that may run jobs, as a fragment."""
     names = sorted(f"{name} ({peer_id_of(key)})" for key, name in settings.allowed.items())
-    return ", ".join([*names, "this machine"]) if names else "only this machine"
+    return f"{', '.join(names)} and this machine" if names else "only this machine"
