@@ -23,6 +23,7 @@ from frogzmq.errors import (
     PeerUnreachable,
     from_code,
 )
+from frogzmq.platform import forks
 from frogzmq.store.chunk_files import DIGEST
 from frogzmq.store.disk import MissingChunks, Store
 from frogzmq.types import PeerId
@@ -124,7 +125,7 @@ class StoreClient:
     ) -> None:
         self._env = env
         self._persistent = persistent
-        self._lock = threading.Lock()
+        self._lock = forks.lock()
         self._anchor = LocalConnection(runtime_dir, env, persistent=persistent)  # keeps the peer running
         self._directory = self._anchor.directory
         self._offers: list[Offer] = []
