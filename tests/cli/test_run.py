@@ -221,7 +221,7 @@ from frogzmq.wire.team import Position, Setup
 scale = SCALE
 rules = Rules("team", lambda position: False, Quorum())
 session = TeamSession("team", lambda me, now: MemberMachine(me, Setup(), Position(), rules, now))
-session.start(lambda: None)
+session.start(lambda: None, lambda *request: b"")
 others = session.machine.roster.others
 def wait_until(condition):
     deadline = time.monotonic() + 120
