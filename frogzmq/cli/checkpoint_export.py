@@ -73,16 +73,32 @@ def _note(text: str) -> None:
     print(text, file=sys.stderr)
 
 
+def _check_destination(path: Path) -> None:
+    """Refuse a path that is probably a mistake. Only a safetensors file is ever replaced."""
+    check_parent_dir(path, f"Cannot write {path}")
+    if path.is_dir():
+        raise ConfigError(f"{path} is a directory. Name a file, such as {path / 'model.safetensors'}.")
+    if path.suffix == ".py":
+        raise ConfigError(f"{path} is a Python script. Name the job first, and the file to write second.")
+    if path.suffix in (".pt", ".pth"):
+        raise ConfigError(
+            "The weights are written as safetensors, not in the format of torch.save(). Name the file "
+            f"{path.with_suffix('.safetensors')}."
+        )
+    if path.is_file():
+        try:
+            with path.open("rb") as file:
+                head = file.read(9)  # the header's length, and the start of its JSON
+        except OSError as error:
+            raise ConfigError(f"Cannot replace {path}: {error.strerror}. Choose another name.") from None
+        if head and head[4:] != b"\0\0\0\0{":
+            raise ConfigError(f"{path} exists and is not a safetensors file. Choose another name.")
+
+
 def export_weights(name: str, path: Path, run_id: str, runtime: Path | None) -> None:
     """Export the newest intact checkpoint of the job or the checkpoint directory ``name``."""
     path = expand_path(path, environment(), "FILE")
-    check_parent_dir(path, "FILE")
-    if path.is_dir():
-        raise ConfigError(f"FILE: {path} is a directory. Name a file, such as {path / 'model.safetensors'}.")
-    if path.suffix == ".py":
-        raise ConfigError(
-            f"FILE: {path} is a Python script. Name the job first, and the file to write second."
-        )
+    _check_destination(path)
     directory = _checkpoint_directory(name)
     if directory is None:
         with StoreClient(runtime) as client, Store.of_peer(runtime) as store:

@@ -209,13 +209,16 @@ def test_an_old_directory_is_exported_without_a_peer(tmp_path: Path, fixture: st
 
 def test_mistaken_files_are_refused(peers) -> None:
     Path("train.py").write_text("precious")
+    Path("notes.txt").write_text("precious")
     for file, expected in (
         (".", "is a directory"),
         ("missing/out", "does not exist"),
         ("train.py", "script"),
+        ("notes.txt", "is not a safetensors file"),
+        ("model.pt", "model.safetensors"),
     ):
         assert expected in command(peers[0].runtime_dir, "checkpoint", "export", "job", file, code=2)
-    assert Path("train.py").read_text() == "precious"
+    assert Path("train.py").read_text() == Path("notes.txt").read_text() == "precious"
 
 
 def test_an_unusable_store_does_not_affect_saving(tmp_path: Path, monkeypatch, caplog) -> None:
