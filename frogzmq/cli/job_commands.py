@@ -73,12 +73,15 @@ def _job_row(job: Job, answers: Answers) -> dict[str, Any]:
             "exit_code": None,
         }
         for machine, absence in _silent_machines(job, answers).items()
-        if not job.info.elastic
+        if not job.info.elastic or absence.cause is Cause.REFUSED
     ]
+    may_run_elsewhere = (
+        job.state is JobState.PAUSED and job.info.elastic and len(machines) > len(job.statuses)
+    )
     return {
         "name": job.full_name,
         "id": job.info.id,
-        "state": job.state.value,
+        "state": "unknown" if may_run_elsewhere else job.state.value,
         "elastic": job.info.elastic,
         "created_at": job.info.created_at,
         "launcher": job.info.launcher_name,

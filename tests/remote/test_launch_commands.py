@@ -286,3 +286,17 @@ def test_machines_that_are_paired_later_or_return_are_shown(tmp_path, monkeypatc
             run.expect("waiting in run", 3)
             open_gate()
             assert "  late    finished" in run.finish()
+
+
+def test_a_job_is_not_shown_as_paused_if_a_worker_may_be_hiding_it(cluster, laptop):
+    b = cluster.machines[2]
+    b.frogzmq("worker", "pause")
+    try:
+        laptop.frogzmq("run", "--on", "a,b", "--detach", *ELASTIC, *WAIT)
+        wait_until(lambda: any(job.state == "paused" for job in laptop.status(b).jobs))
+        job = json.loads(b.frogzmq("jobs", "--json"))["jobs"][0]
+        laptop.frogzmq("stop", job["name"], "--force")
+    finally:
+        b.frogzmq("worker", "resume")
+    assert job["state"] == "unknown"
+    assert {row["name"]: row["state"] for row in job["machines"]} == {"a": "unknown", "b": "paused"}
