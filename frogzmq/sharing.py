@@ -121,7 +121,8 @@ def get(
         if dest is None and (state := use_content(store, digest, fetch, load)) is not None:
             return state
         path = Path(digest[:DEFAULT_NAME_CHARS] if dest is None else dest).expanduser().absolute()
-        download(client, store, digest, path, merge=force, progress=progress, stall_timeout_s=timeout)
+        target = os.path.join(path, "") if os.fspath(dest or "").endswith(("/", os.sep)) else path
+        download(client, store, digest, target, merge=force, progress=progress, stall_timeout_s=timeout)
         return path
 
 

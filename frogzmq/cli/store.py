@@ -22,6 +22,7 @@ from frogzmq.config import locate_runtime_dir
 from frogzmq.errors import ConfigError
 from frogzmq.files import format_bytes
 from frogzmq.runtime.directories import is_listening
+from frogzmq.store.checkout import is_intact
 from frogzmq.store.disk import Store, StoreEntry, match_prefix
 from frogzmq.store.importing import add_path
 
@@ -71,7 +72,7 @@ def add(
 @app.command()
 def get(
     digest: Digest,
-    dest: Annotated[Path, typer.Argument(metavar="DEST", help="The file or directory to create.")],
+    dest: Annotated[str, typer.Argument(metavar="DEST", help="The file or directory to create.")],
     force: Annotated[
         bool,
         typer.Option(
@@ -93,6 +94,7 @@ def get(
         digest = resolve_digest(client, store, digest, min(timeout, LOOKUP_TIMEOUT_S))
         progress = bars.reporter(f"Fetching {digest[:SHOWN_DIGEST_CHARS]}")
         progress(0, 0)
+        was_intact = is_intact(store, digest, dest)
         download(
             client,
             store,
@@ -104,7 +106,8 @@ def get(
             stall_timeout_s=timeout,
         )
         entry = store.entry(digest)
-    _note(f"{dest} is up to date" + (f" ({format_bytes(entry.size)})." if entry else "."))
+    size = f" ({format_bytes(entry.size)})" if entry else ""
+    _note(f"{dest} was already up to date{size}." if was_intact else f"Wrote {dest}{size}.")
 
 
 @app.command("list")

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from frogzmq.client.store import FetchCanceled, StoreClient
 from frogzmq.errors import ContentNotFound, IntegrityError
-from frogzmq.store.checkout import check_destination, checkout, is_intact
+from frogzmq.store.checkout import check_destination, check_kind, checkout, is_intact
 from frogzmq.store.disk import MissingChunks, Store, match_prefix
 from frogzmq.types import PeerId
 from frogzmq.wire.content import ContentManifest
@@ -58,8 +58,9 @@ def download(  # noqa: PLR0913  the options are keyword-only
     client: StoreClient,
     store: Store,
     digest: str,
-    dest: Path,
+    dest: str | Path,
     *,
+    name: str = "",
     sources: Sequence[PeerId] = (),
     keep_chunks: bool = False,
     merge: bool = False,
@@ -71,14 +72,14 @@ def download(  # noqa: PLR0913  the options are keyword-only
     """Fetch content and write it to ``dest``. Does nothing if ``dest`` is an intact checkout of it.
 
     ``progress`` reports the fetch, and ``write_progress`` the writing of the files. ``StoreClient.fetch`` and
-    ``checkout`` describe the other arguments and the errors.
+    ``checkout`` describe the other arguments and the errors. ``name`` defaults to the path of ``dest``.
     """
 
     def fetch() -> None:
         client.fetch(
             digest,
             sources=sources,
-            name=str(Path(dest).absolute()),
+            name=name or str(Path(dest).absolute()),
             progress=progress,
             stall_timeout_s=stall_timeout_s,
             cancel=cancel,
@@ -99,6 +100,8 @@ def download(  # noqa: PLR0913  the options are keyword-only
         # Check before a long transfer. If the content is stored, another process may be writing it to `dest`.
         entry = store.entry(digest)
         if entry is None or not entry.complete:
-            size = next((row.size for row in client.catalog() if row.digest == digest), 0)
-            check_destination(dest, size, merge=merge)
+            listed = next((row for row in client.catalog() if row.digest == digest), None)
+            if listed is not None:
+                check_kind(digest, listed.kind, dest)
+            check_destination(dest, listed.size if listed else 0, merge=merge)
         use_content(store, digest, fetch, write)

@@ -29,6 +29,7 @@ __all__ = [
     "FileEntry",
     "MissingChunks",
     "check_destination",
+    "check_kind",
     "checkout",
     "is_intact",
     "list_files",
@@ -81,14 +82,11 @@ def checkout(
         StoreFull: If the disk of ``dest`` is full.
     """
     report = progress or (lambda done, total: None)
-    dest = Path(os.path.realpath(dest))
+    given, dest = dest, Path(os.path.realpath(dest))
     with store.hold(digest), _explain_errors(dest):
         manifest = store.require_manifest(digest)
         entries = _read_listing(store, manifest)
-        if manifest.kind != "directory" and dest.is_dir():
-            raise ConfigError(
-                f"{digest[:12]} is a {manifest.kind}, but {dest} is a directory. Give a file name."
-            )
+        check_kind(digest, manifest.kind, given)
         dest.parent.mkdir(parents=True, exist_ok=True)
         if keep_chunks:
             store.keep_copies(digest)
@@ -125,6 +123,12 @@ def is_intact(store: Store, digest: str, dest: str | Path) -> bool:
         return _matches_record(store, digest, dest, list_files(store, digest, directories=True))
     except MissingChunks:
         return False
+
+
+def check_kind(digest: str, kind: str, dest: str | Path) -> None:
+    """Refuse a directory, or a path that ends with a slash, as the destination of a single file."""
+    if kind != "directory" and (os.path.isdir(dest) or os.fspath(dest).endswith(("/", os.sep))):
+        raise ConfigError(f"{digest[:12]} is a {kind}, but {str(dest)!r} is a directory. Give a file name.")
 
 
 def check_destination(dest: str | Path, size: int, *, merge: bool) -> None:

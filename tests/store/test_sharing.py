@@ -17,9 +17,11 @@ from safetensors.torch import load_file
 from support.commands import frogzmq as command
 from support.fleet import ROOT, Fleet
 from support.stores import noise, read_tree, write_tree
+from typer.testing import CliRunner
 
 import frogzmq
 from frogzmq.cli import progress
+from frogzmq.cli.main import app
 from frogzmq.client.downloads import download
 from frogzmq.client.store import FetchCanceled, StoreClient
 from frogzmq.runtime.directories import is_listening
@@ -65,8 +67,9 @@ def test_share_fetch_and_manage_a_directory(machines, tmp_path, files):
     first, second = machines
     digest = add(first, write_tree(tmp_path / "src", files), "--label", "[red]photos")
     dest = str(tmp_path / "new" / "dest")
-    for _ in range(2):
-        command(second, "store", "get", digest[:8], dest)
+    for expected in ("Wrote", "already up to date"):
+        result = CliRunner().invoke(app, ["store", "get", digest[:8], dest, "--runtime-dir", str(second)])
+        assert expected in result.stderr
     assert read_tree(Path(dest)) == files
     assert listed(second, digest, "--all")["machines"] == ["first", "second"]
     assert "[red]photos" in command(second, "store", "list", "--all")
@@ -97,8 +100,12 @@ def test_mistakes_get_clear_errors(machines, tmp_path):
     )
     assert "is not a digest" in command(first, "store", "get", dest, "abcd", code=2)
     assert "No connected machine" in command(first, "store", "get", "0" * 12, dest, "--timeout=1", code=2)
-    assert "0" * 12 in command(first, "store", "get", "0" * 64, dest, "--timeout=1", code=2)
+    assert "0" * 64 in command(first, "store", "get", "0" * 64, dest, "--timeout=1", code=2)
     assert "not in this machine's store" in command(first, "store", "remove", "0" * 64, code=2)
+    digest = add(first, write_tree(tmp_path / "small", {"a": b"a single file"}) / "a")
+    for machine in (first, second):
+        for directory in (str(tmp_path), dest + os.sep):
+            assert "Give a file name" in command(machine, "store", "get", digest[:12], directory, code=2)
     digest = add(first, write_tree(tmp_path / "huge", {"a": noise(9 << 20)}))
     assert "`store_bytes`" in command(second, "store", "get", digest, dest, code=2)
     assert not os.path.exists(dest)

@@ -159,7 +159,7 @@ class Fetch:
         if in_flight or not self._is_exhausted(links, idle_s):
             return None
         if any(source.refused for source in self.sources.values()):
-            text = f"No machine can supply the last {len(self.wanted)} chunks of {self._subject}."
+            text = f"No machine can supply the remaining {_chunks(len(self.wanted))} of {self._subject}."
             advice = (
                 "If the files were changed or deleted after they were added to the store, add them again."
             )
@@ -187,7 +187,7 @@ class Fetch:
 
     @property
     def _subject(self) -> str:
-        return f"content {self.content[:12]}" if self.content else "the requested content"
+        return f"content {self.content}" if self.content else "the requested content"
 
     def _describe(self, links: Links) -> str:
         others = [source for source in self.sources.values() if source.peer != links.me or not self.content]
@@ -199,6 +199,10 @@ class Fetch:
         return f"Asked: {', '.join(parts[:MAX_NAMES_SHOWN])}{more}."
 
 
+def _chunks(count: int, adjective: str = "") -> str:
+    return f"{count} {adjective}chunk{'' if count == 1 else 's'}"
+
+
 def _condition(source: Source, links: Links) -> str:
     if not links.is_up(source.peer):
         return "not reachable"
@@ -207,5 +211,5 @@ def _condition(source: Source, links: Links) -> str:
     if source.availability is None or source.requests or source.timed_out:
         return "does not respond"
     if source.corrupt:
-        return f"sent {source.corrupt.total()} corrupt chunks"
-    return f"could not read {len(source.refused)} chunks" if source.refused else "has only a part"
+        return f"sent {_chunks(source.corrupt.total(), 'corrupt ')}"
+    return f"could not read {_chunks(len(source.refused))}" if source.refused else "has only a part"
