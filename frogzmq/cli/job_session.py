@@ -23,7 +23,7 @@ from frogzmq.remote.launcher.listing import Job
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.results import Delivery
-from frogzmq.remote.launcher.supervisor import Notice, Outcome, Participant, Supervisor, describe
+from frogzmq.remote.launcher.supervisor import Notice, Outcome, Participant, Supervisor, describe, detail_of
 from frogzmq.store.disk import Store
 from frogzmq.wire.launch import JobState
 
@@ -148,7 +148,7 @@ def _describe_end(participant: Participant) -> str:
     if not status.state.is_final:
         return f"unknown      Its last state was: {describe(status)} {participant.absence or ''}".rstrip()
     code = "no exit code" if status.exit_code is None else f"exit code {status.exit_code}"
-    return f"{status.state:<11}  {code:<13}  {status.detail}".rstrip()
+    return f"{status.state:<11}  {code:<13}  {detail_of(status)}".rstrip()
 
 
 def show_log(display: JobDisplay, machine: str, data: bytes, skipped_bytes: int) -> None:
@@ -183,7 +183,10 @@ def fetch_results(cluster: Cluster, job: Job, output: Path | None, display: JobD
             progress = partial(display.progress, f"Fetching the results of {sources[0].name}")
             peers = [machine.peer for machine in sources]
             try:
-                download(client, store, digest, dest, sources=peers, keep_chunks=True, progress=progress)
+                name = f"output of {job.full_name}"
+                download(
+                    client, store, digest, dest, name=name, sources=peers, keep_chunks=True, progress=progress
+                )
             finally:
                 progress(0, 0)
 

@@ -167,7 +167,10 @@ def _describe_kind(contents: Contents, demand: Demand, placement: Placement) -> 
         return f"The job is elastic, because {contents.elastic_api}. For a fixed size, pass --nnodes N."
     if demand.nnodes:
         return f"The job has a fixed size of {count}."
-    return f"The job has a fixed size of {count}, because it uses no Team. If it does, pass --nnodes MIN:MAX."
+    return (
+        f"The job has a fixed size of {count}, because no Team was found in the script. For an elastic job, "
+        "pass --nnodes MIN:MAX."
+    )
 
 
 def _run(

@@ -159,7 +159,7 @@ def status(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
     settings = Policy(state, "").settings
     report = query_status(directory)
     running = "is not running. Start it with `frogzmq worker`." if report is None else "is running."
-    print(f"The worker {running} {settings.unavailable(datetime.now())}".strip())
+    print(f"The worker's process {running} {settings.unavailable(datetime.now())}".strip())
     _print(f"Allowed: {describe_allowed(settings)}")
     print(f"Hours: {settings.hours or ANY_TIME}")
     if report is None:

@@ -230,7 +230,8 @@ def _write_placeholder(site: Path, package: Package, is_protected: bool) -> None
 
 
 def _tail(path: Path) -> str:
-    return path.read_text("utf-8", "replace").strip()[-MAX_QUOTED_CHARS:]
+    text = re.sub(r"(?m)^Using Python .*\n", "", path.read_text("utf-8", "replace"))
+    return text.strip()[-MAX_QUOTED_CHARS:]
 
 
 def _kill_tree(process: subprocess.Popen[bytes]) -> None:

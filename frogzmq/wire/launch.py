@@ -93,6 +93,11 @@ class JobState(StrEnum):
         return self in (JobState.FINISHED, JobState.FAILED, JobState.STOPPED)
 
 
+def exit_text(code: int | None) -> str:
+    """Return the detail of a job that has failed for no other known reason than its exit code."""
+    return f"The script exited with code {code}."
+
+
 class JobStatus(WireModel):
     """A job as one worker reports it. A final state is reported only once its log and output are complete."""
 

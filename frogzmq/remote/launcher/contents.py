@@ -268,7 +268,10 @@ def _entry_points(request: CommandLine, shipped: _Shipped) -> list[str]:
     else:
         script = _relative(root, request.script)
         if not (root / request.script).is_file():
-            raise ConfigError(f"The script {request.script} does not exist, or is not a file.")
+            raise ConfigError(
+                f"The script {request.script} does not exist, or is not a file. Name the script without "
+                "`python`, and separate machines with commas, as in `frogzmq run --on a,b train.py`."
+            )
         if script is None:
             raise ConfigError(
                 f"The script {request.script} is outside the working directory {root}, and only that "

@@ -226,5 +226,6 @@ def _count(items: list[str] | list[Path]) -> str:
 
 def _display_name(directory: Path) -> str:
     with suppress(ValueError, OSError):
-        return os.fspath(directory.relative_to(Path.cwd()))
+        if (cwd := Path.cwd()) != cwd.parent:
+            return os.fspath(directory.relative_to(cwd))
     return os.fspath(directory)

@@ -15,7 +15,7 @@ from frogzmq.commands import EXIT_CHECK_FAILED, EXIT_ERROR, EXIT_INTERRUPTED
 from frogzmq.platform.signals import exit_status
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.remote.launcher.placement import as_sentence
-from frogzmq.wire.launch import JobState, JobStatus
+from frogzmq.wire.launch import JobState, JobStatus, exit_text
 
 FINISH_GRACE_S = 300.0  # for the other machines of an elastic job, after it has finished on one
 LAUNCH_WINDOW_S = 15.0  # A very short elastic job still runs on machines that are slightly slower to start.
@@ -305,4 +305,9 @@ def describe(status: JobStatus) -> str:
     code = (
         f" with exit code {status.exit_code}" if status.state is JobState.FAILED and status.exit_code else ""
     )
-    return f"{status.state.capitalize()}{code}. {as_sentence(status.detail)}".rstrip()
+    return f"{status.state.capitalize()}{code}. {as_sentence(detail_of(status))}".rstrip()
+
+
+def detail_of(status: JobStatus) -> str:
+    """Return the status's detail, unless it only repeats the exit code."""
+    return "" if status.detail == exit_text(status.exit_code) else status.detail

@@ -67,6 +67,7 @@ class Downloader:
 
         self.report(f"Downloading {name}.", 0, 0)
         with self.store.hold(digest):
+            entry = self.store.entry(digest)
             while True:
                 try:
                     if not is_listening(self.runtime_dir):  # a StoreClient would start one
@@ -75,6 +76,7 @@ class Downloader:
                         manifest = client.fetch(
                             digest,
                             sources=[self.launcher],
+                            name=entry.name if entry and entry.name else f"{name} (for a job)",
                             progress=on_received,
                             stall_timeout_s=STALL_TIMEOUT_S,
                             cancel=self.cancel,

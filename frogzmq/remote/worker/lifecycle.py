@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple, TypeAlias
 
-from frogzmq.wire.launch import JobState
+from frogzmq.wire.launch import JobState, exit_text
 
 LEAVE_GRACE_S = 8.0  # between SIGTERM and SIGKILL if the owner wants the machine back
 TEAM_STOP_S = 120.0  # for a team to finish its step and for the script to end by itself, before SIGTERM
@@ -219,7 +219,7 @@ class Lifecycle:
         self.exit_code = event.code
         if event.code == 0:
             return self._collect(self.outcome or Outcome(JobState.FINISHED, ""))
-        reason = event.error or f"The script exited with code {event.code}."
+        reason = event.error or exit_text(event.code)
         return self._collect(self.outcome or Outcome(JobState.FAILED, reason))
 
     def _on_stop(self, event: Stop, now: float) -> list[Effect]:
