@@ -107,7 +107,7 @@ class JobSession:
             self._handled.append(pressed_at)
             if len(self._handled) == 1:
                 self._display.say(
-                    "Stopping the job. A Team saves a checkpoint first. Press Ctrl-C to kill it."
+                    "Stopping the job. A Team saves a checkpoint first. Press Ctrl-C again to kill it."
                 )
             elif len(self._handled) == 2:
                 self._display.say("Killing the job's processes. Press Ctrl-C to stop waiting for that.")

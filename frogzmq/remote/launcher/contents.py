@@ -184,7 +184,8 @@ def _shares(root: Path, texts: list[str], output: str, report: Report) -> list[S
         path = Path(os.path.normpath(root / (relative or os.path.expanduser(text))))
         name = relative or path.name
         if not path.is_file() and not path.is_dir():
-            hint = f" For a Hugging Face model, write hf:{text}." * (text.count("/") == 1 and text[-1] != "/")
+            may_be_model = text.count("/") == 1 and text[0].isalnum() and text[-1] != "/"
+            hint = f" For a Hugging Face model, write hf:{text}." if may_be_model else ""
             raise ConfigError(f"--share {text}: There is no such file or directory.{hint}")
         if root.is_relative_to(path.resolve()):
             raise ConfigError(

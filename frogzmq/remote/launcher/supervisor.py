@@ -161,7 +161,12 @@ class Supervisor:
     def on_absence(self, machine: Machine, absence: Absence, now: float) -> None:
         each = self._all.setdefault(machine, Participant(machine))
         if each.absence is None or each.absence.cause is not absence.cause:
-            if each.status is not None:
+            if each.status is not None and absence.cause is Cause.REFUSED:
+                self._notice(
+                    f"{machine.name} has withdrawn this machine's permission. That stops the jobs that this "
+                    f"machine has launched there, and their results remain on {machine.name}."
+                )
+            elif each.status is not None:
                 self._notice(f"Lost contact with {machine.name}: {absence}")
             elif each.is_offered:
                 self._notice(f"{machine.name} has not accepted the job: {absence}")
