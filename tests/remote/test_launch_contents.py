@@ -1,6 +1,7 @@
 """The local checks of ``frogzmq run --on``, and the detection of elastic scripts."""
 
 import os
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,9 @@ import pytest
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher import contents
 from frogzmq.remote.launcher.contents import CommandLine, check_contents
+from frogzmq.remote.launcher.shipping import add_contents
+from frogzmq.store.checkout import checkout
+from frogzmq.store.disk import Store
 
 
 def write(root: Path, files: dict[str, str]) -> None:
@@ -153,3 +157,39 @@ def test_a_package_is_searched_for_elastic_apis(root):
     write(root, {"app/__init__.py": "", "app/__main__.py": "from frogzmq import Team"})
     assert check(root, "app", module=True)[0].elastic_api == "app/__main__.py uses frogzmq.Team"
     assert check(root, "installed.module", module=True)[0].elastic_api == ""
+
+
+def ship(root, **fields):
+    """Return the paths that a worker receives: those of the first share, or else of the project."""
+    dest = root.parent / "received"
+    with Store(root.parent / "store") as store, ExitStack() as holds:
+        shipment = add_contents(store, check(root, **fields)[0], holds, lambda *_: None, print)
+        checkout(store, shipment.shares[0].digest if shipment.shares else shipment.project, dest)
+    return {path.relative_to(dest).as_posix() for path in dest.rglob("*")}
+
+
+@pytest.mark.parametrize("omitted", ["data/.git/HEAD", "data/train/.env"])
+def test_a_linked_directory_in_a_share_arrives_without_its_secrets(root, omitted):
+    (root / "data/empty").mkdir()
+    (root / "data/train").symlink_to(root.parent / "sets/images")
+    (root / "data/train/loop").symlink_to(root / "data")
+    (root / "data/self").symlink_to("self")
+    write(root, {omitted: ""})
+    assert ship(root, shares=["data"]) == {"a.txt", "empty", "train", "train/1.png"}
+
+
+@pytest.mark.parametrize("directory", ["results", "results/plots"])
+def test_an_empty_output_directory_is_shipped(root, directory):
+    (root / directory).mkdir(parents=True)
+    assert directory in ship(root, output="results")
+
+
+def test_the_output_directory_can_be_a_link(root):
+    (root / "results").symlink_to(root.parent / "sets/images")
+    assert "results/1.png" in ship(root, output="results")
+
+
+def test_a_share_never_includes_a_peers_key(root):
+    write(root, {"data/.env": "", "data/state/keys/peer.key": ""})
+    (root / "data/link").symlink_to("state/keys")
+    assert ship(root, shares=["data"]) == {"a.txt"}

@@ -6,12 +6,13 @@ import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
 from frogzmq.files import format_bytes
+from frogzmq.keys.keys import KEY_FILE
 from frogzmq.remote import huggingface, project, requirements
 from frogzmq.remote.launcher.elasticity import find_elastic_api, module_files
 from frogzmq.remote.launcher.merging import OTHER_VERSIONS
@@ -55,6 +56,7 @@ class Contents:
     models: list[SharedPath]
     output: str
     output_files: list[str]  # relative to the output directory
+    output_directories: list[str]  # those that exist, because a script may not create them
     env: dict[str, str]
     elastic_api: str  # a clause that names the elastic API that the script uses; empty if it uses none
 
@@ -79,7 +81,8 @@ def check_contents(request: CommandLine, root: Path, env: Mapping[str, str], rep
     excluded = [root / share.name for share in shares if root / share.name == share.path]
     selection = project.select(root, [*excluded, *([root / output] if output else [])], env)
     _check_share_names(shares, selection.files)
-    output_files = _list_tree(root / output, follow_links=False)[0] if output else []
+    has_output = bool(output) and (root / output).is_dir()
+    tree = _list_tree(root / output, follow_links=False) if has_output else _Tree()
     shipped = _Shipped(root, selection.files, shares, output)
     entry_points = _entry_points(request, shipped)
     script = request.script if request.module else entry_points[0]
@@ -102,7 +105,8 @@ def check_contents(request: CommandLine, root: Path, env: Mapping[str, str], rep
         shares=shares,
         models=[SharedPath(model.name, model.root, model.files) for model in models],
         output=output,
-        output_files=output_files,
+        output_files=tree.files,
+        output_directories=[output, *(f"{output}/{path}" for path in tree.directories)] if has_output else [],
         env=variables,
         elastic_api=find_elastic_api(root, shipped, entry_points, search_path),
     )
@@ -206,8 +210,8 @@ def _shares(root: Path, texts: list[str], output: str, report: Report) -> list[S
             )
         if relative is None:
             report(f"{text} is outside the working directory. The script finds it as ./{name}.")
-        files, has_omissions = _list_tree(path, follow_links=True) if path.is_dir() else ([], False)
-        shares[path] = SharedPath(name, path, files if has_omissions else None)
+        tree = _list_tree(path, follow_links=True) if path.is_dir() else _Tree()
+        shares[path] = SharedPath(name, path, tree.files + tree.directories if tree.has_omissions else None)
     return [
         share
         for share in shares.values()
@@ -229,13 +233,21 @@ def _check_share_names(shares: list[SharedPath], files: list[str]) -> None:
             )
 
 
-def _list_tree(directory: Path, *, follow_links: bool) -> tuple[list[str], bool]:
-    """Return the files in a directory regardless of .gitignore, and whether anything was left out."""
-    files: list[str] = []
-    has_omissions = False
-    pending = [""] if directory.is_dir() else []
+@dataclass
+class _Tree:
+    """The relative paths in a directory, and whether any were left out."""
+
+    files: list[str] = field(default_factory=list)
+    directories: list[str] = field(default_factory=list)
+    has_omissions: bool = False
+
+
+def _list_tree(directory: Path, *, follow_links: bool) -> _Tree:
+    """List a directory regardless of .gitignore, without the entries that are never shipped."""
+    tree = _Tree()
+    pending = [("", [directory.resolve()])]  # with the resolved directories that lead there
     while pending:
-        prefix = pending.pop()
+        prefix, ancestors = pending.pop()
         try:
             with os.scandir(directory / prefix) as scan:
                 entries = list(scan)
@@ -243,15 +255,27 @@ def _list_tree(directory: Path, *, follow_links: bool) -> tuple[list[str], bool]
             raise ConfigError(f"Cannot read {error.filename}: {error.strerror}.") from None
         for entry in entries:
             is_ours = entry.name == OTHER_VERSIONS or entry.name.endswith(STAGING_SUFFIX)
-            is_directory = entry.is_dir(follow_symlinks=False)
-            is_environment = is_directory and project.is_environment(Path(entry.path))
-            if is_ours or is_environment or project.is_never_shipped(entry.name):
-                has_omissions = True
+            is_directory = follow_links and os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
+            if is_ours or project.is_never_shipped(entry.name):
+                tree.has_omissions = True
             elif is_directory:
-                pending.append(f"{prefix}{entry.name}/")
+                target = Path(entry.path).resolve()
+                is_loop = entry.is_symlink() and any(each.is_relative_to(target) for each in ancestors)
+                if is_loop or project.is_environment(target) or _has_secret_key(target):
+                    tree.has_omissions = True
+                else:
+                    tree.directories.append(prefix + entry.name)
+                    pending.append((f"{prefix}{entry.name}/", [*ancestors, target]))
             elif follow_links or entry.is_file(follow_symlinks=False):
-                files.append(prefix + entry.name)
-    return sorted(files), has_omissions
+                tree.files.append(prefix + entry.name)
+    tree.files.sort()
+    return tree
+
+
+def _has_secret_key(directory: Path) -> bool:
+    """Return whether this is a peer's state directory, or the key directory in one."""
+    state = directory.parent if directory.name == KEY_FILE.parent.name else directory
+    return os.path.lexists(state / KEY_FILE)
 
 
 def _entry_points(request: CommandLine, shipped: _Shipped) -> list[str]:

@@ -36,6 +36,7 @@ def add_contents(
         return Share(name=shared.name, digest=manifest.digest)
 
     files = [*contents.files, *(f"{contents.output}/{path}" for path in contents.output_files)]
+    files += contents.output_directories
     project = add(SharedPath("the working directory", contents.root, files), copy=True)
     shares = [add(share) for share in contents.shares]
     models = [add(model) for model in contents.models]
