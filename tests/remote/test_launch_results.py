@@ -193,3 +193,15 @@ def test_pins_are_bounded_and_leave_the_users_pins_alone(laptop, monkeypatch):
     assert pinned() == {digests[1], common, users}
     laptop.records.unpin(laptop.store, "1")
     assert pinned() == {users}
+
+
+def test_fetching_again_without_a_machine_keeps_its_results(laptop):
+    job = laptop.launch()
+    final, early = checkpoint(9) | {"model": "final"}, checkpoint(2) | {"model": "early", "log": "b"}
+    assert laptop.deliver(job, {A: final})
+    laptop.offline = [A]  # and its results have been evicted from the local store
+    assert not laptop.deliver(job, {}, {B: early})
+    assert read(laptop.out) == final
+    laptop.offline = []
+    assert laptop.deliver(job, {}, {B: early})
+    assert read(laptop.out) == final | {"log": "b", f"{OTHER_VERSIONS}/b/model": "early"}

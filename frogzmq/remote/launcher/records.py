@@ -62,12 +62,21 @@ class LaunchRecord(_Record):
     shipped: dict[str, Fingerprint]  #: Its files at the launch.
 
 
+class OutputSource(NamedTuple):
+    """A machine that has produced an output directory."""
+
+    key: str
+    name: str
+    is_finished: bool
+
+
 class DeliveryRecord(_Record):
     """The latest results that an output directory has received."""
 
     job: str = ""  #: The job's full name.
     created_at: float = 0.0  #: When that job was launched.
     digests: list[str] = []  #: The machines' output directories that were merged.
+    sources: dict[str, OutputSource] = {}  #: By digest. Also set if the merge was interrupted.
     files: dict[str, Fingerprint] = {}  #: The files that deliveries have written.
 
 

@@ -25,7 +25,7 @@ from frogzmq.remote.launcher.merging import (
     checkpoint_directories,
     plan_merge,
 )
-from frogzmq.remote.launcher.records import DeliveryRecord, Fingerprint, Records, fingerprint
+from frogzmq.remote.launcher.records import DeliveryRecord, Fingerprint, OutputSource, Records, fingerprint
 from frogzmq.store import staging
 from frogzmq.store.disk import Store
 from frogzmq.wire.launch import JobState
@@ -94,21 +94,34 @@ class Delivery:
         if previous.job == self._job.full_name and outputs.keys() <= set(previous.digests) and not again:
             self._report(f"The results were already stored in {self._name}.")
             return True
+        # A machine that is absent now still takes part in the merge, or worse results could replace its own.
+        earlier = previous.sources if previous.job == self._job.full_name else {}
+        sources = {digest: self._source(machines) for digest, machines in outputs.items()}
+        sources |= {
+            digest: each for digest, each in earlier.items() if each.is_finished or digest not in outputs
+        }
+        outputs = {digest: [Machine(each.key, each.name)] for digest, each in earlier.items()} | outputs
         versions = {}
         for index, (digest, machines) in enumerate(outputs.items()):
             try:
                 download(digest, machines, incoming / str(index))
             except FrogError as error:
-                self._report(
-                    f"Cannot fetch the results of {machines[0].name}: {error} {self._advice(self._name)}"
-                )
+                problem = f"Cannot fetch the results of {machines[0].name}: {error}"
+                if digest in earlier:
+                    self._report(
+                        f"{problem} {self._name} has received them before, so the other machines' results "
+                        f"are not stored there. {self._advice('OTHER_DIRECTORY')}"
+                    )
+                    return False
+                self._report(f"{problem} {self._advice(self._name)}")
             else:
-                versions[digest] = self._read_version(machines, incoming / str(index))
+                versions[digest] = self._read_version(sources[digest], incoming / str(index))
         if versions:
             local = self._read_local(versions.values(), previous)
             base = {path: file.digest for path, file in self._base.items()}
             merge = plan_merge(list(versions.values()), base, local)
             record = DeliveryRecord(job=self._job.full_name, created_at=self._job.info.created_at)
+            record.sources = {digest: sources[digest] for digest in versions}
             record.files = {
                 path: self._local[path] for path in local if previous.files.get(path) == self._local[path]
             }
@@ -119,7 +132,12 @@ class Delivery:
                 self._records.save_delivery(self._directory, record)
         return len(versions) == len(outputs)
 
-    def _read_version(self, machines: list[Machine], root: Path) -> Version:
+    def _source(self, machines: list[Machine]) -> OutputSource:
+        finished = [machine for machine in machines if self._job.statuses[machine].state is JobState.FINISHED]
+        machine = (finished or machines)[0]
+        return OutputSource(machine.key, machine.name, bool(finished))
+
+    def _read_version(self, source: OutputSource, root: Path) -> Version:
         """Hash a downloaded directory, and delete the files that an earlier one has too."""
         if root.is_file():  # the script wrote a file under the directory's name
             file = root.rename(root.with_suffix(".file"))
@@ -131,8 +149,7 @@ class Delivery:
                 digests[path] = fingerprint(root / path).digest
                 if self._staged.setdefault((path, digests[path]), root / path) != root / path:
                     files.remove(root / path)
-        finished = [machine for machine in machines if self._job.statuses[machine].state is JobState.FINISHED]
-        return Version((finished or machines)[0].name, bool(finished), digests)
+        return Version(source.name, source.is_finished, digests)
 
     def _read_local(self, versions: Iterable[Version], previous: DeliveryRecord) -> dict[str, LocalFile]:
         paths = {path for version in versions for path in version.files}
