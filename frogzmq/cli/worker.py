@@ -92,7 +92,7 @@ def allow(ctx: typer.Context, name: MachineName, runtime: RuntimeDir = None) -> 
         print("This machine is always allowed.")
         return
     with SettingsFile(state_dir(directory)).edit() as settings:
-        settings.allowed[machine.key] = machine.name
+        settings.allow(machine.key, machine.name, machine.host)
     _print(f"{machine} can now run any code on this machine as this user, while `frogzmq worker` runs.")
 
 
@@ -174,7 +174,9 @@ def configure(directory: Path, allowed: list[str], hours: str | None) -> WorkerS
     new_hours = None if hours is None else _parse_hours(hours)
     machines = [_find_allowable(directory, name) for name in allowed]
     with SettingsFile(state_dir(directory)).edit() as settings:
-        settings.allowed |= {machine.key: machine.name for machine in machines if not machine.is_local}
+        for machine in machines:
+            if not machine.is_local:
+                settings.allow(machine.key, machine.name, machine.host)
         settings.hours = settings.hours if new_hours is None else new_hours
     return settings
 

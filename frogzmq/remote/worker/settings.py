@@ -19,7 +19,7 @@ from frogzmq.config import as_settings
 from frogzmq.errors import ConfigError
 from frogzmq.files import describe_os_error, parse_json, write_atomic
 from frogzmq.keys.keys import peer_id_of
-from frogzmq.keys.known_hosts import Key, KnownHosts
+from frogzmq.keys.known_hosts import Key, KnownHost, KnownHosts
 from frogzmq.platform import files
 from frogzmq.remote.hours import Hours
 
@@ -32,13 +32,32 @@ def worker_dir(state: Path) -> Path:
     return state / "worker"
 
 
+def _trust_version(host: KnownHost | None) -> int:
+    """Return a number that grows when a machine is revoked or forgotten, even if that is undone."""
+    return 0 if host is None else host.revocations + host.removals
+
+
 class WorkerSettings(BaseModel):
     model_config = ConfigDict(extra="forbid", strict=True)
 
     format: Literal[1] = 1
     allowed: dict[Key, str] = {}  # public key -> the machine's name when it was allowed, for display only
+    trust_versions: dict[Key, int] = {}  # each key's ``_trust_version`` when it was allowed
     hours: str = ""  # empty for the whole day
     paused: bool = False
+
+    def allow(self, key: str, name: str, host: KnownHost | None) -> None:
+        self.allowed[key] = name
+        self.trust_versions[key] = _trust_version(host)
+
+    def drop_revoked(self, hosts: list[KnownHost]) -> bool:
+        """Withdraw the permissions of machines that have lost trust since. Return whether there were any."""
+        count = len(self.allowed)
+        for host in hosts:
+            if not host.trusted or _trust_version(host) > self.trust_versions.get(host.key, 0):
+                self.allowed.pop(host.key, None)
+                self.trust_versions.pop(host.key, None)
+        return len(self.allowed) < count
 
     def unavailable(self, now: datetime) -> str:
         """Return why no job may run at ``now``, as a sentence, or an empty string if jobs may run."""
@@ -133,15 +152,15 @@ class Policy:
         if fingerprints == self._fingerprints:
             return
         self._fingerprints = fingerprints
-        self.settings = self._file.read()
-        distrusted = {host.key for host in self._hosts.read().machines if not host.trusted}
-        if revoked := distrusted & self.settings.allowed.keys():
-            for key in revoked:
-                del self.settings.allowed[key]
+        try:
+            self.settings = self._file.read()
+        finally:  # if the file is unusable, revocations apply to the previous settings
+            hosts = self._hosts.read().machines
+            has_revoked = self.settings.drop_revoked(hosts)
+        if has_revoked:
             # Any paired machine can undo a revocation, so the permission must not return with it.
             with self._file.edit() as stored:
-                for key in revoked:
-                    stored.allowed.pop(key, None)
+                stored.drop_revoked(hosts)
 
 
 def describe_allowed(settings: WorkerSettings) -> str:

@@ -188,3 +188,33 @@ def test_the_hours_say_when_they_begin():
     settings = WorkerSettings(hours="19:00-07:00")
     assert settings.unavailable(datetime(2026, 1, 1, 6, 59)) == ""
     assert "paused until 19:00" in settings.unavailable(datetime(2026, 1, 1, 7, 0))
+
+
+@pytest.fixture
+def allowed_key(tmp_path):
+    tmp_path.chmod(0o700)
+    key = load_or_create(tmp_path / "laptop").public
+    with KnownHosts(tmp_path).edit() as hosts:
+        hosts.allow(key, "laptop")
+    frogzmq(tmp_path, "worker", "allow", "laptop")
+    return key
+
+
+@pytest.mark.parametrize("setter", ["set_revoked", "set_forgotten"])
+def test_a_revocation_counts_even_if_it_was_undone_while_no_worker_ran(tmp_path, allowed_key, setter):
+    for value in (True, False):
+        with KnownHosts(tmp_path).edit() as hosts:
+            getattr(hosts.find(allowed_key), setter)(value)
+    assert not Policy(tmp_path, "").allows(allowed_key)
+    frogzmq(tmp_path, "worker", "allow", "laptop")
+    assert Policy(tmp_path, "").allows(allowed_key)
+
+
+def test_a_denial_takes_effect_even_if_the_settings_are_damaged(tmp_path, allowed_key):
+    policy = Policy(tmp_path, "")
+    SettingsFile(tmp_path).path.write_text("{")
+    with KnownHosts(tmp_path).edit() as hosts:
+        hosts.find(allowed_key).allowed = False
+    with pytest.raises(ConfigError):
+        policy.refresh()
+    assert not policy.allows(allowed_key)
