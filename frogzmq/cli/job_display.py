@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from typing import TextIO
 
-from frogzmq.cli.rank_output import Terminal, open_display
+from frogzmq.cli.rank_output import Log, Terminal, open_display
 from frogzmq.cli.rank_screen import RankScreen, Row
 from frogzmq.compat import Self
 from frogzmq.files import format_bytes
@@ -15,6 +16,26 @@ from frogzmq.wire.reports import printable
 
 PROGRESS_INTERVAL_S = 0.1
 LOGGED_PROGRESS_INTERVAL_S = 5.0  # if stderr is not a terminal
+
+
+class _Pipe(Log):
+    """A log that discards its output after its reader has exited, if ``may_close`` is set."""
+
+    may_close = False
+
+    def add(self, rows: Sequence[Row]) -> None:
+        try:
+            super().add(rows)
+        except BrokenPipeError:
+            if not self.may_close:
+                raise
+            with open(os.devnull, "wb") as null:
+                os.dup2(null.fileno(), self._target.fileno())
+
+
+def _open(target: TextIO) -> Terminal | _Pipe:
+    display = open_display(target)
+    return display if isinstance(display, Terminal) else _Pipe(target)
 
 
 class JobDisplay:
@@ -30,8 +51,8 @@ class JobDisplay:
         self._progress: dict[str, Row] = {}
         self._shown_at = 0.0
         self._log_progress_at = 0.0
-        self._stdout = open_display(sys.stdout)
-        self._stderr = open_display(sys.stderr)
+        self._stdout = _open(sys.stdout)
+        self._stderr = _open(sys.stderr)
         is_terminal = isinstance(self._stderr, Terminal) and sys.stdout.isatty()
         if is_terminal and os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno()):
             self._stdout = self._stderr
@@ -42,6 +63,12 @@ class JobDisplay:
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is not BrokenPipeError:
             self.flush()
+
+    def ignore_closed_pipes(self) -> None:
+        """From now on, discard output instead of raising ``BrokenPipeError``."""
+        for display in (self._stdout, self._stderr):
+            if isinstance(display, _Pipe):
+                display.may_close = True
 
     def align(self, names: Iterable[str]) -> None:
         """Make the prefixes of these machines equally wide."""

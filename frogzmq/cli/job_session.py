@@ -53,11 +53,15 @@ class JobSession:
         if not is_main or signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
             yield
             return
-        previous = signal.signal(signal.SIGINT, lambda *_: self._interrupts.append(time.monotonic()))
+        previous = signal.signal(signal.SIGINT, self._on_interrupt)
         try:
             yield
         finally:
             signal.signal(signal.SIGINT, previous)
+
+    def _on_interrupt(self, *_: object) -> None:
+        self._display.ignore_closed_pipes()  # Ctrl-C also ends the rest of a pipeline, such as `tee`
+        self._interrupts.append(time.monotonic())
 
     def watch(self, *, until_independent: bool = False) -> None:
         """Follow the job until it has ended, or until it no longer needs this machine."""

@@ -190,8 +190,10 @@ def test_a_killed_launcher_is_reattached_from_another_directory(laptop):
 
 
 def test_ctrl_c_stops_the_job_and_the_next_run_resumes(cluster, laptop):
-    with Command(laptop, "run", "--on", "a", *ELASTIC, *WAIT) as run:
-        run.expect("waiting in run 1")
+    with Command(laptop, "run", "--on", "a", *ELASTIC, *WAIT, stdout=subprocess.PIPE) as run:
+        wait_until(lambda: "a: Running" in run.text() and "waiting in run 1" in laptop.frogzmq("logs"))
+        assert b"waiting in run 1" in run.process.stdout.readline()
+        run.process.stdout.close()  # Ctrl-C also ends `tee`
         run.process.send_signal(signal.SIGINT)
         assert "laptop ended it, because Ctrl-C was pressed." in run.finish(130)
     assert Path("out/runs").read_text("utf-8") == "1"
