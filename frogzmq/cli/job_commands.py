@@ -217,5 +217,6 @@ def stop_job(cluster: Cluster, job: Job, answers: Answers, *, force: bool, timeo
             display.say(f"To fetch its results, run `{command}`.")
     if any(each.absence is None for each in remaining):
         return EXIT_ERROR
-    has_failed = any(each.was_stopped and each.has_failed for each in supervisor.participants)
+    had_ended = {machine for machine, status in job.statuses.items() if status.state.is_final}
+    has_failed = any(each.has_failed and each.machine not in had_ended for each in supervisor.participants)
     return EXIT_CHECK_FAILED if remaining or has_failed else 0

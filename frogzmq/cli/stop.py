@@ -16,8 +16,10 @@ from frogzmq.commands import EXIT_CHECK_FAILED
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable
 from frogzmq.remote.launcher.cluster import Answers, Survey
 from frogzmq.remote.launcher.listing import Job, explain_missing, find_job, list_jobs, refusals
+from frogzmq.remote.launcher.machines import Absence, Cause
 from frogzmq.types import PeerId
 from frogzmq.wire import local
+from frogzmq.wire.launch import JobState
 from frogzmq.wire.reports import printable
 
 # A peer that has run for less than this may not have received the other machines' job records yet.
@@ -61,7 +63,7 @@ def stop(directory: Path | None, name: str, timeout_s: float, *, force: bool = F
                     raise
                 if job is None:
                     raise ConfigError(_explain_not_found(name, answers, error, force=force)) from None
-        if not job.is_active:
+        if not job.is_active and not _may_run_offline(job, answers):
             _print(f"Job {job.full_name} has already ended ({job.state}).")
             return 0
         from frogzmq.cli.job_commands import stop_job
@@ -71,6 +73,12 @@ def stop(directory: Path | None, name: str, timeout_s: float, *, force: bool = F
 
 def _find_on_workers(answers: Answers, name: str) -> Job | None:
     return find_job(list_jobs(answers), name, must_be_unique=True) if name else None
+
+
+def _may_run_offline(job: Job, answers: Answers) -> bool:
+    """Return whether a job that has ended on the reachable machines may continue on another one."""
+    offline = {machine.peer for machine, answer in answers.items() if answer == Absence(Cause.OFFLINE)}
+    return job.info.elastic and job.state is not JobState.FINISHED and bool(offline & job.workers)
 
 
 def _explain_not_found(name: str, answers: Answers, team_error: ConfigError, *, force: bool) -> str:

@@ -13,6 +13,7 @@ from support.workers import WAIT_S, Cluster, Machine, wait_until
 
 from frogzmq.keys.keys import load_or_create
 from frogzmq.keys.known_hosts import KnownHosts
+from frogzmq.remote.worker.records import JobRecord
 from frogzmq.store.disk import Store
 
 WAITING_SCRIPT = """
@@ -302,3 +303,12 @@ def test_a_job_is_not_shown_as_paused_if_a_worker_may_be_hiding_it(cluster, lapt
         b.frogzmq("worker", "resume")
     assert job["state"] == "unknown"
     assert {row["name"]: row["state"] for row in job["machines"]} == {"a": "unknown", "b": "paused"}
+
+
+def test_a_stop_is_kept_for_an_offline_machine_even_if_the_others_have_failed(cluster, laptop):
+    a = cluster.machines[1]
+    Path("pyproject.toml").write_text('[project]\nrequires-python = "<3"', encoding="utf-8")
+    laptop.frogzmq("run", "--on", "a,attic", *ELASTIC, "wait.py", code=1)
+    job = laptop.status(a).jobs[0]
+    laptop.frogzmq("stop", job.id)
+    assert set(JobRecord.load(a.job_dir(job)).stop.grants) == set(job.workers)
