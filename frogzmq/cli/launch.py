@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 import shlex
 import sys
@@ -65,6 +66,8 @@ def launch(command: CommandLine, options: LaunchOptions) -> int:
 def _launch(command: CommandLine, options: LaunchOptions) -> int:
     if options.name != launch_name(options.name):
         raise ConfigError(f"--job: With --on, a name has at most {NAME_CHARS} printable ASCII characters.")
+    if not math.isfinite(options.timeout_s):
+        raise ConfigError("--timeout: With --on, give a finite number of seconds.")
     nnodes = None if options.nnodes is None else as_range(options.nnodes, "--nnodes")
     with JobDisplay("run") as display:
         contents = check_contents(command, Path.cwd(), environment(), display.say)

@@ -251,6 +251,7 @@ def test_a_paused_worker_is_stopped_when_the_job_has_finished(cluster, laptop):
         (["--on", ",", "wait.py"], "--on needs `all`"),
         (["--on", "laptop", "wait.py"], "frogzmq worker --allow laptop"),
         (["--on", "a", "--env", "HOME", "wait.py"], "A job cannot set HOME"),
+        (["--on", "a", "--timeout", "inf", "wait.py"], "finite number"),
         (["--on", "a", "--job", "x" * 49, "wait.py"], "at most 48"),
         (["--on", "a", "wait.py", "x" * 40_000], "the limit is"),
     ],
