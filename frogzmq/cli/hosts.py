@@ -33,6 +33,7 @@ from frogzmq.keys.known_hosts import (
     KnownHostsData,
     valid_endpoints,
 )
+from frogzmq.remote.worker.settings import withdraw_revoked
 from frogzmq.wire import limits
 
 CONNECT_TIMEOUT_S = 25.0  # how long `join` waits for the two peers to connect after pairing
@@ -100,6 +101,7 @@ def deny(runtime: Path | None, target: str, *, everywhere: bool) -> None:
         print(f"Denied {machine} on this machine only. Other machines still accept it.")
         print(f"To revoke its key on all known machines, run `frogzmq deny --everywhere {row.peer}`.")
     print("If it trains in a Team, it continues alone. Stop that job before you allow the machine again.")
+    withdraw_revoked(state_dir(locate_peer_files(runtime)[0]))
 
 
 def forget(runtime: Path | None, target: str) -> None:

@@ -163,6 +163,11 @@ class Policy:
                 stored.drop_revoked(hosts)
 
 
+def withdraw_revoked(state: Path) -> None:
+    """Remove denied machines from the stored settings. The denial may be undone before a worker sees it."""
+    Policy(state, "").refresh()
+
+
 def describe_allowed(settings: WorkerSettings) -> str:
     """List the machines that may run jobs, as a fragment."""
     names = sorted(f"{name} ({peer_id_of(key)})" for key, name in settings.allowed.items())

@@ -218,3 +218,11 @@ def test_a_denial_takes_effect_even_if_the_settings_are_damaged(tmp_path, allowe
     with pytest.raises(ConfigError):
         policy.refresh()
     assert not policy.allows(allowed_key)
+
+
+def test_a_local_denial_counts_even_if_it_was_undone_while_no_worker_ran(tmp_path, allowed_key):
+    assert Policy(tmp_path, "").allows(allowed_key)
+    frogzmq(tmp_path, "deny", "laptop")
+    frogzmq(tmp_path, "allow", "laptop")
+    assert KnownHosts(tmp_path).read().find(allowed_key).trusted
+    assert not Policy(tmp_path, "").allows(allowed_key)
