@@ -10,6 +10,7 @@ import os
 import stat
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,6 +20,8 @@ from frogzmq.store import listing
 from frogzmq.store.listing import FileEntry
 from frogzmq.store.spans import FileState
 from frogzmq.wire.content import MAX_CONTENT_BYTES
+
+_PRIVATE = "it belongs to the store or holds the peer's key"
 
 
 class Source(NamedTuple):
@@ -45,9 +48,7 @@ class Scanner:
         try:
             info = os.stat(self._root)
             if self._is_private(self._root):
-                raise ConfigError(
-                    f"Cannot add {self._root}: it belongs to the store or holds the peer's key."
-                )
+                raise ConfigError(f"Cannot add {self._root}: {_PRIVATE}.")
             if stat.S_ISREG(info.st_mode) and only is None:
                 self._record("", info)
             elif not stat.S_ISDIR(info.st_mode):
@@ -64,10 +65,14 @@ class Scanner:
     def _visit_named(self, paths: Iterable[str]) -> None:
         """Record exactly these paths. A link to a directory gets only what was named below its target."""
         aliases: dict[str, list[str]] = {}  # the links to each directory
+        is_private = cache(lambda path: self._is_private(os.path.realpath(os.path.join(self._root, path))))
         for path in paths:
             self._check(path)
             is_link = os.path.islink(os.path.join(self._root, path))
             parent = path.rpartition("/")[0]
+            if is_private(parent):
+                self._warn(f"Skipped {os.path.join(self._root, path)}: {_PRIVATE}.")
+                continue
             if resolved := self._admit(path, (os.path.join(self._root, parent),), is_link=is_link):
                 aliases.setdefault(resolved, []).extend([path] if is_link else [])
             while path in self._sources and parent and parent not in self._sources:
@@ -107,7 +112,7 @@ class Scanner:
         if not is_directory and not stat.S_ISREG(info.st_mode):
             self._warn(f"Skipped {absolute}: it is a socket, pipe or device.")
         elif resolved and self._is_private(resolved):
-            self._warn(f"Skipped {absolute}: it belongs to the store or holds the peer's key.")
+            self._warn(f"Skipped {absolute}: {_PRIVATE}.")
         elif is_directory and any(_contains(resolved, ancestor) for ancestor in ancestors):
             self._warn(f"Skipped {absolute}: it links to a directory that contains it.")
         else:

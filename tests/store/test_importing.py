@@ -192,6 +192,9 @@ def test_the_store_and_the_key_are_never_added(tmp_path):
         assert [entry.path for entry in list_files(store, add_path(store, home).digest)] == ["notes"]
         with pytest.raises(ConfigError, match="the peer's key"):
             add_path(store, home / "state/keys/secret")
+        (home / "link").symlink_to(home / "state")
+        named = add_path(store, home, files=["notes", "state/keys/secret", "link/keys/secret"])
+        assert [entry.path for entry in list_files(store, named.digest)] == ["notes"]
 
 
 def test_bad_paths_are_refused(tmp_path, store, monkeypatch):
