@@ -5,13 +5,12 @@ A subprocess asks torch, so that the worker neither imports torch nor holds GPU 
 
 from __future__ import annotations
 
-import logging
 import re
 import subprocess
 import sys
 from collections.abc import Mapping
 
-log = logging.getLogger(__name__)
+from frogzmq.errors import ConfigError
 
 TIMEOUT_S = 120.0  # the first import of torch from a network file system is slow
 # A torch.py in the working directory must not be imported. is_available() is false if the driver is too old.
@@ -33,8 +32,10 @@ print(f"\\naccelerators={count}")
 def count(env: Mapping[str, str], *, timeout_s: float = TIMEOUT_S) -> int:
     """Return the number of accelerators for a process with the variables ``env``.
 
-    Variables such as ``CUDA_VISIBLE_DEVICES`` apply. Returns 0 if there is no accelerator or no torch. If
-    torch fails or hangs, this logs a warning and returns 0.
+    Variables such as ``CUDA_VISIBLE_DEVICES`` apply. Returns 0 if there is no accelerator or no torch.
+
+    Raises:
+        ConfigError: If torch fails or hangs.
     """
     try:
         done = subprocess.run(
@@ -55,5 +56,4 @@ def count(env: Mapping[str, str], *, timeout_s: float = TIMEOUT_S) -> int:
         if match := re.search(r"^accelerators=(\d+)$", done.stdout, re.MULTILINE):
             return int(match[1])
         problem = done.stderr.strip().rpartition("\n")[2] or f"exit code {done.returncode}"
-    log.warning("Cannot count the accelerators: %s. Assuming that there are none.", problem.rstrip("."))
-    return 0
+    raise ConfigError(f"Cannot count the accelerators: {problem.rstrip('.')}.")

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from frogzmq.errors import ConfigError
 from frogzmq.remote import accelerators
 
 FAKE_TORCH = """
@@ -30,20 +31,17 @@ def test_the_count_is_what_torch_can_use_in_the_given_environment(tmp_path: Path
 
 
 @pytest.mark.torch
-def test_the_real_torch_answers(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_real_torch_answers() -> None:
     assert accelerators.count({**os.environ, "CUDA_VISIBLE_DEVICES": ""}) in (0, 1)  # 1 on Apple silicon
-    assert not caplog.text
 
 
 @pytest.mark.parametrize(
-    ("source", "timeout_s", "warning"),
+    ("source", "timeout_s", "message"),
     [
         ("raise OSError('no libcudart')", 60, "no libcudart"),
         ("import time; time.sleep(60)", 0.2, "within 0.2 s"),
     ],
 )
-def test_a_broken_torch_is_reported(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, source: str, timeout_s: float, warning: str
-) -> None:
-    assert accelerators.count(with_torch(tmp_path, source), timeout_s=timeout_s) == 0
-    assert warning in caplog.text
+def test_a_broken_torch_is_reported(tmp_path: Path, source: str, timeout_s: float, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        accelerators.count(with_torch(tmp_path, source), timeout_s=timeout_s)

@@ -63,7 +63,7 @@ class Delivery:
             if status.output_digest:
                 outputs.setdefault(status.output_digest, []).append(machine)
         if not outputs:
-            self._report(f"No machine has written anything to {self._job.info.output}.")
+            self._report(f"No machine has results to send for {self._job.info.output}.")
             return True
         try:
             self._directory.mkdir(parents=True, exist_ok=True)

@@ -32,7 +32,10 @@ _CONTENT = "content"
 
 @dataclass
 class Downloader:
-    """Fetches content for one job. ``report(text, done_bytes, total_bytes)`` receives the progress."""
+    """Fetches content for one job.
+
+    ``report(text, done_bytes, total_bytes)`` receives the progress, and ``note`` writes to the job's log.
+    """
 
     store: Store
     runtime_dir: Path
@@ -40,6 +43,7 @@ class Downloader:
     launcher: PeerId
     cancel: threading.Event
     report: Callable[[str, int, int], None]
+    note: Callable[[str], None]
 
     def fetch_and_checkout(
         self,
@@ -53,6 +57,7 @@ class Downloader:
         """Write content to ``dest``. Keep trying while no machine that has it can be reached."""
         deadline = time.monotonic() + FETCH_TIMEOUT_S
         received = 0
+        logged_errors: set[type[FrogError]] = set()
 
         def on_received(done: int, total: int) -> None:
             nonlocal deadline, received
@@ -96,6 +101,9 @@ class Downloader:
                         raise DeadlineExceeded(
                             f"Gave up on {name} after {FETCH_TIMEOUT_S:g} s without progress. {error}"
                         ) from None
+                    if type(error) not in logged_errors:
+                        logged_errors.add(type(error))
+                        self.note(_explain_wait(name, error))
                     self.report(f"Waiting for a machine that has {name}.", 0, 0)
                 self.cancel.wait(RETRY_INTERVAL_S)
                 self.check_canceled()
@@ -103,6 +111,13 @@ class Downloader:
     def check_canceled(self) -> None:
         if self.cancel.is_set():
             raise Canceled("The job was stopped.")
+
+
+def _explain_wait(name: str, error: FrogError) -> str:
+    text = f"Cannot download {name} yet. The worker keeps trying for {FETCH_TIMEOUT_S / 60:g} minutes."
+    if isinstance(error, ContentNotFound):
+        text += " If shared files have changed since the launch, stop the job and launch it again."
+    return f"{text} Cause: {error}"
 
 
 def remove_if_incomplete(store: Store, digest: str) -> None:

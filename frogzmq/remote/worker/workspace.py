@@ -40,15 +40,21 @@ class Resources:
         self._counts: dict[frozenset[tuple[str, str]], Future[int]] = {}
 
     def count_accelerators(self, env: Mapping[str, str]) -> Future[int]:
-        """Count in the background. The result is cached, because counting has to import torch."""
+        """Count in the background. A successful count is cached, because counting has to import torch."""
         selection = frozenset(item for item in env.items() if item[0].endswith(_DEVICE_VARIABLES))
-        if selection not in self._counts:
-            future = self._counts[selection] = Future()
-            variables = {**self.env, **dict(selection)}
-            threading.Thread(
-                target=lambda: future.set_result(accelerators.count(variables)), daemon=True
-            ).start()
-        return self._counts[selection]
+        cached = self._counts.get(selection)
+        if cached is not None and not (cached.done() and cached.exception()):
+            return cached
+        future = self._counts[selection] = Future()
+
+        def count() -> None:
+            try:
+                future.set_result(accelerators.count({**self.env, **dict(selection)}))
+            except Exception as error:
+                future.set_exception(error)
+
+        threading.Thread(target=count, daemon=True).start()
+        return future
 
 
 class Workspace:
@@ -80,7 +86,13 @@ class Workspace:
         env = {**resources.env, **spec.env, "FROGZMQ_RUNTIME_DIR": os.fspath(resources.runtime_dir)}
         count = None if spec.nproc else resources.count_accelerators(env)
         downloader = Downloader(
-            resources.store, resources.runtime_dir, resources.env, launcher, self.cancel, self._report
+            resources.store,
+            resources.runtime_dir,
+            resources.env,
+            launcher,
+            self.cancel,
+            self._report,
+            self._note,
         )
         digests = [share.digest for share in (*spec.shares, *spec.models)]
         self._inputs.enter_context(resources.checkouts.reserve(digests))
@@ -112,7 +124,14 @@ class Workspace:
         while count is not None and not count.done():
             self.cancel.wait(POLL_INTERVAL_S)
             downloader.check_canceled()
-        return Installation(python, env, spec.nproc if count is None else max(count.result(), 1))
+        return Installation(python, env, spec.nproc if count is None else self._default_nproc(count))
+
+    def _default_nproc(self, count: Future[int]) -> int:
+        try:
+            return max(count.result(), 1)
+        except ConfigError as error:
+            self._note(f"{error} Running one process. To run more, launch the job with --nproc-per-node.")
+            return 1
 
     def _link(self, share: Share, target: Path) -> None:
         parent, _, name = share.name.rpartition("/")
@@ -145,13 +164,18 @@ class Workspace:
         if not path.exists():
             self._note(f"The job did not create its output directory, {spec.output}.")
             return ""
-        manifest = add_path(
-            self._resources.store,
-            path,
-            name=f"output of {spec.full_name}",
-            progress=lambda done, total: self._report("Collecting the output.", done, total),
-            warn=self._note,
-        )
+        try:
+            manifest = add_path(
+                self._resources.store,
+                path,
+                name=f"output of {spec.full_name}",
+                progress=lambda done, total: self._report("Collecting the output.", done, total),
+                warn=self._note,
+            )
+        except FrogError as error:
+            raise ConfigError(
+                f"The job's output cannot be sent back. Copy it from {path} on this worker. Cause: {error}"
+            ) from error
         self.keep_output(manifest.digest)
         return manifest.digest
 
