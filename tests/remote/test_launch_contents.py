@@ -110,6 +110,13 @@ def test_arguments_that_name_missing_paths_get_a_warning(root):
     )
 
 
+def test_launch_options_after_the_script_get_a_warning(root):
+    notes = check(root, arguments=["--share=data", "--detach", "--output", "x"])[1]
+    assert "--share follows the script" in notes
+    assert "--detach follows the script" in notes
+    assert "--output follows" not in notes
+
+
 def test_a_large_project_names_its_largest_entries(root, monkeypatch):
     monkeypatch.setattr(contents, "LARGE_PROJECT_BYTES", 1000)
     write(root, {"wandb/1": "x" * 1024, "wandb/2": "x" * 1024})

@@ -317,6 +317,12 @@ def _entry_points(request: CommandLine, shipped: _Shipped) -> list[str]:
 
 
 def _warn_about_arguments(arguments: Sequence[str], shipped: _Shipped, report: Report) -> None:
+    names = {argument.partition("=")[0] for argument in arguments}
+    for option in sorted(names & {"--detach", "--share"}):  # scripts often have their own --output or --env
+        report(
+            f"warning: {option} follows the script, so it is passed to the script. If it is meant for "
+            "`frogzmq run`, put it before the script."
+        )
     values = (argument.partition("=")[2] or argument for argument in arguments)
     for value in dict.fromkeys(values):
         if not value or not os.path.exists(shipped.root / value):
