@@ -23,7 +23,7 @@ from frogzmq.wire.content import CUT_BYTES, ChunkRef, ContentKind, ContentManife
 
 log = logging.getLogger(__name__)
 
-PACK_BYTES = 128 << 10  # the average size of a pack; files of this size or more are not packed
+PACK_BYTES = 128 << 10
 FILE_OVERHEAD_BYTES = 512  # added to each file's size, which bounds the average number of files in a pack
 ATTEMPTS = 3
 
@@ -39,12 +39,13 @@ class _Piece(NamedTuple):
     states: list[FileState]
 
 
-def add_path(
+def add_path(  # noqa: PLR0913  the options are keyword-only
     store: Store,
     path: str | Path,
     *,
     files: Iterable[str] | None = None,
     copy: bool = False,
+    pack_bytes: int = PACK_BYTES,
     name: str = "",
     label: str = "",
     pin: bool = False,
@@ -56,6 +57,7 @@ def add_path(
     Args:
         files: Add only these paths, which are relative to the directory and use ``/``.
         copy: Store a snapshot. By default the store refers to the files in place.
+        pack_bytes: The average size of a pack. Files of this size or more are not packed.
         name: The name to list it under. Defaults to its path.
         progress: Called with the bytes done and the total.
         warn: Called for each broken link or special file that is skipped.
@@ -75,7 +77,7 @@ def add_path(
         sources = Scanner(root, store.private_dirs, log.debug if attempt else warn).scan(only)
         try:
             with store.hold(holds.IMPORT):
-                manifest = _add(store, root, sources, copy, progress)
+                manifest = _add(store, root, sources, copy, pack_bytes, progress)
                 store.commit(manifest, name=name or os.path.abspath(path), label=label, pin=pin)
         except _Changed as error:
             changed = error.args[0]
@@ -89,7 +91,12 @@ def add_path(
 
 
 def _add(
-    store: Store, root: str, sources: list[Source], copy: bool, progress: Callable[[int, int], None] | None
+    store: Store,
+    root: str,
+    sources: list[Source],
+    copy: bool,
+    pack_bytes: int,
+    progress: Callable[[int, int], None] | None,
 ) -> ContentManifest:
     total = sum(source.entry.size for source in sources)
     done = 0
@@ -102,7 +109,7 @@ def _add(
 
     _let_timestamps_settle(sources)
     data: list[ChunkRef] = []
-    for ref in _hash(store, _pieces(root, sources)):
+    for ref in _hash(store, _pieces(root, sources, pack_bytes)):
         data.append(ref)
         advance(ref.size)
     index = [(ChunkRef.of(chunk), chunk) for chunk in listing.encode(source.entry for source in sources)]
@@ -125,23 +132,23 @@ def _let_timestamps_settle(sources: Sequence[Source]) -> None:
     time.sleep(min(wait_ns, FINE_TICK_NS) / 1e9)
 
 
-def _pieces(root: str, sources: Iterable[Source]) -> Iterator[_Piece]:
+def _pieces(root: str, sources: Iterable[Source], average_bytes: int) -> Iterator[_Piece]:
     pack, pack_bytes = _Piece([], []), 0
     for entry, state in sources:
         if state is None or not entry.size:
             continue
         path = absolute_path(root, entry.path)
-        if pack_bytes and (entry.size >= PACK_BYTES or pack_bytes + entry.size > CUT_BYTES):
+        if pack_bytes and (entry.size >= average_bytes or pack_bytes + entry.size > CUT_BYTES):
             yield pack
             pack, pack_bytes = _Piece([], []), 0
-        if entry.size >= PACK_BYTES:
+        if entry.size >= average_bytes:
             for offset in range(0, entry.size, CUT_BYTES):
                 yield _Piece([Span(path, offset, min(CUT_BYTES, entry.size - offset))], [state])
             continue
         pack.spans.append(Span(path, 0, entry.size))
         pack.states.append(state)
         pack_bytes += entry.size
-        if listing.path_hash(entry.path) * PACK_BYTES < (entry.size + FILE_OVERHEAD_BYTES) << 32:
+        if listing.path_hash(entry.path) * average_bytes < (entry.size + FILE_OVERHEAD_BYTES) << 32:
             yield pack
             pack, pack_bytes = _Piece([], []), 0
     if pack_bytes:

@@ -1,6 +1,7 @@
 """The local checks of ``frogzmq run --on``, and the detection of elastic scripts."""
 
 import os
+import random
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -200,3 +201,19 @@ def test_a_share_never_includes_a_peers_key(root):
     write(root, {"data/.env": "", "data/state/keys/peer.key": ""})
     (root / "data/link").symlink_to("state/keys")
     assert ship(root, shares=["data"]) == {"a.txt"}
+
+
+def test_editing_any_source_file_sends_under_1_mb_to_three_workers(root):
+    rng = random.Random(0)
+    write(root, {f"pkg/m{i}.py": f"# {rng.randbytes(rng.randrange(8000)).hex()}\n" for i in range(600)})
+    with Store(root.parent / "store") as store, ExitStack() as holds:
+
+        def chunks():
+            shipment = add_contents(store, check(root)[0], holds, lambda *_: None, print)
+            return set(store.manifest(shipment.project).chunks)
+
+        before = chunks()
+        largest = store.read_chunk(max(before, key=lambda chunk: chunk.size).digest)
+        path = next(path for path in sorted(root.glob("pkg/*")) if path.read_bytes() in largest)
+        path.write_text(path.read_text() + "lr = 0.1\n")
+        assert 0 < 3 * sum(chunk.size for chunk in chunks() - before) < 800_000  # messages need the rest
