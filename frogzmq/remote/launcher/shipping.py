@@ -12,7 +12,7 @@ from frogzmq.store.disk import Store
 from frogzmq.store.importing import PACK_BYTES, add_path
 from frogzmq.wire.launch import Share
 
-PROJECT_PACK_BYTES = 32 << 10  # small, because each edit sends a whole pack to every worker
+PROJECT_PACK_BYTES = 16 << 10  # small, because each edit sends a whole pack to every worker
 
 Progress = Callable[[str, int, int], None]  # a description, the bytes that are done, and the total
 
