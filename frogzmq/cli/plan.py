@@ -11,7 +11,7 @@ from typing import NamedTuple
 from frogzmq.cli.view import Columns, format_duration, table
 from frogzmq.commands import console
 from frogzmq.config import as_bytes, as_rate, as_seconds
-from frogzmq.daemon.bandwidth.scheduler import is_slow_link
+from frogzmq.daemon.bandwidth.compression import is_slow_link
 from frogzmq.errors import ConfigError, PeerUnreachable
 
 HEADER_OVERHEAD = 1.05  # overhead factor for TCP, IP and frogzmq headers

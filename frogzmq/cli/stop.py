@@ -10,7 +10,7 @@ from typing import Any
 
 from frogzmq.cli.workers import open_cluster
 from frogzmq.client.client import Client
-from frogzmq.client.connection import PendingReply
+from frogzmq.client.handles import PendingReply
 from frogzmq.client.jobs import derive_job_name
 from frogzmq.commands import EXIT_CHECK_FAILED
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable

@@ -11,12 +11,14 @@ from pathlib import Path
 
 import frogzmq
 from frogzmq.client import lifecycle
-from frogzmq.client.connection import PeerConnection, PeerSession, PendingReply
+from frogzmq.client.connection import PeerConnection
 from frogzmq.client.group import GroupHandle
+from frogzmq.client.handles import PendingReply
 from frogzmq.client.intranode import IntranodeOps
 from frogzmq.client.jobs import JobCalls
 from frogzmq.client.progress import progress
 from frogzmq.client.queries import PeerQueries
+from frogzmq.client.session import PeerSession
 from frogzmq.config import runtime_dir as find_runtime_dir
 from frogzmq.errors import (
     DeadlineExceeded,

@@ -18,11 +18,13 @@ from typing import Any
 
 import numpy as np
 
-from frogzmq.client.connection import Handle, HandleGroup, PeerSession, QueueDrainer, copy_error
+from frogzmq.client.drainer import QueueDrainer
+from frogzmq.client.handles import Handle, HandleGroup, copy_error
 from frogzmq.client.intranode import FALLBACK_TIMEOUT_S, IntranodeOps
 from frogzmq.client.lifecycle import interrupts, summarize_error
 from frogzmq.client.messages import RankMessages
 from frogzmq.client.progress import progress
+from frogzmq.client.session import PeerSession
 from frogzmq.digests import TensorHasher
 from frogzmq.errors import FrogError, GroupBroken, Mismatch, WireError, from_code
 from frogzmq.memory.client import BYTE, ArenaMap, Bytes, LeasedBlock

@@ -17,7 +17,8 @@ from contextlib import suppress
 from typing import Any
 
 from frogzmq.addresses import DEFAULT_PORT, as_endpoint, is_dialable, tcp_endpoint
-from frogzmq.client.connection import PeerSession, PendingReply, copy_error
+from frogzmq.client.handles import PendingReply, copy_error
+from frogzmq.client.session import PeerSession
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, GroupBroken, PeerUnreachable, from_code
 from frogzmq.wire import local
 from frogzmq.wire.limits import MAX_JOB_ADDRESSES, MAX_PENDING_STORE_CALLS, clip

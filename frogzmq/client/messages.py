@@ -7,7 +7,9 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from frogzmq.client.connection import Handle, HandleGroup, PeerSession, QueueDrainer, copy_error
+from frogzmq.client.drainer import QueueDrainer
+from frogzmq.client.handles import Handle, HandleGroup, copy_error
+from frogzmq.client.session import PeerSession
 from frogzmq.core.events import ANY_RANK
 from frogzmq.errors import FrogError, GroupBroken, StoreFull, WireError, from_code
 from frogzmq.memory.client import Bytes, LeasedBlock

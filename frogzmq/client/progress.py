@@ -11,7 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from frogzmq.client.connection import PeerSession, PendingReply
+from frogzmq.client.handles import PendingReply
+from frogzmq.client.session import PeerSession
 from frogzmq.errors import FrogError
 from frogzmq.platform import forks
 from frogzmq.wire import limits, local

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from frogzmq.client.connection import PeerSession, PendingReply
+from frogzmq.client.handles import PendingReply
+from frogzmq.client.session import PeerSession
 from frogzmq.errors import DeadlineExceeded, WireError
 from frogzmq.wire import local
 

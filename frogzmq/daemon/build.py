@@ -39,8 +39,9 @@ from frogzmq.daemon.recovery import DirectoryRecovery
 from frogzmq.daemon.store.disk import StoreDisk
 from frogzmq.daemon.store.transfers import StoreTransfers
 from frogzmq.daemon.transport.link import Credentials
-from frogzmq.daemon.transport.sockets import TransportSettings
-from frogzmq.daemon.transport.transport import PeerNetwork, Transport
+from frogzmq.daemon.transport.network import PeerNetwork
+from frogzmq.daemon.transport.settings import TransportSettings
+from frogzmq.daemon.transport.transport import Transport
 from frogzmq.keys.keys import KEY_FILE, KeyPair, load_or_create, peer_id_of, read_key
 from frogzmq.keys.known_hosts import MAX_ADDRESSES, KnownHost, KnownHosts
 from frogzmq.memory.arena import Arena, arena_directories

@@ -15,7 +15,7 @@ from typing import Protocol
 
 from frogzmq.core.events import Tick
 from frogzmq.daemon.ranks.server import RankServer
-from frogzmq.daemon.transport.transport import PeerNetwork
+from frogzmq.daemon.transport.network import PeerNetwork
 from frogzmq.platform import polling
 from frogzmq.platform.processes import trim_heap
 

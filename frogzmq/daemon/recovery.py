@@ -16,7 +16,7 @@ from pathlib import Path
 
 from frogzmq.daemon.claim import PeerClaim
 from frogzmq.daemon.ranks.server import RankServer
-from frogzmq.daemon.transport.sockets import Sockets
+from frogzmq.daemon.transport.reactor import Sockets
 from frogzmq.errors import DuplicateIdentity, FrogError
 from frogzmq.files import write_atomic
 from frogzmq.keys.keys import KEY_FILE

@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 
 from frogzmq.client.calls import Handler, RemoteCalls
 from frogzmq.client.client import Client
-from frogzmq.client.connection import PendingReply
 from frogzmq.client.group import GroupHandle
+from frogzmq.client.handles import PendingReply
 from frogzmq.client.script import describe_difference, main_script_digest
 from frogzmq.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.errors import FrogError, GroupBroken, PeerUnreachable, RankLost, ServiceUnavailable

@@ -3,6 +3,7 @@
 ``limits``     upper bounds on everything that another process may send
 ``messages``   models of the messages between peers, and the protocol version
 ``frames``     encoding of messages and chunks as ZeroMQ frames, between peers
+``floats``     lossless compression of floating-point payloads
 ``local``      encoding of the datagrams between a rank and its machine's peer
 ``published``  the events that a peer publishes to subscribers
 ``reports``    the monitoring reports that machines exchange

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from frogzmq.client.connection import QueueDrainer
+from frogzmq.client.drainer import QueueDrainer
 
 
 def test_wakeup_during_a_failed_attempt_causes_a_retry() -> None:

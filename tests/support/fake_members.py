@@ -11,7 +11,7 @@ from typing import Any
 from support.fleet import Fleet, PeerProcess
 
 from frogzmq.client.client import Client
-from frogzmq.client.connection import PendingReply
+from frogzmq.client.handles import PendingReply
 from frogzmq.wire import local
 from frogzmq.wire.messages import Heartbeat, TeamPhase
 

@@ -28,7 +28,7 @@ from typing import NamedTuple, TypeAlias
 
 from frogzmq.addresses import tcp_endpoint
 from frogzmq.daemon.transport.connect import start_connect
-from frogzmq.daemon.transport.transport import PeerNetwork
+from frogzmq.daemon.transport.network import PeerNetwork
 from frogzmq.platform.tcp import TcpInfo, connections, mss_of, tcp_info
 from frogzmq.types import PeerId
 

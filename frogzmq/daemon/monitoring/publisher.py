@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from frogzmq.core.collectives.group import Group
     from frogzmq.core.collectives.op import Op
     from frogzmq.daemon.monitoring.reporter import Reporter
-    from frogzmq.daemon.transport.transport import PeerNetwork
+    from frogzmq.daemon.transport.network import PeerNetwork
     from frogzmq.wire.reports import MachineUpdate
 
 log = logging.getLogger("frogzmq.peer")

@@ -16,7 +16,7 @@ from frogzmq.daemon.monitoring.event_log import EventLog
 from frogzmq.daemon.monitoring.status import CACHE_TTL_S, ComputeLoad
 from frogzmq.daemon.ranks.progress import RunProgress
 from frogzmq.daemon.ranks.server import RankServer
-from frogzmq.daemon.transport.transport import PeerNetwork
+from frogzmq.daemon.transport.network import PeerNetwork
 from frogzmq.errors import WireError
 from frogzmq.platform.processes import is_stopped
 from frogzmq.types import PeerId

@@ -20,7 +20,8 @@ from frogzmq.core.peer import PeerCore
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.monitoring.subscriber import describe_stream
 from frogzmq.daemon.ranks.server import RankServer
-from frogzmq.daemon.transport.transport import PeerNetwork, Transport
+from frogzmq.daemon.transport.network import PeerNetwork
+from frogzmq.daemon.transport.transport import Transport
 from frogzmq.platform import processes, tcp
 from frogzmq.wire.messages import PROTOCOL
 

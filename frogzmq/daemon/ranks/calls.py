@@ -9,7 +9,7 @@ from frogzmq.core import events
 from frogzmq.core.calls import CallEffect, CallRouter, OpenLink, ToPeer
 from frogzmq.core.effects import Effect
 from frogzmq.daemon.ranks.server import RankConnection, RankServer
-from frogzmq.daemon.transport.transport import PeerNetwork
+from frogzmq.daemon.transport.network import PeerNetwork
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire import local
 from frogzmq.wire.messages import CallReply, CallRequest

@@ -13,7 +13,7 @@ from frogzmq.core import effects, events
 from frogzmq.daemon.bandwidth.scheduler import BACKGROUND_SEQ
 from frogzmq.daemon.ranks.server import RankConnection, RankServer
 from frogzmq.daemon.store.disk import StoreDisk
-from frogzmq.daemon.transport.transport import PeerNetwork
+from frogzmq.daemon.transport.network import PeerNetwork
 from frogzmq.digests import matches
 from frogzmq.errors import FrogError, WireError
 from frogzmq.types import DTYPES, ConnId, Digest, GroupId, PeerId, Role

@@ -27,10 +27,10 @@ import zmq
 
 from frogzmq.addresses import BULK_PORT, is_local_network, tcp_endpoint
 from frogzmq.core.connections.contact import INBOUND_SCHEME, RELAY_SCHEME, host_of
+from frogzmq.daemon.transport.reactor import Sockets
+from frogzmq.daemon.transport.settings import TransportSettings
 from frogzmq.daemon.transport.sockets import (
     NOBLOCK_MORE,
-    Sockets,
-    TransportSettings,
     ZmqSocket,
     apply_limits,
     bind,

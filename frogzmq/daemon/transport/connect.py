@@ -17,7 +17,7 @@ from itertools import chain, zip_longest
 from frogzmq.addresses import tcp_endpoint
 from frogzmq.core.connections.contact import address_of, host_of
 from frogzmq.daemon.driver import WorkerThreads
-from frogzmq.daemon.transport.sockets import Sockets
+from frogzmq.daemon.transport.reactor import Sockets
 from frogzmq.platform import polling, tcp
 
 # At this size the set of dead addresses is cleared. They are then dialed without a probe, which only costs

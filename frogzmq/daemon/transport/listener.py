@@ -18,11 +18,11 @@ from frogzmq.core.events import AUTH_FAILED, Event, LinkReceived, Received
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.transport.aes_port import AES_DOMAIN, AesPort
 from frogzmq.daemon.transport.link import Credentials, ReturnLink
+from frogzmq.daemon.transport.reactor import Sockets
+from frogzmq.daemon.transport.settings import TransportSettings
 from frogzmq.daemon.transport.sockets import (
     CONTROL_HWM,
     NOBLOCK_MORE,
-    Sockets,
-    TransportSettings,
     ZmqSocket,
     apply_limits,
     bind,

@@ -35,8 +35,8 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from frogzmq.core.connections.contact import RELAY_SCHEME, address_of, route_type_of
+from frogzmq.daemon.transport.reactor import Sockets
 from frogzmq.daemon.transport.relay_listener import RelayListener
-from frogzmq.daemon.transport.sockets import Sockets
 from frogzmq.platform import polling
 from frogzmq.types import PeerId
 from frogzmq.wire import limits

@@ -15,7 +15,8 @@ from pathlib import Path
 
 import zmq
 
-from frogzmq.daemon.transport.sockets import Sockets, ZmqSocket
+from frogzmq.daemon.transport.reactor import Sockets
+from frogzmq.daemon.transport.sockets import ZmqSocket
 from frogzmq.platform import network, polling
 
 SOCKS_SCHEME = "socks://"  # followed by PROXY_HOST:PORT/SECRET

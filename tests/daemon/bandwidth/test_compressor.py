@@ -7,14 +7,15 @@ import pytest
 from support.wire_samples import CHUNK
 
 from frogzmq.core.connections.contact import AMPLE_BPS
-from frogzmq.daemon.bandwidth.scheduler import (
+from frogzmq.daemon.bandwidth.compression import (
     SKIP_AFTER_INCOMPRESSIBLE,
     SLOW_LINK_BPS,
     Compressor,
     is_slow_link,
 )
 from frogzmq.types import Role
-from frogzmq.wire.frames import decompress_floats, encode_tag_and_dtype
+from frogzmq.wire.floats import decompress_floats
+from frogzmq.wire.frames import encode_tag_and_dtype
 
 NOISE = np.random.default_rng(1).standard_normal(5000).astype("<f4").view(np.uint8)
 HEADER = CHUNK._replace(size=len(NOISE))

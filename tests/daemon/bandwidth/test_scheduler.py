@@ -28,7 +28,7 @@ from frogzmq.daemon.bandwidth.scheduler import (
     SendScheduler,
     choose_lane,
 )
-from frogzmq.daemon.transport.transport import PeerNetwork
+from frogzmq.daemon.transport.network import PeerNetwork
 from frogzmq.platform.linux.tcp import borrow_socket
 
 CHUNK = 100_000

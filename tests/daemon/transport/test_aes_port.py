@@ -25,11 +25,12 @@ from frogzmq.daemon.transport.aes_port import (
     decrypt_chunk,
     encrypt_chunk,
 )
-from frogzmq.daemon.transport.sockets import TransportSettings
+from frogzmq.daemon.transport.settings import TransportSettings
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.platform.linux.tcp import tcp_sockets
 from frogzmq.wire import frames
-from frogzmq.wire.frames import announce, announce_encrypted, compress_floats, decode_announcement
+from frogzmq.wire.floats import compress_floats
+from frogzmq.wire.frames import announce, announce_encrypted, decode_announcement
 from frogzmq.wire.messages import PROTOCOL, ChunkHeader
 
 HEAD = frames.encode_chunk(CHUNK)

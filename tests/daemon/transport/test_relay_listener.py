@@ -13,13 +13,13 @@ import zmq
 
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.transport import relay_listener
+from frogzmq.daemon.transport.reactor import Sockets
 from frogzmq.daemon.transport.relay_listener import (
     MAX_UNVERIFIED,
     SOCKS_REPLIES,
     RelayListener,
     socks_requests,
 )
-from frogzmq.daemon.transport.sockets import Sockets
 from frogzmq.platform import polling
 
 WAIT_S = 30.0

@@ -8,7 +8,7 @@ import pytest
 import zmq
 
 from frogzmq.core.settings import Counters
-from frogzmq.daemon.transport.sockets import Sockets
+from frogzmq.daemon.transport.reactor import Sockets
 from frogzmq.platform import polling
 
 
