@@ -13,7 +13,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parents[1] / "frogzmq"
-EXEMPT = ("platform", "workbench/lab", "workbench/bench/lab")  # the network emulator is Linux-only
+# Network namespaces and the link emulator are Linux-only.
+EXEMPT = ("platform", "workbench/lab", "workbench/bench/lab", "workbench/bench/lan")
 
 # Names that Linux, macOS or Windows lacks, or that mean something else on one of them.
 _OS_NAMES = (

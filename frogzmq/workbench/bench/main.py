@@ -10,8 +10,9 @@ import json
 import signal
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any, cast
 
 import typer
 from rich.console import Console
@@ -19,10 +20,11 @@ from rich.status import Status
 
 from frogzmq.commands import CONTEXT_SETTINGS
 from frogzmq.commands import console as new_console
-from frogzmq.config import environment
+from frogzmq.config import as_rate, environment
 from frogzmq.errors import FrogError
 from frogzmq.files import check_parent_dir, expand_path, write_atomic
 from frogzmq.workbench.bench import report
+from frogzmq.workbench.bench.lan.spec import ALL_REDUCE_SIZES, MODEL_SIZES, LanSpec
 from frogzmq.workbench.bench.launch import LayoutResult, run_layout
 from frogzmq.workbench.bench.spec import (
     COLLECTIVES,
@@ -38,6 +40,10 @@ from frogzmq.workbench.bench.spec import (
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)
 
+DEFAULT_SECONDS = 8.0
+DEFAULT_BACKENDS = "gloo,frogzmq"
+MIN_LAN_BPS = 10e6
+MAX_LAN_BPS = 100e9
 _STARTUP_ALLOWANCE_S = 60.0
 """The part of a run's timeout that allows for processes to start and exit."""
 
@@ -107,8 +113,23 @@ def check_divisible(spec: Spec, layouts: list[RankLayout]) -> None:
                 )
 
 
+def make_lan_spec(rate: str, sizes: tuple[int, ...], training: bool, quick: bool) -> LanSpec:
+    """Parse ``--lan``. Empty ``sizes`` select the defaults. Raises ``typer.BadParameter`` for a bad rate."""
+    try:
+        rate_bps = cast(float, as_rate(rate))
+    except ValueError:
+        rate_bps = 0.0
+    if not MIN_LAN_BPS <= rate_bps <= MAX_LAN_BPS:
+        raise typer.BadParameter(
+            f"{rate!r} is not a rate between 10Mbit and 100Gbit. For a gigabit LAN, use --lan 1Gbit.",
+            param_hint="--lan",
+        )
+    sizes = tuple(dict.fromkeys(sizes)) or (MODEL_SIZES if training else ALL_REDUCE_SIZES)
+    return LanSpec(rate_bps=rate_bps, sizes=sizes, training=training, quick=quick)
+
+
 @app.command(context_settings=CONTEXT_SETTINGS)
-def bench(
+def bench(  # noqa: PLR0913 (one parameter per option)
     sizes: Annotated[
         str, typer.Option(help="Comma-separated tensor sizes in bytes. Defaults to 4,4k,256k,4M,64M.")
     ] = "",
@@ -135,15 +156,25 @@ def bench(
     ] = False,
     seconds: Annotated[
         float, typer.Option(help="Measurement time per size and layout, shared by all backends.")
-    ] = 8.0,
+    ] = DEFAULT_SECONDS,
     quick: Annotated[
         bool, typer.Option("--quick", help="Measure for one second per size, for a rough estimate.")
     ] = False,
     backends: Annotated[
         str, typer.Option(help="Comma-separated backends to compare. Speedups are relative to the first.")
-    ] = "gloo,frogzmq",
+    ] = DEFAULT_BACKENDS,
     json_file: Annotated[
         Path | None, typer.Option("--json", help="Also write all results to this file as JSON.")
+    ] = None,
+    *,
+    lan: Annotated[
+        str | None,
+        typer.Option(
+            metavar="RATE",
+            help="Emulate two machines with one core each, on a link of this rate, such as 1Gbit. "
+            "Needs Linux. Sizes default to 4,8M,64M. With --ddp, it trains models of 12800k and 128M "
+            "with DDP and with a Team. Runs three rounds, or one short round with --quick.",
+        ),
     ] = None,
 ) -> None:
     """Benchmark frogzmq against Gloo on this machine.
@@ -154,33 +185,52 @@ def bench(
     if collectives and ddp:
         raise typer.BadParameter("It cannot be combined with --collectives.", param_hint="--ddp")
     spec = make_spec(sizes, 1.0 if quick else seconds, backends, collectives, ddp)
-    single_layout = collectives or ddp
-    layouts = make_layouts(
-        ranks or ("4" if single_layout else "2,4"), peers or ("1" if single_layout else "1,2")
-    )
-    check_divisible(spec, layouts)
+    if lan is None:
+        single_layout = collectives or ddp
+        layouts = make_layouts(
+            ranks or ("4" if single_layout else "2,4"), peers or ("1" if single_layout else "1,2")
+        )
+        check_divisible(spec, layouts)
+        measure = partial(_measure_layouts, spec, layouts, quick)
+    elif ranks or peers or collectives or seconds != DEFAULT_SECONDS or backends != DEFAULT_BACKENDS:
+        raise typer.BadParameter(
+            "It can be combined only with --sizes, --ddp, --quick and --json.", param_hint="--lan"
+        )
+    else:
+        measure = partial(_measure_lan, make_lan_spec(lan, spec.sizes if sizes else (), ddp, quick))
     for signum in (signal.SIGINT, signal.SIGTERM):  # The parent process may have set SIGINT to be ignored.
         signal.signal(signum, signal.default_int_handler)
     if json_file is not None:
         json_file = expand_path(json_file, environment(), "--json")
         check_parent_dir(json_file, "--json")
     console = new_console()
-    start = time.monotonic()
     try:
-        micro = _run_microbenchmarks(quick)
-        results = _run_all(console, spec, layouts)
+        results = measure(console)
     except FrogError as error:
         console.print(f"The benchmark failed. {error}", style="red", markup=False, highlight=False)
         raise typer.Exit(2) from None
     except KeyboardInterrupt:
         console.print("Interrupted. All benchmark processes have exited.")
         raise typer.Exit(130) from None
-    elapsed = time.monotonic() - start
-    report.show(console, results, micro, elapsed)
     if json_file is not None:
-        text = json.dumps(report.as_json(spec, results, micro, elapsed), indent=1)
+        text = json.dumps(results, indent=1)
         write_atomic(json_file, f"{text}\n", "benchmark results")
         console.print(f"Wrote the results to {json_file}.")
+
+
+def _measure_layouts(spec: Spec, layouts: list[RankLayout], quick: bool, console: Console) -> dict[str, Any]:
+    start = time.monotonic()
+    micro = _run_microbenchmarks(quick)
+    results = _run_all(console, spec, layouts)
+    elapsed = time.monotonic() - start
+    report.show(console, results, micro, elapsed)
+    return report.as_json(spec, results, micro, elapsed)
+
+
+def _measure_lan(spec: LanSpec, console: Console) -> dict[str, Any]:
+    from frogzmq.workbench.bench.lan.main import run
+
+    return run(console, spec)
 
 
 def _run_microbenchmarks(quick: bool) -> dict[str, float]:

@@ -31,7 +31,7 @@ NOTES = (
 MULTI_PEER_NOTE = (
     "With several peers, each represents a machine, but all share this machine's cores and no network link "
     "is emulated. Those rows show the CPU cost of communicating between machines. To measure over emulated "
-    "links, use `frogzmq lab bench`."
+    "links, use `frogzmq bench --lan 1Gbit` or `frogzmq lab bench`."
 )
 
 
@@ -45,7 +45,7 @@ def layout_table(result: LayoutResult) -> Table:
     show_size = len(collectives) == 1 or len(sizes) > 1
     subject = "collectives" if show_collective else "".join(collectives)
     size_suffix = "" if show_size else f" of {''.join(map(format_size, sizes))}"
-    table = _table(f"{subject}{size_suffix}, {result.layout.describe()}")
+    table = new_table(f"{subject}{size_suffix}, {result.layout.describe()}")
     if show_collective:
         table.add_column("collective", no_wrap=True)
     if show_size:
@@ -70,7 +70,7 @@ def layout_table(result: LayoutResult) -> Table:
     return table
 
 
-def _table(title: str) -> Table:
+def new_table(title: str) -> Table:
     return Table(
         title=title,
         title_justify="left",
@@ -91,7 +91,7 @@ def _ratio_text(value: float) -> Text:
 
 def micro_table(rates: dict[str, float]) -> Table:
     """Return the table of microbenchmark results."""
-    table = _table("Single thread, per chunk")
+    table = new_table("Single thread, per chunk")
     table.add_column("operation")
     table.add_column("GB/s of input", justify="right")
     for name, rate in rates.items():

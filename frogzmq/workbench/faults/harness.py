@@ -13,14 +13,12 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from frogzmq.addresses import DEFAULT_PORT, tcp_endpoint
 from frogzmq.config import set_for_children
-from frogzmq.keys import keys
-from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.memory.arena import arena_directories, remove_stale_arena
 from frogzmq.workbench.faults.records import StepRecord, TrainingConfig
 from frogzmq.workbench.lab.emulator import LabError
 from frogzmq.workbench.lab.lab import Lab, enter_machine
+from frogzmq.workbench.lab.pairing import pair_machines
 
 # The team is considered hung after this long without a step. This is also the default timeout for waiting.
 STALL_TIMEOUT_S = 240.0
@@ -108,19 +106,7 @@ class TeamHarness:
         self._pipes: list[Connection] = []
         self._runtime_dirs = [directory / name for name in self.names]
         self._started_at = self._last_step_at = time.monotonic()
-        self._pair_machines()
-
-    def _pair_machines(self) -> None:
-        """Create each machine's runtime directory and key, and pair all machines with each other."""
-        for name, runtime_dir in zip(self.names, self._runtime_dirs, strict=True):
-            runtime_dir.mkdir(mode=0o700)
-            (runtime_dir / "peer.toml").write_text(f'name = "{name}"\n')
-        public_keys = [keys.load_or_create(runtime_dir).public for runtime_dir in self._runtime_dirs]
-        for host, runtime_dir in enumerate(self._runtime_dirs):
-            with KnownHosts(runtime_dir).edit() as known:
-                for other in set(self.hosts) - {host}:
-                    address = tcp_endpoint(self.lab.address(other), DEFAULT_PORT)
-                    known.allow(public_keys[other], self.names[other], [address], "by hand")
+        pair_machines(self._runtime_dirs, [self.lab.address(host) for host in self.hosts])
 
     def start(self, *hosts: int) -> None:
         for host in hosts:

@@ -196,10 +196,10 @@ class Lab:
         self.manifest.write()
         allow_congestion_control(self.congestion)
         for namespace in self.manifest.namespaces:
-            _run_command("ip", "netns", "add", namespace)
-            _run_command("ip", "-n", namespace, "link", "set", "lo", "up")
+            run_command("ip", "netns", "add", namespace)
+            run_command("ip", "-n", namespace, "link", "set", "lo", "up")
             setting = f"net.ipv4.tcp_congestion_control={self.congestion}"
-            _run_command("ip", "netns", "exec", namespace, "sysctl", "-q", "-w", setting)
+            run_command("ip", "netns", "exec", namespace, "sysctl", "-q", "-w", setting)
         self.emulator, self.manifest.emulator = self._start_network(
             0, self.manifest.control_path, MTU, self.manifest.namespaces
         )
@@ -225,10 +225,10 @@ class Lab:
         for host, namespace in enumerate(namespaces):
             if namespace != "-":
                 device = f"frog{network_index}"
-                _run_command(
+                run_command(
                     "ip", "-n", namespace, "link", "set", device, "mtu", str(mtu), "txqueuelen", "10000", "up"
                 )
-                _run_command(
+                run_command(
                     "ip",
                     "-n",
                     namespace,
@@ -338,7 +338,7 @@ def allow_congestion_control(congestion: str) -> None:
 def take_down(manifest: LabManifest) -> None:
     """Terminate all processes in a lab and remove it. Resources that are already gone are skipped."""
     for namespace in manifest.namespaces:
-        _terminate(_pids(namespace))
+        terminate_namespace(namespace)
     for control_path, pid in manifest.emulators:
         if pid and _is_emulator(control_path, pid):
             _terminate([pid])
@@ -351,6 +351,11 @@ def take_down(manifest: LabManifest) -> None:
         )
         shutil.rmtree(NETNS_ETC_DIR / namespace, ignore_errors=True)
     shutil.rmtree(manifest.directory, ignore_errors=True)
+
+
+def terminate_namespace(namespace: str) -> None:
+    """Terminate all processes in a network namespace."""
+    _terminate(_pids(namespace))
 
 
 def _is_emulator(control_path: Path, pid: int) -> bool:
@@ -396,7 +401,7 @@ def _is_running(pid: int) -> bool:
         return False
 
 
-def _run_command(*command: str) -> None:
+def run_command(*command: str) -> None:
     result = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False)
     if result.returncode:
         raise LabError(f"The command `{' '.join(command)}` failed: {result.stderr.strip()}")

@@ -43,6 +43,10 @@ def test_layouts_with_more_peers_than_ranks_are_omitted() -> None:
         (["--ranks", "1", "--peers", "2"], "Cannot distribute"),
         (["--ranks", "0"], "At least 1 rank"),
         (["--seconds", "0"], "greater than 0"),
+        (["--lan", "1000"], "use --lan 1Gbit"),
+        (["--lan", ""], "use --lan 1Gbit"),
+        (["--lan", "1kbit"], "between 10Mbit and 100Gbit"),
+        (["--lan", "1Gbit", "--ranks", "4"], "only with --sizes"),
     ],
 )
 def test_invalid_option_is_rejected_with_the_reason(arguments: list[str], message: str) -> None:
