@@ -20,6 +20,7 @@ from torch.utils.data import default_collate
 from frogzmq import Team
 from frogzmq.team.gradients import replica
 from frogzmq.team.gradients.loop import GradientLoop
+from frogzmq.team.state.shared import SharedState
 
 pytestmark = pytest.mark.torch
 SAMPLES = 150
@@ -266,3 +267,10 @@ def test_a_loss_with_a_factor_equal_to_the_scale_is_still_scaled() -> None:
     for x in team.batches(torch.ones(2, 1), 2):
         team.backward(model(x).mean() * 2)
         assert model.weight.grad.item() == 4
+
+
+@pytest.mark.parametrize(("width", "quantized", "count"), [(64, False, 1), (640, False, 8), (640, True, 1)])
+def test_small_model_has_several_buckets_unless_tiny_or_quantized(width, quantized, count) -> None:
+    model = nn.Sequential(*(nn.Linear(width, width) for _ in range(8)))
+    state = SharedState(model, {}, verify_frozen=False)
+    assert len(replica.Replica(state, use_script_settings=False, quantized=quantized).buckets) == count

@@ -51,7 +51,7 @@ class GradientLoop(TrainingLoop):
 
     def __init__(self, plan: LoopPlan, bits: int | None, use_script_settings: bool) -> None:
         super().__init__(plan)
-        self._replica = Replica(plan.state, use_script_settings)
+        self._replica = Replica(plan.state, use_script_settings, quantized=bool(bits))
         self._quantizer = Quantizer(bits) if bits else None
         self._began = Position()  # the position before the current step
         self._view_steps: ViewSteps | None = None

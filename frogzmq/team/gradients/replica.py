@@ -18,6 +18,9 @@ from frogzmq.team.state.shared import SharedState
 from frogzmq.team.state.tensor_digests import sample_values
 
 BUCKET_BYTES = 25 << 20  # as in DDP
+# A small model gets smaller buckets, so that most of its gradients are still sent during the backward pass.
+TARGET_BUCKETS = 8
+MIN_BUCKET_BYTES = 2 << 20
 PROBED_PARAMETERS = 8
 PROBED_VALUES = 8  # per parameter
 
@@ -34,7 +37,9 @@ class Replica:
         buckets: The names of the parameters that are reduced together, in the order of reduction.
     """
 
-    def __init__(self, state: SharedState, use_script_settings: bool) -> None:
+    def __init__(self, state: SharedState, use_script_settings: bool, *, quantized: bool = False) -> None:
+        # Quantized buckets are sent one by one after the backward pass, so small ones would add round trips.
+        self._min_bucket_bytes = BUCKET_BYTES if quantized else MIN_BUCKET_BYTES
         self._state = state
         self._use_script_settings = use_script_settings
         self._model = model = state.model
@@ -82,11 +87,13 @@ class Replica:
         self.trainable = trainable
         self.buckets = []
         self.bucket_memory = BucketMemory()
+        total_bytes = sum(self.parameters[name].nbytes for name in trainable)
+        max_bytes = min(max(total_bytes // TARGET_BUCKETS, self._min_bucket_bytes), BUCKET_BYTES)
         open_buckets: dict[torch.dtype, tuple[list[str], int]] = {}
         for name in reversed(trainable):  # roughly the order in which the backward pass reaches them
             parameter = self.parameters[name]
             bucket, size = open_buckets.get(parameter.dtype, ([], 0))
-            if not bucket or size + parameter.nbytes > BUCKET_BYTES:
+            if not bucket or size + parameter.nbytes > max_bytes:
                 bucket = []
                 size = 0
                 self.buckets.append(bucket)
