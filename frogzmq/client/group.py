@@ -43,6 +43,9 @@ logger = logging.getLogger("frogzmq")
 COPY_STEP_BYTES = 4 << 20
 SEGMENT_BYTES = 128 << 20  # smaller segments were no faster: 8 to 32 MiB cost up to 10% on one machine
 MAX_SEGMENTS_IN_FLIGHT = 2  # per group, so that one segment is copied while the other is being transferred
+# Between machines, 64 MiB in flight keep the links busy. More would only be a second copy of the gradients.
+NETWORK_SEGMENT_BYTES = 16 << 20
+NETWORK_SEGMENTS_IN_FLIGHT = 4
 POLL_INTERVAL_S = 0.05  # how often a rank on the intranode fast path polls the peer, for example for failures
 DDP_HOLD_S = 1.0  # maximum extra time to hold an op that DDP will wait for at the end of the backward pass
 EXPLAIN_TIMEOUT_S = 1.0  # how long a timed-out op waits for the peer to report which ranks are missing
@@ -330,6 +333,10 @@ class GroupHandle:
         self.blocks_training = True
         self.segment_bytes: int | None = None
         self.max_segments_in_flight = MAX_SEGMENTS_IN_FLIGHT
+        # Each segment has its own receipt, so groups with receipts split as few operations as possible.
+        if len({member.who.peer for member in join.members}) > 1 and not join.options.keeps_receipts:
+            self.segment_bytes = NETWORK_SEGMENT_BYTES
+            self.max_segments_in_flight = NETWORK_SEGMENTS_IN_FLIGHT
         self.order = join.options.order
         self.keeps_receipts = join.options.keeps_receipts
         self.verify = join.options.verify

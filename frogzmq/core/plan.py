@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate, pairwise
-from math import ceil
+from math import ceil, prod
 from typing import NamedTuple
 
 from frogzmq.errors import Mismatch
@@ -687,6 +687,7 @@ MIN_TURN_BYTES = 16 << 10
 MIN_TURN_S = 0.01
 """An owner's turn (see `split_spans`) covers at least `MIN_TURN_BYTES`, and at least this many seconds of
 transfer on the slowest link. Each chunk costs the peers' event loops about half a millisecond in total."""
+FAST_LINK_TURN_BYTES = 512 << 10  # Two machines whose turns would be this long use full-size chunks.
 UNKNOWN_RATE_TURN_BYTES = 32 << 10
 """The minimum turn size if no bandwidth is known. A chunk is forwarded only after it has fully arrived, and a
 large chunk takes seconds on a slow link that ten connections share."""
@@ -701,7 +702,8 @@ def min_turn_bytes(rates: Sequence[float]) -> int | None:
     known = [rate for rate in rates if rate > 0]
     if not known:
         return UNKNOWN_RATE_TURN_BYTES if len(rates) > 2 else None
-    return max(MIN_TURN_BYTES, int(min(known) / 8 * MIN_TURN_S))
+    turn_bytes = max(MIN_TURN_BYTES, int(min(known) / 8 * MIN_TURN_S))
+    return None if len(rates) == 2 and turn_bytes >= FAST_LINK_TURN_BYTES else turn_bytes
 
 
 def bottleneck_time(rates: Sequence[float], shares: Sequence[float] | None) -> float:
@@ -763,7 +765,7 @@ def _round_shares(shares: Sequence[float]) -> list[int]:
 
 
 # All machines must make identical plans, so increment this whenever the planning rules change.
-PLAN_VERSION = 4
+PLAN_VERSION = 5
 ALIGN = 64  # Spans start at multiples of this size, which aligns them to every dtype and to cache lines.
 TWO_HOST_SHARD_BYTES = 2 << 20
 """The minimum size at which an all_reduce between two machines is sharded.
@@ -775,6 +777,7 @@ fails before it has sent its half of the result.
 """
 # For a tensor of at least this many chunks, the chunk size is doubled. The pipeline stays full anyway.
 LARGE_TENSOR_CHUNKS = 48
+TWO_HOST_LARGE_TENSOR_CHUNKS = 16  # Two machines need fewer chunks to fill it.
 # The target number of turns per owner (see `split_spans`), provided that each turn reaches the minimum size.
 TARGET_TURNS = 24
 MIN_TURNS = 8
@@ -892,7 +895,9 @@ def make_plan(
     mode = resolve_mode(descriptor, len(hosts), mode, small_bytes)
     parts = make_parts(descriptor, hosts, order)
     largest = max(descriptor.input_bytes(part.ranks[0], len(ranks)) for part in parts)
-    if largest >= LARGE_TENSOR_CHUNKS * chunk_bytes:
+    if descriptor.segment:  # The other segments of the tensor keep the pipeline full too.
+        largest = prod(descriptor.shape) * descriptor.itemsize
+    if largest >= (TWO_HOST_LARGE_TENSOR_CHUNKS if len(hosts) == 2 else LARGE_TENSOR_CHUNKS) * chunk_bytes:
         chunk_bytes = min(2 * chunk_bytes, CHUNK_BYTES)
     max_span_bytes = max(ALIGN, chunk_bytes // ALIGN * ALIGN)
     ranges = ring_ranges(descriptor, len(ranks)) if order == Order.GLOO else ()

@@ -27,11 +27,12 @@ COUNT = 400_003
 @contextmanager
 def segment_size(nbytes: int) -> Iterator[None]:
     """Set the segment size in this process. All ranks must use the same size."""
-    before, client_group.SEGMENT_BYTES = client_group.SEGMENT_BYTES, nbytes
+    group = dist.group.WORLD._group
+    before, group.segment_bytes = group.segment_bytes, nbytes
     try:
         yield
     finally:
-        client_group.SEGMENT_BYTES = before
+        group.segment_bytes = before
 
 
 CASES = [
@@ -162,4 +163,30 @@ def count_arena_blocks(rank: int, size: int) -> int:
 @PLACEMENTS
 def test_number_of_arena_blocks_is_bounded_for_large_tensors(pool: Pool, placement: tuple[int, ...]) -> None:
     blocks = pool.run(count_arena_blocks, placement)
-    assert max(blocks) <= 2 * client_group.MAX_SEGMENTS_IN_FLIGHT + 2
+    in_flight = (
+        client_group.NETWORK_SEGMENTS_IN_FLIGHT if any(placement) else client_group.MAX_SEGMENTS_IN_FLIGHT
+    )
+    assert max(blocks) <= 2 * in_flight + 2
+
+
+def post_buckets_early(rank: int, size: int) -> int:
+    """Rank 0 posts all of its buckets before rank 1 begins. Return the shared memory that they occupied."""
+    group = dist.group.WORLD._group
+    buckets = [torch.full((25 << 20,), rank + 1, dtype=torch.uint8) for _ in range(6)]
+    if rank:
+        dist.recv(torch.zeros(1), 0)
+    works = [dist.all_reduce(bucket, async_op=True) for bucket in buckets]
+    held_bytes = 0
+    if not rank:
+        with pytest.raises(dist.DistBackendError, match="Timed out"):
+            works[-1].wait(timedelta(seconds=0.5))
+        held_bytes = group.client.posted.held(group.handle)[1]
+        dist.send(torch.zeros(1), 1)
+    for work, bucket in zip(works, buckets, strict=True):
+        work.wait()
+        assert bucket.eq(3).all()
+    return held_bytes
+
+
+def test_buckets_that_wait_for_another_machine_are_not_all_copied(pool: Pool) -> None:
+    assert pool.run(post_buckets_early, (0, 1))[0] <= 64 << 20

@@ -85,6 +85,8 @@ def test_shares_of_rooted_collectives_are_proportional_to_the_rates():
 
 def test_minimum_turn_takes_ten_milliseconds_on_the_slowest_link():
     assert min_turn_bytes([0.0, 0.0]) is None
+    assert min_turn_bytes([960e6, 0.0]) is None  # A second job on a LAN gets the same chunks as the first.
+    assert min_turn_bytes([960e6, 80e6]) == 100_000
     assert min_turn_bytes([0.0, 0.0, 0.0]) == UNKNOWN_RATE_TURN_BYTES
     assert min_turn_bytes([0.0, 800e6, 1e9]) == 1_000_000
     assert min_turn_bytes([10e6, 1e9, 0.0]) == MIN_TURN_BYTES
