@@ -300,8 +300,9 @@ class PeerConfig(BaseModel):
     """Number of parallel connections to each other machine for tensor data. It is doubled on lossy paths with
     high latency. On slow links without packet loss, more connections reduce throughput."""
     compression: Annotated[bool, _either_spelling("compression")] = True
-    """Compress floating-point tensors losslessly on links slower than 600 Mbit/s. This saves about a sixth of
-    the bytes, or a third for bfloat16. It has no effect with `encryption = "control"`."""
+    """Compress floating-point tensors losslessly on slow links, and on gigabit links while a CPU core is
+    idle. This saves about a sixth of the bytes, or a third for bfloat16. It has no effect
+    with `encryption = "control"`."""
     workers: Annotated[int, Field(ge=0, le=256)] = 0
     """Number of threads for hashing and reducing. `0` uses one per core, up to eight. With `0` on a two-core
     machine, only large tasks use these threads."""

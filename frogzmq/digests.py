@@ -21,6 +21,8 @@ Buffer: TypeAlias = "bytes | bytearray | memoryview | NDArray[np.uint8]"
 
 CHUNK_BYTES = 1 << 20  # large enough to amortize per-message overhead, small enough to pipeline a tensor
 DIGEST_BYTES = 32
+NO_DIGEST = Digest(bytes(DIGEST_BYTES))
+"""Replaces the digest of a chunk that is verified by its AES-GCM tag instead. No payload matches it."""
 FANOUT = 1024  # digests per Merkle tree node, which is 32 KiB of hash input
 
 # Deriving a context key costs more than hashing a small chunk, so each hasher is created once and copied.

@@ -90,6 +90,7 @@ class OpenOp:
     seq: int
     local_plan: LocalPlan
     tag: bytes  # Truncated digest of the descriptor, as in `ChunkHeader.descriptor`.
+    keeps_receipt: bool = False  # A receipt needs the digest of every part chunk.
 
 
 @dataclass(slots=True)
@@ -109,7 +110,7 @@ class ReducePiece:
     gid: GroupId
     seq: int
     piece: int
-    will_send: bool  # The piece will be sent to other machines, so it must also be hashed.
+    will_send: bool  # The piece will be sent to other machines, so `PieceReduced` must carry a digest.
     synchronous: bool = False
     """Reduce synchronously, because the following effects need the result. No `PieceReduced` event follows.
 

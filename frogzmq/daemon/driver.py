@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from frogzmq.core import effects, events
 from frogzmq.core.collectives.group import Group
 from frogzmq.core.peer import PeerCore
-from frogzmq.digests import matches
+from frogzmq.digests import NO_DIGEST, digest_chunk, matches
 from frogzmq.errors import FrogError, StoreFull, WireError
 from frogzmq.memory.arena import Arena
 from frogzmq.platform import polling
@@ -182,8 +182,12 @@ class DriverNetwork(Protocol):
     def send_chunk(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
         """Send a chunk. ``payload`` must not change until it has been sent.
 
-        ``dtype`` is None for point-to-point messages between ranks.
+        ``dtype`` is None for point-to-point messages between ranks. If the header has ``NO_DIGEST`` and the
+        chunk cannot be authenticated after all, this method computes the digest.
         """
+
+    def authenticates_chunks(self, peer: PeerId, size: int) -> bool:
+        """Return whether a chunk of ``size`` bytes for ``peer`` is expected to carry an AES-GCM tag."""
 
     def drop_chunks(self, gid: GroupId, seq: int | None) -> Iterable[tuple[PeerId, int]]:
         """Drop the queued chunks of an operation, or of the whole group if ``seq`` is None.
@@ -245,6 +249,7 @@ class Driver:
             effects.LogDeparture: lambda effect: None,  # only the ``EventLog`` observes it
             effects.Fault: self._report_internal_error,
         }
+        self.records_digests = False  # whether a monitor needs the digests of all part chunks
         self.deadline_dirty = True  # The core's deadline may have changed. The event loop resets this flag.
         # Groups whose deadline may have moved earlier through a hot-path event. Those events do not set
         # ``deadline_dirty``.
@@ -420,6 +425,21 @@ class Driver:
         except Exception as error:
             self.handle_internal_error(header, error)
 
+    def on_authenticated_chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
+        """Like ``on_chunk``, for a chunk whose AES-GCM tag was verified. It may have ``NO_DIGEST``."""
+        if header.digest != NO_DIGEST or header.role not in (Role.PART, Role.RESULT):
+            self.on_chunk(peer, header, payload)
+            return
+        try:
+            if self.records_digests and header.role == Role.PART:
+                header = header._replace(digest=digest_chunk(payload))
+            if self.core.accepts(peer, header):
+                self._on_chunk_checked((peer, header, payload, False), True, accepted=not self._handling)
+            else:
+                self.feed(events.ChunkReceived(peer, header))
+        except Exception as error:
+            self.handle_internal_error(header, error)
+
     def _on_chunk_checked(
         self, chunk: tuple[PeerId, ChunkHeader, memoryview, bool], digest_ok: bool, accepted: bool = False
     ) -> None:
@@ -482,12 +502,28 @@ class Driver:
             self.plane.open(effect.gid, effect.seq, effect.local_plan)
             self.ops[effect.gid, effect.seq] = effect
 
+    def _needs_digest(self, op: effects.OpenOp, role: Role, targets: tuple[int, ...], size: int) -> bool:
+        """Return whether a chunk for the machines ``targets`` must be hashed.
+
+        An AES-GCM tag covers one hop. That is the whole path unless the receiver may pass the chunk on.
+        """
+        hosts = op.local_plan.plan.hosts
+        is_single_hop = op.local_plan.inputs_used_once if role == Role.PART else len(hosts) == 2
+        if op.keeps_receipt or not is_single_hop:
+            return True
+        return not self.network.authenticates_chunks(hosts[targets[0]].peer, size)
+
     def _reduce_part(self, effect: effects.ReducePart) -> None:
         op = self.ops.get((effect.gid, effect.seq))
         if op is not None:
             span = op.local_plan.plan.part_spans[effect.part][effect.span]
-            size = (span.stop - span.start) * len(op.local_plan.plan.parts[effect.part].ranks)
-            task = partial(self.plane.reduce_part, effect.gid, effect.seq, effect.part, effect.span)
+            targets = op.local_plan.targets[effect.part][effect.span]
+            hashed = self.records_digests or self._needs_digest(
+                op, Role.PART, targets, span.stop - span.start
+            )
+            num_ranks = len(op.local_plan.plan.parts[effect.part].ranks)
+            size = (span.stop - span.start) * num_ranks if hashed or num_ranks > 1 else 0
+            task = partial(self.plane.reduce_part, effect.gid, effect.seq, effect.part, effect.span, hashed)
             self._run_task(size, effect.seq, task, self._on_reduced, effect)
 
     def _reduce_piece(self, effect: effects.ReducePiece) -> None:
@@ -503,16 +539,20 @@ class Driver:
             size = (stop - start) * (op.local_plan.plan.fan_in + num_local_ranks - 1)
             if not effect.will_send and self.plane.is_zero_copy(effect.gid, effect.seq):
                 size = 0
-            task = partial(self.plane.reduce, effect.gid, effect.seq, effect.piece, effect.will_send)
+            targets = op.local_plan.result_targets[effect.piece]
+            hashed = effect.will_send and self._needs_digest(op, Role.RESULT, targets, stop - start)
+            task = partial(self.plane.reduce, effect.gid, effect.seq, effect.piece, hashed)
             self._run_task(size, effect.seq, task, self._on_reduced, effect)
 
     def _on_reduced(self, effect: effects.ReducePart | effects.ReducePiece, digest: Digest | None) -> None:
         if (effect.gid, effect.seq) not in self.ops:
             return  # The operation was closed in the meantime, so the task did nothing.
         if isinstance(effect, effects.ReducePart):
-            assert digest is not None
-            self.feed(events.PartReduced(effect.gid, effect.seq, effect.part, effect.span, digest))
+            self.feed(
+                events.PartReduced(effect.gid, effect.seq, effect.part, effect.span, digest or NO_DIGEST)
+            )
         else:
+            digest = (digest or NO_DIGEST) if effect.will_send else None
             self.feed(events.PieceReduced(effect.gid, effect.seq, effect.piece, digest))
 
     def _deliver(self, effect: effects.Deliver) -> None:

@@ -203,8 +203,8 @@ class OpBuffers:
         self.ready_chunks.add((Role.PART, part, span))
         return out
 
-    def reduce(self, piece: int, will_send: bool) -> Digest | None:
-        """Reduce the sources of a piece into the result. Return the piece's digest if ``will_send``."""
+    def reduce(self, piece: int, hashed: bool) -> Digest | None:
+        """Reduce the sources of a piece into the result. Return the piece's digest if ``hashed``."""
         plan = self.plan
         local = self.local
         assert local is not None
@@ -236,7 +236,7 @@ class OpBuffers:
             for source in sources:
                 self.chunks.pop(source, None)
         self.ready_chunks.add((Role.RESULT, 0, piece))
-        return digest_chunk(out) if will_send else None
+        return digest_chunk(out) if hashed else None
 
     def _inputs(self, sources: Sequence[tuple[int, int]]) -> list[Bytes]:
         local_parts = self.local_parts
@@ -474,34 +474,35 @@ class DataPlane:
         return {seq: self.close(gid, seq) for op_gid, seq in list(self._ops) if op_gid == gid}
 
     # ---------------------------------------------------------------- arithmetic
-    def reduce_part(self, gid: GroupId, seq: int, part: int, span: int) -> Digest | None:
+    def reduce_part(self, gid: GroupId, seq: int, part: int, span: int, hashed: bool = True) -> Digest | None:
         """Reduce one span of the local ranks' inputs into ``part``, in place, and return the span's digest.
 
-        Returns None if the op has been closed. May be called from any thread.
+        Returns None if ``hashed`` is false or the op has been closed. May be called from any thread.
         """
         op = self._begin_call(gid, seq)
         if op is None:
             return None
         try:
-            return digest_chunk(op.reduce_part(part, span))
+            chunk = op.reduce_part(part, span)
+            return digest_chunk(chunk) if hashed else None
         finally:
             self._end_call(op)
 
-    def reduce(self, gid: GroupId, seq: int, piece: int, will_send: bool) -> Digest | None:
+    def reduce(self, gid: GroupId, seq: int, piece: int, hashed: bool) -> Digest | None:
         """Reduce the sources of ``piece`` into the result. May be called from any thread.
 
-        Returns the piece's digest if ``will_send`` is true and the op is still open, otherwise None. Raises
+        Returns the piece's digest if ``hashed`` is true and the op is still open, otherwise None. Raises
         ``LookupError`` if a source is missing.
         """
         op = self._ops.get((gid, seq))
         if op is not None and op.local is not None and op.local.reduces_synchronously:
             # Quick ops are reduced in the same thread that calls `close`, so they need no lock.
-            return op.reduce(piece, will_send)
+            return op.reduce(piece, hashed)
         op = self._begin_call(gid, seq)
         if op is None:
             return None
         try:
-            return op.reduce(piece, will_send)
+            return op.reduce(piece, hashed)
         finally:
             self._end_call(op)
 

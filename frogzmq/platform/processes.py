@@ -152,7 +152,17 @@ def _peak_rss_bytes() -> int:
 
 def usable_cpu_count() -> int:
     """Return the number of CPUs that this process may run on."""
-    return _implementation.usable_cpu_count()
+    return len(_implementation.usable_cpus())
+
+
+def idle_cpu_s() -> float:
+    """Return the total idle time of the CPUs that this process may run on, or 0 if it is unknown."""
+    try:
+        times = psutil.cpu_times(percpu=True)
+    except (OSError, psutil.Error):
+        return 0.0
+    usable = [times[cpu] for cpu in _implementation.usable_cpus() if cpu < len(times)]
+    return float(sum(cpu.idle + getattr(cpu, "iowait", 0.0) for cpu in usable))
 
 
 def open_file_limits() -> tuple[int, int]:

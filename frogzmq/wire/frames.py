@@ -153,7 +153,7 @@ def _decode_chunk(frames: Sequence[Buffer]) -> ChunkFrame:
     if seq >= _SEQ_END or done >= _SEQ_END:
         raise WireError(f"The chunk has operation number {max(seq, done)}, which does not fit in 63 bits.")
     if width:
-        payload = memoryview(decompress_floats(payload, width, size))
+        payload = decompress_floats(payload, width, size)
     fields = (gid, seq, _ROLES[role], part, index, size, digest, descriptor, done)
     return _new(ChunkFrame, (_new(ChunkHeader, fields), payload))
 

@@ -368,7 +368,10 @@ class ChunkHeader(NamedTuple):
     index: int  # type: ignore[assignment]  # shadows tuple.index, which is not used
     """Index of the chunk within its contribution, result or point-to-point message."""
     size: int  #: Size of the uncompressed payload in bytes.
-    digest: Digest  #: BLAKE3 digest of the uncompressed payload.
+    digest: Digest
+    """BLAKE3 digest of the uncompressed payload. It may be all zeros if the chunk is encrypted for the bulk
+    port and its receiver will not forward it. The AES-GCM tag then verifies the payload.
+    """
     descriptor: bytes
     """The first 8 bytes of the descriptor's digest, so that mismatched operations are detected at the first
     chunk. For a point-to-point message: the tag (u32) and the first 4 bytes of the BLAKE3 digest of the

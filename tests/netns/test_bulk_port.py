@@ -5,14 +5,20 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
 import pytest
 from support.commands import frogzmq
+from support.fabrics import ZmqFabric
 from support.fleet import Fleet, PeerProcess
 from support.machines import check_all_reduce, start_peers
 from support.nets import Net, lan_of_three
+
+from frogzmq.daemon.monitoring.subscriber import Subscriber
+from frogzmq.digests import digest_chunk
+from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 pytestmark = pytest.mark.netns
 
@@ -132,6 +138,7 @@ def test_chunks_modified_in_transit_are_rejected(net: Net, tmp_path: Path, confi
             assert "does not match its digest" in b.text()
         else:
             assert b.peek()["fabric"]["bulk"]["garbage"] > 0
+            assert b.peek()["counters"]["rejected_chunks"] == 0, "a retransmitted chunk needs its digest"
         # An unknown machine cannot send anything to the bulk port.
         assert net.run("c", [sys.executable, "-c", UNAUTHORIZED_SEND]) == "refused\n"
         assert a.peek()["fabric"]["bulk"]["garbage"] == 0
@@ -148,3 +155,43 @@ def test_message_with_too_many_frames_counts_as_one_invalid_message(net: Net, tm
             check_all_reduce([a, b], 300_000)
         assert a.peek()["fabric"]["bulk"]["garbage"] == 1
         assert fallback_reasons(b)["a"] == "", "the invalid message must not close the other connections"
+
+
+LOG_UNHASHED = """
+from frogzmq.daemon import driver
+original = driver.Driver.on_authenticated_chunk
+def on_authenticated_chunk(self, peer, header, payload):
+    if not any(header.digest):
+        driver.log.warning("unhashed chunk")
+    original(self, peer, header, payload)
+driver.Driver.on_authenticated_chunk = on_authenticated_chunk
+"""
+
+
+def next_events(subscriber: Subscriber, wanted: Callable[[str, dict], bool], count: int) -> list[dict]:
+    deadline = time.monotonic() + 30
+    events = []
+    while len(events) < count:
+        assert time.monotonic() < deadline, events
+        events += [event for topic, event in subscriber.pending_events() if wanted(topic, event)]
+        time.sleep(0.02)
+    return events
+
+
+def test_encrypted_chunks_are_not_hashed_but_a_subscriber_still_gets_digests(
+    net: Net, tmp_path: Path
+) -> None:
+    descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "uint8", (500_000,))
+    data = [b"\1" * 500_000, b"\2" * 500_000]
+    with Fleet(tmp_path) as fleet:
+        peers = start_peers(fleet, net, {"a": "", "b": ""}, LOG_UNHASHED)
+        all_reduce_until(peers, lambda: all("unhashed chunk" in peer.text() for peer in peers))
+        with (
+            closing(Subscriber(peers[0].runtime_dir)) as subscriber,
+            closing(ZmqFabric([0, 1], Mode.AUTO, Order.MACHINE, peers)) as fabric,
+        ):
+            next_events(subscriber, lambda topic, _: topic == "counters", 1)
+            assert fabric.run([(descriptor, each) for each in data]) == [b"\3" * 500_000] * 2
+            events = next_events(subscriber, lambda topic, _: topic == "contribution", 2)
+    expected = {rank: [digest_chunk(each).hex()] for rank, each in enumerate(data)}
+    assert {event["ranks"][0]: event["digests"] for event in events} == expected

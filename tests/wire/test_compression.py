@@ -75,3 +75,17 @@ def test_plane_larger_than_expected_is_not_decompressed(declares_size: bool) -> 
 def test_decompressing_to_zero_bytes_is_rejected(width: int) -> None:
     with pytest.raises(WireError, match="cannot expand to 0 bytes"):
         decompress_floats(bytes(16), width, 0)
+
+
+def test_planes_are_stored_as_the_protocol_specifies() -> None:
+    data = noise("<f4", 5001)
+    columns = np.frombuffer(data, np.uint8).reshape(-1, 4)
+    compressed = bytes(compress_floats(data, 4))
+    assert struct.unpack_from("<3I", compressed) == (10_002, 5001, len(compressed) - 15_015)
+    assert compressed[12:15_015] == columns[:, :2].tobytes() + columns[:, 2].tobytes()
+    assert zstandard.decompress(compressed[15_015:]) == columns[:, 3].tobytes()
+
+
+@pytest.mark.parametrize("width", WIDTHS)
+def test_single_element_is_left_uncompressed(width: int) -> None:
+    assert compress_floats(bytes(width), width) is None

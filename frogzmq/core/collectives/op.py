@@ -6,7 +6,7 @@ from typing import TypeAlias
 
 from frogzmq.core.effects import Deliver, Effect, OpenOp, ReducePart, ReducePiece, SendChunk
 from frogzmq.core.plan import LocalPlan, Part, Plan
-from frogzmq.digests import root_of
+from frogzmq.digests import NO_DIGEST, root_of
 from frogzmq.types import Descriptor, Digest, GroupId, PeerId, Role
 from frogzmq.wire.limits import INLINE_BYTES
 from frogzmq.wire.messages import ChunkHeader
@@ -102,7 +102,7 @@ class Op:
         self.chunk_digests: dict[tuple[int, int], Digest | None] = {}
         """The digests of the available chunks, by (part, span) for part chunks and (-1, piece) for results.
 
-        The digest is None for a local chunk that did not need to be hashed.
+        The digest is None for a local chunk that is not sent, and `NO_DIGEST` for one that traveled unhashed.
         """
         self.early_chunks: dict[ChunkKey, tuple[ChunkHeader, float]] = {}
         """Chunks that arrived before the plan was known, with their arrival times."""
@@ -154,7 +154,7 @@ class Op:
         """For each set of local ranks that read the same range of the result, the first missing piece."""
         self.sources_left = local_plan.sources_per_piece.copy()
         self.chunks_left_by_part = local_plan.chunks_per_part.copy()
-        out.append(OpenOp(self.gid, self.seq, local_plan, self.tag))
+        out.append(OpenOp(self.gid, self.seq, local_plan, self.tag, self.keeps_receipt))
         if self.early_chunks:
             early = self.early_chunks
             self.early_chunks = {}
@@ -406,7 +406,7 @@ class Op:
         digests = [
             self.chunk_digests.get((part, span)) for span in range(len(self.local_plan.plan.part_spans[part]))
         ]
-        known = [digest for digest in digests if digest is not None]
+        known = [digest for digest in digests if digest is not None and digest != NO_DIGEST]
         return root_of(known) if len(known) == len(digests) else None
 
     def has_chunk(self, key: ChunkKey) -> bool:

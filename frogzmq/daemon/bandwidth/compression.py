@@ -2,28 +2,39 @@
 
 from __future__ import annotations
 
-from typing import Any
+import math
+from typing import Any, NamedTuple
 
 from frogzmq.core.connections.contact import AMPLE_BPS
 from frogzmq.daemon.bandwidth.meter import (
     LAN_RTT_S,
 )
-from frogzmq.types import DTYPES, Role
+from frogzmq.types import DTYPES
 from frogzmq.wire.floats import WIDTHS, compress_floats
 from frogzmq.wire.frames import dtype_hash
 from frogzmq.wire.messages import ChunkHeader
 
-# On faster uplinks, saving a sixth of the bytes is not worth the CPU time on both sides.
-SLOW_LINK_BPS = 600e6
+CPU_S_PER_BYTE = 1e-9  # typical cost of compressing one outgoing byte and decompressing one incoming byte
+# Below this rate, that is under 5% of a core, so chunks are compressed even if the CPU is busy.
+SLOW_LINK_BPS = 400e6
+MAX_LINK_BPS = 3e9  # The event loop could not keep a faster link busy while compressing.
+# On a fast link, compression stops if less than this remains idle. Even a job that is limited by its CPUs has
+# some idle time, because the machines wait for each other.
+MIN_IDLE_CORES = 0.15
+HISTORY_BYTES = 64 << 20  # The weight of a sample falls to 1/e once this many further bytes were sent.
+MIN_SAMPLE_BYTES = 1 << 20
+# Smaller chunks belong to short transfers, in which compression cannot overlap with sending.
+MIN_FAST_LINK_CHUNK_BYTES = 256 << 10
 MIN_COMPRESS_BYTES = 4 << 10
 # Compressed chunks are cached because a result is sent to all machines, one after the other.
-COMPRESSION_CACHE_SIZE = 64
+MAX_CACHED_CHUNKS = 64
+MAX_CACHED_BYTES = 16 << 20
 # After an incompressible chunk, this many chunks of the same element width are not compressed.
 SKIP_AFTER_INCOMPRESSIBLE = 32
 
 
 def is_slow_link(rate: float, rtt_s: float = 0.0, *, lossy: bool = False) -> bool:
-    """Return whether compression is worthwhile on an uplink of ``rate`` bits per second (0 if unknown).
+    """Return whether compression is always worthwhile at ``rate`` bits per second (0 if unknown).
 
     Measuring an uplink takes seconds, and small tensors never yield a measurement. Until there is a
     measurement, any path that leaves the LAN counts as slow, judging by ``rtt_s``. The same applies if the
@@ -33,6 +44,57 @@ def is_slow_link(rate: float, rtt_s: float = 0.0, *, lossy: bool = False) -> boo
     if not rate or (lossy and rate == AMPLE_BPS):
         return rtt_s >= LAN_RTT_S
     return rate < SLOW_LINK_BPS
+
+
+class CpuClocks(NamedTuple):
+    """Cumulative times in seconds."""
+
+    wall_s: float
+    idle_s: float  # of all cores that the peer may use
+    loop_s: float  # CPU time of the event loop's thread
+
+
+class FastLinkPolicy:
+    """Decides whether to compress on a fast link, such as a gigabit LAN. Performs no I/O.
+
+    If a core is idle while chunks are being sent, training is waiting for the link or does not need that
+    core, so compression is free. If no core is idle, the transfer is limited by the CPU or hidden behind the
+    backward pass, so compression would only take time from training.
+
+    Samples are weighted by the bytes sent. Pauses between transfers therefore count for nothing, and the
+    next job starts with the decision of the previous one.
+    """
+
+    def __init__(self) -> None:
+        self.compresses = False
+        self._clocks = CpuClocks(0.0, 0.0, 0.0)
+        # Exponentially decaying sums
+        self._bytes = self._idle_core_bytes = 0.0
+        self._busy_bytes = self._busy_s = 0.0
+
+    def start(self, clocks: CpuClocks) -> None:
+        """Begin a sample after a pause."""
+        self._clocks = clocks
+
+    def sample(self, clocks: CpuClocks, sent_bytes: int, busy_s: float) -> None:
+        """Update ``compresses``. ``busy_s`` is the time that the link needed, or 0 if that is unknown."""
+        previous, self._clocks = self._clocks, clocks
+        elapsed_s = clocks.wall_s - previous.wall_s
+        if sent_bytes < MIN_SAMPLE_BYTES or elapsed_s <= 0:
+            return
+        # Compression runs in the event loop, so other idle cores do not help if that thread is busy.
+        idle_s = min(clocks.idle_s - previous.idle_s, elapsed_s - (clocks.loop_s - previous.loop_s))
+        decay = math.exp(-sent_bytes / HISTORY_BYTES)
+        self._bytes = self._bytes * decay + sent_bytes
+        self._idle_core_bytes = self._idle_core_bytes * decay + sent_bytes * max(idle_s, 0.0) / elapsed_s
+        self._busy_bytes = self._busy_bytes * decay + (sent_bytes if busy_s > 0 else 0)
+        self._busy_s = self._busy_s * decay + max(busy_s, 0.0)
+        has_backlog = self._busy_bytes >= self._bytes / 2
+        bytes_per_s = self._busy_bytes / self._busy_s if has_backlog else math.inf
+        needed_cores = MIN_IDLE_CORES + (0.0 if self.compresses else bytes_per_s * CPU_S_PER_BYTE)
+        self.compresses = (
+            8 * bytes_per_s < MAX_LINK_BPS and self._idle_core_bytes / self._bytes >= needed_cores
+        )
 
 
 def _width(name: str) -> int:
@@ -47,18 +109,21 @@ _WIDTH_BY_DTYPE_TAG = {dtype_hash(name): width for name, width in _WIDTH.items()
 
 
 class Compressor:
-    """Losslessly compresses floating-point chunks (see ``wire.frames``), and caches recent results."""
+    """Losslessly compresses floating-point chunks (see ``wire.floats``), and caches recent results."""
 
     def __init__(self) -> None:
         self.enabled = True
-        self._cache: dict[tuple[Any, ...], bytes] = {}
+        self._cache: dict[tuple[Any, ...], memoryview] = {}
         # element width -> number of chunks still to be sent uncompressed
         self._skip_counts: dict[int, int] = {}
 
-    def compress(self, header: ChunkHeader, payload: Any, dtype: str | None) -> tuple[Any, int]:
+    def compress(
+        self, header: ChunkHeader, payload: Any, dtype: str | None, *, cache: bool = True
+    ) -> tuple[Any, int]:
         """Return (data to send, element width in bytes). The width is 0 if the data is not compressed.
 
-        ``dtype`` is None for point-to-point messages, whose header encodes the dtype.
+        ``dtype`` is None for point-to-point messages, whose header encodes the dtype. Pass ``cache=False``
+        if the chunk has only one receiver.
         """
         width = _WIDTH_BY_DTYPE_TAG.get(header.descriptor[4:], 0) if dtype is None else _WIDTH[dtype]
         if not width or header.size < MIN_COMPRESS_BYTES or not self.enabled:
@@ -74,11 +139,14 @@ class Compressor:
             if compressed is None:
                 self._skip_counts[width] = SKIP_AFTER_INCOMPRESSIBLE
                 return payload, 0
-            if header.role != Role.STORE:  # Each copy of a store chunk has a different position.
-                self._cache[header[:5]] = compressed
-            if len(self._cache) > COMPRESSION_CACHE_SIZE:
-                del self._cache[next(iter(self._cache))]
+            if cache:
+                self._add_to_cache(header[:5], compressed)
         return compressed, width
+
+    def _add_to_cache(self, position: tuple[Any, ...], compressed: memoryview) -> None:
+        self._cache[position] = compressed
+        while len(self._cache) > MAX_CACHED_CHUNKS or sum(map(len, self._cache.values())) > MAX_CACHED_BYTES:
+            del self._cache[next(iter(self._cache))]
 
     def clear_cache(self) -> None:
         self._cache.clear()

@@ -75,6 +75,7 @@ class Meter(ABC):
         self.lossy_hosts: set[str] = set()  # machines on lossy, high-latency paths
         self.rtt_s: dict[str, float] = {}  # minimum RTT to each machine
         self._estimator = RateEstimator()
+        self._has_new_connections = False
 
         # State as of the last sample
         self.sampled_at = 0.0
@@ -82,6 +83,9 @@ class Meter(ABC):
         self.acked_bytes: dict[str, int] = {}
         self.total_acked_bytes: dict[str, int] = {}  # bytes that each machine acknowledged over all samples
         self.queue_delay_s: dict[str, float] = {}  # queueing delay in seconds, for machines with a backlog
+        # How long data was in flight to each machine that had a backlog, if the system reports it. Unlike a
+        # measurement of the uplink, this reveals the bandwidth even if every transfer is short.
+        self.busy_s: dict[str, float] = {}
         self._queued_at: dict[str, float] = {}  # when a machine's queueing delay last indicated saturation
 
     @property
@@ -98,6 +102,10 @@ class Meter(ABC):
             self._queued_at = {machine: at + now - self.sampled_at for machine, at in self._queued_at.items()}
             self.sampled_at = now
             self.deadline = now + SAMPLE_INTERVAL_S
+
+    def on_new_connections(self) -> None:
+        """Make sure that the next sample covers connections that have just been opened."""
+        self._has_new_connections = True
 
     def bypasses_uplink(self, machine: str) -> bool:
         """Return whether ``machine`` is on the LAN, so that traffic to it does not use the uplink."""
@@ -173,6 +181,7 @@ class UplinkMeter(Meter):
         self.deadline = now + SAMPLE_INTERVAL_S if self._backlogged else math.inf
         self.acked_bytes = {}
         self.queue_delay_s = {}
+        self.busy_s = {}
         self._acked_without_backlog = 0
         delays: dict[str, float] = {}  # like ``queue_delay_s``, but also for connections without a backlog
         for key, new in self._infos.items():
@@ -192,6 +201,8 @@ class UplinkMeter(Meter):
                 if backlog:
                     self.queue_delay_s[machine] = min(queue_s, self.queue_delay_s.get(machine, math.inf))
             busy_us = new.busy_us - new.rwnd_limited_us - (old.busy_us - old.rwnd_limited_us)
+            if max(_outstanding_bytes(old), _outstanding_bytes(new)) >= BULK_BYTES:
+                self.busy_s[machine] = max(busy_us / 1e6, self.busy_s.get(machine, 0.0))
             if busy_us > 0:
                 self.deadline = now + SAMPLE_INTERVAL_S
             if busy_us >= MIN_BUSY_FRACTION * elapsed_s * 1e6 and old.unsent_bytes and new.unsent_bytes:
@@ -247,7 +258,8 @@ class UplinkMeter(Meter):
 
     def _read_all(self, now: float) -> dict[Connection, TcpInfo]:
         """Read all remote connections' statistics, and update RTTs, lossy paths and congestion control."""
-        if now >= self._listed_at + CONNECTION_LIST_TTL_S:
+        if self._has_new_connections or now >= self._listed_at + CONNECTION_LIST_TTL_S:
+            self._has_new_connections = False
             self._listed_at = now
             self._refresh_connections()
         infos = {key: info for key in self._connections if (info := tcp_info(key[0])) is not None}
@@ -291,6 +303,10 @@ class UplinkMeter(Meter):
                     self.fd_by_tag[tag] = sock.fileno()
             elif self.tunes_congestion_control:
                 set_congestion_control(sock.fileno(), CUBIC)
+
+
+def _outstanding_bytes(info: TcpInfo) -> int:
+    return info.unsent_bytes + info.unacked_packets * info.mss
 
 
 def _delivered_bytes(info: TcpInfo) -> int:

@@ -360,12 +360,9 @@ class SendScheduler:
     ) -> bool:
         """Queue a chunk for paced sending, behind all others if ``background``. See ``LaneSet.put``.
 
-        Returns False if the caller must send the chunk directly, because the peer is on the LAN or the meter
-        has not found any of its lanes yet.
+        Returns False if the caller must send the chunk directly (see ``paces``).
         """
-        known_lanes = self.uplink.known_lanes
-        known = any(lane.tag in known_lanes for lane in peer.lanes)
-        if not known or self.uplink.bypasses_uplink(peer.host):
+        if not self.paces(peer):
             return False
         priority = self._op_priorities.get(op)
         if priority is None:
@@ -379,6 +376,13 @@ class SendScheduler:
         else:
             self.deadline = min(self.deadline, self._refilled_at + MIN_DISPATCH_INTERVAL_S)
         return True
+
+    def paces(self, peer: LaneSet) -> bool:
+        """Return False if ``peer`` is on the LAN or the meter has not found any of its lanes yet."""
+        if self.uplink.bypasses_uplink(peer.host):
+            return False
+        known_lanes = self.uplink.known_lanes
+        return any(lane.tag in known_lanes for lane in peer.lanes)
 
     def dispatch(self, now: float) -> None:
         """Send as many queued chunks as the pacing rate and the lanes' capacity allow."""

@@ -23,6 +23,7 @@ import zmq
 from frogzmq.daemon.monitoring.subscriber import PUB_SOCKET, TcpAccess, pub_address
 from frogzmq.daemon.transport.listener import EVENTS_DOMAIN
 from frogzmq.daemon.transport.sockets import readable
+from frogzmq.digests import NO_DIGEST
 from frogzmq.errors import FrogError
 from frogzmq.files import write_atomic
 from frogzmq.platform import files
@@ -138,6 +139,7 @@ class Publisher:
                     self._reporter.last_event_at.clear()
                 if change > 0 and topic == "curves":
                     self._next_report_at = self._next_curves_at = 0.0
+        self._driver.records_digests = self._subscribers["contribution"] > 0
         self.deadline = self._next_state_poll_at = 0.0
         self._driver.deadline_dirty = True  # makes the event loop recompute its deadlines
 
@@ -237,6 +239,8 @@ def _op_events(group: Group, op: Op, published: set[int]) -> Iterator[tuple[int,
             op.chunk_digests.get((part.index, span)) for span in range(len(plan.part_spans[part.index]))
         ]
         digests = [digest for digest in chunks if digest is not None]
+        if NO_DIGEST in digests:
+            continue  # The transfer began before the subscription.
         if part.host == op.my_host and not digests and not op.complete:
             continue  # The local part is still being hashed.
         offset_s = max(observed_at[rank] for rank in part.ranks)

@@ -6,8 +6,9 @@ chunk is encrypted with AES-256-GCM instead, or sent in plaintext if both machin
 ``encryption = "control"``.
 
 The port accepts only chunks, and only those that an authorized machine has *announced* on its CURVE
-connection. The announcement contains the chunk's header and, for an encrypted chunk, its key. The header
-includes the digest that the payload must match, so it does not matter which client delivered the payload.
+connection. The announcement contains the chunk's header and, for an encrypted chunk, its key. An encrypted
+payload must pass authentication with that key, and a plaintext one must match the header's digest, so it does
+not matter which client delivered the payload.
 
 If this port cannot be used, chunks use the *CURVE lanes*, which are the link's regular parallel connections.
 """
@@ -37,6 +38,7 @@ from frogzmq.daemon.transport.sockets import (
     monitor_events,
     readable,
     send_first_frame,
+    writable,
 )
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.platform import tcp
@@ -119,7 +121,8 @@ class AesPort:
         self._clock = clock
         self._allow_plaintext = allow_plaintext
         self.port = 0  # 0 if this peer has no AES port
-        self.deliver: Callable[[PeerId, ChunkHeader, memoryview], None] = lambda peer, header, payload: None
+        # The last argument says whether the chunk was encrypted, and so has been authenticated.
+        self.deliver: Callable[[PeerId, ChunkHeader, memoryview, bool], None] = lambda *chunk: None
         self.deadline = math.inf
         # Counts of malformed or modified chunks, and of chunks that were not announced in time.
         self.num_invalid = self.num_unannounced = 0
@@ -151,7 +154,7 @@ class AesPort:
     def _drain(self, socket: ZmqSocket) -> bool:
         chunks = 0
         for _ in range(MAX_FRAMES_PER_DRAIN):
-            if not readable(socket):
+            if not self._partial_message and not readable(socket):  # A message's frames arrive together.
                 return False
             try:
                 frame = socket.recv(zmq.NOBLOCK, copy=False)
@@ -222,7 +225,7 @@ class AesPort:
             self.num_invalid += 1
             return False
         assert isinstance(chunk, codec.ChunkFrame)
-        self.deliver(PeerId(peer), chunk.header, memoryview(chunk.payload))
+        self.deliver(PeerId(peer), chunk.header, memoryview(chunk.payload), bool(key))
         return True
 
     def _drop_oldest_early(self) -> None:
@@ -264,7 +267,9 @@ def _is_plaintext_chunk(head: bytes, payload: zmq.Frame) -> bool:
     return True
 
 
-SEND_HWM = 16  # Encrypted copies that may be queued per connection. Further chunks use the CURVE lanes.
+# Encrypted copies that may be queued per connection. Further chunks use the CURVE lanes, so this is high
+# enough for flow control to be the usual limit.
+SEND_HWM = 64
 # After a failure, only the CURVE lanes are used for this long. The time doubles with every failure.
 INITIAL_BACKOFF_S = 30.0
 MAX_BACKOFF_S = 600.0
@@ -317,6 +322,7 @@ class AesSender:
         self._settings = settings
         self._links: dict[str, AesLink] = {}
         self.on_lost: Callable[[str], None] = lambda peer: None
+        self.on_connected: Callable[[], None] = lambda: None  # called for the first chunk on new connections
 
     def add_link(self, endpoint: str, address: str, identity: Identity) -> None:
         """Decide whether to use the AES port of a peer that has answered on an encrypted link.
@@ -349,6 +355,11 @@ class AesSender:
         if link is not None:
             self._close_sockets(link)
 
+    def is_encrypting(self, endpoint: str) -> bool:
+        """Return whether encrypted chunks are currently being sent to the link's AES port."""
+        link = self._links.get(endpoint)
+        return link is not None and not link.plaintext and not link.fallback_reason
+
     def send(self, endpoint: str, head: bytes, payload: Any) -> bytes:
         """Send a chunk to the AES port and return the announcement, which the caller must send.
 
@@ -364,7 +375,7 @@ class AesSender:
         if link.socket is None and not self._open(link):
             return b""
         assert link.socket is not None
-        if not link.socket.poll(0, zmq.POLLOUT):  # Check first, to avoid encrypting a chunk needlessly.
+        if not writable(link.socket):  # Check first, to avoid encrypting a chunk needlessly.
             self._on_send_blocked(link)
             return b""
         if link.plaintext:
@@ -384,8 +395,7 @@ class AesSender:
         self._record_sent(link, chunk_id)
         return announcement
 
-    @staticmethod
-    def _record_sent(link: AesLink, chunk_id: bytes) -> None:
+    def _record_sent(self, link: AesLink, chunk_id: bytes) -> None:
         link.sent[chunk_id] = False
         if len(link.sent) > MAX_TRACKED_CHUNKS:
             del link.sent[next(iter(link.sent))]
@@ -395,6 +405,7 @@ class AesSender:
             link.num_retransmitted = link.num_retransmitted // 2
         if link.fallback_reason:
             link.fallback_reason = ""
+            self.on_connected()
             security = "in plaintext" if link.plaintext else "encrypted with AES-GCM"
             log.info(
                 "Large chunks for %s (%s) are sent %s to %s.", link.name, link.peer, security, link.address

@@ -196,12 +196,13 @@ class InboundFrames:
         self._aes_port = aes_port
         self.sink: Callable[[Event], None] = lambda event: None  # receives events for the core
         self.on_chunk: ChunkCallback = lambda peer, header, payload: None  # the digest is not verified yet
+        self.on_authenticated_chunk: ChunkCallback = lambda peer, header, payload: None
         self.on_mismatch: Callable[[str, int], None] = lambda source, version: None
         self.on_relay_message: Callable[[str, bytes, bytes], None] = lambda peer, head, payload: None
         aes_port.deliver = self._deliver
 
-    def _deliver(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
-        self.on_chunk(peer, header, payload)
+    def _deliver(self, peer: PeerId, header: ChunkHeader, payload: memoryview, authenticated: bool) -> None:
+        (self.on_authenticated_chunk if authenticated else self.on_chunk)(peer, header, payload)
 
     def handle_data(self, peer: str, frames: list[zmq.Frame]) -> bool:
         """Handle a chunk, a chunk announcement for the AES port, or a relay message.

@@ -12,16 +12,28 @@ from typing import Any
 from frogzmq.core import effects, events
 from frogzmq.core.connections.contact import address_of
 from frogzmq.core.events import LinkReceived
-from frogzmq.daemon.bandwidth.compression import Compressor, is_slow_link
+from frogzmq.daemon.bandwidth.compression import (
+    MIN_FAST_LINK_CHUNK_BYTES,
+    Compressor,
+    CpuClocks,
+    FastLinkPolicy,
+    is_slow_link,
+)
 from frogzmq.daemon.bandwidth.measurement import MIN_PROGRESS_BYTES, SATURATED_DELAY_S
 from frogzmq.daemon.driver import Driver, WorkerThreads
 from frogzmq.daemon.transport.transport import Transport
-from frogzmq.types import GroupId, PeerId
+from frogzmq.digests import NO_DIGEST, digest_chunk
+from frogzmq.platform.processes import idle_cpu_s
+from frogzmq.types import GroupId, PeerId, Role
 from frogzmq.wire import frames as codec
 from frogzmq.wire import limits
 from frogzmq.wire.messages import PROTOCOL, ChunkHeader, Identity, Pong
 
 log = logging.getLogger("frogzmq.peer")
+
+
+def _read_cpu_clocks() -> CpuClocks:
+    return CpuClocks(time.monotonic(), idle_cpu_s(), time.thread_time())
 
 
 class PeerNetwork:
@@ -37,6 +49,7 @@ class PeerNetwork:
         self.workers = workers
         self.uplink = transport.scheduler.uplink
         self.compressor = Compressor()
+        self.fast_link = FastLinkPolicy()
         self.on_up: Callable[[Identity, str], None] = lambda identity, endpoint: None
         self.on_link_change: list[Callable[[events.PeerUp | events.PeerDown], None]] = []
         self.rejected = transport.frames.rejected
@@ -60,6 +73,7 @@ class PeerNetwork:
         }
         transport.frames.sink = driver.feed if transport.acks is None else self._feed_with_acks
         transport.frames.on_chunk = driver.on_chunk
+        transport.frames.on_authenticated_chunk = driver.on_authenticated_chunk
         transport.frames.on_mismatch = self._on_version_mismatch
         transport.scheduler.uplink_rate = lambda: self.core.me.uplink or self.core.measured_uplink
         transport.relay.on_use = lambda peer: self.core.peers.on_relay_traffic(PeerId(peer), driver.clock())
@@ -117,27 +131,41 @@ class PeerNetwork:
 
     # -------------------------------------------------------------------- chunks
     def send_chunk(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
-        """Implement ``DriverNetwork.send_chunk``. Floating-point data is compressed on slow links."""
+        """Implement ``DriverNetwork.send_chunk``. Floating-point data is compressed if that saves time."""
         if header.size <= limits.SINGLE_FRAME_BYTES:  # too small to be useful for measuring the uplink
             self.transport.send_chunk(peer, header, payload)
             return
         if self.uplink.deadline == math.inf:
             self.uplink.start_sampling(self.driver.clock())
-        if self._is_slow_link(peer):
-            self.transport.send_chunk(peer, header, *self._compress(header, payload, dtype))
+            self.fast_link.start(_read_cpu_clocks())
+        compresses = self._should_compress(peer, header)
+        data, width = self._compress(header, payload, dtype) if compresses else (payload, 0)
+        if header.digest == NO_DIGEST:
+            if self.transport.send_authenticated_chunk(peer, header, data, width):
+                return
+            header = header._replace(digest=digest_chunk(payload))
         # The uplink may turn out to be slow while the chunk is queued, so decide again when it is sent.
-        else:
-            build_frames = partial(self._encode_queued_chunk, peer, header, payload, dtype)
-            self.transport.send_chunk(peer, header, payload, build_frames=build_frames)
+        build_frames = (
+            None if compresses else partial(self._encode_queued_chunk, peer, header, payload, dtype)
+        )
+        self.transport.send_chunk(peer, header, data, width, build_frames)
 
-    def _is_slow_link(self, peer: PeerId) -> bool:
+    def authenticates_chunks(self, peer: PeerId, size: int) -> bool:
+        return self.transport.authenticates_chunks(peer, size)
+
+    def _should_compress(self, peer: PeerId, header: ChunkHeader) -> bool:
         link = self.transport.attached.get(peer)
         host = link.lane_set.host if link is not None else ""
+        is_remote = host in self.uplink.rtt_s
+        if self.fast_link.compresses and is_remote and header.size >= MIN_FAST_LINK_CHUNK_BYTES:
+            return True
         rate = self.core.me.uplink or self.core.measured_uplink
         return is_slow_link(rate, self.uplink.rtt_s.get(host, 0.0), lossy=bool(self.uplink.lossy_hosts))
 
     def _compress(self, header: ChunkHeader, payload: Any, dtype: str | None) -> tuple[Any, int]:
-        compressed, width = self.compressor.compress(header, payload, dtype)
+        group = self.core.groups.get(header.gid) if header.role in (Role.PART, Role.RESULT) else None
+        may_fan_out = group is not None and len(group.hosts) > 2
+        compressed, width = self.compressor.compress(header, payload, dtype, cache=may_fan_out)
         if width:
             self.core.stats.bytes_saved += header.size - len(compressed)
         return compressed, width
@@ -146,7 +174,9 @@ class PeerNetwork:
         self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None
     ) -> tuple[bytes, Any]:
         """Encode a queued chunk as (header frame, payload), compressed if the link has proved slow."""
-        data, width = self._compress(header, payload, dtype) if self._is_slow_link(peer) else (payload, 0)
+        data, width = (
+            self._compress(header, payload, dtype) if self._should_compress(peer, header) else (payload, 0)
+        )
         return codec.encode_chunk(header, width), data
 
     def drop_chunks(self, gid: GroupId, seq: int | None) -> Iterable[tuple[PeerId, int]]:
@@ -174,6 +204,7 @@ class PeerNetwork:
             transport.acks.poll(transport.attached.values(), now)
         previous_sample_at = uplink.sampled_at
         rate = uplink.sample(now)
+        self._sample_fast_link()
         transport.scheduler.update_rate(now)
         transport.add_lanes(uplink.lossy_hosts)
         for peer in transport.peers_at(uplink.progressing_hosts | transport.scheduler.backlogged_hosts()):
@@ -193,6 +224,12 @@ class PeerNetwork:
                 core.peers.on_send_progress(PeerId(peer), now, rate_bps)
         if rate is not None:
             self.report_uplink_rate(rate)
+
+    def _sample_fast_link(self) -> None:
+        sent_bytes = sum(self.uplink.acked_bytes.values())
+        declared = self.core.me.uplink
+        busy_s = 8 * sent_bytes / declared if declared else max(self.uplink.busy_s.values(), default=0.0)
+        self.fast_link.sample(_read_cpu_clocks(), sent_bytes, busy_s)
 
     def report_uplink_rate(self, rate: float) -> None:
         """Report a measured uplink rate in bits per second. Infinity means it was never the bottleneck."""

@@ -17,6 +17,7 @@ ZmqContext = zmq.Context[ZmqSocket]
 NOBLOCK_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 _EVENTS = int(zmq.EVENTS)
 _READABLE = int(zmq.POLLIN)
+_WRITABLE = int(zmq.POLLOUT)
 CONTROL_HWM = 20_000  # high-water mark, in messages, at each end of a connection that does not carry chunks
 
 
@@ -52,6 +53,13 @@ def readable(socket: ZmqSocket) -> bool:
     events = socket.get(_EVENTS)
     assert isinstance(events, int)
     return bool(events & _READABLE)
+
+
+def writable(socket: ZmqSocket) -> bool:
+    """Return whether a message can be queued. Unlike ``socket.poll``, this creates no poller."""
+    events = socket.get(_EVENTS)
+    assert isinstance(events, int)
+    return bool(events & _WRITABLE)
 
 
 def send_first_frame(socket: ZmqSocket, frame: bytes, flags: int) -> None:

@@ -96,6 +96,7 @@ class Transport:
         self.acks = None if tcp.HAS_STATISTICS else AckRequester(self._send, sockets.mark_dirty)
         self.scheduler = SendScheduler(stats, sockets.mark_dirty, self.acks.meter if self.acks else None)
         self.scheduler.send_on_lane = self.acks.send_on_lane if self.acks else None
+        self.aes_sender.on_connected = self.scheduler.uplink.on_new_connections
         self.relay = Relay(self, sockets, directory, forwards=settings.relay)
         self.frames.on_relay_message = self.relay.on_relay_message
         self._probe = ConnectProbe(sockets)
@@ -395,11 +396,30 @@ class Transport:
             link.messages_out += 1
             link.bytes_out += len(head) + len(payload)
             return True
+        return self._send_to_aes_port(link, head, payload) or self._send(link, head, payload, bulk=True)
+
+    def authenticates_chunks(self, peer: str, size: int) -> bool:
+        """Return whether a chunk of ``size`` bytes for ``peer`` would now go to its AES port, encrypted."""
+        link = self.attached.get(peer)
+        if link is None or size <= SMALL_CHUNK_BYTES:
+            return False
+        return self.aes_sender.is_encrypting(link.endpoint) and not self.scheduler.paces(link.lane_set)
+
+    def send_authenticated_chunk(self, peer: str, header: ChunkHeader, payload: Any, width: int) -> bool:
+        """Like ``send_chunk``, but send nothing and return False unless the chunk gets an AES-GCM tag."""
+        if not self.authenticates_chunks(peer, header.size):
+            return False
+        link = self.attached[peer]
+        if self.acks is not None:
+            self.acks.observe(link, len(payload))
+        return self._send_to_aes_port(link, codec.encode_chunk(header, width), payload)
+
+    def _send_to_aes_port(self, link: AnyLink, head: bytes, payload: Any) -> bool:
         announcement = self.aes_sender.send(link.endpoint, head, payload)
-        if announcement:
-            link.bytes_out += len(head) + len(payload)
-            return self._send(link, announcement)
-        return self._send(link, head, payload, bulk=True)
+        if not announcement:
+            return False
+        link.bytes_out += len(head) + len(payload)
+        return self._send(link, announcement, defer_read=True)
 
     def pop_dropped_costs(self) -> list[tuple[str, int]]:
         """Return (peer, flow-control cost of its dropped chunks) pairs, and reset the costs."""

@@ -75,8 +75,8 @@ def start_ticks(pid: int) -> int:
     return -1
 
 
-def usable_cpu_count() -> int:
-    return len(os.sched_getaffinity(0))
+def usable_cpus() -> set[int]:
+    return os.sched_getaffinity(0)
 
 
 def keep_freed_buffers() -> None:

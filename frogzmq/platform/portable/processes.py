@@ -60,11 +60,11 @@ def start_ticks(pid: int) -> int:
         return 0
 
 
-def usable_cpu_count() -> int:
+def usable_cpus() -> set[int]:
     try:
-        return len(psutil.Process().cpu_affinity())
+        return set(psutil.Process().cpu_affinity())
     except (AttributeError, psutil.Error, OSError):  # macOS has no affinity
-        return os.cpu_count() or 1
+        return set(range(os.cpu_count() or 1))
 
 
 def keep_freed_buffers() -> None:

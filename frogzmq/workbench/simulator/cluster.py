@@ -286,6 +286,10 @@ class SimPeer:
 
         self.network.send(self.name, other.name, header.size + CHUNK_HEADER_BYTES, arrive, lossy=True)
 
+    def authenticates_chunks(self, peer: PeerId, size: int) -> bool:
+        """Return False, because only digests detect the simulated corruption."""
+        return False
+
     def drop_chunks(self, gid: GroupId, seq: int | None) -> Iterable[tuple[PeerId, int]]:
         """Drop nothing, because the simulated transport has no send queue."""
         return ()

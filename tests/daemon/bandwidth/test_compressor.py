@@ -1,4 +1,4 @@
-"""Floating-point chunks are compressed on slow links, as long as compression makes them smaller."""
+"""Floating-point chunks are compressed if the link is slow or a core is idle, and if they shrink."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from frogzmq.daemon.bandwidth.compression import (
     SKIP_AFTER_INCOMPRESSIBLE,
     SLOW_LINK_BPS,
     Compressor,
+    CpuClocks,
+    FastLinkPolicy,
     is_slow_link,
 )
 from frogzmq.types import Role
@@ -66,3 +68,71 @@ def test_compression_is_skipped_for_a_while_after_incompressible_data() -> None:
         for n in range(1, SKIP_AFTER_INCOMPRESSIBLE + 2)
     ]
     assert widths == [0] * SKIP_AFTER_INCOMPRESSIBLE + [4]
+
+
+def test_cache_holds_few_large_chunks_and_none_with_a_single_receiver() -> None:
+    compressor = Compressor()
+    large = np.random.default_rng(1).standard_normal(1 << 19).astype("<f4").view(np.uint8)
+
+    def compress(index: int, cache: bool = True) -> memoryview:
+        return compressor.compress(
+            CHUNK._replace(index=index, size=len(large)), large, "float32", cache=cache
+        )[0]
+
+    assert compress(0, cache=False) is not compress(0, cache=False)
+    results = [compress(index) for index in range(12)]
+    assert compress(11) is results[11]
+    assert compress(0) is not results[0]
+
+
+class Machine:
+    """Feeds a policy in virtual time. Compression takes ``cost`` cores while it is on."""
+
+    def __init__(self, cost: float = 0.15) -> None:
+        self.policy = FastLinkPolicy()
+        self.clocks = CpuClocks(0.0, 0.0, 0.0)
+        self.cost = cost
+
+    def run(
+        self, bps: float, idle: float, loop: float = 0.3, busy: float = 1.0, samples: int = 30
+    ) -> list[bool]:
+        decisions = []
+        for _ in range(samples):
+            cost = self.cost * self.policy.compresses
+            wall_s, idle_s, loop_s = self.clocks
+            self.clocks = CpuClocks(
+                wall_s + 0.1, idle_s + max(idle - cost, 0) / 10, loop_s + (loop + cost) / 10
+            )
+            self.policy.sample(self.clocks, int(bps / 80), busy / 10)
+            decisions.append(self.policy.compresses)
+        return decisions
+
+
+@pytest.mark.parametrize(
+    ("conditions", "compresses"),
+    [
+        pytest.param({"bps": 1e9, "idle": 0.5}, True, id="training waits for the link"),
+        pytest.param({"bps": 1e9, "idle": 0.35}, True, id="compression uses part of the idle time"),
+        pytest.param({"bps": 2.5e9, "idle": 7.0}, True, id="spare cores"),
+        pytest.param({"bps": 1e9, "idle": 0.2}, False, id="training needs the core"),
+        pytest.param({"bps": 2e9, "idle": 7.0, "loop": 0.9}, False, id="the event loop is the limit"),
+        pytest.param({"bps": 1e9, "idle": 7.0, "busy": 0.1}, False, id="bursts on a 10 Gbit/s link"),
+        pytest.param({"bps": 1e9, "idle": 7.0, "busy": 0.0}, False, id="no backlog"),
+    ],
+)
+def test_fast_link_is_compressed_only_if_it_is_the_limit(conditions: dict, compresses: bool) -> None:
+    assert set(Machine().run(**conditions)) == {compresses}
+
+
+def test_compression_backs_off_for_training_and_resumes_afterward() -> None:
+    machine = Machine()
+    assert machine.run(1e9, idle=0.5)[-1]
+    assert not any(machine.run(1e9, idle=0.0)[10:])
+    assert all(machine.run(1e9, idle=0.5)[10:])
+
+
+@pytest.mark.parametrize(("idle", "idle_in_pause"), [(0.5, 0.0), (0.0, 1.0)])
+def test_pauses_between_transfers_do_not_change_the_decision(idle: float, idle_in_pause: float) -> None:
+    machine = Machine()
+    decisions = machine.run(1e9, idle) + machine.run(1e4, idle_in_pause, samples=600) + machine.run(1e9, idle)
+    assert set(decisions) == {bool(idle)}

@@ -90,3 +90,16 @@ def test_connection_may_close_while_it_is_sampled(monkeypatch: pytest.MonkeyPatc
     meter = UplinkMeter()
     meter.start_sampling(0.0)
     assert (meter.sample(0.1), meter.fd_by_tag) == (None, {})
+
+
+def test_busy_time_counts_only_connections_with_a_backlog() -> None:
+    """A delayed acknowledgment keeps a connection busy too, and so does a receiver that is not reading."""
+    meter = UplinkMeter()
+    meter.rtt_s = {"lan": 0.0001}
+    meter._read_all = lambda now: {
+        (1, ("lan",)): TcpInfo(unsent_bytes=1 << 20, busy_us=int(now * 7e5), rwnd_limited_us=int(now * 2e5)),
+        (2, ("lan",)): TcpInfo(unacked_packets=1, mss=1448, busy_us=int(now * 1e6)),
+    }
+    meter.start_sampling(0.0)
+    meter.sample(0.1)
+    assert meter.busy_s == {"lan": pytest.approx(0.05)}

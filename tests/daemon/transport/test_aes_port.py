@@ -50,9 +50,12 @@ class Receiver:
         self.now = 100.0
         self.port = AesPort(lambda: self.now, allow_plaintext=clear)
         self.delivered: list[tuple[str, ChunkHeader, bytes]] = []
-        self.port.deliver = lambda peer, header, payload: self.delivered.append(
-            (peer, header, bytes(payload))
-        )
+        self.authenticated: list[bool] = []
+        self.port.deliver = self._deliver
+
+    def _deliver(self, peer: str, header: ChunkHeader, payload: memoryview, authenticated: bool) -> None:
+        self.delivered.append((peer, header, bytes(payload)))
+        self.authenticated.append(authenticated)
 
     def receive(self, *parts: bytes) -> None:
         self.port.on_message([zmq.Frame(part) for part in parts])
@@ -76,6 +79,7 @@ def test_chunk_is_delivered_once_per_announcement_in_either_arrival_order(early:
     # Two machines may hold the same bytes. Each one is credited.
     receiver.port.on_announcement(TWO, announcement_frame)
     assert receiver.delivered == [(ONE, CHUNK, PAYLOAD), (TWO, CHUNK, PAYLOAD)]
+    assert receiver.authenticated == [not clear] * 2
 
 
 def test_chunk_whose_header_differs_from_the_announcement_is_not_delivered() -> None:
@@ -285,6 +289,7 @@ def test_port_is_not_used_before_it_connects_or_after_it_disconnects(
     assert not sender.send(0), "nothing is listening on the port yet"
     port.bind(f"tcp://127.0.0.1:{number}")
     sender.poll_until(lambda: sender.send(1))
+    assert sender.lanes.is_encrypting("link") == (modes == "sealed")
     name, payload = port.recv_multipart()
     expected = frames.encode_chunk(CHUNK._replace(index=1))
     announcement = decode_announcement(sender.announcements[0])
@@ -305,6 +310,7 @@ def test_port_is_not_used_before_it_connects_or_after_it_disconnects(
     }
     port.close(0)
     sender.poll_until(lambda: bool(sender.lost))
+    assert not sender.lanes.is_encrypting("link")
     for _ in range(BASE_ALLOWED_RETRANSMITS + 2):  # Retransmitting lost chunks is not a second failure.
         assert not sender.send(1)
     assert sender.lost == [IDENTITY.peer]
