@@ -15,7 +15,7 @@ from frogzmq.daemon.bandwidth.compression import is_slow_link
 from frogzmq.errors import ConfigError, PeerUnreachable
 
 HEADER_OVERHEAD = 1.05  # overhead factor for TCP, IP and frogzmq headers
-# relative size of float32 data after the lossless compression on slow links (``wire.frames``)
+# relative size of float32 data after the lossless compression on slow links (``wire.floats``)
 COMPRESSION_RATIO = 0.84
 # size after quantization relative to float32, by bit width: 256 values and a 4-byte scale replace 1024 bytes
 QUANTIZATION_RATIO = {8: 260 / 1024, 4: 132 / 1024}

@@ -229,7 +229,7 @@ class Series:
         timeout_s: float,
         finish: Callable[[], None] | None,
     ) -> None:
-        descriptors = list(split_descriptor(descriptor, group.segment_bytes))
+        descriptors = list(split_descriptor(descriptor, group.segment_limit(descriptor)))
         sizes = [segment.nbytes for segment in descriptors]
         sinks_by_segment = split_sinks(sinks, sizes) if sinks else [[] for _ in descriptors]
         self.ops: list[OpHandle] = []
@@ -334,8 +334,9 @@ class GroupHandle:
         self.segment_bytes: int | None = None
         self.max_segments_in_flight = MAX_SEGMENTS_IN_FLIGHT
         # Each segment has its own receipt, so groups with receipts split as few operations as possible.
-        if len({member.who.peer for member in join.members}) > 1 and not join.options.keeps_receipts:
-            self.segment_bytes = NETWORK_SEGMENT_BYTES
+        spans_machines = len({member.who.peer for member in join.members}) > 1
+        self._uses_network_segments = spans_machines and not join.options.keeps_receipts
+        if self._uses_network_segments:
             self.max_segments_in_flight = NETWORK_SEGMENTS_IN_FLIGHT
         self.order = join.options.order
         self.keeps_receipts = join.options.keeps_receipts
@@ -406,7 +407,7 @@ class GroupHandle:
             )
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         handle: OpHandle | Series
-        if needs_segments(descriptor, self.order, self.segment_bytes):
+        if needs_segments(descriptor, self.order, self.segment_limit(descriptor)):
             handle = Series(self, descriptor, src, sinks, timeout_s, finish)
             ops = handle.ops
         else:
@@ -427,6 +428,15 @@ class GroupHandle:
         if self._queue or self._has_demand:
             self.start_queued()
         return handle
+
+    def segment_limit(self, descriptor: Descriptor) -> int:
+        """Return the largest size of a segment of this collective, in bytes."""
+        if self.segment_bytes:
+            return self.segment_bytes
+        # Segments block the operations behind them. An all-reduce needs every rank anyway, but broadcasts
+        # must be able to overtake that of a slow rank, as in the `fresh_only` hook.
+        may_block = descriptor.root < 0 or descriptor.nbytes > SEGMENT_BYTES
+        return NETWORK_SEGMENT_BYTES if self._uses_network_segments and may_block else SEGMENT_BYTES
 
     def _hold(self, intranode: IntranodeOps, ops: Sequence[OpHandle], waits: bool) -> bool:
         """Mark ``ops`` as held if they should try the fast path. Return whether they are held."""

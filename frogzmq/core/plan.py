@@ -630,6 +630,10 @@ class LocalPlan:
         sharded_all_reduce = self.plan.mode == Mode.SHARD and self.plan.descriptor.kind == OpKind.ALL_REDUCE
         return sharded_all_reduce or len(self.plan.hosts) == 2
 
+    def has_one_receiver(self, role: Role) -> bool:
+        """Return whether each chunk of this role goes to a single machine, which never forwards it."""
+        return self.inputs_used_once if role == Role.PART else len(self.plan.hosts) == 2
+
     @cached_property
     def retained_bytes(self) -> int:
         """The bytes that the operation may hold in addition to the local inputs and the result.

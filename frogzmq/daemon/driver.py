@@ -507,11 +507,9 @@ class Driver:
 
         An AES-GCM tag covers one hop. That is the whole path unless the receiver may pass the chunk on.
         """
-        hosts = op.local_plan.plan.hosts
-        is_single_hop = op.local_plan.inputs_used_once if role == Role.PART else len(hosts) == 2
-        if op.keeps_receipt or not is_single_hop:
+        if op.keeps_receipt or not op.local_plan.has_one_receiver(role):
             return True
-        return not self.network.authenticates_chunks(hosts[targets[0]].peer, size)
+        return not self.network.authenticates_chunks(op.local_plan.plan.hosts[targets[0]].peer, size)
 
     def _reduce_part(self, effect: effects.ReducePart) -> None:
         op = self.ops.get((effect.gid, effect.seq))

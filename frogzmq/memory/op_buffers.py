@@ -533,7 +533,7 @@ class DataPlane:
 
         The view is valid until ``close``. In ``shard`` mode, a part chunk is valid only until its result
         arrives and overwrites it. That is safe, because the shard's owner cannot send the result before it
-        has received the chunk.
+        has received the chunk. It discards a later copy as a duplicate, although that copy may verify.
         """
         op = self._ops.get((header.gid, header.seq))
         if op is None:

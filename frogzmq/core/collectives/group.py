@@ -261,7 +261,7 @@ class Group(GroupState):
             self.update_op(op, now, out)
 
     def on_part_reduced(self, event: PartReduced, now: float, out: list[Effect]) -> None:
-        """Handle a chunk of a local part that the driver has reduced and hashed."""
+        """Handle a chunk of a local part that the driver has prepared for sending."""
         op = self.ops.get(event.seq)
         if op is not None:
             op.on_part_reduced(event.part, event.span, event.digest, now, out)
@@ -482,7 +482,7 @@ class Group(GroupState):
             dict.fromkeys(op.local_plan.part_of.values()) if op.local_plan.plan.num_pieces > 1 else ()
         ):
             root = op.part_root(part.index) if len(op.local_plan.plan.part_spans[part.index]) > 1 else None
-            if root is not None:  # Chunks that were never sent were not hashed, so there may be no root.
+            if root is not None:  # There is no root unless every chunk was hashed.
                 arrivals = [
                     (rank, elapsed_s)
                     for ranks, host, elapsed_s in op.observed

@@ -224,7 +224,7 @@ class Op:
         self.next_span[part.index] = index
 
     def on_part_reduced(self, part: int, span: int, digest: Digest, now: float, out: list[Effect]) -> None:
-        """Send a reduced and hashed local part chunk to its reducers, and record it as available."""
+        """Send a reduced local part chunk to its reducers, and record it as available."""
         self._push(self.local_plan.targets[part][span], (Role.PART, part, span), digest, out)
         self._on_local_chunk(part, span, digest, now, out)
 
@@ -418,7 +418,7 @@ class Op:
         return done or (-1, index) in self.chunk_digests
 
     def resend(self, key: ChunkKey, peer: PeerId, out: list[Effect]) -> bool:
-        """Retransmit a chunk whose digest is known, even another machine's. Returns whether it was sent."""
+        """Retransmit a chunk that this machine has sent or received. Returns whether it was sent."""
         role, part, index = key
         plan = self.plan
         if plan is None:

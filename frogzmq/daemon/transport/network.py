@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from frogzmq.core import effects, events
-from frogzmq.core.connections.contact import address_of
+from frogzmq.core.connections.contact import AMPLE_BPS, address_of
 from frogzmq.core.events import LinkReceived
 from frogzmq.daemon.bandwidth.compression import (
     MIN_FAST_LINK_CHUNK_BYTES,
@@ -24,7 +24,7 @@ from frogzmq.daemon.driver import Driver, WorkerThreads
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.digests import NO_DIGEST, digest_chunk
 from frogzmq.platform.processes import idle_cpu_s
-from frogzmq.types import GroupId, PeerId, Role
+from frogzmq.types import GroupId, PeerId
 from frogzmq.wire import frames as codec
 from frogzmq.wire import limits
 from frogzmq.wire.messages import PROTOCOL, ChunkHeader, Identity, Pong
@@ -163,8 +163,8 @@ class PeerNetwork:
         return is_slow_link(rate, self.uplink.rtt_s.get(host, 0.0), lossy=bool(self.uplink.lossy_hosts))
 
     def _compress(self, header: ChunkHeader, payload: Any, dtype: str | None) -> tuple[Any, int]:
-        group = self.core.groups.get(header.gid) if header.role in (Role.PART, Role.RESULT) else None
-        may_fan_out = group is not None and len(group.hosts) > 2
+        op = self.driver.ops.get((header.gid, header.seq))
+        may_fan_out = op is not None and not op.local_plan.has_one_receiver(header.role)
         compressed, width = self.compressor.compress(header, payload, dtype, cache=may_fan_out)
         if width:
             self.core.stats.bytes_saved += header.size - len(compressed)
@@ -227,8 +227,10 @@ class PeerNetwork:
 
     def _sample_fast_link(self) -> None:
         sent_bytes = sum(self.uplink.acked_bytes.values())
-        declared = self.core.me.uplink
-        busy_s = 8 * sent_bytes / declared if declared else max(self.uplink.busy_s.values(), default=0.0)
+        rate = self.core.me.uplink
+        if not rate and self.transport.acks is not None and self.core.measured_uplink < AMPLE_BPS:
+            rate = self.core.measured_uplink  # Without TCP statistics, the busy time is unknown.
+        busy_s = 8 * sent_bytes / rate if rate else max(self.uplink.busy_s.values(), default=0.0)
         self.fast_link.sample(_read_cpu_clocks(), sent_bytes, busy_s)
 
     def report_uplink_rate(self, rate: float) -> None:

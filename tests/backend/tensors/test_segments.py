@@ -190,3 +190,21 @@ def post_buckets_early(rank: int, size: int) -> int:
 
 def test_buckets_that_wait_for_another_machine_are_not_all_copied(pool: Pool) -> None:
     assert pool.run(post_buckets_early, (0, 1))[0] <= 64 << 20
+
+
+def broadcast_past_a_slow_rank(rank: int, size: int) -> None:
+    buckets = [torch.full((25 << 20,), rank, dtype=torch.uint8) for _ in range(4)]
+    if rank == 0:
+        dist.recv(torch.zeros(1), 1)
+    works = [dist.broadcast(bucket, index % 2, async_op=True) for index, bucket in enumerate(buckets)]
+    if rank == 1:
+        works[-1].wait(timedelta(seconds=30))
+        dist.send(torch.zeros(1), 0)
+    for index, work in enumerate(works):
+        work.wait()
+        assert buckets[index].eq(index % 2).all()
+
+
+def test_broadcasts_of_ddp_buckets_do_not_wait_for_each_other(pool: Pool) -> None:
+    """The ``fresh_only`` hook relies on this."""
+    pool.run(broadcast_past_a_slow_rank, (0, 1))
