@@ -172,8 +172,9 @@ def bench(  # noqa: PLR0913 (one parameter per option)
         typer.Option(
             metavar="RATE",
             help="Emulate two machines with one core each, on a link of this rate, such as 1Gbit. "
-            "Needs Linux. Sizes default to 4,8M,64M. With --ddp, it trains models of 12800k and 128M "
-            "with DDP and with a Team. Runs three rounds, or one short round with --quick.",
+            "Needs Linux with iproute2, two cores, and root or user namespaces. Sizes default to 4,8M,64M. "
+            "With --ddp, it times full training steps of DDP and of a Team, by default with 12.5 and 128 MiB "
+            "of gradients. Runs three rounds, or one short round with --quick.",
         ),
     ] = None,
 ) -> None:
@@ -194,7 +195,7 @@ def bench(  # noqa: PLR0913 (one parameter per option)
         measure = partial(_measure_layouts, spec, layouts, quick)
     elif ranks or peers or collectives or seconds != DEFAULT_SECONDS or backends != DEFAULT_BACKENDS:
         raise typer.BadParameter(
-            "It can be combined only with --sizes, --ddp, --quick and --json.", param_hint="--lan"
+            "--ranks, --peers, --collectives, --seconds and --backends cannot be used with --lan."
         )
     else:
         measure = partial(_measure_lan, make_lan_spec(lan, spec.sizes if sizes else (), ddp, quick))

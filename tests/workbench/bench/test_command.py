@@ -46,7 +46,7 @@ def test_layouts_with_more_peers_than_ranks_are_omitted() -> None:
         (["--lan", "1000"], "use --lan 1Gbit"),
         (["--lan", ""], "use --lan 1Gbit"),
         (["--lan", "1kbit"], "between 10Mbit and 100Gbit"),
-        (["--lan", "1Gbit", "--ranks", "4"], "only with --sizes"),
+        (["--lan", "1Gbit", "--ranks", "4"], "cannot be used with --lan"),
     ],
 )
 def test_invalid_option_is_rejected_with_the_reason(arguments: list[str], message: str) -> None:

@@ -6,6 +6,7 @@ The argument is the ``LanSpec`` as JSON. Each line of the output is a ``RoundRes
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -83,6 +84,14 @@ def _read_log(runtime_dir: Path) -> list[str]:
     return (runtime_dir / "rank.log").read_text(errors="replace").splitlines()
 
 
+def _describe_failure(code: int | None, timeout_s: float, log: list[str]) -> str:
+    if code == -signal.SIGKILL:
+        return "was killed by SIGKILL. If the machine ran out of memory, use smaller --sizes."
+    problem = f"did not finish within {timeout_s:.0f} s" if code is None else f"exited with code {code}"
+    lines = [line for line in log if not line.startswith(RESULT_PREFIX)]
+    return "\n".join([f"{problem}. Its last output was:", *lines[-SHOWN_LOG_LINES:]])
+
+
 def run_job(spec: LanSpec, system: str, directory: Path) -> list[RoundResult]:
     """Measure one system with new ranks and peers. Raises ``LabError`` if a rank fails or times out."""
     total_bytes = sum(nbytes * sum(spec.iterations(nbytes)) for nbytes in spec.sizes)
@@ -94,9 +103,8 @@ def run_job(spec: LanSpec, system: str, directory: Path) -> list[RoundResult]:
     while (codes := [process.poll() for process in ranks]) != [0, 0]:
         for rank, code in enumerate(codes):
             if code or (code is None and time.monotonic() > deadline):
-                problem = f"exited with code {code}" if code else f"did not finish within {timeout_s:.0f} s"
-                log = "\n".join(f"  {line}" for line in _read_log(runtime_dirs[rank])[-SHOWN_LOG_LINES:])
-                raise LabError(f"Rank {rank} of the {system} job {problem}. Its last output was:\n{log}")
+                problem = _describe_failure(code, timeout_s, _read_log(runtime_dirs[rank]))
+                raise LabError(f"Rank {rank} of the {system} job {problem}")
         time.sleep(POLL_INTERVAL_S)
     for name in NAMES:
         terminate_namespace(name)

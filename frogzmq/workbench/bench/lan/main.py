@@ -26,7 +26,10 @@ NOTE = (
     "ms: The median time on the slower machine. speedup: Gloo's time divided by this row's. Above 1, this "
     "row is faster. sent: Bytes that one machine sends per iteration. "
 )
-ALL_REDUCE_NOTE = "CPU s/GB: Busy time of both cores per 1e9 bytes of tensor, including other programs."
+ALL_REDUCE_NOTE = (
+    "CPU s/GB: Busy time of both cores per 1e9 bytes of tensor, including other programs. The kernel counts "
+    "it in steps of 10 ms, so it is rough for short runs. The last two columns are blank below 1 MiB."
+)
 TRAINING_NOTE = "memory: A rank's peak resident memory, including shared memory but not the peer."
 
 
