@@ -114,6 +114,13 @@ def single_process_result(steps: list[list[int]]) -> list[float]:
     return learner.flat_state()
 
 
+def _kill(script: Script) -> None:
+    """Kill this process after its background saves, so that the disk's speed does not affect the test."""
+    if "checkpoint" in script.team:
+        script.team["checkpoint"].wait()
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
 def _train(script: Script) -> list[float]:
     learner = Learner(script)
     finish = exchange.GradientExchange.finish
@@ -136,9 +143,7 @@ def _train(script: Script) -> list[float]:
         return outcome
 
     exchange.GradientExchange.finish = finish_or_miss_result
-    learner.model.first.weight.register_hook(
-        lambda _: os.kill(os.getpid(), signal.SIGKILL) if team.step == script.kill_at else None
-    )
+    learner.model.first.weight.register_hook(lambda _: _kill(script) if team.step == script.kill_at else None)
     for x, y in team.batches(Stream() if script.stream else ROWS, BATCH, script.epochs, **script.loader):
         assert torch.equal(x, X[team.indices])
         if team.step == script.leave_at:
@@ -166,7 +171,7 @@ def _train_diloco(script: Script) -> list[float]:
     for inner_step, (x, y) in enumerate(team.batches(ROWS, BATCH, script.epochs, **script.loader)):
         assert torch.equal(x, X[team.indices])
         if inner_step == script.kill_at:
-            os.kill(os.getpid(), signal.SIGKILL)
+            _kill(script)
         if inner_step == script.leave_at:
             break
         throttled = inner_step >= script.throttle[0] and len(team.local_batch_sizes) < script.throttle[1]

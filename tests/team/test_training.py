@@ -155,7 +155,7 @@ def test_team_resumes_from_the_newest_checkpoint_after_all_members_crash(
     assert refused.error.startswith(f"IntegrityError: All checkpoints in {tmp_path / 'c'} are damaged.")
     team = start(members, old, new, bad)
     members.finish()
-    assert {min(steps_of(member)) for member in team} in ({12}, {16})  # 16 may not have reached the disk
+    assert {min(steps_of(member)) for member in team} == {16}
     check_training(*team, before=steps_of(last))
     (done,) = start(members, bad)
     members.finish()
