@@ -318,7 +318,7 @@ class GroupHandle:
         blocks_training: Whether waiting for this group counts toward `frogzmq/waited_s` in `stats()`. False
             for groups that only background threads wait for.
         segment_bytes: The largest size of a segment, or None for the default. It must be equal on all ranks.
-        max_segments_in_flight: How many segments the peer gets at a time. This bounds their shared memory.
+        max_segments_in_flight: How many segments the peer gets at a time, or None for the default.
     """
 
     def __init__(self, client: PeerSession, handle: int, join: JoinGroup) -> None:
@@ -332,12 +332,10 @@ class GroupHandle:
         self.timeout_s = join.timeout_s
         self.blocks_training = True
         self.segment_bytes: int | None = None
-        self.max_segments_in_flight = MAX_SEGMENTS_IN_FLIGHT
+        self.max_segments_in_flight: int | None = None
         # Each segment has its own receipt, so groups with receipts split as few operations as possible.
         spans_machines = len({member.who.peer for member in join.members}) > 1
-        self._uses_network_segments = spans_machines and not join.options.keeps_receipts
-        if self._uses_network_segments:
-            self.max_segments_in_flight = NETWORK_SEGMENTS_IN_FLIGHT
+        self._allows_network_segments = spans_machines and not join.options.keeps_receipts
         self.order = join.options.order
         self.keeps_receipts = join.options.keeps_receipts
         self.verify = join.options.verify
@@ -433,10 +431,12 @@ class GroupHandle:
         """Return the largest size of a segment of this collective, in bytes."""
         if self.segment_bytes:
             return self.segment_bytes
-        # Segments block the operations behind them. An all-reduce needs every rank anyway, but broadcasts
-        # must be able to overtake that of a slow rank, as in the `fresh_only` hook.
-        may_block = descriptor.root < 0 or descriptor.nbytes > SEGMENT_BYTES
-        return NETWORK_SEGMENT_BYTES if self._uses_network_segments and may_block else SEGMENT_BYTES
+        return NETWORK_SEGMENT_BYTES if self._uses_network_segments(descriptor) else SEGMENT_BYTES
+
+    def _uses_network_segments(self, descriptor: Descriptor) -> bool:
+        # Queued segments wait for the other ranks, and block the operations behind them. An all-reduce needs
+        # every rank anyway. The sender of a broadcast or reduce does not, which `fresh_only` relies on.
+        return self._allows_network_segments and descriptor.root < 0
 
     def _hold(self, intranode: IntranodeOps, ops: Sequence[OpHandle], waits: bool) -> bool:
         """Mark ``ops`` as held if they should try the fast path. Return whether they are held."""
@@ -638,7 +638,11 @@ class GroupHandle:
         return None if self._submitted and (op.fence or len(self._submitted) >= limits.OPS_IN_FLIGHT) else op
 
     def _at_segment_limit(self, op: OpHandle) -> bool:
-        return bool(op.descriptor.segment) and len(self._segments_in_flight) >= self.max_segments_in_flight
+        if not op.descriptor.segment:
+            return False
+        is_small = self._uses_network_segments(op.descriptor)
+        default = NETWORK_SEGMENTS_IN_FLIGHT if is_small else MAX_SEGMENTS_IN_FLIGHT
+        return len(self._segments_in_flight) >= (self.max_segments_in_flight or default)
 
     def settle_demand(self) -> None:
         """Keep the background thread receiving for as long as operations or messages are queued."""

@@ -208,3 +208,23 @@ def broadcast_past_a_slow_rank(rank: int, size: int) -> None:
 def test_broadcasts_of_ddp_buckets_do_not_wait_for_each_other(pool: Pool) -> None:
     """The ``fresh_only`` hook relies on this."""
     pool.run(broadcast_past_a_slow_rank, (0, 1))
+
+
+def contribute_before_the_receiver_calls(rank: int, size: int, operation: str) -> None:
+    tensor = torch.full((130 << 20,), 1 - rank, dtype=torch.uint8)
+    if rank == 1:
+        dist.recv(torch.zeros(1), 0)
+    if operation == "broadcast":
+        work = dist.broadcast(tensor, 0, async_op=True)
+    else:
+        work = dist.reduce(tensor, 1, async_op=True)
+    work.wait(timedelta(seconds=30))
+    if rank == 0:
+        dist.send(torch.zeros(1), 1)
+    assert tensor.eq(1).all()
+
+
+@pytest.mark.parametrize("operation", ["broadcast", "reduce"])
+def test_sender_of_two_segments_does_not_wait_for_the_receiver(pool: Pool, operation: str) -> None:
+    """Scripts written for 0.3.0 may rely on this."""
+    pool.run(contribute_before_the_receiver_calls, (0, 1), operation)
