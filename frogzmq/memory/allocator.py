@@ -24,10 +24,11 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 PAGE_BYTES = 4096  # Extents are whole pages, because file systems allocate and deallocate in pages.
-SPLIT_FACTOR = 4
+SPLIT_FACTOR = 32
 """A warm run larger than this multiple of the requested size is split only if no cold block is available.
 
-Cutting small extents off large warm blocks would force the next large lease to allocate new pages.
+Cutting small extents off large warm blocks would force the next large lease to allocate new pages. The
+factor is high enough for DDP's gradient buckets to reuse the pages of its initial broadcast.
 """
 
 

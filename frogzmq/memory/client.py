@@ -28,6 +28,9 @@ MIN_BLOCK_BYTES = 1 << 20
 # wastes less memory.
 MAX_POWER_OF_TWO_BYTES = 1 << 26
 MAX_IDLE_BYTES = 512 << 20  # Enough to reuse the gradient buckets of one step of a mid-sized model.
+# Idle blocks above this size are released before a smaller one is leased, so that the peer reuses their
+# pages. Otherwise, DDP's initial broadcast would leave a copy of the model in memory for the whole run.
+LARGE_BLOCK_BYTES = 32 << 20
 
 
 class ArenaMap:
@@ -150,6 +153,7 @@ class LeasePool:
                 evicted = self._evict(0)
                 self._refused = None
             if size not in self._pending_requests.values():
+                evicted += self._evict(0, larger_than=max(size, LARGE_BLOCK_BYTES))
                 request = self._next_req
                 self._next_req += 1
                 self._pending_requests[request] = size
@@ -182,12 +186,15 @@ class LeasePool:
             evicted = self._evict(MAX_IDLE_BYTES)
         self._unlease(evicted)
 
-    def _evict(self, keep: int) -> list[LeasedBlock]:
-        """Remove and return idle blocks, largest first, until at most ``keep`` bytes remain."""
+    def _evict(self, keep: int, larger_than: int = 0) -> list[LeasedBlock]:
+        """Remove and return idle blocks, largest first, until at most ``keep`` bytes remain.
+
+        Blocks of up to ``larger_than`` bytes stay in the pool.
+        """
         evicted = []
         for size in sorted(self._free, reverse=True):
             blocks = self._free[size]
-            while blocks and self._idle_bytes > keep:
+            while blocks and size > larger_than and self._idle_bytes > keep:
                 self._idle_bytes -= size
                 evicted.append(blocks.pop(0))
         return evicted

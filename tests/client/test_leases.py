@@ -70,6 +70,28 @@ def test_idle_blocks_over_the_limit_are_returned_to_the_peer() -> None:
     assert [m for m in peer.sent if isinstance(m, ReleaseLease)] == [ReleaseLease(0, 0)]
 
 
+def use_blocks(peer: StubPeer, *sizes_mib: int) -> None:
+    for size in sizes_mib:
+        while (block := peer.pool.take(size << 20)) is None:
+            peer.grant(off=size)
+        peer.pool.release(block)
+
+
+def test_large_idle_block_is_returned_before_a_smaller_one_is_leased() -> None:
+    peer = StubPeer()
+    use_blocks(peer, 32, 128, 16)
+    assert peer.sent == [Lease(1, 32 << 20), Lease(2, 128 << 20), ReleaseLease(0, 128), Lease(3, 16 << 20)]
+
+
+def test_large_blocks_that_every_step_uses_end_up_in_the_pool() -> None:
+    peer = StubPeer()
+    step = [128, 64, 16]
+    use_blocks(peer, *step * 3)
+    peer.sent.clear()
+    use_blocks(peer, *step)
+    assert peer.sent == []
+
+
 def test_refused_lease_raises_if_the_pool_has_no_blocks_to_free() -> None:
     peer = StubPeer()
     assert peer.pool.take(1) is None
