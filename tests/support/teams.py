@@ -116,7 +116,7 @@ def single_process_result(steps: list[list[int]]) -> list[float]:
 
 def _kill(script: Script) -> None:
     """Kill this process after its background saves, so that the disk's speed does not affect the test."""
-    if "checkpoint" in script.team:
+    if isinstance(script.team.get("checkpoint"), frogzmq.Checkpoint):
         script.team["checkpoint"].wait()
     os.kill(os.getpid(), signal.SIGKILL)
 
