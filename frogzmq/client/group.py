@@ -13,6 +13,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from math import prod
 from operator import attrgetter
 from typing import Any
 
@@ -345,7 +346,9 @@ class GroupHandle:
         self._queue: deque[OpHandle] = deque()
         # submitted to the peer and not done yet, by sequence number
         self._submitted: dict[int, OpHandle] = {}
-        self._segments_in_flight: set[int] = set()  # segments that count toward `max_segments_in_flight`
+        # By sequence number: whether the segment is a small network segment. Each kind has its own limit.
+        self._segments_in_flight: dict[int, bool] = {}
+        self._last_rooted_seq = 0  # of the latest op that has a root rank
         self._has_demand = False  # whether `add_demand` is keeping the background thread receiving
         self._failure: FrogError | None = None
         self._first_failed_seq = 0
@@ -415,6 +418,8 @@ class GroupHandle:
             ops = [op]
         is_held = self.intranode is not None and self._hold(self.intranode, ops, waits)
         self._enqueue(ops)
+        if descriptor.root >= 0:
+            self._last_rooted_seq = ops[-1].seq
         if is_held and waits:
             started_at = time.monotonic()
             self._run_held_ops(ops[-1])
@@ -638,11 +643,21 @@ class GroupHandle:
         return None if self._submitted and (op.fence or len(self._submitted) >= limits.OPS_IN_FLIGHT) else op
 
     def _at_segment_limit(self, op: OpHandle) -> bool:
-        if not op.descriptor.segment:
+        descriptor = op.descriptor
+        if not descriptor.segment:
             return False
-        is_small = self._uses_network_segments(op.descriptor)
-        default = NETWORK_SEGMENTS_IN_FLIGHT if is_small else MAX_SEGMENTS_IN_FLIGHT
-        return len(self._segments_in_flight) >= (self.max_segments_in_flight or default)
+        if self.max_segments_in_flight:
+            return len(self._segments_in_flight) >= self.max_segments_in_flight
+        is_small = self._uses_network_segments(descriptor)
+        in_flight = list(self._segments_in_flight.values()).count(is_small)
+        if not is_small:
+            return in_flight >= MAX_SEGMENTS_IN_FLIGHT
+        # A broadcast or reduce behind this op may be able to complete without the other ranks. Small segments
+        # must not block it if large ones would not.
+        total_bytes = prod(descriptor.shape) * descriptor.itemsize
+        if self._last_rooted_seq > op.seq and total_bytes <= MAX_SEGMENTS_IN_FLIGHT * SEGMENT_BYTES:
+            return False
+        return in_flight >= NETWORK_SEGMENTS_IN_FLIGHT
 
     def settle_demand(self) -> None:
         """Keep the background thread receiving for as long as operations or messages are queued."""
@@ -676,7 +691,7 @@ class GroupHandle:
                     self._queue.popleft()
                     self._submitted[op.seq] = op
                     if op.descriptor.segment and (op.sinks or block is not None):
-                        self._segments_in_flight.add(op.seq)
+                        self._segments_in_flight[op.seq] = self._uses_network_segments(op.descriptor)
             if still_queued:
                 self._send_post(op, block)
             elif block is not None:
@@ -746,7 +761,7 @@ class GroupHandle:
             case local.Result():
                 self.on_result(message)
             case local.Freed():  # this ends a segment for which the rank has an input but no output
-                self._segments_in_flight.discard(message.seq)
+                self._segments_in_flight.pop(message.seq, None)
             case local.LocalVerified():
                 self.on_verified(message.seq)
             case local.ExplainReply():
@@ -822,7 +837,7 @@ class GroupHandle:
                 return
             if isinstance(op, OpHandle):
                 if op.sinks or error is not None:
-                    self._segments_in_flight.discard(op.seq)
+                    self._segments_in_flight.pop(op.seq, None)
                 if op.seq > self._unconfirmed_seq or error is not None:
                     # Only an op with a root rank can complete before all other ranks have called it.
                     is_confirmed = op.descriptor.root < 0 or op.committed or error is not None

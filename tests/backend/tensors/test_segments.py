@@ -178,6 +178,9 @@ def post_buckets_early(rank: int, size: int) -> int:
     works = [dist.all_reduce(bucket, async_op=True) for bucket in buckets]
     held_bytes = 0
     if not rank:
+        deadline = time.monotonic() + 30
+        while group.client.posted.held(group.handle)[1] < 64 << 20 and time.monotonic() < deadline:
+            time.sleep(0.01)
         with pytest.raises(dist.DistBackendError, match="Timed out"):
             works[-1].wait(timedelta(seconds=0.5))
         held_bytes = group.client.posted.held(group.handle)[1]
@@ -189,7 +192,7 @@ def post_buckets_early(rank: int, size: int) -> int:
 
 
 def test_buckets_that_wait_for_another_machine_are_not_all_copied(pool: Pool) -> None:
-    assert pool.run(post_buckets_early, (0, 1))[0] <= 64 << 20
+    assert pool.run(post_buckets_early, (0, 1))[0] == 64 << 20
 
 
 def broadcast_past_a_slow_rank(rank: int, size: int) -> None:
@@ -210,10 +213,12 @@ def test_broadcasts_of_ddp_buckets_do_not_wait_for_each_other(pool: Pool) -> Non
     pool.run(broadcast_past_a_slow_rank, (0, 1))
 
 
-def contribute_before_the_receiver_calls(rank: int, size: int, operation: str) -> None:
+def contribute_before_the_receiver_calls(rank: int, size: int, operation: str, pending_mib: int) -> None:
     tensor = torch.full((130 << 20,), 1 - rank, dtype=torch.uint8)
+    gradients = torch.ones(pending_mib << 20, dtype=torch.uint8)
     if rank == 1:
         dist.recv(torch.zeros(1), 0)
+    pending = dist.all_reduce(gradients, async_op=True)
     if operation == "broadcast":
         work = dist.broadcast(tensor, 0, async_op=True)
     else:
@@ -221,10 +226,14 @@ def contribute_before_the_receiver_calls(rank: int, size: int, operation: str) -
     work.wait(timedelta(seconds=30))
     if rank == 0:
         dist.send(torch.zeros(1), 1)
+    pending.wait()
     assert tensor.eq(1).all()
+    assert gradients.eq(2).all()
 
 
-@pytest.mark.parametrize("operation", ["broadcast", "reduce"])
-def test_sender_of_two_segments_does_not_wait_for_the_receiver(pool: Pool, operation: str) -> None:
-    """Scripts written for 0.3.0 may rely on this."""
-    pool.run(contribute_before_the_receiver_calls, (0, 1), operation)
+@pytest.mark.parametrize(("operation", "pending_mib"), [("broadcast", 80), ("reduce", 25)])
+def test_sender_of_two_segments_does_not_wait_for_the_receiver(
+    pool: Pool, operation: str, pending_mib: int
+) -> None:
+    """Scripts written for 0.3.0 may rely on this, even behind a pending all-reduce."""
+    pool.run(contribute_before_the_receiver_calls, (0, 1), operation, pending_mib)
