@@ -116,10 +116,13 @@ def join(members: Members, peer: PeerProcess, final_size: int) -> Member:
 
 
 def download_of(member: Member) -> tuple[float, float, int]:
-    ((downloaded, total, senders),) = re.findall(
-        r"downloaded (\S+) of (\S+) MB from (\d+) member", member.log
-    )
-    return float(downloaded), float(total), int(senders)
+    """Return the MB downloaded in all, the state's size in MB, and the donors of the first download.
+
+    A member that falls behind during a download fetches the state again.
+    """
+    downloads = re.findall(r"downloaded (\S+) of (\S+) MB from (\d+) member", member.log)
+    _, total, senders = downloads[0]
+    return sum(float(downloaded) for downloaded, _, _ in downloads), float(total), int(senders)
 
 
 def test_only_missing_chunks_are_downloaded_from_all_donors(members: Members, peers) -> None:
