@@ -1,0 +1,30 @@
+"""The one way in which tests poll for something that has no event to wait on."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+T = TypeVar("T")
+
+DEADLINE_S = 90.0  # only ends a test that has already failed, so it is far above any normal wait
+POLL_INTERVAL_S = 0.02
+
+
+def wait_until(
+    condition: Callable[[], T], description: str | Callable[[], str] = "", timeout_s: float = DEADLINE_S
+) -> T:
+    """Poll ``condition`` until it returns a true value, and return that value.
+
+    ``description`` says what is awaited. If it is a function, it is called only on failure, so it can add
+    logs or the last observed state.
+    """
+    __tracebackhide__ = True
+    deadline = time.monotonic() + timeout_s
+    while not (value := condition()):
+        if time.monotonic() > deadline:
+            text = description() if callable(description) else description
+            raise AssertionError(f"Timed out after {timeout_s:g} s while waiting for {text or 'a condition'}")
+        time.sleep(POLL_INTERVAL_S)
+    return value
