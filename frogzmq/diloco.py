@@ -24,8 +24,8 @@ from frogzmq.algorithms.report import Report
 from frogzmq.backend.errors import untraced
 from frogzmq.backend.process_group import FrogProcessGroup
 from frogzmq.backend.receipts import compare_fingerprints
-from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError
+from frogzmq.team.context import current_context
 from frogzmq.team.diloco.exchange import DiLoCoExchange
 from frogzmq.team.diloco.member import DiLoCoMember
 from frogzmq.team.member import MemberOptions, RunPlan
@@ -339,10 +339,13 @@ class _Stream:
             job = f"DiLoCo {self._team_id:012x}"
             self._team_id = self._team_id + 1
             self._state.exchanges = self._state.final_exchanges = 0
-            exchange = DiLoCoExchange(self._state, self._report, timeout_s=self._timeout_s, rank=self._rank)
+            context = current_context()
+            exchange = DiLoCoExchange(
+                self._state, self._report, timeout_s=self._timeout_s, speed=context.speed, rank=self._rank
+            )
             plan = RunPlan(make_setup(self._state.describe(), {}, 0), "its own data")
             options = MemberOptions(job, self._timeout_s, Quorum(ranks=ranks))
-            self.member = DiLoCoMember(exchange, plan, options)
+            self.member = DiLoCoMember(context, exchange, plan, options)
         return self.member
 
     def _any_rank_stepped(self, stepped: bool) -> bool:
@@ -359,8 +362,7 @@ class _Stream:
             self._any_rank_stepped(stepped=True)
         member = self._ensure_member()
         changed = member.exchange.step()
-        session = member.member.session
-        progress.record_step(session.control, session.job, member.exchange.streaming.steps)
+        member.member.record_step(member.exchange.streaming.steps)
         return changed
 
     def finish(self) -> None:

@@ -20,6 +20,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.team import schedule
 from frogzmq.team.accumulation import Accumulator
 from frogzmq.team.batches import MicroBatches
+from frogzmq.team.context import TeamContext
 from frogzmq.team.data.base import Source
 from frogzmq.team.data.padding import has_padded_labels
 from frogzmq.team.data.screening import Batch, ScreenedLoader
@@ -28,7 +29,6 @@ from frogzmq.team.evaluation import Evaluation
 from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
 from frogzmq.team.metrics import MetricLog, heartbeat_means, means
 from frogzmq.team.protocol import events
-from frogzmq.team.protocol.roster import ACTIVE_PHASES, seniority
 from frogzmq.team.protocol.setups import make_setup
 from frogzmq.team.scaler import LossScaling, find_enabled_scaler
 from frogzmq.team.schedule import Spans
@@ -59,6 +59,7 @@ class LoopPlan:
     steps: int | None
     settings: dict[str, str]
     options: MemberOptions
+    context: TeamContext
     interrupted: Position | None
 
     @property
@@ -232,25 +233,12 @@ class TrainingLoop(ABC):
         self._seed("end")
 
     # ---------------------------------------------------------------------------------------- members
-    def rank_and_size(self) -> tuple[int, int]:
-        member = self.member
-        with member.session.lock:
-            roster = member.machine.roster
-            view = member.machine.view
-            if view is not None and not member.finishers:
-                return view.rank, len(view.members)
-            members = member.finishers or [
-                *sorted(roster.teammates(*ACTIVE_PHASES), key=seniority),
-                roster.me,
-            ]
-        return [each.beat.id for each in members].index(member.session.id), len(members)
-
     @property
     def is_leader(self) -> bool:
         member = self._member
-        if member is None or not (member.finishers or member.machine.view):
+        if member is None or not (member.finishers or member.has_view):
             return False
-        return self.rank_and_size()[0] == 0
+        return member.rank_and_size()[0] == 0
 
     def stop(self) -> None:
         member = self.member
@@ -337,7 +325,7 @@ class TrainingLoop(ABC):
             self._warns_about_padding = False
         elif self._warns_about_padding and has_padded_labels(self._batch):
             self._warns_about_padding = False
-            self.member.session.log(
+            self.member.log(
                 "This batch has padded labels, but its gradient is weighted by samples. If the loss is a "
                 "mean over tokens, the result differs from a single process's. Use "
                 "`team.backward(loss, weight=(labels != -100).sum())`, or with a framework, pass that "

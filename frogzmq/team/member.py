@@ -13,18 +13,22 @@ from typing import Any, cast
 from frogzmq.backend.state_content import Content
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.progress import progress
-from frogzmq.client.store import StoreClient
 from frogzmq.errors import DeadlineExceeded, FrogError, InternalError, Mismatch
 from frogzmq.team import schedule
+from frogzmq.team.driver import MachineDriver
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.agreement import Quorum
 from frogzmq.team.protocol.events import Completion, Member, Reply, Request, View
 from frogzmq.team.protocol.machine import EVALUATION_ADVICE, MemberMachine, Rules
-from frogzmq.team.session import POLL_INTERVAL_S, TeamSession, is_recoverable
+from frogzmq.team.protocol.roster import ACTIVE_PHASES, seniority
+from frogzmq.team.protocol.states import State
+from frogzmq.team.protocol.timeouts import Timeouts
+from frogzmq.team.session import TeamSession, is_recoverable
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.donor import Donor
 from frogzmq.team.state.fetcher import Fetcher
 from frogzmq.team.state.resume import ReplicatedState, find_start, seal
+from frogzmq.wire.local import LoadingSamples
 from frogzmq.wire.messages import StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, Position, Setup
 
@@ -62,16 +66,20 @@ class RunPlan:
 class TeamMember:
     """One process's membership in a team. Creating it loads the checkpoint and starts the heartbeats.
 
-    One thread calls ``next_step``, ``step_result`` and ``evaluation_result``, which block. See ``Rules`` for
-    ``is_complete`` and ``background``.
+    One thread calls ``next_step``, ``step_result`` and ``evaluation_result``, which block. The member opens
+    and closes ``session``. See ``Rules`` for ``is_complete`` and ``background``.
 
     Attributes:
+        id: Identifies this member in heartbeats and results.
+        exchange_s: The duration of the last step's transfers, which the loop sets.
         finishers: After the last step, the members that have the final state, with the leader first.
         on_publish: Called whenever the state has become stable between two steps.
     """
 
     def __init__(
         self,
+        session: TeamSession,
+        timeouts: Timeouts,
         state: ReplicatedState,
         plan: RunPlan,
         options: MemberOptions,
@@ -79,6 +87,7 @@ class TeamMember:
         *,
         background: bool = False,
     ) -> None:
+        self._session = session
         self._state = state
         self._plan = plan
         self._checkpoint = checkpoint = options.checkpoint
@@ -90,28 +99,28 @@ class TeamMember:
         self._stays_finished = stopped_with is not None and all(
             limit <= previous for limit, previous in zip(plan.limits, stopped_with, strict=True)
         )
-        rules = Rules(options.job, is_complete, options.quorum, background)
+        rules = Rules(options.job, is_complete, options.quorum, background, timeouts)
         fields = {"timeout_s": options.timeout_s, "machines": options.machines, "imported": start.imported}
 
         def make_machine(me: Member, now: float) -> MemberMachine:
             me = Member(me.who, me.beat.model_copy(update=fields))
             return MemberMachine(me, plan.setup, start.position, rules, now)
 
-        self.session = session = TeamSession(options.job, make_machine)
-        self.machine = session.machine
-        self._store = StoreClient()
+        self._driver = driver = MachineDriver(session, make_machine)
+        self._machine = driver.machine
+        self.id = driver.id
         # DiLoCo runs on slow links, and its results are much smaller than its state.
-        self._donor = Donor(session, self._store, start.position, state.read, saves_memory=not background)
-        self._fetcher = Fetcher(session, self._store)
+        self._donor = Donor(driver, start.position, state.read, saves_memory=not background)
+        self._fetcher = Fetcher(driver)
         self._group: GroupHandle | None = None
         self._saved = start.position  # the position of the last checkpoint
         self._retried_internal_error = False
-        self.exchange_s = 0.0  # the duration of the last step's transfers
+        self.exchange_s = 0.0
         self.finishers: list[Member] = []
         self.on_publish: Callable[[], None] = lambda: None
         if self._stays_finished:
             self.notify(events.StopRequested(StopRequest.FINISH, at_once=True))
-        session.start(self._on_tick, self._donor.answer)
+        driver.start(self._on_tick, self._donor.answer)
         self._report_start()
 
     def _on_tick(self) -> None:
@@ -119,19 +128,22 @@ class TeamMember:
         self._fetcher.check_donors()
 
     def _report_start(self) -> None:
-        session = self.session
         for text in self._start.messages:
-            session.log(text)
+            self.log(text)
         if self._stays_finished:
-            session.log("This run was ended by team.stop(). To continue it, raise epochs or steps.")
+            self.log("This run was ended by team.stop(). To continue it, raise epochs or steps.")
         if self._checkpoint is not None:
-            self._checkpoint.on_error = self._report_checkpoint_error
+            self._checkpoint.on_error = self._session.report_checkpoint_error
             if self._checkpoint.error:
-                self._report_checkpoint_error(self._checkpoint.error)
+                self._session.report_checkpoint_error(self._checkpoint.error)
+
+    # ---------------------------------------------------------------------------------------- queries
+    def __str__(self) -> str:
+        return str(self._machine.roster.me)
 
     @property
     def position(self) -> Position:
-        return self.machine.position
+        return self._machine.position
 
     @property
     def has_checkpoint(self) -> bool:
@@ -147,6 +159,70 @@ class TeamMember:
         """The process group of the current view."""
         assert self._group is not None
         return self._group
+
+    @property
+    def under_worker(self) -> bool:
+        """Whether a worker has started this process."""
+        return self._session.under_worker
+
+    @property
+    def has_view(self) -> bool:
+        return self._machine.view is not None
+
+    @property
+    def is_computing(self) -> bool:
+        """Whether the current step has begun, and its result has not been requested."""
+        return self._machine.state == State.COMPUTING
+
+    @property
+    def stop_request(self) -> StopRequest:
+        return self._machine.stop_request
+
+    @property
+    def results_to_replay(self) -> list[Content]:
+        return cast(list[Content], list(self._machine.backlog.results))
+
+    @property
+    def suspect_samples(self) -> list[tuple[int, int, int]]:
+        """The ranges (epoch, start, end) that members were loading when they crashed."""
+        return self._machine.roster.me.beat.suspects
+
+    @property
+    def bad_samples(self) -> list[int]:
+        """The dataset indices that cannot be loaded."""
+        return self._machine.roster.me.beat.bad_samples
+
+    def active_members(self) -> list[Member]:
+        """Return the finishers, or else the teammates that have the state, followed by this member."""
+        with self._driver.lock:
+            roster = self._machine.roster
+            return self.finishers or [*sorted(roster.teammates(*ACTIVE_PHASES), key=seniority), roster.me]
+
+    def rank_and_size(self) -> tuple[int, int]:
+        view = self._machine.view
+        members = self.active_members() if view is None or self.finishers else view.members
+        return [each.beat.id for each in members].index(self.id), len(members)
+
+    def view_holds(self) -> bool:
+        with self._driver.lock:
+            return self._machine.view_holds() and not self.group.error()
+
+    # ---------------------------------------------------------------------------------------- reports
+    def notify(self, event: events.Event) -> None:
+        self._apply(self._driver.dispatch(event))
+
+    def log(self, text: str) -> None:
+        self._session.log(text)
+
+    def announce_loading(self, samples: LoadingSamples) -> None:
+        """Tell the peer what is being loaded, so that the team learns of it even after a crash."""
+        self._session.send(samples)
+
+    def record_step(
+        self, step: int, fraction_done: float = 0.0, *, epoch: int | None = None, total_steps: int = 0
+    ) -> None:
+        """Report the progress for monitoring. See ``TrainingProgress.record_step``."""
+        self._session.record_step(step, fraction_done, epoch, total_steps)
 
     # --------------------------------------------------------------------------------------- requests
     def next_step(self) -> events.RunStep | events.ReplayStep | None:
@@ -166,26 +242,19 @@ class TeamMember:
         """Return the team's result of an evaluation, or None if this member's state is being replaced."""
         return self._result(events.EvaluationRequested(), exchange)
 
-    def notify(self, event: events.Event) -> None:
-        self._apply(self.session.dispatch(event))
-
-    def view_holds(self) -> bool:
-        with self.session.lock:
-            return self.machine.view_holds() and not self.group.error()
-
     def _result(self, request: Request, exchange: ExchangeFunction) -> Content | None:
         reply = self._request(request, exchange)
         return cast(Content, reply.result) if isinstance(reply, events.ApplyResult) else None
 
     def _request(self, request: Request, exchange: ExchangeFunction | None) -> Reply:
         """Carry out the machine's tasks until it replies."""
-        session = self.session
+        driver = self._driver
         event: Request | Completion = request
         while True:
-            if session.failure is not None:
-                raise session.failure
-            session.heartbeat_arrived.clear()
-            *effects, action = session.dispatch(event)
+            if driver.failure is not None:
+                raise driver.failure
+            driver.heartbeat_arrived.clear()
+            *effects, action = driver.dispatch(event)
             self._apply(effects)
             if isinstance(action, events.Exchange):
                 assert exchange is not None
@@ -242,20 +311,19 @@ class TeamMember:
             case events.SealState():
                 return events.StateSealed(seal(self.position, self._state.read()))
         assert isinstance(task, events.Wait)
-        self.session.heartbeat_arrived.wait(POLL_INTERVAL_S)
+        self._driver.heartbeat_arrived.wait(self._driver.timeouts.poll_interval_s)
         return events.WaitEnded()
 
     def _form_group(self, view: View) -> Completion:
-        session = self.session
         step = self.position.step
         if self._start.damage is not None and not step:
             raise self._start.damage
         try:
-            self._group = session.join_group(
+            self._group = self._driver.join_group(
                 view.id,
                 f"steps {step} and later",
                 view.members,
-                lambda: self.machine.view_problem(view),
+                lambda: self._machine.view_problem(view),
             )
         except FrogError as error:
             if not (is_recoverable(error) or isinstance(error, DeadlineExceeded)):
@@ -269,7 +337,7 @@ class TeamMember:
         except FrogError as error:
             if isinstance(error, InternalError) and not self._retried_internal_error:
                 self._retried_internal_error = True
-                self.session.log(f"Retrying the step after an internal error: {error}")
+                self.log(f"Retrying the step after an internal error: {error}")
             elif self.group.error() and isinstance(error, Mismatch):
                 raise Mismatch(
                     f"The members are not running the same step. {EVALUATION_ADVICE} Freeze the same "
@@ -292,13 +360,13 @@ class TeamMember:
             return True
         snapshot = self._donor.snapshot_if_stable()
         if snapshot is not None:
-            self.session.log(f"Saving a checkpoint for step {snapshot.position.step} before exiting.")
+            self.log(f"Saving a checkpoint for step {snapshot.position.step} before exiting.")
             self._save(snapshot)
         return snapshot is not None
 
     def _save(self, snapshot: Content) -> None:
         assert self._checkpoint is not None
-        beat = self.machine.roster.me.beat
+        beat = self._machine.roster.me.beat
         changes: dict[str, Any] = {"bad_samples": beat.bad_samples} if beat.bad_samples else {}
         if beat.done and beat.stop == StopRequest.FINISH:
             changes["stopped_with"] = (
@@ -309,32 +377,33 @@ class TeamMember:
         self._saved = snapshot.position
         self._checkpoint.save_behind(snapshot)
 
-    def _report_checkpoint_error(self, text: str) -> None:
-        progress.report_checkpoint_error(self.session.control, self.session.job, text)
-
     def wait_for_checkpoint(self) -> None:
         checkpoint = self._checkpoint
         if checkpoint is not None:
             checkpoint.wait()
             checkpoint.on_error = None
             if checkpoint.error:
-                self.session.log(f"This machine has no checkpoint of the last steps. {checkpoint.error}")
+                self.log(f"This machine has no checkpoint of the last steps. {checkpoint.error}")
 
     # ---------------------------------------------------------------------------------------- leaving
     def resumable_position(self) -> Position:
         """Return the position from which another loop can continue with the state in memory."""
-        position = self.position.model_copy(update={"bad_samples": self.machine.roster.me.beat.bad_samples})
-        return position if self.is_stable else schedule.diverged(position, self.session.id)
+        position = self.position.model_copy(update={"bad_samples": self.bad_samples})
+        return position if self.is_stable else schedule.diverged(position, self.id)
+
+    def withdraw(self, clean: bool, reason: str) -> None:
+        """Leave the team at once, from any thread. Pending requests fail, and ``close`` must still follow."""
+        self._driver.close(clean, reason)
 
     def close(self, clean: bool, reason: str) -> None:
         """Leave the team, and wait for the checkpoint. If the run is over, save the final one."""
-        with closing(self._store):  # it keeps a temporary peer running until the checkpoint is announced
+        with closing(self._session):  # it keeps a temporary peer running until the checkpoint is announced
             try:
                 if self.finishers:
                     clean, reason = self._save_final_state()
                 progress.flush()
             finally:
-                self.session.close(clean, reason)
+                self.withdraw(clean, reason)
                 self._donor.close()
             self.wait_for_checkpoint()
 
@@ -344,12 +413,12 @@ class TeamMember:
         step = self.position.step
         if checkpoint is not None:
             self._save(self._donor.snapshot())
-        if self.machine.stop_request != StopRequest.PAUSE:
+        if self._machine.stop_request != StopRequest.PAUSE:
             return True, "done"
         if checkpoint is None:
             reason = f"it stopped at step {step} without a checkpoint, because its Team has no checkpoint="
         else:
             checkpoint.wait()  # `frogzmq stop` reports the outcome
             reason = checkpoint.error or f"it saved a checkpoint for step {step}"
-        self.session.log(f"This member has stopped: {reason}")
+        self.log(f"This member has stopped: {reason}")
         return not (checkpoint and checkpoint.error), reason

@@ -47,7 +47,7 @@ class SignalGuard:
         for signum in signals.STOP_REQUESTS:
             previous = signal.getsignal(signum)
             # A Python handler does not run while C code blocks, so SIGTERM is wrapped only if necessary.
-            is_needed = self._member.has_checkpoint or self._member.session.under_worker or callable(previous)
+            is_needed = self._member.has_checkpoint or self._member.under_worker or callable(previous)
             if is_needed and previous not in (signal.SIG_IGN, None):
                 self._previous[signum] = signal.signal(signum, self._handle)
 
@@ -98,7 +98,7 @@ class SignalGuard:
 
     def _log(self, text: str) -> None:
         if self._member.has_checkpoint:
-            self._member.session.log(text)
+            self._member.log(text)
 
     def _defer(self, signum: int) -> None:
         self._deferred = signum
@@ -123,9 +123,8 @@ class SignalGuard:
             # The default action ends the process. Another thread leaves the team first, because this one may
             # have been interrupted while it held a lock.
             reason = f"it received {signal.Signals(signum).name}"
-            session = self._member.session
-            is_clean = session.under_worker  # a worker pauses a job with SIGTERM, which is not a failure
-            leaving = threading.Thread(target=session.close, args=[is_clean, reason], daemon=True)
+            is_clean = self._member.under_worker  # a worker pauses a job with SIGTERM, which is no failure
+            leaving = threading.Thread(target=self._member.withdraw, args=[is_clean, reason], daemon=True)
             leaving.start()
             if is_clean:
                 leaving.join(LEAVE_TIMEOUT_S)

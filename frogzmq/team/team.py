@@ -19,6 +19,7 @@ from frogzmq.config import as_range, environment
 from frogzmq.errors import ConfigError
 from frogzmq.hooks import QuantizedState, Report
 from frogzmq.team.batches import Batches
+from frogzmq.team.context import current_context
 from frogzmq.team.data.sources import make_source
 from frogzmq.team.diloco.loop import DiLoCoLoop
 from frogzmq.team.evaluation import UNNAMED, Evaluation
@@ -316,6 +317,7 @@ class Team:
             | self._settings
             | self._state.base.start(),  # not earlier, because a script may load weights until now
             options=self._options,
+            context=current_context(),
             interrupted=self._loop.resumable_position() if self._loop else None,
         )
         loop = self._loop = self._create_loop(plan)
@@ -570,12 +572,12 @@ class Team:
     @property
     def rank(self) -> int:
         """This member's number, from 0 to `size - 1`. It can change whenever a member joins or leaves."""
-        return self._running.rank_and_size()[0]
+        return self._running.member.rank_and_size()[0]
 
     @property
     def size(self) -> int:
         """The current number of members. A member that is catching up is counted only by itself."""
-        return self._running.rank_and_size()[1]
+        return self._running.member.rank_and_size()[1]
 
     @property
     def lineage(self) -> str:
@@ -611,7 +613,7 @@ class Team:
         Check it after the loop, before work that needs a finished model.
         """
         loop = self._loop
-        return loop is not None and loop.is_finished and loop.member.machine.stop_request == StopRequest.PAUSE
+        return loop is not None and loop.is_finished and loop.member.stop_request == StopRequest.PAUSE
 
     @property
     def epoch_ends(self) -> bool:

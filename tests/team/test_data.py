@@ -375,9 +375,7 @@ def test_testing_fatal_samples_does_not_disturb_the_loader(source_for, monkeypat
 
 def test_loading_is_still_timed_after_a_prefetched_suspect_was_tested(source_for):
     notified = []
-    beat = SimpleNamespace(suspects=[(0, 1, 2)], bad_samples=[])
-    member = Mock(notify=notified.append, position=Position())
-    member.machine.roster.me.beat = beat
+    member = Mock(notify=notified.append, position=Position(), suspect_samples=[(0, 1, 2)], bad_samples=[])
     loader = ScreenedLoader(source_for(range(100), num_workers=1), member)
 
     def forecast():

@@ -11,6 +11,7 @@ from frogzmq.team.protocol.agreement import Agreement, CatchUp, KeepWaiting, Quo
 from frogzmq.team.protocol.events import Member, View
 from frogzmq.team.protocol.roster import Roster
 from frogzmq.team.protocol.setups import SetupRegistry
+from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.wire.messages import Heartbeat, Identity, TeamPhase
 from frogzmq.wire.team import Setup
 
@@ -23,7 +24,7 @@ class Process(Roster):
     """A roster with its agreement. The test delivers its heartbeats."""
 
     def __init__(self, me: Member, setup: Setup) -> None:
-        super().__init__(me, SetupRegistry(), 0.0)
+        super().__init__(me, SetupRegistry(), Timeouts(), 0.0)
         digests = {each.settings["dataset"]: self.setups.add(each) for each in (DIGITS, LETTERS)}
         self.update(setup=digests[setup.settings["dataset"]])
         self.agreement = Agreement(self, Quorum(), 0.0)

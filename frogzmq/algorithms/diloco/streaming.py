@@ -19,6 +19,7 @@ from torch import Tensor
 from frogzmq.algorithms.diloco.fragment import Fragment, Update
 from frogzmq.algorithms.diloco.non_finite import became_non_finite
 from frogzmq.algorithms.diloco.state import OuterState
+from frogzmq.algorithms.speed import SpeedSource
 from frogzmq.client.progress import progress
 from frogzmq.errors import DeadlineExceeded
 
@@ -66,6 +67,7 @@ class StreamingDiLoCo:
         lockstep: If true, all members take their snapshots at the same inner steps and wait for each other.
             Otherwise an exchange starts once a quorum is due, and training never waits for it.
         timeout_s: How long the training thread may wait.
+        speed: Turns the duration of inner steps into this member's speed.
         on_reset: If given, non-finite parameters are reset to the anchor instead of causing an error. The
             training thread then calls this, with the lock held, with the number of inner steps since this
             member's last contribution or reset.
@@ -83,6 +85,7 @@ class StreamingDiLoCo:
         *,
         lockstep: bool,
         timeout_s: float,
+        speed: SpeedSource,
         on_reset: Callable[[int], None] | None = None,
     ) -> None:
         self.state = state
@@ -92,6 +95,7 @@ class StreamingDiLoCo:
         self.buffers = state.buffers
         self.wakeup = threading.Event()
         self.waiting_for = "the other members"
+        self._speed = speed
         self._on_reset = on_reset
         self._activity = Activity.TRAINING
         self._failure: BaseException | None = None
@@ -108,7 +112,7 @@ class StreamingDiLoCo:
     @property
     def speed(self) -> float:
         """Inner steps per second, or 0 before the first step."""
-        return 1 / max(fmean(self._step_durations), 1e-6) if self._step_durations else 0.0
+        return self._speed(1, fmean(self._step_durations)) if self._step_durations else 0.0
 
     @property
     def is_idle(self) -> bool:

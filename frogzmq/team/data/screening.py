@@ -41,10 +41,10 @@ class ScreenedLoader:
 
     def usable(self, epoch: int, spans: Spans) -> Spans:
         """Return ``spans`` without the bad samples. Suspects among them are tested first."""
-        roster = self._member.machine.roster
-        if not self._source.length or not (roster.me.beat.suspects or roster.me.beat.bad_samples):
+        member = self._member
+        if not self._source.length or not (member.suspect_samples or member.bad_samples):
             return spans
-        suspects = schedule.union(row[1:] for row in roster.me.beat.suspects if row[0] == epoch)
+        suspects = schedule.union(row[1:] for row in member.suspect_samples if row[0] == epoch)
         tested = self._tested.get(epoch, [])
         untested = schedule.without(schedule.intersection(spans, suspects), tested)
         if untested:
@@ -54,7 +54,7 @@ class ScreenedLoader:
         return self._without_bad_samples(epoch, spans)
 
     def _without_bad_samples(self, epoch: int, spans: Spans) -> Spans:
-        bad = set(self._member.machine.roster.me.beat.bad_samples)
+        bad = set(self._member.bad_samples)
         pairs = zip(schedule.positions(spans), self._source.indices(epoch, spans), strict=True)
         return schedule.without(
             spans, [(position, position + 1) for position, index in pairs if index in bad]
@@ -73,13 +73,13 @@ class ScreenedLoader:
         member = self._member
         member.notify(events.LoadingChanged(True))
         for position, index in zip(schedule.positions(spans), source.indices(epoch, spans), strict=True):
-            if index in member.machine.roster.me.beat.bad_samples:
+            if index in member.bad_samples:
                 continue
-            self._announce(local.LoadingSamples(testing=index))
+            self._member.announce_loading(local.LoadingSamples(testing=index))
             try:
                 is_loadable = source.is_loadable(epoch, position)
             finally:
-                self._announce(local.LoadingSamples())
+                self._member.announce_loading(local.LoadingSamples())
             if is_loadable and not self._spoils_batch(epoch, position, controls):
                 continue
             if not any(source.is_loadable(epoch, control) for control in controls):
@@ -114,7 +114,7 @@ class ScreenedLoader:
         finally:
             self._is_loading = False
         if is_announced:
-            self._announce(local.LoadingSamples())
+            self._member.announce_loading(local.LoadingSamples())
         if is_timed:
             member.notify(events.LoadingChanged(False))
         return loaded
@@ -132,7 +132,4 @@ class ScreenedLoader:
 
     def _announce_requests(self, requests: Iterable[BatchRequest]) -> None:
         ranges = [(request.epoch, *span) for request in requests for span in request.spans]
-        self._announce(local.LoadingSamples(ranges=ranges[:TEAM_SUSPECT_RANGES]))
-
-    def _announce(self, message: local.LoadingSamples) -> None:
-        self._member.session.control.say(message)
+        self._member.announce_loading(local.LoadingSamples(ranges=ranges[:TEAM_SUSPECT_RANGES]))

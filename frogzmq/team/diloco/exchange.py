@@ -26,6 +26,7 @@ from frogzmq.algorithms.buffers import share_buffers
 from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.algorithms.diloco.streaming import StreamingDiLoCo
 from frogzmq.algorithms.report import Report
+from frogzmq.algorithms.speed import SpeedSource, measured_speed
 from frogzmq.backend.state_content import Content
 from frogzmq.client.group import GroupHandle
 from frogzmq.team import schedule
@@ -63,6 +64,7 @@ class DiLoCoExchange:
         state: The replicated state.
         report: Records the contributions to each exchange.
         timeout_s: How long the training thread may wait.
+        speed: Turns the duration of inner steps into this member's speed.
         batches: The number of batches in the training run, or None if each rank of a process group has its
             own training loop.
         rank: This member's rank in that process group, which determines the order of summation.
@@ -80,6 +82,7 @@ class DiLoCoExchange:
         report: Report,
         *,
         timeout_s: float,
+        speed: SpeedSource = measured_speed,
         batches: int | None = None,
         rank: int | None = None,
         recovery: Recovery | None = None,
@@ -96,6 +99,7 @@ class DiLoCoExchange:
             state,
             lockstep=batches is None and state.settings.quorum is None,
             timeout_s=timeout_s,
+            speed=speed,
             on_reset=self._on_reset if recovery else None,
         )
         self.shares: dict[str, int] = {}

@@ -27,8 +27,6 @@ from frogzmq.team.loop import LoopPlan, TrainingLoop, format_indices
 from frogzmq.team.member import TeamMember
 from frogzmq.team.metrics import heartbeat_means, weigh
 from frogzmq.team.protocol import events
-from frogzmq.team.protocol.roster import ACTIVE_PHASES, HEARTBEAT_INTERVAL_S
-from frogzmq.team.protocol.stalls import WITHDRAWAL_MARGIN_S
 from frogzmq.team.schedule import Spans
 from frogzmq.wire.team import MetricTotals
 
@@ -58,7 +56,8 @@ class DiLoCoLoop(TrainingLoop):
         self._exchange = DiLoCoExchange(
             self._state,
             report,
-            timeout_s=plan.options.timeout_s + WITHDRAWAL_MARGIN_S,
+            timeout_s=plan.options.timeout_s + plan.context.timeouts.withdrawal_margin_s,
+            speed=plan.context.speed,
             batches=plan.total_steps,
             recovery=Recovery(self._log_non_finite, reset_optimizer),
         )
@@ -87,23 +86,20 @@ class DiLoCoLoop(TrainingLoop):
 
     @property
     def metrics(self) -> dict[str, float]:
-        member = self.member
-        with member.session.lock:
-            roster = member.machine.roster
-            return heartbeat_means(member.finishers or [roster.me, *roster.teammates(*ACTIVE_PHASES)])
+        return heartbeat_means(self.member.active_members())
 
     def _join(self) -> TeamMember:
         plan = self.plan
         data = f"{self.source.description}, {plan.batch_size} at a time"
-        self._background = DiLoCoMember(self._exchange, self._run_plan(data), plan.options, plan.state.base)
+        self._background = DiLoCoMember(
+            plan.context, self._exchange, self._run_plan(data), plan.options, plan.state.base
+        )
         return self._background.member
 
     def _leave(self, clean: bool, reason: str) -> None:
         self._cleanup.close()
         if self._skipped_samples:
-            self.member.session.log(
-                f"Samples that this member skipped, summed over epochs: {self._skipped_samples}."
-            )
+            self.member.log(f"Samples that this member skipped, summed over epochs: {self._skipped_samples}.")
         self._background.close(clean, reason)
 
     def stop(self) -> None:
@@ -176,7 +172,7 @@ class DiLoCoLoop(TrainingLoop):
     def _set_trained(self, spans: Spans) -> None:
         """Record the samples of the current batch that were trained on. All others count as skipped."""
         self._trained = spans
-        self.counted = {self.member.session.id: spans}
+        self.counted = {self.member.id: spans}
         self.skipped = schedule.without(self._assigned, spans)
 
     def _on_gradient(self, name: str) -> None:
@@ -207,21 +203,18 @@ class DiLoCoLoop(TrainingLoop):
         self.member.notify(events.StatusChanged(metrics=self._metrics.encoded()))
 
     def _report_progress(self) -> None:
-        session = self.member.session
         step = self.step
         epoch = min(self.epoch, self.plan.epochs - 1)
-        progress.record_step(
-            session.control, session.job, step, epoch=epoch, total_steps=self.plan.total_steps
-        )
+        self.member.record_step(step, epoch=epoch, total_steps=self.plan.total_steps)
         now = time.monotonic()
         if self._metrics.pending and now >= self._metrics_due_at:
-            self._metrics_due_at = now + HEARTBEAT_INTERVAL_S
+            self._metrics_due_at = now + self.plan.context.timeouts.heartbeat_interval_s
             progress.record_metrics(step, self.metrics)
 
     def _log_non_finite(self, numbers: list[int]) -> None:
         indices = [index for number in numbers for index in self.source.indices(*self._positions(number))]
-        self.member.session.log(
-            f"The parameters of this member, {self.member.machine.roster.me}, contained NaN or infinity. Its "
+        self.member.log(
+            f"The parameters of this member, {self.member}, contained NaN or infinity. Its "
             "progress was left out, and its model was reset to the team's. Since its last contribution, it "
             f"had trained on the samples with the dataset indices {format_indices(indices)}."
         )

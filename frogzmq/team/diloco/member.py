@@ -11,11 +11,11 @@ from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.backend.state_content import Content
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.lifecycle import summarize_error
+from frogzmq.team.context import TeamContext
 from frogzmq.team.diloco.exchange import DiLoCoExchange
 from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import View
-from frogzmq.team.session import GROUP_FORMATION_TIMEOUT_S
 from frogzmq.team.state.frozen import FrozenBase
 from frogzmq.team.state.settings import plain_name
 from frogzmq.wire.team import Position
@@ -60,12 +60,21 @@ class DiLoCoMember:
     """
 
     def __init__(
-        self, exchange: DiLoCoExchange, plan: RunPlan, options: MemberOptions, base: FrozenBase | None = None
+        self,
+        context: TeamContext,
+        exchange: DiLoCoExchange,
+        plan: RunPlan,
+        options: MemberOptions,
+        base: FrozenBase | None = None,
     ) -> None:
         self.exchange = exchange
         outer = exchange.streaming.state
         state = _ReplicatedAnchor(outer, base or FrozenBase(outer.model, verify=False))
-        self.member = TeamMember(state, plan, options, self._is_complete, background=True)
+        self._timeouts = context.timeouts
+        session = context.create_session(options.job)
+        self.member = TeamMember(
+            session, context.timeouts, state, plan, options, self._is_complete, background=True
+        )
         self.position = self.member.position
         self._last_view: View | None = None  # the view of the last exchange that this member completed
         self._thread = threading.Thread(target=self._run, name="frogzmq-diloco", daemon=True)
@@ -76,17 +85,17 @@ class DiLoCoMember:
         """Leave the team, and wait for the exchange thread."""
         atexit.unregister(self.close)
         if not self.exchange.streaming.has_ended:
-            self.member.session.close(clean, reason)
-        self._thread.join(GROUP_FORMATION_TIMEOUT_S)
+            self.member.withdraw(clean, reason)
+        self._thread.join(self._timeouts.group_formation_s)
         self.member.close(clean, reason)
 
     def forward_stop_request(self) -> None:
         """Make the exchange take no further batches if the team is stopping."""
-        if self.member.machine.stop_request:
+        if self.member.stop_request:
             self.exchange.request_stop()
 
     def _is_complete(self, position: Position) -> bool:
-        return self.exchange.is_over(position, stopping=bool(self.member.machine.stop_request))
+        return self.exchange.is_over(position, stopping=bool(self.member.stop_request))
 
     def _run(self) -> None:
         member = self.member
@@ -100,7 +109,7 @@ class DiLoCoMember:
             self.position = member.position
         except BaseException as error:  # The training thread raises it, but perhaps only much later.
             failure = error
-            member.session.close(False, summarize_error(error))
+            member.withdraw(False, summarize_error(error))
         self.exchange.streaming.end(failure)
 
     def _run_exchange(self, view: View, group: GroupHandle) -> Content | None:
@@ -125,7 +134,7 @@ class DiLoCoMember:
         def publish_position() -> None:
             self.position = result.position
 
-        member_id = self.member.session.id
+        member_id = self.member.id
         self.exchange.apply(result, member_id, publish_position)
         share = None if result.value["rows"] is None else result.value["steps"].get(member_id, 0)
         self.member.notify(events.StatusChanged(speed=self.exchange.streaming.speed, share=share))

@@ -33,7 +33,6 @@ from frogzmq.team.member import TeamMember
 from frogzmq.team.metrics import add_totals
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import View
-from frogzmq.team.protocol.states import State
 from frogzmq.team.scaler import script_uses_a_scaler
 from frogzmq.team.schedule import Spans, count
 from frogzmq.wire.messages import StopRequest
@@ -83,7 +82,7 @@ class GradientLoop(TrainingLoop):
 
     @property
     def _awaits_backward(self) -> bool:
-        return self.is_running and self.member.machine.state == State.COMPUTING
+        return self.is_running and self.member.is_computing
 
     @property
     def _speed(self) -> float:
@@ -94,9 +93,10 @@ class GradientLoop(TrainingLoop):
 
     # -------------------------------------------------------------------------------------- lifecycle
     def _join(self) -> TeamMember:
-        return TeamMember(
-            self._replica, self._run_plan(self.source.description), self.plan.options, self._is_complete
-        )
+        options, context = self.plan.options, self.plan.context
+        run_plan = self._run_plan(self.source.description)
+        session = context.create_session(options.job)
+        return TeamMember(session, context.timeouts, self._replica, run_plan, options, self._is_complete)
 
     def _install_hooks(self) -> BackwardHooks:
         hooks = self._cleanup.enter_context(
@@ -114,7 +114,7 @@ class GradientLoop(TrainingLoop):
             self._restore_buffers()
         self._exchange = None
         if self._skipped_samples:
-            self.member.session.log(
+            self.member.log(
                 f"Samples skipped or left out of their steps, summed over epochs: {self._skipped_samples}."
             )
         super()._leave(clean, reason)
@@ -123,7 +123,7 @@ class GradientLoop(TrainingLoop):
         member = self.member
         member.on_publish = self._deliver_signal
         self._selector = SampleSelector(self.source, self._loader, self.plan.batch_size, self._min_batch_size)
-        self._logger = StepLogger(member.session.log, self.plan.batch_size)
+        self._logger = StepLogger(member.log, self.plan.batch_size)
         hooks = self._install_hooks()
         while (step := self._next_step()) is not None:
             if isinstance(step, events.ReplayStep) and not cast(Content, step.result).value["updates"]:
@@ -170,13 +170,11 @@ class GradientLoop(TrainingLoop):
         position = self.position
         self._held = []
         self._has_placeholder = True
-        if self.member.machine.view is None:
+        if not self.member.has_view:
             self.shares = {}
-        self._seed("replay", position.step, step.attempt, self.member.session.id)
+        self._seed("replay", position.step, step.attempt, self.member.id)
         loaded = self._selector.for_replay(position, cast(Content, step.result), step.attempt)
-        upcoming = self._selector.forecast_replays(
-            cast(list[Content], list(self.member.machine.backlog.results))
-        )
+        upcoming = self._selector.forecast_replays(self.member.results_to_replay)
         return self._start_batch(position.epoch, loaded, upcoming, 1.0)
 
     # ---------------------------------------------------------------------------------- in the backward
@@ -221,7 +219,8 @@ class GradientLoop(TrainingLoop):
             if self._exchange is not None:
                 self._exchange.send_copied_buckets()  # the device may still be computing the later ones
             self._replica.synchronize()  # to time the device's work
-            self._speeds.append(count(self.loaded) / max(time.perf_counter() - self._started_at, 1e-6))
+            duration_s = time.perf_counter() - self._started_at
+            self._speeds.append(self.plan.context.speed(count(self.loaded), duration_s))
         result = self._obtain_result(skipped=False)
         if result is None:  # the state will be replaced, so this iteration has no effect
             self.loss = self._accumulator.mean_loss()
@@ -255,7 +254,7 @@ class GradientLoop(TrainingLoop):
         self.skipped = result["skipped"]
         self.loss = result["loss"]
         self._skipped_samples += count(self.skipped)
-        share = count(self.counted.get(member.session.id, []))
+        share = count(self.counted.get(member.id, []))
         member.notify(events.StatusChanged(speed=self._speed, share=share, metrics=b""))
         if result["stop"]:
             member.notify(events.StopRequested(StopRequest(result["stop"]), at_once=True))
@@ -301,7 +300,7 @@ class GradientLoop(TrainingLoop):
             "loss": self._accumulator.loss_sum() if contributed else None,
             "skipped": schedule.without(steps.assigned[steps.view.rank], contributed),
             "updates": not skipped,
-            "stop": self.member.machine.stop_request,
+            "stop": self.member.stop_request,
             "metrics": self._metrics.pending,
             "probe": probe.values,
         }
@@ -335,16 +334,8 @@ class GradientLoop(TrainingLoop):
         length = self.source.expected_length
         epochs = position.epoch + min(position.pool[-1][0] / length, 1.0) if length else 0.0
         fraction_done = max(epochs / plan.epochs, position.step / plan.steps if plan.steps else 0.0)
-        session = self.member.session
         total_steps = max(plan.total_steps, position.step) if plan.total_steps else 0  # failures add steps
-        progress.record_step(
-            session.steps,
-            session.job,
-            position.step,
-            fraction_done,
-            epoch=self.epoch,
-            total_steps=total_steps,
-        )
+        self.member.record_step(position.step, fraction_done, epoch=self.epoch, total_steps=total_steps)
         has_loss = result["loss"] is not None and bool(result["gradients"])
         metrics = result["metrics"] | ({"loss": result["loss"] or 0.0} if has_loss else {})
         self._step_metrics = metrics

@@ -23,10 +23,6 @@ from frogzmq.team.schedule import name_of
 from frogzmq.wire.limits import NAME_CHARS, TEAM_DONORS, TEAM_MEMBERS, clip
 from frogzmq.wire.messages import GONE_PHASES, Heartbeat, TeamPhase
 
-DISCOVERY_S = 2.0  # how long a process listens for other members before it starts a team
-RANK_RETURN_S = 5.0  # extra time for a required rank to return, so that it gets as long as in a fixed job
-OUTSCORED_S = 2.0  # how long a neighbor must advertise a better clique before this member stands by
-
 
 @dataclass(frozen=True)
 class Quorum:
@@ -85,8 +81,9 @@ class Agreement:
     def __init__(self, roster: Roster, quorum: Quorum, now: float) -> None:
         self._roster = roster
         self._quorum = quorum
-        self._connectivity = Connectivity()
-        self._discovery_ends_at = now + (0.0 if quorum.ranks else DISCOVERY_S)
+        self._timeouts = timeouts = roster.timeouts
+        self._connectivity = Connectivity(timeouts.broken_link_s)
+        self._discovery_ends_at = now + (0.0 if quorum.ranks else timeouts.discovery_s)
         self._outscored_at = math.inf
         self.has_trained = False  # whether this process has been in a view
 
@@ -228,7 +225,7 @@ class Agreement:
         score = clique_score(clique)
         better = [each for each in active if each.beat.clique_score > score and not each.beat.done]
         self._outscored_at = min(self._outscored_at, now) if better else math.inf
-        if now - self._outscored_at < OUTSCORED_S:
+        if now - self._outscored_at < self._timeouts.outscored_s:
             return ""
         return (
             f"Cannot reach all members that train with {better[0]}, so they continue without this one. "
@@ -353,7 +350,7 @@ class Agreement:
     def _rank_shortage(self, members: list[Member], required: int, size: int) -> str:
         roster = self._roster
         gone = [member for member in roster.others.values() if member.beat.phase in GONE_PHASES]
-        failed = [member for member in gone if roster.silent_for(member) > RANK_RETURN_S]
+        failed = [member for member in gone if roster.silent_for(member) > self._timeouts.rank_return_s]
         if size - len(failed) < required:
             reasons = "; ".join(f"{member}: {member.beat.text}" for member in failed)
             raise RankLost(f"DiLoCo needs a quorum of {required} of its {size} ranks, but lost {reasons}")

@@ -12,8 +12,6 @@ from collections.abc import Iterator
 from frogzmq.team.protocol.events import Member
 from frogzmq.team.schedule import name_of
 
-# A link counts as broken after this long. Connections to a new member do not all open at the same moment.
-BROKEN_AFTER_S = 5.0
 # The exact search takes exponential time, so with more broken links, members are first removed greedily.
 MAX_EXACT_LINKS = 10
 
@@ -29,7 +27,8 @@ def clique_score(members: list[Member]) -> str:
 class Connectivity:
     """Tracks the broken links among this member and its teammates."""
 
-    def __init__(self) -> None:
+    def __init__(self, broken_after_s: float) -> None:
+        self._broken_after_s = broken_after_s
         self.broken_links: list[Link] = []
         self._missing_since: dict[Link, float] = {}
 
@@ -41,7 +40,9 @@ class Connectivity:
             for other in ids.difference(beat.reaches, [beat.id])
         }
         self._missing_since = {link: self._missing_since.get(link, now) for link in sorted(missing)}
-        self.broken_links = [link for link, at in self._missing_since.items() if now - at >= BROKEN_AFTER_S]
+        self.broken_links = [
+            link for link, at in self._missing_since.items() if now - at >= self._broken_after_s
+        ]
 
     def best_clique(self, me: Member, others: list[Member]) -> list[Member]:
         """Return the best clique of ``me`` and some of ``others``."""

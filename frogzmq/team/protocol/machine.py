@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 from frogzmq.errors import ConfigError, DeadlineExceeded, Mismatch
@@ -21,8 +21,9 @@ from frogzmq.team.protocol.crashes import add_bad_sample, merge_crash_reports
 from frogzmq.team.protocol.events import Effect, Event, Log, Member, Payload, Reply, Task, View
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster, describe_rollback
 from frogzmq.team.protocol.setups import SetupRegistry
-from frogzmq.team.protocol.stalls import WITHDRAWAL_MARGIN_S, StallDetector
+from frogzmq.team.protocol.stalls import StallDetector
 from frogzmq.team.protocol.states import ACCEPTED_EVENTS, NEXT_STATE, USER_STATES, Goal, State
+from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.wire.messages import GONE_PHASES, StopRequest, TeamPhase
 from frogzmq.wire.team import Position, Setup
 
@@ -49,6 +50,7 @@ class Rules:
     is_complete: Callable[[Position], bool]
     quorum: Quorum
     background: bool = False
+    timeouts: Timeouts = field(default_factory=Timeouts)
 
 
 class MemberMachine:
@@ -64,11 +66,11 @@ class MemberMachine:
     def __init__(self, me: Member, setup: Setup, position: Position, rules: Rules, now: float) -> None:
         self._rules = rules
         setups = SetupRegistry()
-        self.roster = Roster(me, setups, now)
+        self.roster = Roster(me, setups, rules.timeouts, now)
         self.roster.update(setup=setups.add(setup), bad_samples=position.bad_samples)
         self.backlog = Backlog(self.roster)
         self._agreement = Agreement(self.roster, rules.quorum, now)
-        self._stalls = StallDetector()
+        self._stalls = StallDetector(rules.timeouts.loading_grace_s)
         self.state = State.APPLYING
         self.view: View | None = None
         self._goal = Goal.NEXT_STEP
@@ -387,7 +389,7 @@ class MemberMachine:
         if now <= self._deadline:
             return
         busy = any(not member.beat.waiting for member in self.roster.teammates(*ACTIVE_PHASES))
-        if now > self._deadline + busy * WITHDRAWAL_MARGIN_S:
+        if now > self._deadline + busy * self._rules.timeouts.withdrawal_margin_s:
             raise DeadlineExceeded(
                 f"{self._rules.job}: No step completed within the timeout of "
                 f"{self.roster.me.beat.timeout_s:g} s. "

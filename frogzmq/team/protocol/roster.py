@@ -7,12 +7,10 @@ from typing import Any
 
 from frogzmq.team.protocol.events import Effect, Log, Member, SendHeartbeat
 from frogzmq.team.protocol.setups import Conflict, SetupRegistry
+from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.wire.limits import TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS
 from frogzmq.wire.messages import GONE_PHASES, Heartbeat, TeamPhase
 
-HEARTBEAT_INTERVAL_S = 0.5
-# Shorter than for a fixed-size job, because a member that is excluded by mistake only has to catch up.
-HEARTBEAT_TIMEOUT_S = 10.0
 SUSPENDED_AFTER_S = 2.0  # a longer gap between two ticks means that this process itself was suspended
 OUTSIDER_REPORT_DELAY_S = 5.0  # a member that stays outside the team for this long is reported
 AGE_MARGIN_S = 1.0  # a member that is older by more than this certainly started first
@@ -39,8 +37,9 @@ class Roster:
     A *teammate* is a process whose setup and run are known to match this member's.
     """
 
-    def __init__(self, me: Member, setups: SetupRegistry, now: float) -> None:
+    def __init__(self, me: Member, setups: SetupRegistry, timeouts: Timeouts, now: float) -> None:
         self.me = me
+        self.timeouts = timeouts
         self.setups = setups
         self.others: dict[str, Member] = {}
         self._last_seen: dict[str, float] = {}
@@ -141,9 +140,10 @@ class Roster:
         if now - self._ticked_at > SUSPENDED_AFTER_S:  # do not blame others for this process's own pause
             self._last_seen = dict.fromkeys(self._last_seen, now)
         self._ticked_at = now
+        timeout_s = self.timeouts.heartbeat_timeout_s
         for member in self.present():
-            if self.silent_for(member) > HEARTBEAT_TIMEOUT_S:
-                reason = f"no heartbeat for {HEARTBEAT_TIMEOUT_S:g} s; it is suspended or the network is down"
+            if self.silent_for(member) > timeout_s:
+                reason = f"no heartbeat for {timeout_s:g} s; it is suspended or the network is down"
                 self._declare_lost(member, reason, now, out)
         self._report_outsiders(now, out)
         reaches = [member.beat.id for member in self.teammates(*PRESENT_PHASES)]
@@ -184,7 +184,7 @@ class Roster:
     def _send(self, now: float, out: list[Effect], waiting: bool) -> None:
         beat = self._sent = self.me.beat
         self._serial += 1
-        self._send_at = now + HEARTBEAT_INTERVAL_S
+        self._send_at = now + self.timeouts.heartbeat_interval_s
         requested = {digest for member in self.present() for digest in member.beat.missing_setups}
         extras = {
             "serial": self._serial,

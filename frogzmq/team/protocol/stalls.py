@@ -6,9 +6,6 @@ import math
 
 from frogzmq.team.protocol.events import Member
 
-LOADING_GRACE_S = 60.0
-# A healthy member waits this much longer than its timeout, so that a stuck member withdraws first.
-WITHDRAWAL_MARGIN_S = 15.0
 # Loading starts slightly after the step's other work. If both limits are equal, it is still the reason given.
 LOADING_PRECEDENCE_S = 3.0
 
@@ -19,7 +16,8 @@ class StallDetector:
     Members that are all equally slow therefore never drop each other.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, loading_grace_s: float) -> None:
+        self._loading_grace_s = loading_grace_s
         self._busy_since = math.inf
         self._loading_since = math.inf
         self._awaited_since = math.inf
@@ -39,7 +37,7 @@ class StallDetector:
         """Return why this member must withdraw, or an empty string. ``waiting`` are the waiting teammates."""
         self._awaited_since = min(self._awaited_since, now) if waiting else math.inf
         timeout_s = min((member.beat.timeout_s for member in waiting), default=math.inf)
-        grace_s = min(LOADING_GRACE_S, timeout_s)
+        grace_s = min(self._loading_grace_s, timeout_s)
         if now - max(self._loading_since, self._awaited_since) > grace_s:
             return f"it has been loading a batch for more than {grace_s:g} s. Check its dataset's storage."
         extra_s = LOADING_PRECEDENCE_S if self._loading_since < math.inf else 0.0

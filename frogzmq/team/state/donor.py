@@ -23,13 +23,14 @@ from pydantic import ValidationError
 
 from frogzmq.backend.state_content import Content
 from frogzmq.client.calls import RemoteCalls
-from frogzmq.client.store import Offer, StoreClient
+from frogzmq.client.store import Offer
 from frogzmq.digests import Buffer
 from frogzmq.errors import GroupBroken, WireError
 from frogzmq.platform import forks, processes
 from frogzmq.store import states
+from frogzmq.team.driver import MachineDriver
 from frogzmq.team.protocol.events import Member
-from frogzmq.team.session import POLL_INTERVAL_S, TeamSession, is_recoverable
+from frogzmq.team.session import is_recoverable
 from frogzmq.types import PeerId
 from frogzmq.wire.content import ChunkRef, build_manifest
 from frogzmq.wire.messages import TeamPhase
@@ -42,9 +43,7 @@ MAX_KEPT_STEPS = 8
 MAX_KEPT_BYTES = 128 << 20
 RESULT_OVERHEAD_BYTES = 64 << 10  # the memory that a result takes besides its tensors
 MAX_OFFERED_RESULTS = 64
-# The time for a request to reach all donors, so that they copy the state of the same step.
-REQUEST_LATENCY_S = 0.3
-SNAPSHOT_WAIT_S = 2.0  # how long a donor waits to reach that step
+SNAPSHOT_WAIT_S = 2.0  # how long a donor waits to reach the step whose state was requested
 # After each step, a donor leaves its link to a joining member for this fraction of the exchange's duration.
 YIELDED_FRACTION = 0.3
 HEARTBEAT_WAIT_S = 30.0  # how long a request waits for the heartbeat that announces its transfer
@@ -95,16 +94,16 @@ class Donor:
 
     def __init__(
         self,
-        session: TeamSession,
-        store: StoreClient,
+        driver: MachineDriver,
         position: Position,
         read_state: Callable[[], Any],
         *,
         saves_memory: bool,
     ) -> None:
         self._saves_memory = saves_memory
-        self._session = session
-        self._store = store
+        self._driver = driver
+        self._session = driver.session
+        self._poll_interval_s = driver.timeouts.poll_interval_s
         self._position = position
         self._read_state = read_state
         self._changed = threading.Condition()
@@ -113,8 +112,8 @@ class Donor:
         self._needed_after: dict[str, int] = {}  # by transfer: the step after which it needs every result
         self._awaited_step: dict[str, int] = {}  # by transfer: the step whose state it is waiting for
         self._snapshots: weakref.WeakValueDictionary[str, Content] = weakref.WeakValueDictionary()
-        self._transfers: dict[str, _Transfer] = {}  # by ID; guarded by the session's lock
-        self._transfer_started = threading.Condition(session.lock)
+        self._transfers: dict[str, _Transfer] = {}  # by ID; guarded by the driver's lock
+        self._transfer_started = threading.Condition(driver.lock)
         self._cleanup_threads: list[threading.Thread] = []
         self._step_times: deque[float] = deque(maxlen=16)
 
@@ -144,11 +143,11 @@ class Donor:
 
     def yield_to_joining_members(self, exchange_s: float) -> None:
         """Pause between two steps. If steps saturated the link, a joining member would never catch up."""
-        session = self._session
+        driver = self._driver
         started_at = time.monotonic()
-        while self._needed_after and time.monotonic() - started_at < session.timeout_s:
-            with session.lock:
-                joining = session.machine.roster.teammates(TeamPhase.JOINING)
+        while self._needed_after and time.monotonic() - started_at < driver.timeout_s:
+            with driver.lock:
+                joining = driver.machine.roster.teammates(TeamPhase.JOINING)
             with self._changed:
                 sizes = (entry.nbytes for entry in self._log)
                 is_full = len(self._log) > MAX_KEPT_STEPS and sum(sizes) > MAX_KEPT_BYTES
@@ -157,7 +156,7 @@ class Donor:
                     m.beat.fetch in self._needed_after for m in joining
                 ):
                     return
-                self._changed.wait(POLL_INTERVAL_S if is_full else min(pause_s, POLL_INTERVAL_S))
+                self._changed.wait(self._poll_interval_s if is_full else min(pause_s, self._poll_interval_s))
 
     def snapshot(self) -> Content:
         """Copy the stable state. All callers at the same position share one copy."""
@@ -173,8 +172,8 @@ class Donor:
             return self.snapshot() if self.is_stable else None
 
     def close(self) -> None:
-        """Call after closing the session. No thread may be inside torch when the interpreter exits."""
-        with self._session.lock:
+        """Call after closing the driver. No thread may be inside torch when the interpreter exits."""
+        with self._driver.lock:
             self._end_transfers(set(self._transfers))
         for thread in self._cleanup_threads:
             thread.join(2 * SNAPSHOT_WAIT_S)
@@ -189,8 +188,8 @@ class Donor:
 
     # --------------------------------------------------------------------------- the heartbeat thread
     def update_transfers(self) -> None:
-        """Start and end transfers according to the other members' heartbeats. Hold the session's lock."""
-        requests = {} if self._session.failure else self._session.machine.backlog.requests()
+        """Start and end transfers according to the other members' heartbeats. Hold the driver's lock."""
+        requests = {} if self._driver.failure else self._driver.machine.backlog.requests()
         self._end_transfers(self._transfers.keys() - requests.keys())
         for transfer_id in requests.keys() - self._transfers.keys():
             self._transfers[transfer_id] = _Transfer(transfer_id, requests[transfer_id])
@@ -254,7 +253,7 @@ class Donor:
         deadline = time.monotonic() + HEARTBEAT_WAIT_S
         with self._transfer_started:
             while transfer_id not in self._transfers and calls.lost is None and time.monotonic() < deadline:
-                self._transfer_started.wait(POLL_INTERVAL_S)
+                self._transfer_started.wait(self._poll_interval_s)
             return self._transfers.get(transfer_id)
 
     def _offer(self, transfer: _Transfer, contents: list[Content]) -> list[ManifestChunks]:
@@ -270,7 +269,7 @@ class Donor:
             data = [chunk for content in contents for chunk in states.data_chunks(content.manifest)]
             manifest, pages = build_manifest("state", [chunk for index in indexes for chunk in index], data)
             chunks |= {digest: (page, "") for digest, page in pages.items()}
-            transfer.offer = self._store.offer(manifest, chunks.get)
+            transfer.offer = self._session.store.offer(manifest, chunks.get)
         return [[(digest, size) for digest, size in index] for index in indexes]
 
     def _results_after(self, transfer_id: str, lineage: str) -> list[Content] | None:
@@ -292,7 +291,7 @@ class Donor:
                     lambda: self.is_stable and self._position.step >= step, SNAPSHOT_WAIT_S
                 )
                 self._awaited_step[transfer_id] = 0
-                while not self._changed.wait_for(lambda: self.is_stable, POLL_INTERVAL_S):
+                while not self._changed.wait_for(lambda: self.is_stable, self._poll_interval_s):
                     if has_ended():  # the fetching member enforces the deadline
                         return None
                 self._needed_after[transfer_id] = self._position.step
@@ -306,6 +305,7 @@ class Donor:
         with self._changed:
             step = self._position.step
             times = list(self._step_times)
-        if not times or self._session.machine.roster.me.beat.phase != TeamPhase.TRAINING:
+        if not times or self._driver.machine.roster.me.beat.phase != TeamPhase.TRAINING:
             return step
-        return step + int(REQUEST_LATENCY_S * (len(times) - 1) / max(time.monotonic() - times[0], 1e-3))
+        steps_per_s = (len(times) - 1) / max(time.monotonic() - times[0], 1e-3)
+        return step + int(self._driver.timeouts.request_latency_s * steps_per_s)

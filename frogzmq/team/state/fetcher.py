@@ -19,12 +19,11 @@ from pydantic import BaseModel, ValidationError
 
 from frogzmq.backend.state_content import Assembly, Content
 from frogzmq.backend.tensors import Bytes
-from frogzmq.client.store import StoreClient
 from frogzmq.errors import FrogError, GroupBroken, IntegrityError, WireError
 from frogzmq.store import states
+from frogzmq.team.driver import MachineDriver
 from frogzmq.team.protocol.events import Member, Transfer
-from frogzmq.team.protocol.stalls import WITHDRAWAL_MARGIN_S
-from frogzmq.team.session import POLL_INTERVAL_S, TeamSession, is_recoverable, service_of
+from frogzmq.team.session import is_recoverable, service_of
 from frogzmq.types import PeerId
 from frogzmq.wire.content import ChunkRef
 from frogzmq.wire.team import Position, StateManifest, StateOffer, StateRequest
@@ -39,11 +38,11 @@ Offers = dict[str, list[StateManifest] | None]
 class Fetcher:
     """Carries out the ``FetchResults`` and ``FetchState`` tasks of a member."""
 
-    def __init__(self, session: TeamSession, store: StoreClient) -> None:
-        self._session = session
-        self._store = store
-        self._timeout_s = session.timeout_s + WITHDRAWAL_MARGIN_S
-        # The transfer and its remaining donors by ID. They are changed with the session's lock held.
+    def __init__(self, driver: MachineDriver) -> None:
+        self._driver = driver
+        self._session = driver.session
+        self._timeout_s = driver.timeout_s + driver.timeouts.withdrawal_margin_s
+        # The transfer and its remaining donors by ID. They are changed with the driver's lock held.
         self._transfer: Transfer | None = None
         self._donors: dict[str, Member] = {}
         self._interrupt = threading.Event()  # set when a donor has replied or is lost
@@ -53,29 +52,25 @@ class Fetcher:
 
     @property
     def connected_donors(self) -> frozenset[str]:
-        with self._session.lock:
+        with self._driver.lock:
             return frozenset(self._donors)
 
     def connect(self, transfer: Transfer) -> None:
-        with self._session.lock:
+        with self._driver.lock:
             if transfer is not self._transfer:
                 self._transfer = transfer
                 self._donors = {member.beat.id: member for member in transfer.donors}
 
     def close(self) -> None:
-        with self._session.lock:
+        with self._driver.lock:
             self._transfer = None
             self._donors = {}
 
     def check_donors(self) -> None:
-        """Stop waiting for donors that have failed, stalled or left. Hold the session's lock."""
-        backlog = self._session.machine.backlog
+        """Stop waiting for donors that have failed, stalled or left. Hold the driver's lock."""
+        backlog = self._driver.machine.backlog
         for donor_id, donor in list(self._donors.items()):
-            if (
-                self._session.failure
-                or self._transfer is None
-                or backlog.donor_problem(self._transfer, donor)
-            ):
+            if self._driver.failure or self._transfer is None or backlog.donor_problem(self._transfer, donor):
                 del self._donors[donor_id]
                 self._interrupt.set()
 
@@ -128,14 +123,14 @@ class Fetcher:
         return assembly.contents()[0]
 
     def _drop(self, donor_id: str, error: FrogError) -> None:
-        with self._session.lock:
+        with self._driver.lock:
             donor = self._donors.pop(donor_id, None)
         if not is_recoverable(error) and donor is not None:
             self._session.log(f"Cannot fetch the training state from {donor}: {error}")
 
     def _remaining_donors(self) -> dict[str, Member]:
         """Return the donors. ``_interrupt`` is set as soon as one of them is lost."""
-        with self._session.lock:
+        with self._driver.lock:
             self.check_donors()
             self._interrupt.clear()
             return dict(self._donors)
@@ -154,7 +149,7 @@ class Fetcher:
             )
             calls[donor_id].add_done_callback(lambda _: self._interrupt.set())
         while not all(calls[donor_id].done() for donor_id in self._remaining_donors()):
-            self._interrupt.wait(POLL_INTERVAL_S)  # every call has a deadline
+            self._interrupt.wait(self._driver.timeouts.poll_interval_s)  # every call has a deadline
         replies = {}
         for donor_id, call in calls.items():
             try:
@@ -226,7 +221,7 @@ class Fetcher:
             if not holders:
                 break
             try:
-                report = self._store.fetch_chunks(
+                report = self._session.store.fetch_chunks(
                     list(missing.values()),
                     holders,
                     receive,

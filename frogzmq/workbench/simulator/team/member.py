@@ -14,7 +14,7 @@ from frogzmq.team.protocol.agreement import Quorum
 from frogzmq.team.protocol.events import Member, Transfer, View
 from frogzmq.team.protocol.machine import MemberMachine, Rules
 from frogzmq.team.protocol.planner import BatchPlanner
-from frogzmq.team.protocol.stalls import WITHDRAWAL_MARGIN_S
+from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.team.schedule import Spans, name_of
 from frogzmq.types import PeerId
 from frogzmq.wire.messages import Heartbeat, Identity, StopRequest
@@ -341,7 +341,9 @@ class SimMember:
         step = request if isinstance(request, events.ResultRequested) else events.ResultRequested([])
         stop = self.machine.stop_request
         own = Contribution(self.history, step is not request, step.held, step.skipped, self._speed, stop)
-        gathered = yield from self._all_gather(view, own, self._scenario.timeout_s + WITHDRAWAL_MARGIN_S)
+        gathered = yield from self._all_gather(
+            view, own, self._scenario.timeout_s + Timeouts.withdrawal_margin_s
+        )
         if gathered is None:
             return events.GroupFailed("a member was lost")
         for each in gathered:
