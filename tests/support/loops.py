@@ -1,8 +1,7 @@
-"""A small training script for ``support.members``, and the single process that it must be equal to."""
+"""A small training script for the members of a team, and the single process that it must be equal to."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,7 +9,8 @@ from typing import Any, NamedTuple
 
 import pytest
 import torch
-from support.members import DEADLINE_S, Member, note
+from support.members import Member, note
+from support.waiting import wait_until
 from torch import nn
 from torch.utils.data import IterableDataset, default_collate
 
@@ -35,7 +35,7 @@ class Stream(IterableDataset):
 
 @dataclass(frozen=True)
 class Flags:
-    """Named events that the test and its members share."""
+    """Named events that the test shares with members in other processes."""
 
     directory: Path
 
@@ -46,10 +46,7 @@ class Flags:
         return (self.directory / name).exists()
 
     def wait(self, name: str) -> None:
-        deadline = time.monotonic() + DEADLINE_S
-        while not self.is_set(name):
-            assert time.monotonic() < deadline, f"The flag {name!r} was not set."
-            time.sleep(0.01)
+        wait_until(lambda: self.is_set(name), f"the flag {name!r}")
 
 
 class Step(NamedTuple):
@@ -112,15 +109,6 @@ class Trainer(Learner):
         team = self.team
         size = len(team.local_batch_sizes)
         note(Step(team.step, team.epoch, batch[2].tolist(), team.global_indices, team.skipped_indices, size))
-
-    def pause_after_loading_state(self, flags: Flags) -> None:
-        """Make a joining member set "loaded" and wait for "replay", so that it has steps to replay."""
-
-        def pause(_: object) -> None:
-            flags.set("loaded")
-            flags.wait("replay")
-
-        self.optimizer.register_load_state_dict_post_hook(pause)
 
     def result(self) -> Result:
         return Result(self.state(), self.team.step, self.team.is_leader)

@@ -1,5 +1,7 @@
 """Runs module-level functions of a test file as the members of a ``Team``, each in a process of its own.
 
+Most tests of a team need no processes, and use ``support.scripted`` instead.
+
 ::
 
     def train(lr):
@@ -10,7 +12,7 @@
 
     def test_something(members):
         a, b = members.start(partial(train, 0.1), partial(train, 0.1))
-        members.wait_until(lambda: a.notes)
+        members.collect_until(lambda: a.notes)
         members.finish()
         assert a.value == b.value
 """
@@ -26,28 +28,48 @@ import pickle
 import signal
 import subprocess
 import sys
-import time
+import threading
 import traceback
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
-from multiprocessing.connection import Connection, wait
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
 import torch
 from support.fleet import ROOT
+from support.waiting import DEADLINE_S, wait_until
 
+from frogzmq import Team
+from frogzmq.team.context import TeamContext, use_context
 from frogzmq.team.protocol import agreement
+from frogzmq.team.protocol.timeouts import Timeouts
 
-DEADLINE_S = 90.0
+SHORT_DISCOVERY = TeamContext(Timeouts(discovery_s=0.1))
 _COMMAND = "import torch, support.members; support.members.main()"
 _pipe: Connection | None = None
 
 
 def note(value: Any) -> None:
     """In a member: append ``value`` to its ``notes`` in the test. It arrives even if the member then dies."""
-    _pipe.send_bytes(pickle.dumps(("note", value)))
+    if scripted := getattr(threading.current_thread(), "member", None):
+        scripted.notes.append(deepcopy(value))
+    else:
+        _pipe.send_bytes(pickle.dumps(("note", value)))
+
+
+def crash() -> None:
+    """In a member: die at once, without leaving the team."""
+    if scripted := getattr(threading.current_thread(), "member", None):
+        scripted.crash()
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def wait_for_members(team: Team, size: int) -> None:
+    """In a member's process: block until ``size`` members, including this one, have the team's state."""
+    wait_until(lambda: len(team._loop.member.active_members()) >= size, f"{size} members")
 
 
 def _wait_for_others(count: int) -> None:
@@ -62,7 +84,6 @@ def _wait_for_others(count: int) -> None:
         return decide(self, now, **options)
 
     agreement.Agreement.decide = decide_once_all_are_present
-    agreement.DISCOVERY_S = 0.1
 
 
 def main() -> None:
@@ -82,7 +103,8 @@ def main() -> None:
     torch.set_num_threads(1)
     _wait_for_others(num_others)
     try:
-        end = "value", getattr(sys.modules[module_name], name)(*args, **keywords)
+        with use_context(SHORT_DISCOVERY):
+            end = "value", getattr(sys.modules[module_name], name)(*args, **keywords)
     except (Exception, KeyboardInterrupt) as error:
         traceback.print_exc()
         end = "error", f"{type(error).__name__}: {error}"
@@ -156,20 +178,19 @@ class Members:
             self.all.append(Member(process, test_end, log_path))
         return self.all[-len(functions) :]
 
-    def wait_until(self, condition: Callable[[], object]) -> None:
+    def collect_until(self, condition: Callable[[], object]) -> None:
         """Collect the members' reports until ``condition`` holds."""
-        deadline = time.monotonic() + DEADLINE_S
-        while not condition():
-            assert time.monotonic() < deadline, "The members did not reach the expected state."
-            running = [each for each in self.all if not each.has_exited]
-            # A DataLoader worker can keep the pipe of a dead member open.
-            dead = [each for each in running if each.process.poll() is not None]
-            ready = wait([each.pipe for each in running], 0.05)
-            for each in running:
-                if each.pipe in ready:
+
+        def collect() -> object:
+            for each in self.all:
+                is_dead = each.process.poll() is not None
+                while not each.has_exited and each.pipe.poll():
                     self._receive(each)
-                elif each in dead:
+                if is_dead:  # a DataLoader worker can keep its pipe open
                     each.pipe.close()
+            return condition()
+
+        wait_until(collect, "the members to reach the expected state")
 
     def _receive(self, member: Member) -> None:
         try:
@@ -185,7 +206,7 @@ class Members:
 
     def finish(self, *members: Member) -> None:
         """Wait until these members, or all of them, have exited."""
-        self.wait_until(lambda: all(each.has_exited for each in members or self.all))
+        self.collect_until(lambda: all(each.has_exited for each in members or self.all))
 
     def close(self) -> None:
         for each in self.all:

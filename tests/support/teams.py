@@ -1,9 +1,7 @@
-"""A configurable training script for ``support.members``, and a single-process reference for it."""
+"""A configurable training script for the members of a team, and a single-process reference for it."""
 
 from __future__ import annotations
 
-import os
-import signal
 import time
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -11,18 +9,20 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+import pytest
 import torch
-from support.members import Member, Members, note
+from support.members import Member, Members, crash, note, wait_for_members
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import frogzmq
 from frogzmq.diloco import DiLoCo
 from frogzmq.hooks import QuantizedState
-from frogzmq.team.gradients import exchange, replica
+from frogzmq.team.gradients import replica
 
 EXCHANGES = ("exact", "quantized", "diloco")
 ENDLESS = 10**6  # steps or epochs, for a run that ends with team.stop()
+BUCKET_BYTES = 64  # so that even a tiny model has several buckets
 SAMPLES = 101
 BATCH = 16
 _rng = torch.Generator().manual_seed(0)
@@ -67,13 +67,11 @@ class Script:
     micro_batches: bool = False
     diloco: dict[str, Any] = field(default_factory=dict)
     bits: int = 0
-    sample_s: float = 0.0
+    sample_s: float = 0.0  # Only for the test of measured speeds.
     kill_at: int = -1  # The process is killed during backward().
     diverge_at: int = -1  # The member changes a parameter behind the team's back.
     leave_at: int = -1  # The member exits its training loop.
-    miss_result_at: int = -1  # Its gradient exchange fails just after the others' has completed.
-    # (step, size): from this step on, the member runs slowly until the team has this many members.
-    throttle: tuple[int, int] = (0, 0)
+    awaits: tuple[int, int] = (-1, 0)  # (step, size): its process waits there for this many members.
     team: dict[str, Any] = field(default_factory=dict)
     loader: dict[str, Any] = field(default_factory=dict)
 
@@ -115,15 +113,14 @@ def single_process_result(steps: list[list[int]]) -> list[float]:
 
 
 def _kill(script: Script) -> None:
-    """Kill this process after its background saves, so that the disk's speed does not affect the test."""
+    """Kill this member after its background saves, so that the disk's speed does not affect the test."""
     if isinstance(script.team.get("checkpoint"), frogzmq.Checkpoint):
         script.team["checkpoint"].wait()
-    os.kill(os.getpid(), signal.SIGKILL)
+    crash()
 
 
 def _train(script: Script) -> list[float]:
     learner = Learner(script)
-    finish = exchange.GradientExchange.finish
     team = frogzmq.Team(
         learner.model,
         learner.optimizer,
@@ -133,23 +130,14 @@ def _train(script: Script) -> list[float]:
         exchange=QuantizedState(bits=script.bits) if script.bits else None,
         **script.team,
     )
-
-    def finish_or_miss_result(*args: Any) -> Any:
-        outcome = finish(*args)
-        if team.step == script.miss_result_at:
-            script.miss_result_at = -1
-            time.sleep(0.3)
-            raise frogzmq.RankLost("the last chunk did not arrive")
-        return outcome
-
-    exchange.GradientExchange.finish = finish_or_miss_result
     learner.model.first.weight.register_hook(lambda _: _kill(script) if team.step == script.kill_at else None)
     for x, y in team.batches(Stream() if script.stream else ROWS, BATCH, script.epochs, **script.loader):
         assert torch.equal(x, X[team.indices])
         if team.step == script.leave_at:
             break
-        throttled = team.step >= script.throttle[0] and 0 < len(team.local_batch_sizes) < script.throttle[1]
-        time.sleep(len(x) * script.sample_s + 0.25 * throttled)
+        if team.step == script.awaits[0]:
+            wait_for_members(team, script.awaits[1])
+        time.sleep(len(x) * script.sample_s)
         parts = torch.arange(len(x)).split(3 if script.micro_batches else BATCH)
         for part in parts:
             with nullcontext() if part is parts[-1] else team.no_sync():
@@ -174,28 +162,74 @@ def _train_diloco(script: Script) -> list[float]:
             _kill(script)
         if inner_step == script.leave_at:
             break
-        throttled = inner_step >= script.throttle[0] and len(team.local_batch_sizes) < script.throttle[1]
-        time.sleep(len(x) * script.sample_s + 0.25 * throttled)
+        if inner_step == script.awaits[0]:
+            wait_for_members(team, script.awaits[1])
         learner.backward(0, x, y)
         learner.update()
         row = {"epoch": team.epoch, "indices": team.global_indices, "batch_sizes": team.local_batch_sizes}
-        note((team._loop.number, row | {"step": team.step, "waited_s": frogzmq.stats()["frogzmq/waited_s"]}))
+        note((team._loop.number, row | {"step": team.step}))
     return learner.flat_state()
 
 
 def train(script: Script) -> list[float]:
     """Run one member, and return its final state."""
-    replica.BUCKET_BYTES = 64
     return (_train_diloco if script.diloco else _train)(script)
 
 
-def start(members: Members, *scripts: Script) -> list[Member]:
-    return members.start(*(partial(train, script) for script in scripts))
+def _train_in_process(script: Script) -> list[float]:
+    replica.BUCKET_BYTES = BUCKET_BYTES
+    return train(script)
+
+
+def start_processes(members: Members, *scripts: Script) -> list[Member]:
+    return members.start(*(partial(_train_in_process, script) for script in scripts))
 
 
 def steps_of(member: Member) -> dict[int, Any]:
     """Return the last row for each step, of a member whose notes are ``(step, row)``."""
     return dict(member.notes)
+
+
+def check_training(
+    *finished: Member, epochs: int = 4, before: dict[int, Any] | None = None, exact: bool = True
+) -> None:
+    """Check that the members agree after every step and used each sample once per epoch.
+
+    ``before`` holds the steps of an earlier run. With ``exact``, also compare with single-process training.
+    """
+    steps: dict[int, Any] = {}
+    for member in finished:
+        for step, row in steps_of(member).items():
+            assert row["state"] == steps.setdefault(step, row)["state"], f"step {step}"
+    steps = (before or {}) | steps
+    rows = [steps[step] for step in range(len(steps))]
+    for epoch in range(epochs):
+        assert sorted(i for row in rows if row["epoch"] == epoch for i in row["indices"]) == [*range(SAMPLES)]
+    assert max(len(row["indices"]) for row in rows) == BATCH
+    assert [member.value for member in finished] == [rows[-1]["state"]] * len(finished)
+    if exact:
+        assert finished[0].value == pytest.approx(
+            single_process_result([row["indices"] for row in rows]), abs=1e-9
+        )
+
+
+def loss_of(flat_state: list[float], script: Script) -> float:
+    model = Learner(script).model.eval()
+    values = iter(flat_state)
+    for tensor in model.state_dict().values():
+        tensor.view(-1).copy_(torch.tensor([next(values) for _ in range(tensor.numel())]))
+    return (model(X) - X.sum(1).sin()).square().mean().item()
+
+
+def check_diloco_training(survivors: list[Member], crashed: Member, script: Script) -> None:
+    """Check that the survivors agree, have learned, and with the crashed member have used every batch."""
+    assert [member.error or member.value for member in survivors] == [survivors[0].value] * len(survivors)
+    assert loss_of(survivors[0].value, script) < loss_of(Learner(script).flat_state(), script)
+    batches = {number: row for member in survivors for number, row in steps_of(member).items()}
+    assert len(batches) == sum(len(member.notes) for member in survivors)
+    assert all(member.notes for member in survivors)
+    trained = [(row["epoch"], i) for row in (steps_of(crashed) | batches).values() for i in row["indices"]]
+    assert sorted(trained) == [(epoch, i) for epoch in range(script.epochs) for i in range(SAMPLES)]
 
 
 def make_exchange(kind: str, model: nn.Module) -> Any:

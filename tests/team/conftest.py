@@ -1,16 +1,49 @@
-"""Fixtures that run the members of a team on one machine."""
+"""Fixtures that run the members of a team: in threads, alone in the test's thread, or in processes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
+from support import teams
 from support.fleet import Fleet, PeerProcess
 from support.members import Members
+from support.memory_session import TIMEOUTS, MemoryNetwork, MemorySession
+from support.scripted import ScriptedTeam, scripted_team
 
-from frogzmq.team.protocol import agreement
+from frogzmq.team.context import TeamContext, use_context
+from frogzmq.team.gradients import replica
+
+
+@pytest.fixture
+def no_peer(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep checkpoints out of the user's own store."""
+    monkeypatch.setenv("FROGZMQ_RUNTIME_DIR", str(tmp_path_factory.mktemp("runtime")))
+
+
+@pytest.fixture
+def scripted(no_peer: None) -> Iterator[ScriptedTeam]:
+    with scripted_team() as team:
+        yield team
+
+
+@pytest.fixture
+def in_process(no_peer: None) -> Iterator[None]:
+    """Let the test's own thread be the only member of a team."""
+    network = MemoryNetwork()
+    create_session = partial(MemorySession, network, "alone", next(network.pids), lambda: False)
+    with use_context(TeamContext(TIMEOUTS, create_session=create_session)):
+        yield
+    for session in network.sessions.copy():
+        session.kill()
+
+
+@pytest.fixture
+def small_buckets(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replica, "BUCKET_BYTES", teams.BUCKET_BYTES)
 
 
 @pytest.fixture(scope="module")
@@ -23,10 +56,3 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
 def members(peer: PeerProcess, tmp_path: Path) -> Iterator[Members]:
     with closing(Members(peer.runtime_dir, tmp_path)) as started:
         yield started
-
-
-@pytest.fixture
-def in_process(peer: PeerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the test's own process be the only member of a team."""
-    monkeypatch.setenv("FROGZMQ_RUNTIME_DIR", str(peer.runtime_dir))
-    monkeypatch.setattr(agreement, "DISCOVERY_S", 0.0)

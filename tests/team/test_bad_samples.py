@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from functools import partial
 
 import pytest
@@ -11,62 +10,64 @@ from support.loops import (
     BATCH,
     ROWS,
     SAMPLES,
-    Flags,
     Trainer,
     check_equals_single_process,
     check_finished,
     global_batches,
     steps_of,
 )
-
-pytestmark = pytest.mark.torch
+from support.members import crash
 
 POISON = 12  # the first sample of a step, so that only rank 0 prefetches it, whatever the shares
 REPORT = f"Sample {POISON} has twice failed to load"
 
 
 class Poisoned:
-    def __init__(self, crash):
-        self.crash = crash
+    def __init__(self, fault):
+        self.fault = fault
 
     def __len__(self):
         return SAMPLES
 
     def __getitem__(self, index):
-        if index == POISON and self.crash == "exit":
-            os._exit(1)
-        if index == POISON and self.crash == "shape":
+        if index == POISON and self.fault == "exit":
+            crash()
+        if index == POISON and self.fault == "shape":
             return ROWS[index][:-1]
         if index == POISON:
             raise OSError("The image is truncated.")
         return ROWS[index]
 
 
-def train(exchange, crash, workers=0, epochs=3, checkpoint=None):
+def train(exchange, fault, workers=0, epochs=3, checkpoint=None):
     trainer = Trainer(exchange, checkpoint=checkpoint)
-    for batch in trainer.team.batches(Poisoned(crash), BATCH, epochs, shuffle=False, num_workers=workers):
+    for batch in trainer.team.batches(Poisoned(fault), BATCH, epochs, shuffle=False, num_workers=workers):
         trainer.train_on(batch)
     return trainer.result()
 
 
 @pytest.mark.parametrize(
-    ("exchange", "crash", "workers", "size"),
-    [
-        ("exact", "raise", 0, 2),
-        ("exact", "exit", 0, 3),
-        ("exact", "raise", 1, 2),
-        ("exact", "exit", 1, 2),
-        ("exact", "shape", 0, 2),
-        ("exact", "shape", 1, 2),
-        ("quantized", "raise", 0, 3),
-    ],
+    ("exchange", "fault", "size"),
+    [("exact", "raise", 2), ("exact", "exit", 3), ("exact", "shape", 2), ("quantized", "raise", 3)],
 )
-def test_a_sample_is_reported_and_skipped_after_its_second_crash(members, exchange, crash, workers, size):
-    team = members.start(*[partial(train, exchange, crash, workers)] * size)
+def test_a_sample_is_reported_and_skipped_after_its_second_crash(scripted, exchange, fault, size):
+    check_skipped(scripted.run(*[partial(train, exchange, fault)] * size), exchange, fault, workers=0)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("fault", "workers", "size"), [("exit", 0, 3), ("raise", 1, 2), ("exit", 1, 2), ("shape", 1, 2)]
+)
+def test_the_peer_reports_the_samples_of_a_process_or_worker_that_crashed(members, fault, workers, size):
+    team = members.start(*[partial(train, "exact", fault, workers)] * size)
     members.finish()
+    check_skipped(team, "exact", fault, workers)
+
+
+def check_skipped(team, exchange, fault, workers):
     survivors = [member for member in team if member.value]
     # Without workers, testing the sample is the second crash, unless it only raises an exception.
-    assert len(survivors) == size - (2 if (crash, workers) == ("exit", 0) else 1)
+    assert len(survivors) == len(team) - (2 if (fault, workers) == ("exit", 0) else 1)
     assert all(REPORT in member.log for member in survivors)
     steps = global_batches(*survivors)
     check_equals_single_process(check_finished(*survivors), steps, exchange)
@@ -75,23 +76,20 @@ def test_a_sample_is_reported_and_skipped_after_its_second_crash(members, exchan
         assert sorted(counted) == [index for index in range(SAMPLES) if index != POISON]
 
 
-@pytest.mark.parametrize(("crash", "size"), [("raise", 2), ("exit", 3)])
-def test_diloco_skips_the_sample(members, crash, size):
+@pytest.mark.parametrize(("fault", "size"), [("raise", 2), ("exit", 3)])
+def test_diloco_skips_the_sample(scripted, fault, size):
     # A member that has not yet heard of the first crash can run into the sample in another epoch.
-    team = members.start(*[partial(train, "diloco", crash, epochs=1)] * size)
-    members.finish()
+    team = scripted.run(*[partial(train, "diloco", fault, epochs=1)] * size)
     (survivor,) = [member for member in team if member.value]
     assert REPORT in survivor.log
     assert {index for step in steps_of(*team) for index in step.counted} == set(range(SAMPLES)) - {POISON}
 
 
 @pytest.mark.parametrize("exchange", ["exact", "diloco"])
-def test_the_checkpoint_remembers_the_sample(members, tmp_path, exchange):
+def test_the_checkpoint_remembers_the_sample(scripted, tmp_path, exchange):
     script = partial(train, exchange, "raise", checkpoint=tmp_path / "run")
-    members.start(*[partial(script, epochs=1)] * 2)
-    members.finish()
-    (resumed,) = members.start(partial(script, epochs=2))
-    members.finish()
+    scripted.run(*[partial(script, epochs=1)] * 2)
+    (resumed,) = scripted.run(partial(script, epochs=2))
     check_finished(resumed)
     assert [index for step in steps_of(resumed) for index in step.skipped] == [POISON]
 
@@ -102,48 +100,42 @@ def train_without_padding():
         trainer.train_on(batch)
 
 
-def test_no_sample_is_blamed_if_the_collate_function_does_not_pad(members):
-    team = members.start(train_without_padding, train_without_padding)
-    members.finish()
+def test_no_sample_is_blamed_if_the_collate_function_does_not_pad(scripted):
+    team = scripted.run(train_without_padding, train_without_padding)
     for member in team:
         assert "stack expects each tensor to be equal size" in member.error
         assert "has twice failed" not in member.log
 
 
 class Share:
-    """A dataset on storage that fails altogether once the flag ``failure`` is set."""
+    """A dataset on storage that can fail altogether."""
 
-    def __init__(self, flags, failure):
-        self.flags = flags
-        self.failure = failure
+    is_broken = False
 
     def __len__(self):
         return SAMPLES
 
     def __getitem__(self, index):
-        if self.flags.is_set(self.failure):
+        if self.is_broken:
             raise OSError("Stale file handle")
         return ROWS[index]
 
 
-def train_on_share(flags, failure):
-    """The storage "first" fails in step 1. The storage "second" fails when the first member has gone."""
+def train_on_share(breaks_with):
+    """The storage fails after a step that has ``breaks_with`` members."""
     trainer = Trainer()
-    for batch in trainer.team.batches(Share(flags, failure), BATCH, 2):
+    share = Share()
+    for batch in trainer.team.batches(share, BATCH, 2):
         trainer.train_on(batch)
-        flags.set("first")
-        if len(trainer.team.local_batch_sizes) < 3:
-            flags.set("second")
+        share.is_broken = len(trainer.team.local_batch_sizes) == breaks_with
     return trainer.result()
 
 
-def test_machines_with_broken_storage_blame_no_sample(members, tmp_path):
-    script = partial(train_on_share, Flags(tmp_path))
-    *broken, healthy = members.start(*(partial(script, name) for name in ("first", "second", "never")))
-    members.finish()
+def test_machines_with_broken_storage_blame_no_sample(scripted):
+    *broken, healthy = scripted.run(*(partial(train_on_share, size) for size in (3, 2, None)))
     assert all("Stale file handle" in member.error for member in broken)
     check_finished(healthy)
     assert sorted(i for step in global_batches(healthy) for i in step.counted) == sorted(
         [*range(SAMPLES)] * 2
     )
-    assert not any("has twice failed" in member.log for member in members.all)
+    assert not any("has twice failed" in member.log for member in scripted.all)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import sys
 from functools import partial
 
@@ -20,9 +18,8 @@ from support.loops import (
     global_batches,
     steps_of,
 )
+from support.members import crash
 from torch.utils.data import WeightedRandomSampler
-
-pytestmark = pytest.mark.torch
 
 
 class WithEpoch:
@@ -38,12 +35,12 @@ class WithEpoch:
         return *ROWS[index], self.epoch
 
 
-def train_on_even_samples(exchange, seed):
+def train_on_even_samples(exchange, seed, **loader):
     trainer = Trainer(exchange)
     team = trainer.team
     torch.manual_seed(seed)
     sampler = WeightedRandomSampler([1, 0] * (SAMPLES // 2), 30)
-    batches = team.batches(WithEpoch(), BATCH, 3, sampler=sampler, num_workers=1, persistent_workers=True)
+    batches = team.batches(WithEpoch(), BATCH, 3, sampler=sampler, **loader)
     assert len(batches) == 9
     for batch in batches:
         assert batch[2].tolist() == team.indices
@@ -53,9 +50,22 @@ def train_on_even_samples(exchange, seed):
 
 
 @pytest.mark.parametrize("exchange", EXCHANGES)
-def test_length_sampler_and_set_epoch(members, exchange):
-    team = members.start(*(partial(train_on_even_samples, exchange, seed) for seed in (1, 2)))
+def test_length_sampler_and_set_epoch(scripted, exchange):
+    check_even_samples(
+        scripted.run(*(partial(train_on_even_samples, exchange, seed) for seed in (1, 2))), exchange
+    )
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("exchange", ["exact", "diloco"])
+def test_sampler_and_set_epoch_with_persistent_workers(members, exchange):
+    script = partial(train_on_even_samples, exchange, num_workers=1, persistent_workers=True)
+    team = members.start(partial(script, 1), partial(script, 2))
     members.finish()
+    check_even_samples(team, exchange)
+
+
+def check_even_samples(team, exchange):
     result = check_finished(*team)
     steps = steps_of(*team) if exchange == "diloco" else global_batches(*team)
     assert result.step == len(steps) == 9
@@ -72,13 +82,12 @@ def lose_the_leader():
     for batch in team.batches(ROWS, BATCH):
         trainer.train_on(batch)
         if team.is_epoch_end and team.is_leader and len(team.local_batch_sizes) == 3:
-            os.kill(os.getpid(), signal.SIGKILL)
+            crash()
     return trainer.result()
 
 
-def test_there_is_one_leader_even_if_it_is_lost_in_the_last_step(members):
-    team = members.start(*[lose_the_leader] * 3)
-    members.finish()
+def test_there_is_one_leader_even_if_it_is_lost_in_the_last_step(scripted):
+    team = scripted.run(*[lose_the_leader] * 3)
     survivors = [member for member in team if member.value]
     assert len(survivors) == 2
     check_finished(*survivors)

@@ -260,6 +260,7 @@ save("main")
 
 @pytest.mark.cold_start
 @pytest.mark.skipif(IS_WINDOWS, reason="Windows cannot fork")
+@pytest.mark.integration
 def test_pending_writes_finish_when_the_process_exits(tmp_path: Path) -> None:
     run_python(EXITING_SCRIPT, tmp_path)
     assert [steps_in(tmp_path / name)[-1:] for name in ("main", "child", "late")] == [[2]] * 3
@@ -347,6 +348,7 @@ with pytest.raises(frogzmq.ConfigError, match="Cannot store checkpoints in"):
 
 
 @pytest.mark.cold_start
+@pytest.mark.integration
 def test_a_read_only_directory_can_be_loaded(tmp_path: Path) -> None:
     directory = shutil.copytree(FORMAT_1, tmp_path / "copy")
     wrapper = ["unshare", "-m", "sh", "-c", 'mount --bind -o ro "$0" "$0" && exec "$@"', str(directory)]

@@ -19,7 +19,7 @@ import numpy as np
 import psutil
 import pytest
 import torch
-from support.fake_members import wait_until
+from support.waiting import wait_until
 from torch.utils import data
 
 from frogzmq.errors import ConfigError
@@ -250,6 +250,7 @@ class Recorder:
 
 
 @pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.integration
 def test_set_epoch_reaches_the_process_that_loads(source_for, workers):
     dataset = Recorder()
     source = source_for(dataset, num_workers=workers, collate_fn=list)
@@ -261,6 +262,7 @@ def test_set_epoch_reaches_the_process_that_loads(source_for, workers):
         assert (sample.index, sample.epoch, dataset.epoch) == (step, current.epoch, current.epoch)
 
 
+@pytest.mark.integration
 def test_an_error_in_set_epoch_does_not_kill_the_worker(source_for):
     source = source_for(Recorder(), num_workers=1, collate_fn=list)
     with pytest.raises(ValueError, match="no such epoch"):
@@ -268,6 +270,7 @@ def test_an_error_in_set_epoch_does_not_kill_the_worker(source_for):
     assert not source.worker_died()
 
 
+@pytest.mark.integration
 def test_workers_are_seeded_for_each_batch(source_for):
     source = source_for(Recorder(), num_workers=2, collate_fn=list)
     state = torch.get_rng_state()
@@ -277,6 +280,7 @@ def test_workers_are_seeded_for_each_batch(source_for):
     assert torch.equal(torch.get_rng_state(), state)
 
 
+@pytest.mark.integration
 def test_prefetching_recovers_from_short_and_wrong_forecasts(source_for):
     source = source_for(Recorder(), num_workers=2, collate_fn=list, persistent_workers=True)
     pids = set()
@@ -322,6 +326,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.cold_start
+@pytest.mark.integration
 def test_a_hanging_inspection_ends_with_the_member_although_a_fork_server_is_its_parent(tmp_path):
     (tmp_path / "probe.py").write_text(HANGING_PROBE)
     with subprocess.Popen([sys.executable, tmp_path / "probe.py"], stdout=subprocess.PIPE) as member:
@@ -338,6 +343,7 @@ def test_a_hanging_inspection_ends_with_the_member_although_a_fork_server_is_its
 
 
 @pytest.mark.parametrize("workers", [0, 1])
+@pytest.mark.integration
 def test_only_a_requested_batch_raises(source_for, workers):
     source = source_for(Dataset(faulty), num_workers=workers)
     source.load(request(0), requests([13]))
@@ -349,6 +355,7 @@ def test_only_a_requested_batch_raises(source_for, workers):
     assert not source.is_loadable(0, 13)
 
 
+@pytest.mark.integration
 def test_a_worker_crash_is_reported_with_its_requests(source_for):
     source = source_for(Dataset(faulty), num_workers=1)
     with pytest.raises(RuntimeError, match="DataLoader worker"):
@@ -357,6 +364,7 @@ def test_a_worker_crash_is_reported_with_its_requests(source_for):
     assert source.in_flight() == [request(41)]
 
 
+@pytest.mark.integration
 def test_testing_fatal_samples_does_not_disturb_the_loader(source_for, monkeypatch):
     def is_loadable(position):
         with monkeypatch.context() as patch:
@@ -373,6 +381,7 @@ def test_testing_fatal_samples_does_not_disturb_the_loader(source_for, monkeypat
     assert list(source.probe()) == ["dataset[67]", "dataset[89]"]
 
 
+@pytest.mark.integration
 def test_loading_is_still_timed_after_a_prefetched_suspect_was_tested(source_for):
     notified = []
     member = Mock(notify=notified.append, position=Position(), suspect_samples=[(0, 1, 2)], bad_samples=[])
@@ -386,6 +395,7 @@ def test_loading_is_still_timed_after_a_prefetched_suspect_was_tested(source_for
     assert notified[-1] == LoadingChanged(False)
 
 
+@pytest.mark.integration
 def test_samples_are_inspected_in_an_initialized_worker(source_for):
     def open_files(worker_id):
         data.get_worker_info().dataset.function = int
@@ -395,6 +405,7 @@ def test_samples_are_inspected_in_an_initialized_worker(source_for):
     assert len(source.probe()) == 4
 
 
+@pytest.mark.integration
 def test_a_failing_worker_init_fn_is_not_blamed_on_samples(source_for):
     source = source_for(range(100), num_workers=1, worker_init_fn=lambda worker_id: 1 / 0)
     assert source.is_loadable(0, 3)

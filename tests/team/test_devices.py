@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 import threading
 import time
@@ -18,16 +17,16 @@ import pytest
 import torch
 from support import device
 from support.members import Members, note
+from support.waiting import wait_until
 from torch import nn
 
 from frogzmq import Checkpoint, Team
 from frogzmq.diloco import DiLoCo
 from frogzmq.hooks import QuantizedState
 from frogzmq.team.gradients import exchange, replica
-from frogzmq.team.protocol.states import State
 from frogzmq.team.state.shared import SharedState
 
-pytestmark = [pytest.mark.torch, device.required]
+pytestmark = [pytest.mark.integration, device.required]
 ROWS = torch.randn(64, 8, generator=torch.Generator().manual_seed(0))
 
 
@@ -80,8 +79,7 @@ def wait_in_backward(plain: bool, multithreaded: bool) -> None:
     team = Team(model, torch.optim.SGD(model.parameters(), foreach=False))
 
     def report_waiting() -> None:
-        while team._loop.member.machine.state != State.EXCHANGING:
-            time.sleep(0.01)
+        wait_until(lambda: not team._loop.member.is_computing, "the exchange")
         note("waiting")
 
     for x in team.batches(ROWS, 4):
@@ -100,7 +98,7 @@ def never_call_backward() -> None:
 @pytest.mark.parametrize(("plain", "multithreaded"), [(True, False), (False, True)])
 def test_ctrl_c_interrupts_a_wait_in_backward(members: Members, plain: bool, multithreaded: bool) -> None:
     waiting, _ = members.start(partial(wait_in_backward, plain, multithreaded), never_call_backward)
-    members.wait_until(lambda: waiting.notes)
+    members.collect_until(lambda: waiting.notes)
     os.kill(waiting.pid, signal.SIGINT)
     members.finish(waiting)
     assert waiting.error.startswith("KeyboardInterrupt")
@@ -194,7 +192,7 @@ def test_a_member_joins_and_resumes(
     members: Members, tmp_path: Path, first_kind: str, second_kind: str, bits: int | None
 ) -> None:
     (first,) = members.start(partial(train_until_joined, first_kind, tmp_path / "first", 2, bits))
-    members.wait_until(lambda: len(first.notes) > 5 or first.has_exited)
+    members.collect_until(lambda: len(first.notes) > 5 or first.has_exited)
     assert first.error is None
     (second,) = members.start(partial(train_until_joined, second_kind, tmp_path / "second", 2, bits))
     members.finish(second)
@@ -232,23 +230,3 @@ def test_diloco_members_end_with_equal_parameters(members: Members) -> None:
     members.finish()
     assert [member.error or member.value for member in team] == [team[0].value] * 3
     assert team[0].value[0] > 0.5  # the bias starts below 0.36, and its optimum is 1
-
-
-def train_in_bfloat16(fused: bool) -> None:
-    torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(8, 64), nn.LayerNorm(64), nn.GELU(), nn.Linear(64, 8)).bfloat16()
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, fused=fused)
-    team = Team(model, optimizer)
-    for x in team.batches(ROWS.bfloat16(), 16, steps=100):
-        (model(x) - x).square().mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        if team.step == 85 and fused:
-            model[0].weight.detach().mul_(1.2)
-
-
-def test_rounding_in_bfloat16_is_not_divergence(members: Members) -> None:
-    team = members.start(partial(train_in_bfloat16, False), partial(train_in_bfloat16, True))
-    members.finish()
-    assert [member.error for member in team] == [None, None]
-    assert re.findall(r"differ from the team's at step (\d+)", team[0].log) == ["90"]

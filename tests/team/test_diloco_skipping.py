@@ -6,13 +6,11 @@ from functools import partial
 
 import pytest
 import torch
-from support.loops import BATCH, ROWS, SAMPLES, STEPS_PER_EPOCH, Flags, Learner, single_process_state
+from support.loops import BATCH, ROWS, SAMPLES, STEPS_PER_EPOCH, Learner, single_process_state
 from support.members import note
 
 import frogzmq
 from frogzmq.diloco import DiLoCo
-
-pytestmark = pytest.mark.torch
 
 
 def make_team(learner):
@@ -104,12 +102,10 @@ def test_an_update_without_backward_and_optimizer_is_an_inner_step():
     assert learner.state() == pytest.approx([value + 2 for value in Learner().state()], abs=1e-6)
 
 
-def train_or_skip_everything(flags, skips):
+def train_or_skip_everything(skips):
     learner = Learner()
     team = make_team(learner)
     for batch in team.batches(ROWS, BATCH):
-        flags.set(f"started {skips}")
-        flags.wait(f"started {not skips}")
         if skips:
             continue
         train_on(learner, team, batch, "loss.backward")
@@ -117,10 +113,12 @@ def train_or_skip_everything(flags, skips):
     return learner.state()
 
 
-def test_a_member_that_skips_all_its_batches_has_no_weight_in_the_average(members, tmp_path):
-    script = partial(train_or_skip_everything, Flags(tmp_path))
-    training, skipping = members.start(partial(script, False), partial(script, True))
-    members.finish()
+def test_a_member_that_skips_all_its_batches_has_no_weight_in_the_average(scripted):
+    training, skipping = scripted.start(
+        *(partial(train_or_skip_everything, skips) for skips in (False, True))
+    )
+    scripted.run_to(0)  # each has a batch
+    scripted.finish()
     assert (training.error, skipping.error) == (None, None)
     assert training.value == skipping.value
     assert training.value == pytest.approx(single_process_state(training.notes), abs=1e-6)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 from functools import partial
 
 import pytest
@@ -12,17 +10,15 @@ from support.loops import (
     BATCH,
     GRADIENT_EXCHANGES,
     ROWS,
-    Flags,
     Learner,
     Trainer,
     check_finished,
 )
-from support.members import note
+from support.members import crash, note
+from support.scripted import hold
 from torch.utils.data import default_collate
 
 import frogzmq
-
-pytestmark = pytest.mark.torch
 
 VALIDATION = ROWS[:37]
 
@@ -35,7 +31,7 @@ def evaluate(trainer, die=False):
         assert not trainer.model.training
         assert not torch.is_grad_enabled()
         if die:
-            os.kill(os.getpid(), signal.SIGKILL)
+            crash()
         seen.extend(batch[2].tolist())
         return {"loss": trainer.loss(batch), "index": batch[2].double().mean()}
 
@@ -67,46 +63,38 @@ def train(exchange="exact", die_at=None, skips=0, **options):
 
 
 @pytest.mark.parametrize("exchange", GRADIENT_EXCHANGES)
-def test_members_share_the_samples_and_survive_a_failure(members, exchange):
-    *survivors, killed = members.start(*(partial(train, exchange, die_at) for die_at in (None, None, 7)))
-    members.finish()
+def test_members_share_the_samples_and_survive_a_failure(scripted, exchange):
+    *survivors, killed = scripted.run(*(partial(train, exchange, die_at) for die_at in (None, None, 7)))
     check_finished(*survivors)
-    assert killed.process.returncode == -signal.SIGKILL
+    assert killed.was_killed
     assert evaluations(survivors[0]) == evaluations(survivors[1])
-    for step, team in ((3, members.all), (7, survivors)):
+    for step, team in ((3, scripted.all), (7, survivors)):
         parts = [evaluations(member, "seen")[step] for member in team]
         assert all(parts)
         assert sorted(index for part in parts for index in part) == list(range(len(VALIDATION)))
 
 
-def test_with_diloco_each_member_evaluates_alone(members):
-    team = members.start(*[partial(train, "diloco")] * 2)
-    members.finish()
+def test_with_diloco_each_member_evaluates_alone(scripted):
+    team = scripted.run(*[partial(train, "diloco")] * 2)
     check_finished(*team)
     assert evaluations(team[0])[8] == evaluations(team[1])[8]
 
 
 @pytest.mark.parametrize("skips", [1, 100], ids=["replays", "never replays"])
-def test_a_member_may_skip_the_step_before_an_evaluation(members, skips):
-    steady, skipping = members.start(train, partial(train, skips=skips))
-    members.finish()
+def test_a_member_may_skip_the_step_before_an_evaluation(scripted, skips):
+    steady, skipping = scripted.run(train, partial(train, skips=skips))
     check_finished(steady, skipping)
     assert evaluations(skipping).items() <= evaluations(steady).items()
     assert (3 in evaluations(skipping)) == (skips == 1)
 
 
-def train_with_plateau(flags, joins):
+def train_with_plateau(joins):
     learner = Learner()
     plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(learner.optimizer, patience=0, threshold=0.1)
     team = frogzmq.Team(learner.model, learner.optimizer, plateau)
     if joins:
-        Trainer.pause_after_loading_state(learner, flags)
+        learner.optimizer.register_load_state_dict_post_hook(lambda _: hold())
     for batch in team.batches(ROWS, BATCH, 100):
-        if team.step == 3 and not joins:
-            flags.set("started")
-            flags.wait("loaded")
-        if team.step == 9:
-            flags.set("replay")
         team.backward(learner.loss(batch))
         learner.optimizer.step()
         learner.optimizer.zero_grad()
@@ -119,12 +107,14 @@ def train_with_plateau(flags, joins):
     return learner.state(), team.step
 
 
-def test_a_replaying_member_gets_the_values_that_drive_a_scheduler_and_early_stopping(members, tmp_path):
-    flags = Flags(tmp_path)
-    (first,) = members.start(partial(train_with_plateau, flags, joins=False))
-    flags.wait("started")
-    (joiner,) = members.start(partial(train_with_plateau, flags, joins=True))
-    members.finish()
+def test_a_replaying_member_gets_the_values_that_drive_a_scheduler_and_early_stopping(scripted):
+    (first,) = scripted.start(partial(train_with_plateau, joins=False))
+    scripted.run_to(3)
+    joiner = scripted.join(partial(train_with_plateau, joins=True))  # it is held once it has the state
+    scripted.run_to(9, first)
+    joiner.release()
+    scripted.catch_up(joiner)
+    scripted.finish()
     assert (first.error, joiner.error) == (None, None)
     assert first.notes == joiner.notes
     assert first.value == joiner.value
@@ -141,15 +131,13 @@ def evaluate_on_the_leader(exchange, step):
 
 
 @pytest.mark.parametrize("exchange", GRADIENT_EXCHANGES)
-def test_evaluating_only_on_the_leader_is_explained(members, exchange):
-    team = members.start(*[partial(evaluate_on_the_leader, exchange, 1)] * 2)
-    members.finish()
+def test_evaluating_only_on_the_leader_is_explained(scripted, exchange):
+    team = scripted.run(*[partial(evaluate_on_the_leader, exchange, 1)] * 2)
     errors = [member.error for member in team if member.error]
     assert errors
     assert all("Call team.evaluate() at the same steps on all members" in error for error in errors)
 
 
-def test_evaluating_only_on_the_leader_after_the_last_step_does_not_hang(members):
-    team = members.start(*[partial(evaluate_on_the_leader, "exact", 3)] * 2)
-    members.finish()
+def test_evaluating_only_on_the_leader_after_the_last_step_does_not_hang(scripted):
+    team = scripted.run(*[partial(evaluate_on_the_leader, "exact", 3)] * 2)
     check_finished(*team)

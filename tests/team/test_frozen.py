@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
-from support.members import Members, note
-from support.teams import ENDLESS, make_exchange, stop_once_joined
+from support.scripted import ScriptedTeam
+from support.teams import make_exchange
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict
 
@@ -22,7 +22,6 @@ from frogzmq.team.state import frozen, tensor_digests
 from frogzmq.team.state.shared import SharedState
 from frogzmq.wire.team import Position
 
-pytestmark = pytest.mark.torch
 ROWS = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 BASE = {"0.weight", "0.bias", "1.weight", "1.bias", "2.weight", "2.bias"}
 
@@ -45,34 +44,31 @@ def saved_keys(directory: Path) -> set[str]:
     return set(Checkpoint(directory).load().value["model"])
 
 
-def train(directory, mode, steps, exchange="exact", **model_options):
+def train(directory, mode, steps, exchange="exact", unfreezes=False, **model_options):
     model = make_model(**model_options)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5)
     team = Team(model, optimizer, checkpoint=directory, frozen=mode, exchange=make_exchange(exchange, model))
-    shared_steps = []
     for x in team.batches(ROWS, 8, steps=steps):
-        if exchange == "exact" and steps == ENDLESS:  # trains 1.bias in one step only
+        if unfreezes:  # trains 1.bias in one step only
             model[1].bias.requires_grad_(team.step == 1)
         team.backward(model(x).square().mean())
         optimizer.step()
         optimizer.zero_grad()
-        if steps == ENDLESS:
-            note(team.step)
-            stop_once_joined(team, 2, shared_steps)
     return values(model)
 
 
 @pytest.mark.parametrize("exchange", ["exact", "diloco"])
-def test_only_a_member_with_the_same_base_joins(members: Members, tmp_path: Path, exchange: str) -> None:
-    member = partial(train, steps=ENDLESS, exchange=exchange)
-    (first,) = members.start(partial(member, tmp_path / "a", "verify"))
-    members.wait_until(lambda: len(first.notes) > 3)
-    (refused,) = members.start(partial(member, None, "verify", other_base=True))
-    members.finish(refused)
+def test_only_a_member_with_the_same_base_joins(
+    scripted: ScriptedTeam, tmp_path: Path, exchange: str
+) -> None:
+    member = partial(train, steps=16, exchange=exchange, unfreezes=exchange == "exact")
+    (first,) = scripted.start(partial(member, tmp_path / "a", "verify"))
+    scripted.run_to(4)
+    refused = scripted.join(partial(member, None, "verify", other_base=True))
     assert refused.error.startswith("Mismatch")
     assert "the base models differ in the frozen parameter 1.weight (load" in refused.error
-    (second,) = members.start(partial(member, tmp_path / "b", "verify", seed=1))
-    members.finish()
+    second = scripted.join(partial(member, tmp_path / "b", "verify", seed=1))
+    scripted.finish()
     assert (first.error, second.error) == (None, None)
     assert first.value == second.value
     trained = {"3.weight", "3.bias"} | ({"1.bias"} if exchange == "exact" else set())

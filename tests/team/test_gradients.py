@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
-import signal
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -12,17 +10,15 @@ from typing import Any
 
 import pytest
 import torch
-from support.members import Member, Members, note
+from support.members import crash, note
+from support.scripted import ScriptedMember, ScriptedTeam
 from support.teams import make_exchange
 from torch import Tensor, nn
 from torch.utils.data import default_collate
 
 from frogzmq import Team
-from frogzmq.team.gradients import replica
-from frogzmq.team.gradients.loop import GradientLoop
-from frogzmq.team.state.shared import SharedState
 
-pytestmark = pytest.mark.torch
+pytestmark = pytest.mark.usefixtures("small_buckets")
 SAMPLES = 150
 BATCH = 28
 LENGTH = 12
@@ -42,7 +38,7 @@ SEQUENCES = [make_sample(index) for index in range(SAMPLES)]
 class Script:
     """One member. A pair ``(step, n)`` selects a step's micro-batch ``n``, which may be negative."""
 
-    speed: float = 1.0
+    speed: float = 20.0
     micro_batch_size: int | None = None
     by_tokens: bool = True
     plain: bool = False  # It calls loss.backward().
@@ -92,16 +88,12 @@ def run_backward(script: Script, team: Team, scaler: Any, batch: dict[str, Tenso
 
 
 def train(script: Script) -> None:
-    GradientLoop._speed = property(lambda _: float(script.speed))
-    replica.BUCKET_BYTES = 64
     model = make_model(script.dtype)
     optimizer = torch.optim.SGD(model.parameters(), 0.5)
     scaler = torch.amp.GradScaler("cpu", init_scale=256.0, growth_interval=3, enabled=script.scaler)
     parts = {} if script.exchange == "diloco" else {"scaler": scaler}
     team = Team(model, optimizer, exchange=make_exchange(script.exchange, model), **parts)
-    model[0].weight.register_hook(
-        lambda _: os.kill(os.getpid(), signal.SIGKILL) if team.step == script.kill_at else None
-    )
+    model[0].weight.register_hook(lambda _: crash() if team.step == script.kill_at else None)
     for item in team.batches(SEQUENCES, BATCH, epochs=2, micro_batch_size=script.micro_batch_size):
         step = item if script.micro_batch_size else [item]
         fails = script.fails if len(team.indices) > 1 else ()  # The placeholder of a replay fits in memory.
@@ -133,9 +125,12 @@ def train(script: Script) -> None:
         optimizer.zero_grad()
 
 
-def run(members: Members, *scripts: Script) -> list[Member]:
-    team = members.start(*(partial(train, script) for script in scripts))
-    members.finish()
+def run(scripted: ScriptedTeam, *scripts: Script) -> list[ScriptedMember]:
+    team = scripted.start(
+        *(partial(train, each) for each in scripts), speeds=[each.speed for each in scripts]
+    )
+    scripted.run_to(max(each.kill_at for each in scripts))  # all have their shares when one is killed
+    scripted.finish()
     assert [member.error for member in team] == [None] * len(team)
     return team
 
@@ -149,7 +144,7 @@ def check_step(row: dict[str, Any], by_tokens: bool = True, tolerance: float = 1
     assert row["loss"] in (None, pytest.approx(loss.item(), rel=tolerance))
 
 
-def check_run(*team: Member, by_tokens: bool = True, tolerance: float = 1e-5) -> None:
+def check_run(*team: ScriptedMember, by_tokens: bool = True, tolerance: float = 1e-5) -> None:
     """Check every step, that the members agree exactly, and that each sample is consumed once per epoch."""
     rows = team[0].notes
     for row in rows:
@@ -166,41 +161,41 @@ def check_run(*team: Member, by_tokens: bool = True, tolerance: float = 1e-5) ->
 def unequal(script: Script) -> list[Script]:
     """Return three members with shares of 4:2:1 and different micro-batch sizes."""
     return [
-        replace(script, speed=speed, micro_batch_size=size) for speed, size in ((4, 5), (2, 3), (1, None))
+        replace(script, speed=speed, micro_batch_size=size) for speed, size in ((80, 5), (40, 3), (20, None))
     ]
 
 
 @pytest.mark.parametrize(("exchange", "tolerance"), [("exact", 1e-5), ("quantized", 0.05)])
 def test_padded_sequences_unequal_shares_micro_batches_and_a_kill(
-    members: Members, exchange: str, tolerance: float
+    scripted: ScriptedTeam, exchange: str, tolerance: float
 ) -> None:
     fast, medium, slow = unequal(Script(exchange=exchange))
-    a, killed, c = run(members, fast, replace(medium, kill_at=3), replace(slow, micro_batch_size=1))
+    a, killed, c = run(scripted, fast, replace(medium, kill_at=3), replace(slow, micro_batch_size=1))
     check_run(a, c, tolerance=tolerance)
     assert [row["shares"] for row in a.notes[1:4]] == [[4, 8, 16], [4, 8, 16], [4, 16]]
     assert len(killed.notes) == 3
     assert "padded labels" not in a.log
 
 
-def test_plain_backward_weights_by_samples_and_warns_once_about_padding(members: Members) -> None:
-    team = run(members, *unequal(Script(plain=True, by_tokens=False)))
+def test_plain_backward_weights_by_samples_and_warns_once_about_padding(scripted: ScriptedTeam) -> None:
+    team = run(scripted, *unequal(Script(plain=True, by_tokens=False)))
     check_run(*team, by_tokens=False)
     assert [member.log.count("padded labels") for member in team] == [1, 1, 1]
 
 
 @pytest.mark.parametrize("plain", [False, True])
-def test_skipped_and_failed_micro_batches_are_left_out(members: Members, plain: bool) -> None:
+def test_skipped_and_failed_micro_batches_are_left_out(scripted: ScriptedTeam, plain: bool) -> None:
     fast, medium, slow = unequal(Script(plain=plain, by_tokens=not plain))
     fast = replace(fast, skips=((1, 0), (2, -1), (3, 1)), fails=((7, 1), (8, -1)))
     medium = replace(medium, skips=((4, 0), (4, 1), (4, 2)))
-    team = run(members, fast, medium, replace(slow, fails=((9, 0),)))
+    team = run(scripted, fast, medium, replace(slow, fails=((9, 0),)))
     check_run(*team, by_tokens=not plain)
     assert [len(row["skipped"]) for row in team[0].notes] == [0, 5, 1, 5, 8, 0, 0, 10, 16, 4, 0, 0]
 
 
-def test_a_weight_of_zero_hides_a_nan_loss(members: Members) -> None:
+def test_a_weight_of_zero_hides_a_nan_loss(scripted: ScriptedTeam) -> None:
     scripts = [Script(micro_batch_size=5, all_padding_at=(1, 3)), Script(all_padding_at=(2, 3))]
-    a, b = run(members, *scripts)
+    a, b = run(scripted, *scripts)
     for step, other in ((1, b), (2, a)):
         check_step(a.notes[step] | {"indices": other.notes[step]["own"]})
     for member in (a, b):
@@ -211,15 +206,17 @@ def test_a_weight_of_zero_hides_a_nan_loss(members: Members) -> None:
 
 
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float16, 0.01), (torch.bfloat16, 0.05)], ids=str)
-def test_half_precision_with_many_tokens(members: Members, dtype: torch.dtype, tolerance: float) -> None:
-    team = run(members, *unequal(Script(dtype=dtype, token_factor=10**6)))
+def test_half_precision_with_many_tokens(
+    scripted: ScriptedTeam, dtype: torch.dtype, tolerance: float
+) -> None:
+    team = run(scripted, *unequal(Script(dtype=dtype, token_factor=10**6)))
     check_run(*team, tolerance=tolerance)
     assert not any(row["skipped"] for row in team[0].notes)
 
 
-def test_a_loss_is_scaled_once_whether_or_not_the_script_scales_it(members: Members) -> None:
+def test_a_loss_is_scaled_once_whether_or_not_the_script_scales_it(scripted: ScriptedTeam) -> None:
     fast, medium, slow = unequal(Script(scaler=True))
-    check_run(*run(members, fast, replace(medium, scales_itself=True), replace(slow, scales_itself=True)))
+    check_run(*run(scripted, fast, replace(medium, scales_itself=True), replace(slow, scales_itself=True)))
 
 
 @pytest.mark.parametrize(
@@ -227,9 +224,11 @@ def test_a_loss_is_scaled_once_whether_or_not_the_script_scales_it(members: Memb
     [Script(scaler=True, scales_itself=True), Script(plain=True, by_tokens=False)],
     ids=["tokens and scaler", "plain"],
 )
-def test_diloco_accumulates_the_gradient_of_each_members_batch(members: Members, script: Script) -> None:
+def test_diloco_accumulates_the_gradient_of_each_members_batch(
+    scripted: ScriptedTeam, script: Script
+) -> None:
     script = replace(script, exchange="diloco", skips=tuple((step, -1) for step in range(0, 12, 2)))
-    team = run(members, replace(script, micro_batch_size=4), replace(script, micro_batch_size=11))
+    team = run(scripted, replace(script, micro_batch_size=4), replace(script, micro_batch_size=11))
     rows = [row for member in team for row in member.notes]
     assert len(rows) == 12
     for row in rows:
@@ -251,9 +250,8 @@ def train_with_batch_norm(micro_batch_size: int) -> Any:
     return model[0].running_mean.tolist()
 
 
-def test_members_with_different_micro_batches_agree_on_batch_norm_statistics(members: Members) -> None:
-    a, b = members.start(partial(train_with_batch_norm, 3), partial(train_with_batch_norm, 6))
-    members.finish()
+def test_members_with_different_micro_batches_agree_on_batch_norm_statistics(scripted: ScriptedTeam) -> None:
+    a, b = scripted.run(partial(train_with_batch_norm, 3), partial(train_with_batch_norm, 6))
     assert a.notes == b.notes
     assert a.value == b.value == pytest.approx([5] * 3, abs=2.5)
 
@@ -267,10 +265,3 @@ def test_a_loss_with_a_factor_equal_to_the_scale_is_still_scaled() -> None:
     for x in team.batches(torch.ones(2, 1), 2):
         team.backward(model(x).mean() * 2)
         assert model.weight.grad.item() == 4
-
-
-@pytest.mark.parametrize(("width", "quantized", "count"), [(64, False, 1), (640, False, 8), (640, True, 1)])
-def test_small_model_has_several_buckets_unless_tiny_or_quantized(width, quantized, count) -> None:
-    model = nn.Sequential(*(nn.Linear(width, width) for _ in range(8)))
-    state = SharedState(model, {}, verify_frozen=False)
-    assert len(replica.Replica(state, use_script_settings=False, quantized=quantized).buckets) == count

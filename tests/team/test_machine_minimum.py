@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 from contextlib import closing
 from functools import partial
 
@@ -14,61 +12,40 @@ from support.fleet import Fleet
 from support.loops import (
     BATCH,
     ROWS,
-    Flags,
     Trainer,
     check_equals_single_process,
     check_finished,
     global_batches,
 )
-from support.members import Members, note
+from support.members import Members, crash, note
+from support.scripted import hold
 from torch.utils.data import default_collate
 
-from frogzmq.team.protocol import stalls
 
-pytestmark = pytest.mark.torch
-
-
-@pytest.fixture(scope="module")
-def runtimes(tmp_path_factory):
-    with Fleet(tmp_path_factory.mktemp("machines")) as fleet:
-        yield [peer.runtime_dir for peer in connected_peers(fleet, "alpha", "beta")]
-
-
-@pytest.fixture
-def members(runtimes, tmp_path):
-    with closing(Members(runtimes[0], tmp_path)) as started:
-        yield started
-
-
-def start_on(members, runtime, script):
-    members.runtime = runtime
-    return members.start(script, others=1)[0]
-
-
-def train_with_stuck_loader(flags, is_stuck):
-    stalls.LOADING_GRACE_S = 1.0
+def train_with_stuck_loader(is_stuck):
     trainer = Trainer(nnodes=2, alone="wait")
 
     def collate(samples):
+        nonlocal is_stuck
         if is_stuck and trainer.team.step == 2:
-            flags.wait("recovered")
+            is_stuck = False
+            hold()
         return default_collate(samples)
 
     for batch in trainer.team.batches(ROWS, BATCH, 2, collate_fn=collate):
-        if trainer.team.step == 5 and not is_stuck:
-            flags.set("recovered")
-            flags.wait("rejoining")
         trainer.train_on(batch)
     return trainer.result()
 
 
-def test_a_stuck_machine_still_counts(members, runtimes, tmp_path):
-    flags = Flags(tmp_path)
-    healthy = start_on(members, runtimes[0], partial(train_with_stuck_loader, flags, False))
-    stuck = start_on(members, runtimes[1], partial(train_with_stuck_loader, flags, True))
-    members.wait_until(lambda: len(stuck.notes) > 2)
-    flags.set("rejoining")
-    members.finish()
+def test_a_stuck_machine_still_counts(scripted):
+    healthy, stuck = scripted.start(*(partial(train_with_stuck_loader, each) for each in (False, True)))
+    scripted.run_until(lambda: stuck.is_held)
+    scripted.advance_until(lambda: "has been loading a batch" in stuck.log, healthy, limit=5)
+    scripted.run_to(5, healthy)
+    stuck.release()
+    scripted.run_until(lambda: "has the state of step 5" in stuck.log, stuck)
+    scripted.catch_up(stuck)
+    scripted.finish()
     check_equals_single_process(check_finished(healthy, stuck), global_batches(healthy))
     assert global_batches(healthy)[3].size == 1
 
@@ -78,7 +55,7 @@ def evaluate_once(dies, checkpoint=None):
 
     def measure(batch):
         if dies:
-            os.kill(os.getpid(), signal.SIGKILL)
+            crash()
         return batch[2].double().mean()
 
     for batch in trainer.team.batches(ROWS, BATCH):
@@ -88,21 +65,35 @@ def evaluate_once(dies, checkpoint=None):
     return trainer.result()
 
 
-def test_an_evaluation_ends_below_the_minimum_and_training_waits_for_a_new_machine(members, runtimes):
-    survivor = start_on(members, runtimes[0], partial(evaluate_once, False))
-    start_on(members, runtimes[1], partial(evaluate_once, True))
-    members.wait_until(lambda: len(survivor.notes) > 2)
+def test_an_evaluation_ends_below_the_minimum_and_training_waits_for_a_new_machine(scripted):
+    survivor, _ = scripted.start(partial(evaluate_once, False), partial(evaluate_once, True))
+    scripted.run_until(lambda: len(survivor.notes) > 2)
     assert survivor.notes[2:] == [pytest.approx(23.5)]
-    replacement = start_on(members, runtimes[1], partial(evaluate_once, False))
-    members.finish()
+    (replacement,) = scripted.run(partial(evaluate_once, False))
     check_finished(survivor, replacement)
     assert [step.size for step in global_batches(survivor)] == [2] * 4
 
 
-def test_a_waiting_team_can_be_stopped_from_another_machine(members, runtimes, tmp_path):
-    survivor = start_on(members, runtimes[0], partial(evaluate_once, False, tmp_path / "run"))
-    start_on(members, runtimes[1], partial(evaluate_once, True))
-    members.wait_until(lambda: len(survivor.notes) > 2)
-    assert "it saved a checkpoint for step 2" in frogzmq(runtimes[1], "stop", "train.py")
-    members.finish()
+def test_a_waiting_team_can_be_stopped(scripted, tmp_path):
+    survivor, _ = scripted.start(
+        partial(evaluate_once, False, tmp_path / "run"), partial(evaluate_once, True)
+    )
+    scripted.run_until(lambda: len(survivor.notes) > 2)
+    scripted.request_stop()
+    scripted.finish()
+    assert survivor.sessions[0].departure == (True, "it saved a checkpoint for step 2")
+    assert check_finished(survivor).step == 2
+
+
+@pytest.mark.integration
+def test_a_waiting_team_can_be_stopped_from_another_machine(tmp_path_factory, tmp_path):
+    with Fleet(tmp_path_factory.mktemp("machines")) as fleet:
+        alpha, beta = (peer.runtime_dir for peer in connected_peers(fleet, "alpha", "beta"))
+        with closing(Members(alpha, tmp_path)) as members:
+            (survivor,) = members.start(partial(evaluate_once, False, tmp_path / "run"), others=1)
+            members.runtime = beta
+            members.start(partial(evaluate_once, True), others=1)
+            members.collect_until(lambda: len(survivor.notes) > 2)
+            assert "it saved a checkpoint for step 2" in frogzmq(beta, "stop", "train.py")
+            members.finish()
     assert check_finished(survivor).step == 2

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import time
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
@@ -11,15 +10,14 @@ from typing import Any
 
 import pytest
 import torch
-from support.members import DEADLINE_S, Members
+from support.members import Members
+from support.waiting import wait_until
 from torch import nn
 
 import frogzmq
-from frogzmq.backend.tensors import as_bytes
-from frogzmq.team.gradients.buckets import BucketMemory
 from frogzmq.team.gradients.exchange import GradientExchange
 
-pytestmark = pytest.mark.torch
+pytestmark = pytest.mark.integration
 
 MODEL_BYTES = 128 << 20
 FIXED_BYTES = 112 << 20  # less than the model, so that one more copy fails the test
@@ -42,9 +40,7 @@ def miss_one_result(team: frogzmq.Team, other_has_it: Path) -> None:
         outcome = finish(*args)
         if team.step != MISSED_STEP:
             return outcome
-        deadline = time.monotonic() + DEADLINE_S
-        while not other_has_it.exists() and time.monotonic() < deadline:
-            time.sleep(0.01)
+        wait_until(other_has_it.exists, "the other member's result")
         raise frogzmq.RankLost("the last chunk did not arrive")
 
     GradientExchange.finish = finish_and_fail
@@ -90,17 +86,3 @@ def test_member_needs_two_copies_of_its_gradients_and_can_fetch_a_missed_result(
         assert MODEL_BYTES < member.value["extra"] <= 2 * MODEL_BYTES + FIXED_BYTES
         assert "has the state of step" not in member.log
     assert len(team[0].value["values"] | team[1].value["values"]) == 1
-
-
-def test_bucket_is_reused_only_when_nothing_refers_to_it() -> None:
-    memory = BucketMemory()
-    bucket = memory.empty(0, 1024, torch.float32).fill_(1)
-    being_sent = as_bytes(bucket[512:].view(2, -1))
-    del bucket
-    second = memory.empty(0, 1024, torch.float32).fill_(2)
-    assert (being_sent.view("f4") == 1).all()
-    del being_sent
-    assert memory.empty(0, 1024, torch.float32).eq(1).all()  # new memory would be zero
-    assert second.eq(2).all()
-    assert memory.empty(0, 1024, torch.float64).shape == (1024,)
-    assert memory.empty(1, 0, torch.float32).shape == (0,)

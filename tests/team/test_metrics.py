@@ -1,4 +1,4 @@
-"""The metrics of a real team in ``stats()``, ``frogzmq peek`` and ``/metrics``."""
+"""The metrics of a team in ``stats()``, ``frogzmq peek`` and ``/metrics``."""
 
 from __future__ import annotations
 
@@ -25,8 +25,6 @@ from torch.utils.data import default_collate
 
 import frogzmq
 
-pytestmark = pytest.mark.torch
-
 
 def log_every_step(exchange, logs_extra):
     trainer = Trainer(exchange)
@@ -49,9 +47,8 @@ def log_every_step(exchange, logs_extra):
 
 
 @pytest.mark.parametrize("exchange", GRADIENT_EXCHANGES)
-def test_the_loss_and_logged_values_are_means_over_the_global_batch(members, exchange):
-    first, second = members.start(*(partial(log_every_step, exchange, extra) for extra in (True, False)))
-    members.finish()
+def test_the_loss_and_logged_values_are_means_over_the_global_batch(scripted, exchange):
+    first, second = scripted.run(*(partial(log_every_step, exchange, extra) for extra in (True, False)))
     check_finished(first, second)
     assert first.notes[:-1] == second.notes[:-1]
     _, mean_indices, late_values = zip(*first.notes[:-1], strict=True)
@@ -75,6 +72,7 @@ def log_until_the_end(exchange, flags):
     return trainer.result()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("exchange", ["exact", "diloco"])
 def test_peek_and_prometheus_show_the_training(members, tmp_path, exchange):
     flags = Flags(tmp_path)
@@ -84,7 +82,7 @@ def test_peek_and_prometheus_show_the_training(members, tmp_path, exchange):
         jobs = json.loads(commands.frogzmq(members.runtime, "peek", "--once", "--json"))["overview"]["jobs"]
         return [job for job in jobs if job["members"] == 2 and job["left_s"] and job["epoch"]]
 
-    members.wait_until(training_jobs)
+    members.collect_until(training_jobs)
     text = commands.frogzmq(members.runtime, "peek", "--once")
     assert "loss 0.5 · accuracy 0.75" in text
     assert f"/{4 * FOREVER} · epoch " in text
@@ -115,13 +113,11 @@ def log_small_steps():
     return team.size, team.run_id
 
 
-def test_a_member_without_samples_does_not_count_in_the_metrics(members):
-    team = members.start(*[log_small_steps] * 3)
-    members.finish()
+def test_a_member_without_samples_does_not_count_in_the_metrics(scripted):
+    team = scripted.run(*[log_small_steps] * 3)
     assert [each.error for each in team] == [None] * 3
     ((size, run_id),) = {each.value for each in team}
     assert size == 3
-    (other,) = members.start(log_small_steps)
-    members.finish()
+    (other,) = scripted.run(log_small_steps)
     assert len(run_id) == 16
     assert other.value[1] != run_id

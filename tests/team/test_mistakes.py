@@ -12,7 +12,7 @@ from torch import nn
 
 from frogzmq import Checkpoint, ConfigError, Team
 
-pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("in_process")]
+pytestmark = pytest.mark.usefixtures("in_process")
 ROWS = torch.ones(8, 2)
 
 

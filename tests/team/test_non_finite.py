@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import math
+import re
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from support.members import Member, Members, note
+from support.members import note
+from support.scripted import ScriptedMember, ScriptedTeam
 from support.teams import make_exchange
 from torch import nn
 
 from frogzmq import Checkpoint, Team
 from frogzmq.team.gradients.drift import Probe, diverged_ranks
-from frogzmq.team.gradients.loop import GradientLoop
 
-pytestmark = pytest.mark.torch
 ROWS = torch.randn(96, 3, generator=torch.Generator().manual_seed(0))
 
 
@@ -30,11 +30,8 @@ def flat(tensors: Any) -> list[float]:
     return [value for tensor in tensors for value in tensor.flatten().tolist()]
 
 
-def train(
-    kind: str, speed: float, bad_steps: set[int], norm: bool = True, scaled: bool = False
-) -> list[float]:
+def train(kind: str, bad_steps: set[int], norm: bool = True, scaled: bool = False) -> list[float]:
     """``bad_steps`` counts this member's own batches."""
-    GradientLoop._speed = property(lambda _: float(speed))
     model = make_model(norm)
     optimizer = torch.optim.Adam(model.parameters(), 0.01)
     scaler = torch.amp.GradScaler("cpu", init_scale=64.0, enabled=scaled)
@@ -52,7 +49,7 @@ def train(
     return flat(model.state_dict().values())
 
 
-def column(member: Member, name: str) -> list[Any]:
+def column(member: ScriptedMember, name: str) -> list[Any]:
     return [row[name] for row in member.notes]
 
 
@@ -61,17 +58,18 @@ def is_finite(values: list[float]) -> bool:
 
 
 @pytest.mark.parametrize(("kind", "norm"), [("exact", False), ("exact", True), ("quantized", True)])
-def test_a_non_finite_gradient_is_left_out_and_named(members: Members, kind: str, norm: bool) -> None:
+def test_a_non_finite_gradient_is_left_out_and_named(scripted: ScriptedTeam, kind: str, norm: bool) -> None:
     # The faster member's buffers are those that the team normally uses. In step 5, both members fail.
-    fast, slow = members.start(partial(train, kind, 2, {2, 5}, norm), partial(train, kind, 1, {3, 5}, norm))
-    members.finish()
+    fast, slow = scripted.run(
+        partial(train, kind, {2, 5}, norm), partial(train, kind, {3, 5}, norm), speeds=[2, 1]
+    )
     assert column(fast, "after") == column(slow, "after")
     assert is_finite(fast.value)
     for step, bad, good in ((2, fast, slow), (3, slow, fast)):
         row = good.notes[step]
         assert (row["used"], row["skipped"]) == (row["own"], bad.notes[step]["own"])
         assert (
-            f"(pid {bad.pid}) in step {step} contained NaN or infinity and was left out. Its samples had the "
+            f"{bad} in step {step} contained NaN or infinity and was left out. Its samples had the "
             f"dataset indices {', '.join(map(str, row['skipped']))}."
         ) in good.log
         model = make_model(norm)
@@ -88,22 +86,20 @@ def test_a_non_finite_gradient_is_left_out_and_named(members: Members, kind: str
 
 
 @pytest.mark.parametrize("kind", ["exact", "quantized"])
-def test_with_a_scaler_all_members_back_off_together(members: Members, kind: str) -> None:
-    scripts = (partial(train, kind, speed, bad, scaled=True) for speed, bad in ((2, {2, 5}), (1, {3, 5})))
-    fast, slow = members.start(*scripts)
-    members.finish()
+def test_with_a_scaler_all_members_back_off_together(scripted: ScriptedTeam, kind: str) -> None:
+    scripts = (partial(train, kind, bad, scaled=True) for bad in ({2, 5}, {3, 5}))
+    fast, slow = scripted.run(*scripts, speeds=[2, 1])
     assert column(fast, "scale") == column(slow, "scale") == [64, 64, 32, 16, 16, 8, 8, 8]
     assert is_finite(fast.value)
     assert column(fast, "after") == column(slow, "after")
 
 
-def test_a_diloco_member_with_non_finite_parameters_is_reset(members: Members) -> None:
-    good, bad = members.start(partial(train, "diloco", 1, set()), partial(train, "diloco", 1, {1}))
-    members.finish()
+def test_a_diloco_member_with_non_finite_parameters_is_reset(scripted: ScriptedTeam) -> None:
+    good, bad = scripted.run(partial(train, "diloco", set()), partial(train, "diloco", {1}))
     assert good.value == bad.value
     assert is_finite(good.value)
     assert all(map(is_finite, column(good, "after")))
-    assert f"(pid {bad.pid}), contained NaN or infinity" in bad.log
+    assert f"{bad}, contained NaN or infinity" in bad.log
     assert ", ".join(map(str, bad.notes[1]["own"])) in bad.log
 
 
@@ -167,3 +163,23 @@ def test_the_tolerance_for_divergence_depends_on_each_parameters_dtype(dtype: to
     assert not diverges(1 + 2 * step, 1.0)
     assert diverges(1 + 16 * step, 1.0)
     assert diverges(1.0, 1 + 2 * step)
+
+
+def train_in_bfloat16(fused: bool) -> None:
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(8, 64), nn.LayerNorm(64), nn.GELU(), nn.Linear(64, 8)).bfloat16()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, fused=fused)
+    team = Team(model, optimizer)
+    rows = torch.randn(64, 8, generator=torch.Generator().manual_seed(0))
+    for x in team.batches(rows.bfloat16(), 16, steps=100):
+        (model(x) - x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if team.step == 85 and fused:
+            model[0].weight.detach().mul_(1.2)
+
+
+def test_rounding_in_bfloat16_is_not_divergence(scripted: ScriptedTeam) -> None:
+    team = scripted.run(partial(train_in_bfloat16, False), partial(train_in_bfloat16, True))
+    assert [member.error for member in team] == [None, None]
+    assert re.findall(r"differ from the team's at step (\d+)", team[0].log) == ["90"]

@@ -21,18 +21,19 @@ from support.loops import (
     single_process_state,
     steps_of,
 )
-from support.members import DEADLINE_S
+from support.waiting import DEADLINE_S
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
 IMPORTS = """
 import time
 import json
 import frogzmq
-from frogzmq.team.protocol import agreement
+from frogzmq.team.context import use_context
 from support.loops import *
+from support.members import SHORT_DISCOVERY
 from tqdm import tqdm
-agreement.DISCOVERY_S = 0.1
+from support.waiting import wait_until
 """
 NEW_MODEL = "trainer = Trainer({exchange!r}, job='train.py', checkpoint={checkpoint!r}); team = trainer.team"
 NEW_TEAM = """
@@ -43,7 +44,8 @@ team = frogzmq.Team(
 # The cell asks for the interrupt if the condition `before` or `after` the backward pass holds.
 LOOP = """
 steps = []
-bar = {wrapper}(team.batches(ROWS, BATCH, {epochs}, shuffle=False))
+with use_context(SHORT_DISCOVERY):
+    bar = {wrapper}(team.batches(ROWS, BATCH, {epochs}, shuffle=False))
 for batch in bar:
     if {before}:
         print("interrupt me", flush=True)
@@ -51,8 +53,7 @@ for batch in bar:
     team.backward(trainer.loss(batch))
     if {after}:
         print("interrupt me", flush=True)
-        while not team._loop._signals._deferred:
-            time.sleep(0.01)
+        wait_until(lambda: team._loop._signals._deferred)
     trainer.update()
     steps.append(team.step)
     if {stop}:
@@ -168,12 +169,12 @@ def keep_training(exchange):
 )
 def test_another_member_keeps_training_and_the_cell_rejoins(notebook, members, exchange, again):
     (other,) = members.start(partial(keep_training, exchange))
-    members.wait_until(lambda: other.notes)
+    members.collect_until(lambda: other.notes)
     notebook.execute(NEW_MODEL.format(exchange=exchange, checkpoint=None))
     together = "len(steps) > 3 and len(team.local_batch_sizes) == 2"
     assert notebook.loop("tqdm", FOREVER, before=together) == "KeyboardInterrupt"
     last_step = notebook.value("steps[-1]")
-    members.wait_until(lambda: [s for s in steps_of(other) if s.number > last_step + 5 and s.size == 1])
+    members.collect_until(lambda: [s for s in steps_of(other) if s.number > last_step + 5 and s.size == 1])
     notebook.execute(again.format(exchange=exchange, checkpoint=None))
     assert notebook.loop("tqdm", FOREVER, stop=together) is None
     members.finish()

@@ -37,6 +37,7 @@ def probe(dataset, **options):
         return source.probe()
 
 
+@pytest.mark.integration
 def test_a_sample_that_hangs_in_a_worker_does_not_block_the_start(monkeypatch):
     monkeypatch.setattr(sandbox, "CALL_TIMEOUT_S", 0.2)
     assert probe(Dataset(lambda index: threading.Event().wait()), num_workers=1) == {}
@@ -54,11 +55,13 @@ def test_a_slow_probe_is_reported(monkeypatch):
     assert len(probe(Dataset(load))) == 4
 
 
+@pytest.mark.integration
 def test_augmentation_that_uses_the_worker_seed_is_not_compared():
     dataset = Dataset(lambda index: np.random.default_rng([get_worker_info().seed, index]).random(8))
     assert probe(dataset, num_workers=1) == {}
 
 
+@pytest.mark.integration
 def test_worker_init_fn_gets_the_same_seed_on_all_members():
     def init(worker_id):
         info = get_worker_info()
@@ -91,6 +94,7 @@ make_source(Dataset(), 0, False, {"num_workers": 1}).probe()
 
 
 @pytest.mark.cold_start
+@pytest.mark.integration
 def test_a_stuck_process_does_not_outlive_a_killed_member():
     with subprocess.Popen([sys.executable, "-c", ORPHAN], stdout=subprocess.PIPE) as member:
         pid = int(member.stdout.readline())

@@ -10,12 +10,11 @@ import numpy as np
 import pytest
 import torch
 from support.members import Members, note
-from support.teams import ENDLESS, make_exchange, stop_once_joined
+from support.scripted import ScriptedTeam
+from support.teams import EXCHANGES, make_exchange
 from torch import nn
 
 from frogzmq import Team
-
-pytestmark = pytest.mark.torch
 
 
 def draw() -> list[float]:
@@ -30,15 +29,14 @@ class Augmented:
         return torch.tensor(draw(), dtype=torch.float64)
 
 
-def train(kind: str, workers: int, seed: int) -> dict[str, Any]:
+def train(kind: str, seed: int, workers: int = 0) -> dict[str, Any]:
     torch.manual_seed(seed)
     np.random.seed(seed)
     random.seed(seed)
     model = nn.Linear(3, 1).double()
     optimizer = torch.optim.SGD(model.parameters())
     team = Team(model, optimizer, exchange=make_exchange(kind, model))
-    shared_steps: list[int] = []
-    for x in team.batches(Augmented(), 6, steps=ENDLESS, num_workers=workers):
+    for x in team.batches(Augmented(), 6, steps=48, num_workers=workers):
         row = {"step": team.step, "before": draw(), "samples": x.flatten().tolist()}
         team.backward(model(x).mean())
         optimizer.step()
@@ -46,16 +44,15 @@ def train(kind: str, workers: int, seed: int) -> dict[str, Any]:
         row |= {"after": draw(), "rank": team.rank, "size": team.size, "shares": len(team.local_batch_sizes)}
         if team.global_indices:
             note(row)
-        stop_once_joined(team, 3, shared_steps)
     return {"after": draw(), "rank": team.rank, "size": team.size}
 
 
-@pytest.mark.parametrize(("kind", "workers"), [("exact", 0), ("quantized", 1), ("diloco", 1)])
-def test_random_numbers_ranks_and_sizes(members: Members, kind: str, workers: int) -> None:
-    a, b = members.start(*[partial(train, kind, workers, 0)] * 2)
-    members.wait_until(lambda: len(a.notes) > 5)
-    (late,) = members.start(partial(train, kind, workers, 1))
-    members.finish()
+@pytest.mark.parametrize("kind", EXCHANGES)
+def test_random_numbers_ranks_and_sizes(scripted: ScriptedTeam, kind: str) -> None:
+    a, b = scripted.start(*[partial(train, kind, 0)] * 2)
+    scripted.run_to(6)
+    late = scripted.join(partial(train, kind, 1))
+    scripted.finish()
     team = [a, b, late]
     assert [member.error for member in team] == [None] * 3
     rows = [row for member in team for row in member.notes]
@@ -74,3 +71,13 @@ def test_random_numbers_ranks_and_sizes(members: Members, kind: str, workers: in
     for step, size in ((0, 2), (max(after), 3)):
         places = sorted((row["rank"], row["size"], row["shares"]) for row in rows if row["step"] == step)
         assert places == [(rank, size, size) for rank in range(size)]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("kind", ["exact", "diloco"])
+def test_loader_workers_of_different_members_draw_different_numbers(members: Members, kind: str) -> None:
+    team = members.start(*[partial(train, kind, 0, workers=1)] * 2)
+    members.finish()
+    assert [member.error for member in team] == [None] * 2
+    values = [value for member in team for row in member.notes for value in row["samples"]]
+    assert len(set(values)) == len(values) >= 48 * 6 * 3

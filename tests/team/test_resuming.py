@@ -9,7 +9,6 @@ import shutil
 import stat
 import subprocess
 import threading
-import time
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,7 +18,9 @@ import torch
 import torch.distributed.checkpoint as dcp
 from support import commands
 from support.members import Members, note
-from support.teams import ENDLESS, EXCHANGES, make_exchange, steps_of, stop_once_joined
+from support.scripted import ScriptedTeam
+from support.teams import EXCHANGES, make_exchange, steps_of
+from support.waiting import wait_until
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
@@ -27,7 +28,6 @@ from frogzmq import Checkpoint, Team
 from frogzmq.diloco import DiLoCo
 
 pytestmark = [
-    pytest.mark.torch,
     pytest.mark.usefixtures("in_process"),
     pytest.mark.filterwarnings("ignore:torch.distributed is"),
 ]
@@ -131,19 +131,18 @@ def test_fixed_length_scheduler_keeps_its_last_rate_for_extra_steps() -> None:
 
 
 # ------------------------------------------------------------------------------ added parameter groups
-def unfreeze_in_step_2(steps: int, size: int = 0, **options: Any) -> tuple[list[float], list[float]]:
+def unfreeze_in_step_2(
+    steps: int, report: Any = lambda _: None, **options: Any
+) -> tuple[list[float], list[float]]:
     model = make_model()
     model[0].requires_grad_(False)
     optimizer = torch.optim.Adam(model[1].parameters(), 0.01)
     team = Team(model, optimizer, **options)
-    shared_steps: list[int] = []
     for x in team.batches(ROWS, 4, steps=steps):
         if team.step == 2:
             optimizer.add_param_group({"params": model[0].requires_grad_().parameters(), "lr": 0.003})
         take_step(team, optimizer, x)
-        if size:
-            note((team.step, flat(model)))
-            stop_once_joined(team, size, shared_steps)
+        report((team.step, flat(model)))
     return flat(model), [group["lr"] for group in optimizer.param_groups]
 
 
@@ -153,12 +152,12 @@ def test_added_groups_are_restored_on_resume(tmp_path: Path, interrupted_at: int
     assert unfreeze_in_step_2(6, checkpoint=tmp_path) == unfreeze_in_step_2(6)
 
 
-def test_added_groups_are_restored_for_a_joining_member(members: Members) -> None:
-    script = partial(unfreeze_in_step_2, ENDLESS, 2)
-    (first,) = members.start(script)
-    members.wait_until(lambda: 4 in steps_of(first))
-    (late,) = members.start(script)
-    members.finish()
+def test_added_groups_are_restored_for_a_joining_member(scripted: ScriptedTeam) -> None:
+    script = partial(unfreeze_in_step_2, 10, note)
+    (first,) = scripted.start(script)
+    scripted.run_to(5)
+    late = scripted.join(script)
+    scripted.finish()
     assert late.value == first.value
     assert late.value[1] == [0.01, 0.003]
     assert list(steps_of(late).items())[-3:] == list(steps_of(first).items())[-3:]
@@ -177,15 +176,16 @@ def continue_format_1(directory: Path, diloco: bool, steps: int) -> tuple[list[i
 
 
 @pytest.mark.parametrize("name", ["checkpoint-format-1", "checkpoint-format-1-diloco"])
-def test_a_format_1_run_continues_and_keeps_its_identity(tmp_path: Path, members: Members, name: str) -> None:
+def test_a_format_1_run_continues_and_keeps_its_identity(
+    tmp_path: Path, scripted: ScriptedTeam, name: str
+) -> None:
     new, old = (shutil.copytree(Path(__file__).parent / name, tmp_path / each) for each in ("new", "old"))
     diloco = name.endswith("diloco")
     saved = Checkpoint(old).load()
     weights = [value for tensor in saved.value["model"].values() for value in tensor.flatten().tolist()]
     assert continue_format_1(new, diloco, 4) == ([], weights)
     assert continue_format_1(new, diloco, 8)[0] == [4, 5, 6, 7]
-    a, b = members.start(*(partial(continue_format_1, each, diloco, 12) for each in (old, new)))
-    members.finish()
+    a, b = scripted.run(*(partial(continue_format_1, each, diloco, 12) for each in (old, new)))
     assert a.value[1] == b.value[1]
     assert min(a.value[0] + b.value[0]) == 8
     assert Checkpoint(old).load().position.origin == saved.position.origin
@@ -211,7 +211,7 @@ def test_torchs_get_state_dict_recipe_restores_the_optimizer(tmp_path: Path) -> 
 
 
 # ------------------------------------------------------------------------------ failing disks
-def train(directory: Path, kind: str, steps: int, stop_file: Path | None = None) -> list[int]:
+def train(directory: Path, kind: str, steps: int, blocks_at: int = -1) -> list[int]:
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     team = Team(
@@ -221,35 +221,39 @@ def train(directory: Path, kind: str, steps: int, stop_file: Path | None = None)
     for x in team.batches(ROWS, 2, steps=steps):
         seen.append(team.step)
         take_step(team, optimizer, x)
-        if stop_file and stop_file.exists():
-            team.stop()
-        elif stop_file:
-            time.sleep(0.02)
+        if len(seen) == blocks_at:
+            threading.Event().wait()  # until the test ends the process
     return seen
 
 
-def train_on_a_full_disk(*args: Any) -> list[int]:
-    def fail(_: int) -> None:
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
-    os.fsync = fail
-    return train(*args)
+def fail_with_a_full_disk(_: int) -> None:
+    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 @pytest.mark.parametrize("kind", ["exact", "diloco"])
-def test_a_failed_save_is_reported_at_once_in_peek_and_at_the_end(
-    members: Members, tmp_path: Path, kind: str
+def test_a_failed_save_is_logged_at_once_and_at_the_end(
+    scripted: ScriptedTeam, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
-    (member,) = members.start(
-        partial(train_on_a_full_disk, tmp_path / "run", kind, ENDLESS, tmp_path / "stop")
-    )
-    members.wait_until(lambda: "No space left on device" in member.log)
-    members.wait_until(lambda: "CHECKPOINT FAILED" in commands.frogzmq(members.runtime, "peek"))
-    (tmp_path / "stop").touch()
-    members.finish()
+    monkeypatch.setattr(os, "fsync", fail_with_a_full_disk)
+    (member,) = scripted.start(partial(train, tmp_path, kind, 12))
+    scripted.run_to(6)
+    wait_until(lambda: "No space left on device" in member.log, "the background save")
+    scripted.finish()
     assert member.error is None
     assert "no checkpoint of the last steps" in member.log.splitlines()[-1]
     assert "No space left on device" in member.log.splitlines()[-1]
+
+
+def train_on_a_full_disk(directory: Path, kind: str) -> None:
+    os.fsync = fail_with_a_full_disk
+    train(directory, kind, 100, blocks_at=6)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("kind", ["exact", "diloco"])
+def test_peek_shows_a_failed_save(members: Members, tmp_path: Path, kind: str) -> None:
+    members.start(partial(train_on_a_full_disk, tmp_path / "run", kind))
+    members.collect_until(lambda: "CHECKPOINT FAILED" in commands.frogzmq(members.runtime, "peek"))
 
 
 @pytest.mark.parametrize("kind", EXCHANGES)
@@ -277,6 +281,7 @@ def test_training_never_waits_for_the_disk(
     assert train(tmp_path, kind, 13) == [12]
 
 
+@pytest.mark.integration
 def test_a_run_resumes_from_a_read_only_directory(members: Members, tmp_path: Path) -> None:
     directory = tmp_path / "run"
     train(directory, "exact", 2)

@@ -28,7 +28,7 @@ from torch.utils.data import default_collate
 import frogzmq
 from frogzmq.team import signals
 
-pytestmark = pytest.mark.torch
+pytestmark = pytest.mark.integration
 
 SIGNAL_AT = 5
 IN_ORDER = [list(range(start, start + BATCH)) for start in range(0, SAMPLES, BATCH)] * 2
@@ -107,10 +107,10 @@ def train_slowly(exchange, checkpoint, extra_steps=None):
 def test_the_last_member_to_get_a_signal_saves_the_latest_state(members, tmp_path, exchange):
     scripts = [partial(train_slowly, exchange, tmp_path / name) for name in "ab"]
     first, last = members.start(*scripts)
-    members.wait_until(lambda: len(first.notes) > 5)
+    members.collect_until(lambda: len(first.notes) > 5)
     os.kill(first.pid, signal.SIGINT)
     members.finish(first)
-    members.wait_until(lambda: sum(step.size == 1 for step in steps_of(last)) > 3)
+    members.collect_until(lambda: sum(step.size == 1 for step in steps_of(last)) > 3)
     os.kill(last.pid, signal.SIGTERM)
     members.finish()
     check_ended_by(first, signal.SIGINT)
@@ -145,7 +145,7 @@ def test_a_member_that_waits_for_another_saves_at_once(members, tmp_path):
     waiting, _ = members.start(
         partial(script, tmp_path / "run", ""), partial(script, None, "before backward")
     )
-    members.wait_until(lambda: "at step 2" in waiting.notes)
+    members.collect_until(lambda: "at step 2" in waiting.notes)
     os.kill(waiting.pid, signal.SIGTERM)
     members.finish(waiting)
     check_ended_by(waiting, signal.SIGTERM)
@@ -157,10 +157,10 @@ def test_a_step_that_never_ends_does_not_block_the_signal(members, tmp_path, sig
     """A second Ctrl-C ends the wait for the step, and so does the time limit."""
     deferral_s = 600.0 if signum == signal.SIGINT else 0.5
     (member,) = members.start(partial(block, Flags(tmp_path), tmp_path / "run", "after backward", deferral_s))
-    members.wait_until(lambda: "blocked" in member.notes)
+    members.collect_until(lambda: "blocked" in member.notes)
     os.kill(member.pid, signum)
     if signum == signal.SIGINT:
-        members.wait_until(lambda: "Press Ctrl-C again" in member.log)
+        members.collect_until(lambda: "Press Ctrl-C again" in member.log)
         time.sleep(signals.REPEAT_S)
         os.kill(member.pid, signum)
     members.finish()

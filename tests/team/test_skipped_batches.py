@@ -13,7 +13,6 @@ from support.loops import (
     GRADIENT_EXCHANGES,
     ROWS,
     SAMPLES,
-    Flags,
     Stream,
     Trainer,
     check_equals_single_process,
@@ -22,26 +21,21 @@ from support.loops import (
     steps_of,
 )
 from support.members import note
+from support.scripted import hold
 
 import frogzmq
-
-pytestmark = pytest.mark.torch
 
 UNWANTED = 17
 ALL_SKIP_AT = 6
 
 
-def skip_unwanted(exchange, dataset="map", flags=None, joins=False):
-    """Skip each batch that has the unwanted sample, and one whole step. ``flags`` admits a joining member."""
+def skip_unwanted(exchange, dataset="map", joins=False):
+    """Skip each batch that has the unwanted sample, and one whole step."""
     trainer = Trainer(exchange)
     team = trainer.team
     if joins:
-        trainer.pause_after_loading_state(flags)
+        trainer.optimizer.register_load_state_dict_post_hook(lambda _: hold())
     for batch in team.batches(Stream() if dataset == "stream" else ROWS, BATCH, 3, shuffle=False):
-        if flags and not joins and team.step == 3:
-            flags.wait("loaded")
-        if flags and not joins and team.step == 10:
-            flags.set("replay")
         if UNWANTED in batch[2] or team.step == ALL_SKIP_AT:
             note({"step": team.step, "skipped": batch[2].tolist()})
             continue
@@ -56,9 +50,8 @@ def skips_of(*members):
 @pytest.mark.parametrize(
     ("exchange", "dataset"), [("exact", "map"), ("exact", "stream"), ("quantized", "map")]
 )
-def test_skipped_samples_are_consumed_once_and_never_replayed(members, exchange, dataset):
-    team = members.start(*[partial(skip_unwanted, exchange, dataset)] * 2)
-    members.finish()
+def test_skipped_samples_are_consumed_once_and_never_replayed(scripted, exchange, dataset):
+    team = scripted.run(*[partial(skip_unwanted, exchange, dataset)] * 2)
     result = check_finished(*team)
     steps = global_batches(*team)
     assert [step.number for step in steps] == [n for n in range(12) if n != ALL_SKIP_AT]
@@ -72,12 +65,15 @@ def test_skipped_samples_are_consumed_once_and_never_replayed(members, exchange,
 
 
 @pytest.mark.parametrize("dataset", ["map", "stream"])
-def test_a_joining_member_replays_steps_with_skipped_batches(members, tmp_path, dataset):
-    script = partial(skip_unwanted, "exact", dataset, Flags(tmp_path))
-    first, second = members.start(script, script)
-    members.wait_until(lambda: len(steps_of(first, second)) == 6)
-    (joiner,) = members.start(partial(script, joins=True))
-    members.finish()
+def test_a_joining_member_replays_steps_with_skipped_batches(scripted, dataset):
+    script = partial(skip_unwanted, "exact", dataset)
+    first, second = scripted.start(script, script)
+    scripted.run_to(3)
+    joiner = scripted.join(partial(script, joins=True))  # it is held once it has the state
+    scripted.run_to(10, first, second)
+    joiner.release()
+    scripted.catch_up(joiner)
+    scripted.finish()
     check_equals_single_process(check_finished(first, second, joiner), global_batches(first))
     replayed = [step for step in steps_of(joiner) if step.number < 10]
     assert [step.number for step in replayed] == [3, 4, 5, 7, 8, 9]
@@ -93,20 +89,18 @@ def skip_steps(exchange, numbers):
 
 
 @pytest.mark.parametrize("exchange", GRADIENT_EXCHANGES)
-def test_a_member_that_also_skips_its_replays_fetches_the_state(members, exchange):
-    steady, skipping = members.start(
+def test_a_member_that_also_skips_its_replays_fetches_the_state(scripted, exchange):
+    steady, skipping = scripted.run(
         partial(skip_steps, exchange, []), partial(skip_steps, exchange, [1, 2, 7])
     )
-    members.finish()
     steps = global_batches(steady)
     check_equals_single_process(check_finished(steady, skipping), steps, exchange)
     assert sorted(i for step in steps for i in step.counted + step.skipped) == sorted([*range(SAMPLES)] * 2)
     assert "rolled back" not in steady.log + skipping.log
 
 
-def test_diloco_consumes_skipped_batches(members):
-    team = members.start(*[partial(skip_unwanted, "diloco")] * 2)
-    members.finish()
+def test_diloco_consumes_skipped_batches(scripted):
+    team = scripted.run(*[partial(skip_unwanted, "diloco")] * 2)
     assert check_finished(*team).step == 12
     skipped = [index for skip in skips_of(*team) for index in skip["skipped"]]
     trained = [index for step in steps_of(*team) for index in step.counted]
@@ -131,12 +125,12 @@ def skip_non_finite_losses(exchange, checkpoint=None):
 
 
 @pytest.mark.parametrize(("exchange", "size"), [("exact", 1), ("exact", 2), ("quantized", 2), ("diloco", 2)])
-def test_a_skipped_forward_pass_leaves_no_nan_in_batch_norm_buffers(members, exchange, size):
-    team = members.start(*[partial(skip_non_finite_losses, exchange)] * size)
-    members.finish()
+def test_a_skipped_forward_pass_leaves_no_nan_in_batch_norm_buffers(scripted, exchange, size):
+    team = scripted.run(*[partial(skip_non_finite_losses, exchange)] * size)
     assert torch.tensor(check_finished(*team).state).isfinite().all()
 
 
+@pytest.mark.integration
 def test_a_checkpoint_before_the_replay_has_no_nan_in_its_buffers(members, tmp_path):
     folders = [tmp_path / "a", tmp_path / "b"]
     team = members.start(*(partial(skip_non_finite_losses, "exact", folder) for folder in folders))

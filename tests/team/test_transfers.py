@@ -26,7 +26,7 @@ import frogzmq
 from frogzmq.client.store import StoreClient
 from frogzmq.team.state.tensor_digests import tensor_digest
 
-pytestmark = pytest.mark.torch
+pytestmark = pytest.mark.integration
 
 TABLE_ELEMENTS = 4_000_000  # 16 MB
 TRANSFER_THREADS = ("frogzmq-call", "frogzmq-offer", "frogzmq-donor")
@@ -106,7 +106,7 @@ def start_donors(members: Members, *donors: tuple[PeerProcess, str]) -> list[Mem
     for peer, fault in donors:
         members.runtime = peer.runtime_dir
         started += members.start(partial(train, 0, fault), others=len(donors) - 1)
-    members.wait_until(lambda: all(len(donors) in each.notes for each in started))
+    members.collect_until(lambda: all(len(donors) in each.notes for each in started))
     return started
 
 
@@ -167,10 +167,10 @@ def test_a_second_attempt_reuses_the_chunks_of_the_first(members: Members, peers
 def test_ctrl_c_interrupts_a_download(members: Members, peers) -> None:
     (donor,) = start_donors(members, (peers[0], "hang"))
     joining = join(members, peers[1], 2)
-    members.wait_until(lambda: "fault" in donor.notes)
+    members.collect_until(lambda: "fault" in donor.notes)
     os.kill(joining.pid, signal.SIGINT)
     members.finish(joining)
     assert joining.error.startswith("KeyboardInterrupt")
     assert "has the state" not in joining.log
     steps = donor.notes.count(1)
-    members.wait_until(lambda: donor.notes.count(1) > steps + 3)
+    members.collect_until(lambda: donor.notes.count(1) > steps + 3)
