@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +14,7 @@ import pytest
 from support import forked
 from support.leftovers import running_pids
 from support.netns import Lan, netns_unavailable_reason
+from support.waiting import wait_until
 
 from frogzmq.compat import SAFE_PATH
 
@@ -123,10 +123,7 @@ def test_signals_timeouts_and_leftovers(tmp_path: Path) -> None:
 def test_an_orphan_is_reaped() -> None:
     code = "import subprocess, sys; print(subprocess.Popen([sys.executable, '-c', 'import frogzmq']).pid)"
     orphan = Path("/proc", python("-c", code).strip())
-    deadline = time.monotonic() + 20
-    while orphan.exists():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+    wait_until(lambda: not orphan.exists(), "the orphan to be reaped")
 
 
 @pytest.mark.torch

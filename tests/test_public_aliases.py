@@ -6,7 +6,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 import warnings
 from pathlib import Path
 from typing import Any
@@ -16,6 +15,7 @@ import torch
 from pydantic import ValidationError
 from support.fleet import Fleet
 from support.pool import Pool
+from support.waiting import wait_until
 
 import frogzmq
 from frogzmq.config import PeerConfig, load_config
@@ -143,9 +143,7 @@ def watch_the_other_rank_finish(rank: int, size: int) -> list[tuple[bool, bool]]
     # No quorum can finish before both ranks have recorded the initial values.
     torch.distributed.barrier()
     if rank == 1:
-        deadline = time.monotonic() + 30
-        while not outer.finished and time.monotonic() < deadline:
-            time.sleep(0.01)
+        wait_until(lambda: outer.finished)
         seen.append((outer.finished, outer.over))
     outer.finish()
     return seen

@@ -14,8 +14,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from support.commands import frogzmq as command
-from support.fake_members import connected_peers, wait_until
+from support.fake_members import connected_peers
 from support.fleet import ROOT, Fleet, PeerProcess
+from support.waiting import wait_until
 from torch import nn
 from typer.testing import CliRunner
 

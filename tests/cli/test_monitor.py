@@ -25,6 +25,7 @@ from support.fleet import Fleet, PeerProcess
 from support.light import LightJob, LightRank
 from support.pool import Pool
 from support.screens import Terminal, web_dashboard
+from support.waiting import wait_until
 
 from frogzmq.cli.monitor.feed import read_state_once
 from frogzmq.cli.monitor.text import ViewChoice, draw
@@ -204,8 +205,7 @@ def test_gpu_load_is_read_from_nvml(monkeypatch: pytest.MonkeyPatch) -> None:
     }.items():
         monkeypatch.setattr(pynvml, f"nvmlDeviceGet{name}", lambda *_, value=value: value)
     load = ComputeLoad()
-    while not (gpus := load.read(0)["gpus"]):
-        time.sleep(0.01)
+    gpus = wait_until(lambda: load.read(0)["gpus"])
     assert gpus == [{"name": "T4", "busy": 0.4, "memory_bytes": 1, "memory_total_bytes": 8}]
 
 

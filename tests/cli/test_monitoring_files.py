@@ -6,26 +6,26 @@ import http.client
 import re
 import shutil
 import subprocess
-import time
 from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 from support.fleet import ROOT
 from support.ports import free_port
+from support.waiting import wait_until
 
 
 def allowed_origin(port: int, origin: str) -> str | None:
     """Wait until Prometheus is ready, and return the CORS header that it sends to a page from ``origin``."""
-    deadline = time.monotonic() + 60
-    while time.monotonic() < deadline:
+
+    def query() -> http.client.HTTPResponse | None:
         with suppress(OSError), closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as server:
             server.request("GET", "/api/v1/query?query=up", headers={"Origin": origin})
             response = server.getresponse()
-            if response.status == 200:
-                return response.getheader("Access-Control-Allow-Origin")
-        time.sleep(0.05)
-    raise AssertionError("Prometheus did not become ready")
+            return response if response.status == 200 else None
+        return None
+
+    return wait_until(query, "Prometheus to become ready").getheader("Access-Control-Allow-Origin")
 
 
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="needs prometheus")

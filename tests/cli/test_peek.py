@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -12,6 +11,7 @@ import numpy as np
 import pytest
 from support.fleet import Fleet
 from support.light import LightJob, LightRank
+from support.waiting import wait_until
 
 from frogzmq.cli.peek import LiveSnapshot
 from frogzmq.cli.query import PeerQuery
@@ -28,10 +28,11 @@ class CountingQuery(PeerQuery):
 
 
 def refresh_until(live: LiveSnapshot, condition: Callable[[dict[str, Any]], bool]) -> None:
-    deadline = time.monotonic() + 20
-    while not condition(live.state):
-        assert time.monotonic() < deadline, live.state
-        live.pause(0.05)
+    wait_until(
+        lambda: condition(live.state),
+        lambda: f"another state than {live.state}",
+        pause=lambda: live.pause(0.05),
+    )
 
 
 def test_idle_peer_is_not_polled_but_all_changes_are_shown(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ import pytest
 from support.fleet import ROOT, Fleet
 from support.leftovers import running_pids, wait_until_exited
 from support.ports import free_port
+from support.waiting import wait_until
 
 from frogzmq.cli.run import Launcher
 from frogzmq.client.script import command_digest
@@ -82,23 +83,22 @@ class TwoMachines:
 
     def wait_for_ranks(self, scenario: str, count: int = 4) -> None:
         """Wait until ``count`` ranks have started."""
-        deadline = time.monotonic() + 60
-        while len(list(self.directory.glob(f"{scenario}.*"))) < count:
-            assert time.monotonic() < deadline, self.read_outputs()
-            time.sleep(0.02)
+        wait_until(
+            lambda: len(list(self.directory.glob(f"{scenario}.*"))) >= count,
+            lambda: f"{count} ranks: {self.read_outputs()}",
+        )
 
     def read_outputs(self) -> list[str]:
         return [path.read_text() for path in self.outputs]
 
-    def wait_for_cleanup(self, seconds: float = 30) -> None:
+    def wait_for_cleanup(self) -> None:
         """Wait until only the peers are running and they have dropped the job's state."""
-        wait_until_exited(self.runtime_dirs, seconds, ignore=self.peer_pids)
+        wait_until_exited(self.runtime_dirs, ignore=self.peer_pids)
         for peer in self.fleet.peers:
             peer.wait_for(
                 lambda snapshot: (
                     not snapshot["stores"] and all(not row["parties"] for row in snapshot["jobs"])
-                ),
-                15,
+                )
             )
 
 
@@ -146,11 +146,8 @@ def test_interrupt_stops_all_ranks_and_is_reported_as_the_cause(cluster: TwoMach
         assert "the launcher on a received SIGINT" in text
     cluster.wait_for_cleanup()
     (only_launcher,) = cluster.launch("never", (0,))
-    deadline = time.monotonic() + 60
     waiting = "has 1 of 2 participants: a. The job has not been started on b."
-    while waiting not in cluster.read_outputs()[0]:
-        assert time.monotonic() < deadline, cluster.read_outputs()
-        time.sleep(0.05)
+    wait_until(lambda: waiting in cluster.read_outputs()[0], lambda: f"the hint: {cluster.read_outputs()}")
     only_launcher.send_signal(signal.SIGINT)
     assert only_launcher.wait(60) == 130
     assert not list(cluster.directory.glob("never.*"))
@@ -223,14 +220,11 @@ rules = Rules("team", lambda position: False, Quorum())
 session = TeamSession("team", lambda me, now: MemberMachine(me, Setup(), Position(), rules, now))
 session.start(lambda: None, lambda *request: b"")
 others = session.machine.roster.others
-def wait_until(condition):
-    deadline = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-wait_until(lambda: others)
+while not others:
+    time.sleep(0.02)
 session.dispatch(events.StatusChanged(share=1))
-wait_until(lambda: next(iter(others.values())).beat.share)
+while not next(iter(others.values())).beat.share:
+    time.sleep(0.02)
 session.close(True, "done")
 """
 

@@ -9,13 +9,13 @@ import select
 import signal
 import subprocess
 import sys
-import time
 from contextlib import contextmanager, suppress
 
 import pyte
 import pytest
 from support.fleet import ROOT
 from support.screens import set_window_size
+from support.waiting import wait_until
 
 from frogzmq.cli import rank_output
 from frogzmq.cli.rank_screen import HOLD_S, MAX_ROW_CHARS, RankScreen
@@ -95,13 +95,14 @@ class Window:
 
     def wait_for(self, *patterns, rank=None):
         """Wait until each line (of ``rank``, if given) matches its pattern, and return the lines."""
-        deadline = time.monotonic() + 60
-        while True:
-            everything = self.lines()
-            lines = [line for line in everything if rank is None or line.startswith(f"[{rank}]")]
-            if len(lines) == len(patterns) and all(map(re.match, patterns, lines)):
-                return lines
-            assert time.monotonic() < deadline, "\n".join(everything)
+        lines = []
+
+        def matches():
+            lines[:] = [line for line in self.lines() if rank is None or line.startswith(f"[{rank}]")]
+            return len(lines) == len(patterns) and all(map(re.match, patterns, lines))
+
+        wait_until(matches, lambda: "\n".join([f"{patterns}:", *self.lines()]))
+        return lines
 
 
 @contextmanager

@@ -6,12 +6,11 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from contextlib import contextmanager
 
 import pytest
-from support.fake_members import wait_until
 from support.fleet import ROOT, Fleet
+from support.waiting import wait_until
 
 import frogzmq
 from frogzmq.cli import run
@@ -85,10 +84,7 @@ def launch(runtime, directory, *options, grace_s=600.0):
     command = [sys.executable, "-c", code, "run", *options, "train.py"]
     with subprocess.Popen(command, cwd=directory, env=env) as launcher:
         try:
-            deadline = time.monotonic() + 90
-            while not (directory / "training").exists():
-                assert time.monotonic() < deadline
-                time.sleep(0.05)
+            wait_until((directory / "training").exists)
             yield launcher
         finally:
             (directory / "written").touch()

@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,6 +20,7 @@ import pytest
 from support import fake_systemd
 from support.fake_systemd import directives
 from support.fleet import ROOT
+from support.waiting import wait_until
 from typer.testing import CliRunner
 
 from frogzmq.cli import worker as worker_commands
@@ -97,13 +98,6 @@ class Login:
         for peer in self.peers:
             peer.terminate()
             peer.wait(30)
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 @pytest.fixture

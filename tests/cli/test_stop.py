@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 from support.commands import frogzmq
-from support.fake_members import FakeMember, connected_peers, wait_until
+from support.fake_members import FakeMember, connected_peers
 from support.fleet import Fleet, PeerProcess
+from support.waiting import wait_until
 
 from frogzmq.cli import stop
 

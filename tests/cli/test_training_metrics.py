@@ -19,10 +19,11 @@ import pytest
 from playwright.sync_api import expect
 from prometheus_client.parser import text_string_to_metric_families
 from support.commands import frogzmq
-from support.fake_members import FakeMember, connected_peers, wait_until
+from support.fake_members import FakeMember, connected_peers
 from support.fleet import ROOT, Fleet
 from support.ports import free_port
 from support.screens import Terminal, browser_page, web_dashboard
+from support.waiting import wait_until
 
 from frogzmq.cli.monitor.feed import FabricFeed
 from frogzmq.client.progress import TrainingProgress
@@ -178,7 +179,7 @@ def test_training_panels_of_the_grafana_dashboard_have_data(team: Team, tmp_path
             "Team members": {2},
             "Checkpoints failing": {0},
         }
-        wait_until(lambda: {title: values(queries[title]) for title in expected} == expected, 90)
+        wait_until(lambda: {title: values(queries[title]) for title in expected} == expected)
         wait_until(lambda: values(queries["Time remaining"]))
 
 

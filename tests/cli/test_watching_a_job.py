@@ -17,6 +17,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
@@ -28,6 +29,7 @@ from support.commands import frogzmq
 from support.labs import lab_name
 from support.ports import free_port
 from support.screens import Terminal, browser_page, web_dashboard
+from support.waiting import wait_until
 
 from frogzmq.memory.arena import arena_directories, remove_stale_arena
 from frogzmq.workbench.lab.lab import Lab, unavailable_reason
@@ -77,8 +79,7 @@ def job() -> Iterator[Job]:
             stack.callback(remove_stale_arena, arena_directories(job.runtime_dirs[host])[0], 1.0)
             start(host, "-m", "frogzmq", "peer")
             job.ranks.append(start(host, ROOT / "examples" / "stats.py", "--steps", "100000"))
-        while not (job.runtime_dirs[0] / "pub.sock").exists():
-            time.sleep(0.1)
+        wait_until((job.runtime_dirs[0] / "pub.sock").exists)
         with closing(Terminal(job.runtime_dirs[0])) as terminal:
             terminal.wait_for(r"step \d\d", 150)
         yield job
@@ -152,7 +153,7 @@ def test_prometheus_accepts_the_metrics_and_every_panel_has_data(job: Job, tmp_p
     # This job is not a Team. test_training_metrics.py covers the panels that need one.
     team_only = re.compile(r"frogzmq_training_(loss|metric|planned_steps|remaining_seconds|members)\b")
     queries = {target["expr"] for panel in panels for target in panel["targets"]}
-    empty_queries = {query for query in queries if not team_only.search(query)}
+    job_queries = {query for query in queries if not team_only.search(query)}
     listen_address = f"127.0.0.1:{free_port()}"
 
     def has_data(query: str) -> bool:
@@ -182,10 +183,8 @@ def test_prometheus_accepts_the_metrics_and_every_panel_has_data(job: Job, tmp_p
             cwd=tmp_path,
         )
         stack.callback(stack.enter_context(server).kill)
-        deadline = time.monotonic() + 90
-        while empty_queries := {query for query in empty_queries if not has_data(query)}:
-            assert time.monotonic() < deadline, empty_queries
-            time.sleep(2)
+        for query in job_queries:
+            wait_until(partial(has_data, query), f"data for {query}", pause=lambda: time.sleep(1))
 
 
 def test_dashboard_shows_a_late_contribution_and_a_machine_failure(job: Job, rewrite: bool) -> None:

@@ -19,6 +19,7 @@ import pytest
 from support.fakepeer import FakePeer, join_request
 from support.local import connected_pair
 from support.ranks import ROOT, machine_dirs
+from support.waiting import wait_until
 
 from frogzmq.client import Client, GroupHandle
 from frogzmq.client import group as group_module
@@ -101,7 +102,7 @@ def test_large_contribution_reports_progress_while_it_is_copied(runtime_dir: Pat
     post = peer.received(w.Post)[0]
     assert (post.nbytes, post.ready) == (20_000_000, COPY_STEP_BYTES)
     steps = [*range(2 * COPY_STEP_BYTES, 20_000_000, COPY_STEP_BYTES), 20_000_000]
-    assert [m.ready for m in peer.received(w.Ready)] == steps
+    assert [m.ready for m in peer.received(w.Ready, len(steps))] == steps
     assert peer.received(w.Consumed) == [w.Consumed(1, 1)]
     close_all(groups)
 
@@ -120,9 +121,7 @@ def test_ops_beyond_the_window_queue_and_complete(runtime_dir: Path, peer: FakeP
     peer.hold = True
     groups = join_all(runtime_dir, 1)
     ops = [post_all_reduce(groups[0], 10, float(i)) for i in range(3 * OPS_IN_FLIGHT)]
-    deadline = time.monotonic() + 10
-    while len(peer.held) < OPS_IN_FLIGHT and time.monotonic() < deadline:
-        time.sleep(0.01)
+    wait_until(lambda: len(peer.held) >= OPS_IN_FLIGHT)
     assert len(peer.received(w.Post)) == OPS_IN_FLIGHT
     peer.release()
     for i, (op, out) in enumerate(ops):
@@ -250,8 +249,7 @@ def test_failure_affects_later_ops_but_not_earlier_ones(runtime_dir: Path, peer:
     groups = join_all(runtime_dir, 1)
     first, out = post_all_reduce(groups[0], 10, 1.0)
     second, untouched = post_all_reduce(groups[0], 10, 1.0)
-    while len(peer.held) < 2:
-        time.sleep(0.01)
+    wait_until(lambda: len(peer.held) == 2)
     peer.fail(2, "RankLost", "rank 3 was killed")
     with pytest.raises(RankLost, match="rank 3 was killed"):
         second.wait(20)
@@ -450,7 +448,7 @@ sys.path.insert(0, os.environ["TESTS"])
 from frogzmq.client import Client
 client = Client()
 print("up", flush=True)
-time.sleep(60)
+time.sleep(600)
 """
     env = {
         **os.environ,
@@ -466,9 +464,7 @@ time.sleep(60)
     assert process.stdout.readline() == "up\n"
     process.kill()
     process.wait()
-    deadline = time.monotonic() + 10
-    while Path(f"/proc/{pid}/exe").exists() and time.monotonic() < deadline:
-        time.sleep(0.05)
+    wait_until(lambda: not Path(f"/proc/{pid}/exe").exists(), "the rank to exit")
     process.stdout.close()
     assert [m.clean for m in peer.received(w.LocalBye)] == [False]
     assert "launcher" in peer.received(w.LocalBye)[0].reason

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,6 +11,7 @@ import pytest
 from support.fakepeer import FakePeer, join_request
 from support.fleet import Fleet
 from support.light import LightJob, LightRank
+from support.waiting import wait_until
 
 from frogzmq.client import Client
 from frogzmq.errors import Mismatch, WireError
@@ -103,10 +103,8 @@ def test_input_uses_the_arena_if_it_does_not_fit_in_a_datagram_with_its_descript
         peer.hold = True
         for size in (10_000, 30_000):
             group.post(LARGE_DESCRIPTOR, np.zeros(size, np.uint8), [])
-        deadline = time.monotonic() + 10
-        while len(peer.received(w.Post)) < 2 and time.monotonic() < deadline:
-            group.pump()  # The second operation has to wait for its lease.
-            time.sleep(0.01)
+        # The second operation has to wait for its lease.
+        wait_until(lambda: len(peer.received(w.Post)) == 2, pause=group.pump)
         small, large = peer.received(w.Post)
         assert (small.flags, small.nbytes) == (w.INLINE, 10_000)
         assert (large.flags, large.nbytes) == (0, 30_000)

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from support.fleet import ROOT, Fleet
 from support.linear import Operation, linearizable
 from support.ports import free_port
+from support.waiting import wait_until
 
 WORKER = """
 import json, os, random, sys, time
@@ -73,14 +74,14 @@ def test_store_stays_linearizable_when_one_of_three_machines_fails(tmp_path: Pat
             env = os.environ | {"FROGZMQ_RUNTIME_DIR": runtime_dir, "PYTHONPATH": os.fspath(ROOT)}
             command = [sys.executable, "-c", WORKER, os.fspath(tmp_path), str(number)]
             workers.append(subprocess.Popen(command, env=env))
-        _wait_until(lambda: len(list(tmp_path.glob("ready.*"))) == 8)
+        wait_until(lambda: len(list(tmp_path.glob("ready.*"))) == 8)
         time.sleep(1.0)
         fleet.peers[2].process.kill()
-        _wait_until(lambda: {int(path.suffix[1:]) % 3 for path in tmp_path.glob("refused.*")} == {0, 1})
+        wait_until(lambda: {int(path.suffix[1:]) % 3 for path in tmp_path.glob("refused.*")} == {0, 1})
         detected_at = time.monotonic()  # All processes share this clock.
         (tmp_path / "detected").touch()
         # the workers on the surviving machines
-        _wait_until(lambda: len(list(tmp_path.glob("finished.*"))) == 6)
+        wait_until(lambda: len(list(tmp_path.glob("finished.*"))) == 6)
         (tmp_path / "stop").touch()
         assert [worker.wait(30) for worker in workers] == [0] * 8
     reports = [json.loads((tmp_path / f"history.{number}").read_text()) for number in range(8)]
@@ -94,13 +95,6 @@ def test_store_stays_linearizable_when_one_of_three_machines_fails(tmp_path: Pat
         assert linearizable([Operation(*row[1:]) for row in rows if row[0] == key]), key
         stayed_available = any(row[0] == key and row[2] > detected_at and row[6] is not None for row in rows)
         assert stayed_available == (key not in refused), key
-
-
-def _wait_until(condition: object) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():  # type: ignore[operator]
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 @settings(deadline=None)

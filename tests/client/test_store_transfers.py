@@ -2,7 +2,6 @@
 
 import random
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -12,6 +11,7 @@ from functools import partial
 import numpy as np
 import pytest
 from support.fleet import Fleet, PeerProcess
+from support.waiting import wait_until
 
 from frogzmq.client.store import FetchCanceled, StoreClient
 from frogzmq.errors import ConfigError, ContentNotFound, DeadlineExceeded, StoreFull
@@ -58,13 +58,6 @@ def start(tmp_path):
 
         yield start_machine
         assert "internal error" not in fleet.logs().lower()
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 def in_memory(count):

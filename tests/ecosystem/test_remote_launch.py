@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from support.fleet import ROOT, Fleet, _environment
 from support.netns import Lan, netns_unavailable_reason
-from support.workers import wait_until
+from support.waiting import wait_until
 
 pytestmark = [pytest.mark.ecosystem, pytest.mark.netns, pytest.mark.soak, pytest.mark.timeout(900)]
 
@@ -100,8 +100,8 @@ class Machines:
             is_one_team = shares.keys() == set(names) and sum(shares.values()) == BATCH_SIZE
             return min(row["step"] for row in rows) if is_one_team else 0
 
-        first = wait_until(step, lambda: self.peers[0].peek()["teams"], WAIT_S)
-        wait_until(lambda: step() >= first + 3, lambda: self.peers[0].peek()["teams"], WAIT_S)
+        first = wait_until(step, lambda: f"steps: {self.peers[0].peek()['teams']}", WAIT_S)
+        wait_until(lambda: step() >= first + 3, lambda: f"steps: {self.peers[0].peek()['teams']}", WAIT_S)
 
 
 def test_finetuning_on_four_machines_survives_a_pause_and_a_killed_launcher(tmp_path):

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from support.accounts import eventually
+from support.waiting import wait_until
 
 from frogzmq.workbench.lab import sandbox
 
@@ -107,7 +107,7 @@ def running_demo(*arguments, prefix=(), **env):
         ) as process:
             try:
                 yield process
-                eventually(lambda: not processes(home), "the demo's processes have exited")
+                wait_until(lambda: not processes(home), "the demo's processes to exit")
                 assert os.listdir(home) == []
             finally:
                 for pid in processes(home):

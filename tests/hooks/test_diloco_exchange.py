@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import math
 import threading
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -14,6 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from support.pool import Pool
+from support.waiting import wait_until
 from torch import nn
 
 from frogzmq.algorithms.diloco.fragment import Update
@@ -147,9 +147,7 @@ def stop_during_a_failed_exchange(rank: int, size: int, replays: bool) -> tuple[
         outcome = run(*args)
         if outcome.value["rows"] is not None and not sent.is_set():
             sent.set()
-            deadline = time.monotonic() + 30
-            while not member.exchange.streaming.is_idle and time.monotonic() < deadline:
-                time.sleep(0.01)
+            wait_until(lambda: member.exchange.streaming.is_idle)
             missed.extend([outcome] * replays)
             raise RankLost("the last chunk did not arrive")
         return missed.pop() if missed else outcome

@@ -67,7 +67,7 @@ def machines() -> Iterator[Callable[[int], list[Path]]]:
 
     yield make
     try:
-        wait_until_exited(created, 5.0)
+        wait_until_exited(created)
         for directory in created:
             assert_nothing_left_behind(directory)
     finally:

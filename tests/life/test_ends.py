@@ -17,6 +17,7 @@ import pytest
 from support.fleet import PeerProcess
 from support.leftovers import running_pids, wait_until_exited
 from support.light import ROOT, LightJob, LightRank, repeated
+from support.waiting import wait_until
 
 from frogzmq.client import Client
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
@@ -165,23 +166,17 @@ def test_ranks_exit_with_their_launcher_and_the_next_launch_works(
 ) -> None:
     (runtime_dir,) = machines(1)
     launcher, out = launch(tmp_path, runtime_dir, 1 << 30)
-    deadline = time.monotonic() + 30
-    while not all((out / f"running{rank}").exists() for rank in range(2)):
-        assert time.monotonic() < deadline, (out / "log").read_text()
-        time.sleep(0.02)
+    wait_until(lambda: all((out / f"running{rank}").exists() for rank in range(2)), (out / "log").read_text)
     ranks = [int((out / f"pid{rank}").read_text()) for rank in range(2)]
     launcher.kill()
     launcher.wait()
-    deadline = time.monotonic() + LIMIT_S
-    while set(ranks) & set(running_pids([runtime_dir])):
-        assert time.monotonic() < deadline, (out / "log").read_text()
-        time.sleep(0.02)
+    wait_until(lambda: not set(ranks) & set(running_pids([runtime_dir])), (out / "log").read_text)
     # Each rank either notices that the launcher was killed or fails because the other rank exited.
     assert f"The launcher (process {launcher.pid}) has died" in (out / "log").read_text()
     time.sleep([0.0, 0.9, 1.0, 1.1, 1.2][run % 5])  # Race with the idle shutdown of the first job's peer.
     launcher, out = launch(tmp_path, runtime_dir, 25)
     assert launcher.wait(30) == 0, (out / "log").read_text()
-    wait_until_exited([runtime_dir], 5.0)
+    wait_until_exited([runtime_dir])
 
 
 def test_client_that_reaches_an_exiting_peer_gets_a_new_peer(machines: Machines) -> None:
@@ -231,9 +226,6 @@ def test_rank_interrupted_while_starting_its_peer_leaves_no_process(
     ) as rank:
         assert rank.stdout is not None
         assert rank.stdout.readline() == b"started\n"
-        deadline = time.monotonic() + 10
-        while not set(running_pids([runtime_dir])) - {rank.pid}:
-            assert time.monotonic() < deadline
-            time.sleep(0.005)
+        wait_until(lambda: set(running_pids([runtime_dir])) - {rank.pid}, "the peer's process")
         rank.send_signal(signal.SIGINT)
-        wait_until_exited([runtime_dir], 5.0)
+        wait_until_exited([runtime_dir])

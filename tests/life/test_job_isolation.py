@@ -7,7 +7,6 @@ import os
 import random
 import signal
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
@@ -16,6 +15,7 @@ from typing import Any
 import pytest
 from support.pool import Pool, Rank
 from support.poolrank import send
+from support.waiting import wait_until
 
 pytestmark = pytest.mark.torch
 CONCURRENT_JOBS = 4
@@ -127,11 +127,8 @@ def run_scenario(pool: Pool, directory: Path, num_processes: int) -> None:
     with ThreadPoolExecutor(CONCURRENT_JOBS + 1) as executor:
         healthy = executor.submit(pool.run, healthy_rank, [0, 0], os.fspath(directory), deadline_s=1200.0)
         try:
-            deadline = time.monotonic() + 60
-            while not (directory / "started").exists():
-                assert not healthy.done(), healthy.result()
-                assert time.monotonic() < deadline
-                time.sleep(0.01)
+            wait_until(lambda: (directory / "started").exists() or healthy.done(), "the healthy job to start")
+            assert not healthy.done(), healthy.result()
             before = peer.peek()
             faulty = [
                 executor.submit(run_faulty_job, machine, seed, directory)

@@ -16,6 +16,7 @@ from support.leftovers import wait_until_exited
 from support.light import repeated
 from support.ports import free_port
 from support.torchrun import Torchrun
+from support.waiting import wait_until
 
 pytestmark = pytest.mark.torch
 Machines = Callable[[int], list[Path]]
@@ -31,13 +32,6 @@ def nproc(pytestconfig: pytest.Config) -> int:
     return 2 if pytestconfig.getoption("--repeats") else 1
 
 
-def wait_ranks_gone(job: Torchrun, seconds: float) -> None:
-    deadline = time.monotonic() + seconds
-    while job.ranks():
-        assert time.monotonic() < deadline, f"ranks {job.ranks()} still run after {seconds} s\n{job.text()}"
-        time.sleep(0.02)
-
-
 @repeated(20, 0)
 def test_ranks_exit_with_killed_launchers_and_the_next_launch_works(
     tmp_path: Path, machines: Machines, nproc: int, run: int
@@ -47,13 +41,13 @@ def test_ranks_exit_with_killed_launchers_and_the_next_launch_works(
     with Torchrun(tmp_path, runtime_dirs, nproc, port, "small") as job:
         job.wait("running")
         job.signal(signal.SIGKILL)
-        wait_ranks_gone(job, ORPHAN_EXIT_S)
+        wait_until(lambda: not job.ranks(), lambda: f"ranks {job.ranks()} to exit:\n{job.text()}")
         text = job.text()
     assert "The launcher" in text
     assert "has died" in text
     # Relaunch immediately, while the first job's peers may be shutting down.
     with Torchrun(tmp_path, runtime_dirs, nproc, port, "small", 25) as relaunched:
-        assert relaunched.exit_codes(60) == [0, 0], relaunched.text()
+        assert relaunched.exit_codes() == [0, 0], relaunched.text()
         assert len(list(relaunched.out.glob("done.*"))) == relaunched.size
 
 
@@ -65,9 +59,9 @@ def test_interrupted_in_the_middle_of_an_op(tmp_path: Path, machines: Machines, 
         time.sleep(0.05 * (run % 10))
         job.signal(signal.SIGINT, [0])
         # The launcher's own exit is up to torch.
-        wait_until_exited([runtime_dirs[0]], INTERRUPT_EXIT_S, ignore=[job.launchers[0].pid])
-        wait_until_exited([runtime_dirs[1]], 10.0, ignore=[job.launchers[1].pid])
-        assert all(job.exit_codes(30)), job.text()
+        wait_until_exited([runtime_dirs[0]], ignore=[job.launchers[0].pid])
+        wait_until_exited([runtime_dirs[1]], ignore=[job.launchers[1].pid])
+        assert all(job.exit_codes()), job.text()
         assert "interrupted" in job.text(1)
         assert "rank 0" in job.text(1) or "rank 1" in job.text(1)
 
@@ -79,7 +73,7 @@ def test_interrupted_during_init_process_group(tmp_path: Path, machines: Machine
         job.wait("started")
         time.sleep(1.0)  # rank 0 is in init_process_group
         job.signal(signal.SIGINT, [0])
-        wait_until_exited(runtime_dirs, INTERRUPT_EXIT_S)
+        wait_until_exited(runtime_dirs)
 
 
 @repeated(20, 0)
@@ -88,6 +82,6 @@ def test_interrupted_while_idle(tmp_path: Path, machines: Machines, nproc: int, 
     with Torchrun(tmp_path, runtime_dirs, nproc, free_port(), "idle", 21) as job:
         job.wait("idle")
         job.signal(signal.SIGINT, [0])
-        wait_until_exited([runtime_dirs[0]], INTERRUPT_EXIT_S)
+        wait_until_exited([runtime_dirs[0]])
         job.signal(signal.SIGINT, [1])
-        wait_until_exited([runtime_dirs[1]], INTERRUPT_EXIT_S)
+        wait_until_exited([runtime_dirs[1]])

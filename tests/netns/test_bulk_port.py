@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
@@ -15,6 +14,7 @@ from support.fabrics import ZmqFabric
 from support.fleet import Fleet, PeerProcess
 from support.machines import check_all_reduce, start_peers
 from support.nets import Net, lan_of_three
+from support.waiting import wait_until
 
 from frogzmq.daemon.monitoring.subscriber import Subscriber
 from frogzmq.digests import digest_chunk
@@ -83,11 +83,12 @@ def plaintext_targets(peer: PeerProcess) -> set[str]:
 
 def all_reduce_until(peers: list[PeerProcess], condition: Callable[[], bool]) -> None:
     """Repeat exact all-reduces until ``condition()``. The first may finish before the bulk port connects."""
-    deadline = time.monotonic() + 75
     check_all_reduce(peers, 3_000_000)
-    while not condition():
-        assert time.monotonic() < deadline, [fallback_reasons(peer) for peer in peers]
-        check_all_reduce(peers, 3_000_000)
+    wait_until(
+        condition,
+        lambda: f"a change from {[fallback_reasons(peer) for peer in peers]}",
+        pause=lambda: check_all_reduce(peers, 3_000_000),
+    )
 
 
 def test_tensors_are_sent_in_plaintext_only_if_both_machines_opt_in(net: Net, tmp_path: Path) -> None:
@@ -149,10 +150,9 @@ def test_message_with_too_many_frames_counts_as_one_invalid_message(net: Net, tm
         a, b = start_peers(fleet, net, {"a": "", "b": ""})
         all_reduce_until([a, b], lambda: fallback_reasons(a)["b"] == "")
         net.run("b", [sys.executable, "-c", SEND_MANY_FRAMES, a.peek()["me"]["peer"]])
-        deadline = time.monotonic() + 60
-        while not a.peek()["fabric"]["bulk"]["garbage"]:
-            assert time.monotonic() < deadline
-            check_all_reduce([a, b], 300_000)
+        wait_until(
+            lambda: a.peek()["fabric"]["bulk"]["garbage"], pause=lambda: check_all_reduce([a, b], 300_000)
+        )
         assert a.peek()["fabric"]["bulk"]["garbage"] == 1
         assert fallback_reasons(b)["a"] == "", "the invalid message must not close the other connections"
 
@@ -169,12 +169,13 @@ driver.Driver.on_authenticated_chunk = on_authenticated_chunk
 
 
 def next_events(subscriber: Subscriber, wanted: Callable[[str, dict], bool], count: int) -> list[dict]:
-    deadline = time.monotonic() + 30
     events = []
-    while len(events) < count:
-        assert time.monotonic() < deadline, events
-        events += [event for topic, event in subscriber.pending_events() if wanted(topic, event)]
-        time.sleep(0.02)
+
+    def has_enough() -> bool:
+        events.extend(event for topic, event in subscriber.pending_events() if wanted(topic, event))
+        return len(events) >= count
+
+    wait_until(has_enough, lambda: f"more events than {events}")
     return events
 
 

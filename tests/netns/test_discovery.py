@@ -40,12 +40,10 @@ def pair(peers: list[PeerProcess], *addresses: str) -> None:
     frogzmq(peers[0].runtime_dir, "allow", keys[1], *addresses)
 
 
-def wait_up(peer: PeerProcess, seconds: float) -> str:
+def wait_up(peer: PeerProcess) -> str:
     """Wait for a link to the only other machine, and return its endpoint."""
-    rows = peer.wait_for(lambda snapshot: [row["state"] for row in snapshot["peers"]] == ["up"], seconds)[
-        "peers"
-    ]
-    return str(rows[0]["endpoint"])
+    snapshot = peer.wait_for(lambda snapshot: [row["state"] for row in snapshot["peers"]] == ["up"])
+    return str(snapshot["peers"][0]["endpoint"])
 
 
 def test_machines_discover_each_other_on_their_shared_network(net: Net, tmp_path: Path) -> None:
@@ -53,7 +51,7 @@ def test_machines_discover_each_other_on_their_shared_network(net: Net, tmp_path
         a, b = start_peers(fleet, net, {"a": "", "b": ""})
         pair([a, b])
         started = time.monotonic()
-        assert "10.5.9." in wait_up(a, 30) + wait_up(b, 30)
+        assert "10.5.9." in wait_up(a) + wait_up(b)
         assert time.monotonic() - started < 30
 
 
@@ -66,12 +64,9 @@ def test_blocked_multicast_is_logged_and_a_saved_address_still_works(net: Net, t
     with Fleet(tmp_path) as fleet:
         a, b = start_peers(fleet, net, {"a": "", "b": ""}, early_hint)
         pair([a, b])
-        deadline = time.monotonic() + 30
-        while "multicast may be blocked" not in a.text():
-            assert time.monotonic() < deadline, a.text()
-            time.sleep(0.1)
+        a.wait_for_log("multicast may be blocked")
         frogzmq(a.runtime_dir, "allow", b.peek()["me"]["peer"], "10.5.9.2")
-        assert wait_up(a, 30)
+        assert wait_up(a)
 
 
 def test_known_host_is_dialed_at_the_addresses_from_a_launcher(net: Net, tmp_path: Path) -> None:
@@ -92,7 +87,7 @@ def test_known_host_is_dialed_at_the_addresses_from_a_launcher(net: Net, tmp_pat
         assert [row["state"] for row in a.peek()["peers"]] == ["down"]
         with a.local() as launcher:
             launcher.send_json(join)
-            assert wait_up(a, 30) == "tcp://10.5.9.2:29650"
+            assert wait_up(a) == "tcp://10.5.9.2:29650"
 
 
 @pytest.mark.soak

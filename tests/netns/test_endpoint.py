@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.launchers import Machine, until
+from support.launchers import Machine, diagnose
 from support.leftovers import wait_until_exited
 from support.netns import Lan, _ip, netns_unavailable_reason
+from support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -64,11 +65,13 @@ def time_job_start(lan: Lan, directory: Path, endpoint: str) -> float:
     try:
         for machine in machines:
             start_torchrun(machine, endpoint)
-        until("both ranks", 60, lambda: all("of 2" in machine.text for machine in machines), machines)
+        wait_until(
+            lambda: all("of 2" in machine.text for machine in machines), diagnose("both ranks", machines)
+        )
         elapsed_s = time.monotonic() - start_time
         for machine in machines:
             assert machine.launchers[0].wait(60) == 0, machine.diagnostics
-        wait_until_exited([machine.runtime for machine in machines], 20)
+        wait_until_exited([machine.runtime for machine in machines])
         return elapsed_s
     finally:
         for machine in machines:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -13,13 +12,12 @@ import pytest
 from support.commands import frogzmq
 from support.fleet import Fleet, PeerProcess
 from support.netns import Lan
+from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.keys.keys import load_or_create, peer_id_of
 from frogzmq.keys.known_hosts import KnownHosts
 
 pytestmark = pytest.mark.netns
-
-DEADLINE_S = 60.0
 
 
 class Machines:
@@ -72,14 +70,16 @@ class Machines:
     def wait(self, number: int, wanted: dict[str, str] | Callable[[dict[str, str]], bool]) -> None:
         """Wait until ``frogzmq peers`` shows these names and states."""
         self.peers[number].wait_ready()
-        deadline = time.monotonic() + DEADLINE_S
-        while True:
-            rows = json.loads(self.run(number, "peers", "--json"))["machines"]
+
+        def read_rows() -> list[dict[str, str]]:
+            return json.loads(self.run(number, "peers", "--json"))["machines"]
+
+        def matches() -> bool:
+            rows = read_rows()
             states = {row["name"]: row["state"] for row in rows}
-            if len(states) == len(rows) and (wanted(states) if callable(wanted) else states == wanted):
-                return
-            assert time.monotonic() < deadline, rows
-            time.sleep(0.1)
+            return len(states) == len(rows) and (wanted(states) if callable(wanted) else states == wanted)
+
+        wait_until(matches, lambda: f"a change from {read_rows()}")
 
     def peek(self, number: int) -> Any:
         return json.loads(self.run(number, "peek", "--once", "--json"))
@@ -118,7 +118,7 @@ def test_machines_with_the_same_host_name_get_unique_names(machines: Machines) -
     first, second = (f"ubuntu-{machines.id(number)[:4]}" for number in (1, 2))
     machines.wait(0, {first: "up", second: "up"})
     machines.wait(1, {"alpha": "up", second: "up"})
-    machines.peers[2].wait_for(lambda current: current["me"]["name"] == second, DEADLINE_S)
+    machines.peers[2].wait_for(lambda current: current["me"]["name"] == second)
     snapshot = machines.peek(0)
     assert {row["name"] for row in snapshot["overview"]["machines"]} == {"alpha", first, second}
     assert {row["name"] for row in snapshot["swarm"]["members"]} == {"alpha", first, second}

@@ -16,6 +16,7 @@ from support.fabrics import ZmqFabric
 from support.fleet import ROOT, Fleet
 from support.netns import Lan, netns_unavailable_reason
 from support.reference import reference
+from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.wire import local as ranks
@@ -98,15 +99,15 @@ class Job:
         """Return the log of a machine's peer."""
         return (self.dirs[machine] / "peer.log").read_text()
 
-    def finish(self, seconds: float) -> list[str]:
+    def finish(self) -> list[str]:
         """Wait until all ranks and the peers that they started have exited. Return each rank's output."""
-        deadline = time.monotonic() + seconds
         try:
-            codes = [process.wait(max(0.1, deadline - time.monotonic())) for process in self.processes]
+            codes = [process.wait(DEADLINE_S) for process in self.processes]
             assert codes == [0] * len(codes), self.text()
-            while any((directory / "peer.sock").exists() for directory in self.dirs):
-                assert time.monotonic() < deadline, f"a peer is still running\n{self.text()}"
-                time.sleep(0.05)
+            wait_until(
+                lambda: not any((directory / "peer.sock").exists() for directory in self.dirs),
+                lambda: f"the peers to exit:\n{self.text()}",
+            )
         finally:
             self.kill()
         return [output.read_text() for output in self.outputs]
@@ -132,7 +133,7 @@ def test_host_name_that_resolves_to_loopback_needs_no_configuration(
     lan: Lan, tmp_path: Path, size: int
 ) -> None:
     job = Job(lan, tmp_path, range(size))
-    outputs = job.finish(60)
+    outputs = job.finish()
     digests = set()
     for text in outputs:
         assert "host name resolves to 127.0.1.1" in text
@@ -172,7 +173,7 @@ def test_collectives_with_one_two_and_three_ranks_per_machine(
     lan: Lan, tmp_path: Path, placement: list[int]
 ) -> None:
     job = Job(lan, tmp_path, placement, ALL_COLLECTIVES)
-    for text in job.finish(90):
+    for text in job.finish():
         assert text.splitlines()[-1] == "passed"
     for machine in range(3):
         assert job.log(machine).count("(encrypted)") == 2
@@ -258,10 +259,7 @@ def test_unknown_peer_gets_no_reply_and_does_not_disturb_a_shard_mode_job(lan: L
         assert after["fabric"]["denied_keys"] >= 2
         assert after["counters"]["rejected_frames"] == 0
         assert all(link["encrypted"] for link in after["fabric"]["links"])
-        deadline = time.monotonic() + 15
-        while "is not allowed here" not in peers[0].text():
-            assert time.monotonic() < deadline, peers[0].text()
-            time.sleep(0.1)
+        peers[0].wait_for_log("is not allowed here")
 
 
 def test_link_is_plaintext_if_both_machines_turn_encryption_off(lan: Lan, tmp_path: Path) -> None:

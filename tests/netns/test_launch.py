@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.launchers import Machine, until
+from support.launchers import Machine, diagnose
 from support.leftovers import wait_until_exited
 from support.netns import Lan
+from support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.torch, pytest.mark.soak, pytest.mark.timeout(400)]
 
@@ -72,14 +74,11 @@ def test_same_command_on_three_machines_trains_without_a_tcp_store(
     arguments = ["--nnodes", "3", os.fspath(tmp_path / "train.py"), os.fspath(tmp_path)]
     machines[1].run(*arguments)
     machines[0].run(*arguments)
-    until(
-        "the launcher lists the participants",
-        60,
-        lambda: "of 3 participants: " in machines[1].text,
-        machines[:2],
+    wait_until(
+        lambda: "of 3 participants: " in machines[1].text, diagnose("the list of participants", machines[:2])
     )
     machines[2].run(*arguments)
-    until("training", 200, lambda: len(list(tmp_path.glob("running.*"))) == 3, machines)
+    wait_until(lambda: len(list(tmp_path.glob("running.*"))) == 3, diagnose("training", machines), 200)
     assert [machine.other_listeners() for machine in machines] == [[], [], []]
     (tmp_path / "go").touch()
     for machine in machines:
@@ -87,7 +86,7 @@ def test_same_command_on_three_machines_trains_without_a_tcp_store(
         for rank, name in enumerate(["alpha", "beta", "gamma"]):
             assert f"rank {rank} on {name}: done" in machine.text
         assert f"[{machine.number}] passed with 3 ranks" in machine.text
-    wait_until_exited([machine.runtime for machine in machines], 20)
+    wait_until_exited([machine.runtime for machine in machines])
 
 
 ELASTIC = """
@@ -155,12 +154,13 @@ class ElasticJob:
     def wait_for_step(self, size: int, seconds: float) -> float:
         """Wait until a step completes with ``size`` ranks, and return the seconds waited."""
         before = self.progress()[0]
-        return until(
-            f"steps with {size} ranks",
-            seconds,
+        started_at = time.monotonic()
+        wait_until(
             lambda: self.progress()[0] > before and self.progress()[1] == size,
-            self.machines,
+            diagnose(f"steps with {size} ranks", self.machines),
+            seconds,
         )
+        return time.monotonic() - started_at
 
 
 @pytest.fixture

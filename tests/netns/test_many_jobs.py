@@ -15,8 +15,9 @@ from pathlib import Path
 
 import psutil
 import pytest
-from support.accounts import Account, account, eventually
+from support.accounts import Account, account
 from support.netns import CLONE_NEWNET, Lan, netns_unavailable_reason
+from support.waiting import wait_until
 
 from frogzmq.cli.query import PeerQuery
 
@@ -109,9 +110,9 @@ def run_jobs(machines: list[PairedMachine], count: int, gaps: int, gap_s: float)
             print(f"after {number + 1} jobs, resident memory in KiB:", [rss >> 10 for rss in memory[-1]])
             if number + 1 < count:
                 time.sleep(gap_s)
-                eventually(
+                wait_until(
                     lambda: not any(machine.snapshot()["jobs"] for machine in survivors),
-                    "all job records have expired",
+                    "all job records to expire",
                 )
     assert [machine.snapshot()["pid"] for machine in survivors] == pids
     assert not any(machine.snapshot()["counters"]["internal_errors"] for machine in survivors)

@@ -65,10 +65,7 @@ class MostlyOfflineCluster:
             keys.append(frogzmq(directory, "keygen").strip())
             frogzmq(directory, "allow", own_key, "--name", "here")
         for peer in [self.start(number) for number in (0, 1, *self.silent)]:
-            deadline = time.monotonic() + 100
-            while not peer.accepts_connections():
-                assert time.monotonic() < deadline, peer.text()
-                time.sleep(0.1)
+            peer.wait_ready()
         peer_list = ", ".join(f'"tcp://{address(number)}:{PORT}/{key}"' for number, key in enumerate(keys))
         self.here = fleet.start(
             before=net.setns_code("here"),

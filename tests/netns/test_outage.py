@@ -16,6 +16,7 @@ from support.fleet import Fleet
 from support.machines import route_types, start_peers
 from support.nets import Net, nets_unavailable_reason
 from support.reference import reference
+from support.waiting import wait_until
 
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
@@ -47,15 +48,16 @@ def set_port_forwarding(net: Net, port: str, *, on: bool) -> None:
     net.run("s", ["bridge", "link", "set", "dev", port, "state", "3" if on else "0"])
 
 
-def reduce_until(fabric: ZmqFabric, finished: Callable[[], object], seconds: float = 60.0) -> None:
+def reduce_until(fabric: ZmqFabric, finished: Callable[[], object]) -> None:
     """Repeat all-reduces until ``finished()`` is true, and check that each result is bitwise exact."""
     descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (1_000_000,))
     data = [np.full(1_000_000, rank + 0.5, np.float32).tobytes() for rank in range(2)]
     expected = bytes(reference(descriptor, data, [(0,), (1,)], Order.MACHINE))
-    deadline = time.monotonic() + seconds
-    while not finished():
+
+    def reduce() -> None:
         assert fabric.run([(descriptor, contribution) for contribution in data]) == [expected, expected]
-        assert time.monotonic() < deadline
+
+    wait_until(finished, pause=reduce)
 
 
 # Each function is named after the route type that the snapshot reports for its topology.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -40,10 +39,7 @@ def test_two_joins_form_a_full_mesh_that_survives_a_restart(lan: Lan, tmp_path: 
         peers[0].stop()  # The machine that introduced the other two is no longer needed.
         peers[1].stop()
         restarted = fleet.start(before=lan.setns_code(1), runtime_dir=peers[1].runtime_dir)
-        deadline = time.monotonic() + 30
-        while not any(row["state"] == "up" for row in restarted.peek()["peers"]):
-            assert time.monotonic() < deadline, restarted.text()
-            time.sleep(0.1)
+        restarted.wait_for(lambda snapshot: any(row["state"] == "up" for row in snapshot["peers"]))
 
 
 def join(lan: Lan, peers: list[PeerProcess], number: int, token: str, code: int = 0) -> str:
@@ -64,7 +60,4 @@ def test_truncated_used_expired_and_own_tokens_are_rejected(lan: Lan, tmp_path: 
         assert "was already used or has expired" in join(lan, peers, 2, expired, code=2)
         assert "was created on this machine" in join(lan, peers, 0, expired, code=2)
         assert [row["name"] for row in peers[0].peek()["peers"]] == ["machine1"]
-        deadline = time.monotonic() + 15
-        while "invite token that was already used" not in peers[0].text():
-            assert time.monotonic() < deadline, peers[0].text()
-            time.sleep(0.1)
+        peers[0].wait_for_log("invite token that was already used")

@@ -9,8 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.launchers import Machine, until
+from support.launchers import Machine, diagnose
 from support.netns import Lan
+from support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.torch, pytest.mark.soak, pytest.mark.timeout(400)]
 
@@ -53,11 +54,13 @@ def test_membership_changes_restart_no_process(
     command = [*LAUNCHERS[launcher].split(), os.fspath(tmp_path / "train.py")]
     alpha.start(*command)
     beta.start(*command)
-    until("two members train", 120, lambda: "members 2" in beta.text, machines[:2])
+    wait_until(lambda: "members 2" in beta.text, diagnose("two members to train", machines[:2]), 120)
     gamma.start(*command)
-    until("three members train", 120, lambda: "members 3" in gamma.text, machines)
+    wait_until(lambda: "members 3" in gamma.text, diagnose("three members to train", machines), 120)
     os.kill(int((beta.runtime / "peer.lock").read_text()), signal.SIGKILL)
-    until("beta rejoins", 60, lambda: "members 3" in beta.text.partition("with a new one")[2], machines)
+    wait_until(
+        lambda: "members 3" in beta.text.partition("with a new one")[2], diagnose("beta to rejoin", machines)
+    )
     alpha.cut_power()
     (tmp_path / "train.py.hurry").touch()
     assert [machine.launchers[0].wait(120) for machine in (beta, gamma)] == [0, 0], (

@@ -9,8 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.launchers import Machine, until
+from support.launchers import Machine, diagnose
 from support.netns import Lan
+from support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.torch, pytest.mark.soak, pytest.mark.timeout(400)]
 
@@ -69,13 +70,15 @@ def test_the_largest_fully_connected_set_continues(machines: list[Machine], lan:
     (tmp_path / "train.py").write_text(TRAIN)
     for machine in machines:
         machine.run("--nnodes", "1:3", os.fspath(tmp_path / "train.py"))
-    until("three members train", 120, lambda: recent_sizes(alpha) == ["3"] * 20, machines)
+    wait_until(lambda: recent_sizes(alpha) == ["3"] * 20, diagnose("three members to train", machines), 120)
     set_link(lan, "on")
-    until("two members train", 120, lambda: recent_sizes(alpha) == ["2"] * 20, machines)
-    until("one stands by", 60, lambda: "is on standby" in alpha.text, machines)
+    wait_until(lambda: recent_sizes(alpha) == ["2"] * 20, diagnose("two members to train", machines), 120)
+    wait_until(lambda: "is on standby" in alpha.text, diagnose("a member on standby", machines))
     assert [recent_sizes(machine) == ["2"] * 20 for machine in (beta, gamma)].count(True) == 1
     set_link(lan, "off")
-    until("the third member returns", 120, lambda: recent_sizes(alpha) == ["3"] * 20, machines)
+    wait_until(
+        lambda: recent_sizes(alpha) == ["3"] * 20, diagnose("the third member to return", machines), 120
+    )
     (tmp_path / "train.py.end").touch()
     diagnostics = "".join(machine.diagnostics for machine in machines)
     assert [machine.launchers[0].wait(120) for machine in machines] == [0, 0, 0], diagnostics

@@ -8,12 +8,12 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TextIO
 
 import pytest
+from support.waiting import wait_until
 
 from frogzmq import platform
 from frogzmq.platform import children, processes, signals
@@ -48,10 +48,7 @@ def module_name(request: pytest.FixtureRequest) -> str:
 
 
 def wait_for_exit(pid: int) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while processes.is_alive(pid):
-        assert time.monotonic() < deadline, f"process {pid} is still running"
-        time.sleep(0.02)
+    wait_until(lambda: not processes.is_alive(pid), f"process {pid} to exit")
 
 
 @contextmanager

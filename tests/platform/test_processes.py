@@ -6,10 +6,10 @@ import importlib
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
+from support.waiting import wait_until
 
 from frogzmq import platform
 from frogzmq.platform import processes
@@ -46,10 +46,7 @@ def test_a_running_process_is_described_and_an_exited_one_is_not(tmp_path: Path)
         )
         child.stdin.write(b"\n")
         child.stdin.flush()
-        deadline = time.monotonic() + 60
-        while processes.is_alive(pid):  # it has not been waited for, so it becomes a zombie
-            assert time.monotonic() < deadline
-            time.sleep(0.01)
+        wait_until(lambda: not processes.is_alive(pid))  # it has not been waited for, so it becomes a zombie
     assert processes.start_ticks(pid) == 0
     assert (processes.command_line_of(pid), processes.environment_of(pid)) == ([], {})
 

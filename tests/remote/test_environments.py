@@ -8,14 +8,13 @@ import shutil
 import subprocess
 import sys
 import threading
-import time
 import zipfile
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
+from support.waiting import wait_until
 
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.platform import processes, signals
@@ -111,13 +110,6 @@ def added(python: Path) -> list[str]:
 
 def forbid_uv(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(installer, "_find_uv", lambda: pytest.fail("uv must not run"))
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def test_no_installer_runs_if_the_worker_has_everything(

@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.workers import WAIT_S, Cluster, Machine, wait_until
+from support.waiting import DEADLINE_S, wait_until
+from support.workers import Cluster, Machine
 
 from frogzmq.keys.keys import load_or_create
 from frogzmq.keys.known_hosts import KnownHosts
@@ -100,7 +101,7 @@ class Command:
         wait_until(appeared)
 
     def finish(self, code: int = 0) -> str:
-        assert self.process.wait(WAIT_S) == code
+        assert self.process.wait(DEADLINE_S) == code
         return self.text()
 
 

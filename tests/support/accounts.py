@@ -14,20 +14,18 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from support.fleet import ROOT
+from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.platform import local_socket
 
-T = TypeVar("T")
 Env = Mapping[str, str]
 
-DEADLINE_S = 60.0
 LOOPBACK = 'bind = "127.0.0.1"\nport = 0\nbulk_port = 0\ndiscover = false\n'
 REPORT_SCRIPT = """
 import json
@@ -48,12 +46,7 @@ client.peek()
 """
 
 
-def eventually(condition: Callable[[], T], description: str) -> T:
-    deadline = time.monotonic() + DEADLINE_S
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out waiting until {description}"
-        time.sleep(0.05)
-    return result
+eventually = wait_until  # only for daemon/process/test_upgrade.py
 
 
 def is_running(pid: int) -> bool:
@@ -134,7 +127,7 @@ class Account:
     def start_peer(self, env: Env, directory: Path, *arguments: str) -> subprocess.Popen[str]:
         """Start a persistent peer, and wait until it listens in ``directory``."""
         peer = self.python(env, "-m", "frogzmq.daemon", *arguments)
-        eventually(lambda: accepts(directory) or peer.poll() is not None, "the peer listens")
+        wait_until(lambda: accepts(directory) or peer.poll() is not None, "the peer to listen")
         assert peer.poll() is None, peer.communicate()[0]
         return peer
 
@@ -162,7 +155,7 @@ class Account:
         for child in self._children:
             if child.stdout is not None and not child.stdout.closed:
                 print(child.communicate(timeout=DEADLINE_S)[0])  # pytest shows it if the test failed
-        eventually(lambda: not self.processes(), "all processes have exited")
+        wait_until(lambda: not self.processes(), "all processes to exit")
 
 
 @contextmanager

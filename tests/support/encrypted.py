@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from pathlib import Path
 
 import zmq
 from support.ports import free_port
+from support.waiting import wait_until
 
 from frogzmq.addresses import tcp_endpoint
 from frogzmq.core.events import Event, LinkReceived, LinkUp, Received
@@ -20,8 +20,6 @@ from frogzmq.keys.keys import peer_id_of
 from frogzmq.platform import polling
 from frogzmq.types import PeerId
 from frogzmq.wire.messages import ChunkHeader, Hello, Identity, Message, Welcome
-
-WAIT_S = 30.0
 
 
 class Node:
@@ -89,11 +87,11 @@ class Node:
 
 def poll_until(done: Callable[[], object], *nodes: Node) -> None:
     """Poll the given nodes until ``done()`` is true."""
-    deadline = time.monotonic() + WAIT_S
-    while not done():
-        assert time.monotonic() < deadline, [node.events[-5:] for node in nodes]
-        for node in nodes:
-            node.poll()
+    wait_until(
+        done,
+        lambda: f"a condition. Last events: {[node.events[-5:] for node in nodes]}",
+        pause=lambda: [node.poll() for node in nodes],
+    )
 
 
 def connect_nodes(one: Node, two: Node, endpoint: str = "", pub: str = "") -> None:

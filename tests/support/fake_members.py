@@ -5,10 +5,13 @@ from __future__ import annotations
 import os
 import secrets
 import time
-from collections.abc import Callable
 from typing import Any
 
 from support.fleet import Fleet, PeerProcess
+from support.waiting import (
+    DEADLINE_S,
+    wait_until,  # noqa: F401  # only for team/test_data.py
+)
 
 from frogzmq.client.client import Client
 from frogzmq.client.handles import PendingReply
@@ -50,17 +53,8 @@ class FakeMember:
         """Wait for a stop request, and return the name of the machine that sent it."""
         request = PendingReply()
         self.client.jobs.on_stop = request.resolve
-        assert self.client.connection.wait_for(request, time.monotonic() + 60)
+        assert self.client.connection.wait_for(request, time.monotonic() + DEADLINE_S)
         return request.value
 
     def close(self) -> None:
         self.client.close()
-
-
-def wait_until(read: Callable[[], Any], seconds: float = 30.0) -> Any:
-    """Call ``read`` until it returns a true value, and return that value."""
-    deadline = time.monotonic() + seconds
-    while not (value := read()):
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.05)
-    return value

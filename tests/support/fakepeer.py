@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 
 import numpy as np
+from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.platform import local_socket
 from frogzmq.types import Descriptor, OpKind, ReduceOp
@@ -87,18 +88,19 @@ class FakePeer:
 
     def kill(self) -> None:
         self.running = False
-        self.thread.join(5)
+        self.thread.join(DEADLINE_S)
         for conn in (*self.conns, self.sock):
             conn.close()
         self.conns.clear()
         self.selector.close()
 
-    def received(self, kind: type) -> list:
-        """Return the received messages of one type, waiting up to five seconds for the first."""
-        deadline = time.monotonic() + 5
-        while time.monotonic() < deadline and not any(type(m) is kind for m in self.log):
-            time.sleep(0.01)
-        time.sleep(0.05)
+    def received(self, kind: type, count: int = 1) -> list:
+        """Wait for ``count`` messages of one type, and return all messages of that type."""
+        wait_until(
+            lambda: sum(type(message) is kind for message in self.log) >= count,
+            f"{count} {kind.__name__} messages",
+        )
+        time.sleep(0.05)  # Give unexpected further messages a chance to arrive.
         return [message for message in self.log if type(message) is kind]
 
     def release(self) -> None:

@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,14 +14,13 @@ from typing import Any
 
 from support.forked import COLD
 from support.local import Local
+from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.compat import SAFE_PATH
 from frogzmq.memory.arena import arena_directories
 from frogzmq.platform import local_socket
 
 ROOT = Path(__file__).resolve().parents[2]
-START_S = 60.0
-STOP_S = 10.0
 INTERNAL_ERROR_TEXT = "An internal error occurred ("
 """Start of the message that a peer logs when it recovers from a bug."""
 
@@ -54,13 +52,16 @@ class PeerProcess:
 
     def wait_ready(self) -> PeerProcess:
         """Wait until the local socket accepts connections. Fails with the peer's log on exit or timeout."""
-        deadline = time.monotonic() + START_S
-        while not self.accepts_connections():
+
+        def is_ready() -> bool:
+            if self.accepts_connections():
+                return True
             assert self.process.poll() is None, (
                 f"the peer exited with status {self.process.returncode}\n{self.text()}"
             )
-            assert time.monotonic() < deadline, f"the peer is not ready\n{self.text()}"
-            time.sleep(0.01)
+            return False
+
+        wait_until(is_ready, lambda: f"the peer to start:\n{self.text()}")
         return self
 
     def local(self, *, torch: str = "", hello: bool = True) -> Local:
@@ -77,15 +78,17 @@ class PeerProcess:
         with self.local() as local:
             return local.peek()
 
-    def wait_for(self, condition: Any, seconds: float = 15.0) -> dict[str, Any]:
+    def wait_for(self, condition: Any, seconds: float = DEADLINE_S) -> dict[str, Any]:
         """Poll until ``condition(snapshot)`` is true, and return that snapshot."""
-        deadline = time.monotonic() + seconds
-        while True:
-            snapshot = self.peek()
-            if condition(snapshot):
-                return snapshot
-            assert time.monotonic() < deadline, f"timed out; last snapshot: {snapshot}\n{self.text()}"
-            time.sleep(0.05)
+        return wait_until(
+            lambda: snapshot if condition(snapshot := self.peek()) else {},
+            lambda: f"a state of the peer. It is now: {self.peek()}\n{self.text()}",
+            seconds,
+        )
+
+    def wait_for_log(self, text: str) -> None:
+        """Wait until the peer has logged ``text``."""
+        wait_until(lambda: text in self.text(), lambda: f"{text!r} in the peer's log:\n{self.text()}")
 
     def stop(self, number: int = signal.SIGTERM) -> int:
         """Send a signal, wait for the peer to exit, and return its exit status."""
@@ -93,7 +96,7 @@ class PeerProcess:
             self.process.send_signal(number)
         return self.wait()
 
-    def wait(self, seconds: float = STOP_S) -> int:
+    def wait(self, seconds: float = DEADLINE_S) -> int:
         """Wait for the peer to exit on its own, and return its exit status."""
         try:
             return self.process.wait(seconds)
@@ -182,7 +185,7 @@ class Fleet:
                 peer.process.terminate()
         for peer in self.peers:
             try:
-                peer.process.wait(STOP_S)
+                peer.process.wait(DEADLINE_S)
             except subprocess.TimeoutExpired:
                 peer.process.kill()
                 peer.process.wait()

@@ -6,13 +6,13 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.metadata import entry_points
 from pathlib import Path
 
 from support.leftovers import running_pids
 from support.netns import Lan
+from support.waiting import DEADLINE_S
 
 ROOT = Path(__file__).resolve().parents[2]
 NAMES = ("alpha", "beta", "gamma", "delta")
@@ -94,7 +94,7 @@ class Machine:
             except ProcessLookupError:
                 pass
         for launcher in self.launchers:
-            launcher.wait(10)
+            launcher.wait(DEADLINE_S)
 
 
 def _entry_point(directory: Path) -> Path:
@@ -106,13 +106,6 @@ def _entry_point(directory: Path) -> Path:
     return info.parent
 
 
-def until(description: str, seconds: float, condition: object, machines: Sequence[Machine]) -> float:
-    """Wait until ``condition()`` is true, and return the elapsed seconds."""
-    start = time.monotonic()
-    while not condition():  # type: ignore[operator]
-        waited = time.monotonic() - start
-        assert waited < seconds, f"{description}: timed out after {seconds} s\n" + "\n".join(
-            m.diagnostics for m in machines
-        )
-        time.sleep(0.05)
-    return time.monotonic() - start
+def diagnose(awaited: str, machines: Sequence[Machine]) -> Callable[[], str]:
+    """Return a description for ``wait_until`` that includes the output of ``machines``."""
+    return lambda: "\n".join([awaited, *(machine.diagnostics for machine in machines)])

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
+
+from support.waiting import wait_until
 
 from frogzmq.memory.arena import arena_directories
 
@@ -40,20 +41,15 @@ def command_line(pid: int) -> str:
     return f"{pid}: {text[:200]}"
 
 
-def wait_until_exited(runtime_dirs: Iterable[Path], seconds: float, *, ignore: Iterable[int] = ()) -> float:
-    """Wait until all processes that use the runtime directories have exited, and return the time it took."""
+def wait_until_exited(runtime_dirs: Iterable[Path], *, ignore: Iterable[int] = ()) -> None:
+    """Wait until all processes that use the runtime directories have exited."""
     runtime_dirs = list(runtime_dirs)
     ignored = set(ignore)
-    started_at = time.monotonic()
-    while True:
-        remaining = [pid for pid in running_pids(runtime_dirs) if pid not in ignored]
-        waited = time.monotonic() - started_at
-        if not remaining:
-            return waited
-        assert waited < seconds, (
-            f"still running after {seconds} s: {[command_line(pid) for pid in remaining]}"
-        )
-        time.sleep(0.05)
+
+    def remaining() -> set[int]:
+        return set(running_pids(runtime_dirs)) - ignored
+
+    wait_until(lambda: not remaining(), lambda: f"the exit of {[command_line(pid) for pid in remaining()]}")
 
 
 def shared_memory(runtime_dir: Path) -> Path:

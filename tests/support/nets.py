@@ -10,12 +10,12 @@ import os
 import secrets
 import shutil
 import subprocess
-import time
 from collections.abc import Iterator, Sequence
 from types import TracebackType
 
 import pytest
 from support.netns import CLONE_NEWNET, _ip, netns_unavailable_reason
+from support.waiting import wait_until
 
 
 @functools.cache
@@ -97,10 +97,12 @@ class Net:
                 flags = ["nodad"] if ":" in address else []
                 _ip("-n", self.namespace(machine), "address", "add", address, "dev", interface, *flags)
             _ip("-n", self.namespace(machine), "link", "set", interface, "up")
-        for machine, _, interface in ends:  # The kernel may take a second to detect the carrier.
-            deadline = time.monotonic() + 5
-            while "LOWER_UP" not in self._link_status(machine, interface) and time.monotonic() < deadline:
-                time.sleep(0.02)
+        wait_until(  # The kernel may take a second to detect the carrier.
+            lambda: all(
+                "LOWER_UP" in self._link_status(machine, interface) for machine, _, interface in ends
+            ),
+            f"the wire between {a} and {b} to come up",
+        )
 
     def _link_status(self, machine: str, interface: str) -> str:
         command = ["ip", "-n", self.namespace(machine), "link", "show", interface]

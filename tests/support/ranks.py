@@ -12,7 +12,6 @@ import inspect
 import json
 import os
 import pickle
-import signal
 import subprocess
 import sys
 import tempfile
@@ -59,8 +58,6 @@ class Rank:
     value: Any = None
     stdout: str = ""
     stderr: str = ""
-    seconds: float = 0.0
-    """Time from the start of the last ``finish`` call until the exit of this rank was detected."""
 
 
 class Ranks:
@@ -135,18 +132,13 @@ class Ranks:
 
     def finish(self, timeout_s: float = 90.0) -> list[Rank]:
         """Wait for all ranks to exit. A rank that exceeds the timeout is killed, and its ``code`` is None."""
-        begin = time.monotonic()
-        waiting = list(self.ranks)
-        while waiting and time.monotonic() < begin + timeout_s:
-            for rank in [r for r in waiting if r.process.poll() is not None]:
-                waiting.remove(rank)
-                rank.code = rank.process.returncode
-                rank.seconds = time.monotonic() - begin
-            time.sleep(0.02)
-        for rank in waiting:
-            rank.process.send_signal(signal.SIGKILL)
-            rank.process.wait()
+        deadline = time.monotonic() + timeout_s
         for rank in self.ranks:
+            try:
+                rank.code = rank.process.wait(max(0.0, deadline - time.monotonic()))
+            except subprocess.TimeoutExpired:
+                rank.process.kill()
+                rank.process.wait()
             rank.stdout = Path(f"{rank.out}.stdout").read_text(errors="replace")
             rank.stderr = Path(f"{rank.out}.stderr").read_text(errors="replace")
             if rank.out.exists():

@@ -12,7 +12,6 @@ import struct
 import subprocess
 import sys
 import termios
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -20,6 +19,7 @@ from pathlib import Path
 import pyte
 import pytest
 from playwright.sync_api import Page, expect, sync_playwright
+from support.waiting import DEADLINE_S, wait_until
 
 PEEK = [sys.executable, "-m", "frogzmq", "peek", "--runtime-dir"]
 
@@ -55,21 +55,20 @@ class Terminal:
                 self._stream.feed(os.read(self._fd, 1 << 16))
         return "\n".join(self.screen.display)
 
-    def wait_for(self, pattern: str, timeout_s: float = 40.0) -> re.Match[str]:
+    def wait_for(self, pattern: str, timeout_s: float = DEADLINE_S) -> re.Match[str]:
         """Wait until the screen matches ``pattern``, and return the match."""
-        deadline = time.monotonic() + timeout_s
-        while not (match := re.search(pattern, self.text(), re.MULTILINE | re.DOTALL)):
-            assert time.monotonic() < deadline, f"{pattern} did not appear on the screen:\n{self.text()}"
-        return match
+        return wait_until(
+            lambda: re.search(pattern, self.text(), re.MULTILINE | re.DOTALL),
+            lambda: f"{pattern} on the screen:\n{self.text()}",
+            timeout_s,
+        )
 
     def press(self, keys: str) -> Terminal:
         os.write(self._fd, keys.encode())
         return self
 
     def wait_for_exit(self) -> int | None:
-        deadline = time.monotonic() + 30
-        while self.process.poll() is None and time.monotonic() < deadline:
-            self.text()
+        wait_until(lambda: self.process.poll() is not None, "peek to exit", pause=self.text)
         return self.process.returncode
 
     def close(self) -> None:

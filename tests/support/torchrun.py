@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from support.leftovers import running_pids
+from support.waiting import DEADLINE_S, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -95,18 +96,18 @@ class Torchrun:
                     subprocess.Popen(command, stdout=log, stderr=log, env=env, cwd=self.out)
                 )
 
-    def wait(self, stage: str, seconds: float = 60.0, count: int | None = None) -> None:
-        """Wait until all ranks, or ``count`` ranks, have reached ``stage``."""
-        deadline = time.monotonic() + seconds
-        while len(list(self.out.glob(f"{stage}.*"))) < (self.size if count is None else count):
-            assert all(launcher.poll() is None for launcher in self.launchers), self.text()
-            assert time.monotonic() < deadline, f"{stage!r} was not reached in {seconds} s\n{self.text()}"
-            time.sleep(0.02)
+    def wait(self, stage: str) -> None:
+        """Wait until all ranks have reached ``stage``."""
 
-    def exit_codes(self, seconds: float = 30.0) -> list[int]:
+        def reached() -> bool:
+            assert all(launcher.poll() is None for launcher in self.launchers), self.text()
+            return len(list(self.out.glob(f"{stage}.*"))) == self.size
+
+        wait_until(reached, lambda: f"the stage {stage!r}:\n{self.text()}")
+
+    def exit_codes(self) -> list[int]:
         """Wait for the launchers to exit, and return their exit codes."""
-        deadline = time.monotonic() + seconds
-        return [launcher.wait(max(0.1, deadline - time.monotonic())) for launcher in self.launchers]
+        return [launcher.wait(DEADLINE_S) for launcher in self.launchers]
 
     def signal(self, number: int, nodes: Sequence[int] = (0, 1)) -> None:
         """Send a signal to launchers (not to their ranks)."""

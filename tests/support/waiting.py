@@ -9,16 +9,22 @@ from typing import TypeVar
 T = TypeVar("T")
 
 DEADLINE_S = 90.0  # only ends a test that has already failed, so it is far above any normal wait
+HOUR_S = 3600.0  # for a timeout of the product that must not be what ends a wait
 POLL_INTERVAL_S = 0.02
 
 
 def wait_until(
-    condition: Callable[[], T], description: str | Callable[[], str] = "", timeout_s: float = DEADLINE_S
+    condition: Callable[[], T],
+    description: str | Callable[[], str] = "",
+    timeout_s: float = DEADLINE_S,
+    *,
+    pause: Callable[[], object] = lambda: time.sleep(POLL_INTERVAL_S),
 ) -> T:
     """Poll ``condition`` until it returns a true value, and return that value.
 
     ``description`` says what is awaited. If it is a function, it is called only on failure, so it can add
-    logs or the last observed state.
+    logs or the last observed state. ``pause`` runs between two checks. A test that drives an event loop
+    passes one iteration of that loop.
     """
     __tracebackhide__ = True
     deadline = time.monotonic() + timeout_s
@@ -26,5 +32,5 @@ def wait_until(
         if time.monotonic() > deadline:
             text = description() if callable(description) else description
             raise AssertionError(f"Timed out after {timeout_s:g} s while waiting for {text or 'a condition'}")
-        time.sleep(POLL_INTERVAL_S)
+        pause()
     return value

@@ -17,13 +17,14 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from support.commands import frogzmq
 from support.fleet import Fleet, PeerProcess, _environment
 from support.ports import free_port
+from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.client.calls import RemoteCalls
 from frogzmq.errors import PeerUnreachable
@@ -35,20 +36,6 @@ from frogzmq.store.disk import Store
 from frogzmq.store.importing import add_path
 from frogzmq.wire import launch
 from frogzmq.wire.launch import JobSpec, JobState, JobStatus
-
-T = TypeVar("T")
-WAIT_S = 90.0
-
-
-def wait_until(
-    condition: Callable[[], T], describe: Callable[[], object] = lambda: "", timeout_s: float = WAIT_S
-) -> T:
-    """Poll until ``condition()`` is true, and return its value."""
-    deadline = time.monotonic() + timeout_s
-    while not (value := condition()):
-        assert time.monotonic() < deadline, f"timed out: {describe()}"
-        time.sleep(0.05)
-    return value
 
 
 class Machine:
@@ -131,12 +118,12 @@ class Machine:
             except PeerUnreachable:
                 return False
 
-        wait_until(answers, self.worker_text)
+        wait_until(answers, lambda: f"the worker to answer:\n{self.worker_text()}")
 
     def stop_worker(self, signum: int = signal.SIGTERM) -> int:
         assert self.worker is not None
         self.worker.send_signal(signum)
-        return self.worker.wait(WAIT_S)
+        return self.worker.wait(DEADLINE_S)
 
     def worker_text(self) -> str:
         return self.worker_log.read_text(errors="replace") if self.worker_log.exists() else ""
@@ -151,7 +138,7 @@ class Machine:
             self.disconnect()
             self._calls = RemoteCalls(self.runtime_dir)
             self._channel = WorkerChannel(self._calls, self.keys)
-        return self._channel.request(worker.keys.public, request, reply_type, WAIT_S)
+        return self._channel.request(worker.keys.public, request, reply_type, DEADLINE_S)
 
     def disconnect(self) -> None:
         if self._calls is not None:
@@ -178,7 +165,7 @@ class Machine:
             "elastic": True,
             "min_nodes": 1,
             "max_nodes": len(workers),
-            "timeout_s": WAIT_S,
+            "timeout_s": DEADLINE_S,
             "workers": [worker.id for worker in workers],
         }
         return JobSpec(**(defaults | fields))
@@ -218,7 +205,7 @@ class Machine:
             assert not job.state.is_final, f"{job}\n{self.log(worker, spec)}"
             return None
 
-        return wait_until(reached, lambda: self.status(worker))
+        return wait_until(reached, lambda: f"the state {state}: {self.status(worker)}")
 
     def wait_for_log(self, worker: Machine, spec: JobSpec, text: str, count: int = 1) -> str:
         def logged() -> str:
@@ -227,7 +214,7 @@ class Machine:
             assert log.count(text) >= count or not reply.status.state.is_final, f"{reply.status}\n{log}"
             return log if log.count(text) >= count else ""
 
-        return wait_until(logged, lambda: (self.status(worker), self.log(worker, spec)))
+        return wait_until(logged, lambda: f"{text!r}: {self.status(worker)}\n{self.log(worker, spec)}")
 
 
 class Cluster:
@@ -260,7 +247,6 @@ class Cluster:
                 lambda snapshot: (
                     sum(row["state"] == "up" for row in snapshot["peers"]) >= len(self.machines) - 1
                 ),
-                WAIT_S,
             )
 
     def __exit__(self, *_: object) -> None:
@@ -270,7 +256,7 @@ class Cluster:
                 if worker.poll() is None:
                     worker.terminate()
             for worker in workers:
-                worker.wait(WAIT_S)
+                worker.wait(DEADLINE_S)
         finally:
             for worker in workers:
                 if worker.poll() is None:

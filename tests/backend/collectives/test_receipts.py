@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import pytest
 import torch
 import torch.distributed as dist
 from support.pool import Pool
+from support.waiting import wait_until
 
 import frogzmq
 
@@ -236,8 +236,10 @@ def test_peek_compares_the_receipts_of_several_peers(own_pool: Pool) -> None:
 
     own_pool.run(compare_after_bit_flip, (0, 0, 1), 1000, options=RECEIPTS)
     dirs = [str(own_pool.machine(index)) for index in (0, 1)]
-    deadline = time.monotonic() + 20  # Peers compute receipts when they are idle.
-    while (result := CliRunner().invoke(app, ["peek", "--receipts", *dirs])).exit_code != 1:
-        assert time.monotonic() < deadline, result.output
-        time.sleep(0.1)
-    assert "the bytes received by rank 1 differ" in result.output
+
+    def compare() -> Any:
+        return CliRunner().invoke(app, ["peek", "--receipts", *dirs])
+
+    # Peers compute receipts when they are idle.
+    wait_until(lambda: compare().exit_code == 1, lambda: f"a difference:\n{compare().output}")
+    assert "the bytes received by rank 1 differ" in compare().output

@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from support.pool import Pool
 from support.ports import free_port
+from support.waiting import wait_until
 from torch.distributed import Store
 
 from frogzmq.backend import create
@@ -147,16 +148,14 @@ def run_with_restarts(rank: int, size: int, kind: str, directory: str) -> list[i
             server = dist.TCPStore("127.0.0.1", 0, size, True, wait_for_workers=False)
             port_file.with_suffix(".new").write_text(str(server.port))
             port_file.with_suffix(".new").rename(port_file)
-        while not port_file.exists():
-            time.sleep(0.01)
+        wait_until(port_file.exists)
         port = int(port_file.read_text())
     codes = []
     for number in range(3):
         codes.append(in_child(lambda number=number: attempt(rank, size, store(), number)))
         (Path(directory) / f"ended {number} {rank}").touch()
         # As real launchers do, wait for all workers to exit before restarting.
-        while len(list(Path(directory).glob(f"ended {number} *"))) < size:
-            time.sleep(0.01)
+        wait_until(lambda number=number: len(list(Path(directory).glob(f"ended {number} *"))) == size)
     return codes
 
 
@@ -194,8 +193,7 @@ def claim_duplicate_rank(rank: int, size: int, url: str, directory: str) -> int:
     refused = Path(directory) / "refused"
 
     def run_duplicate() -> None:
-        while not running.exists():
-            time.sleep(0.01)
+        wait_until(running.exists)
         kind, text, elapsed = capture_error(lambda: initialize(url, 1, size))
         assert kind == "DuplicateIdentity", text
         assert "Rank 1 of group '0' belongs to process" in text
@@ -212,8 +210,7 @@ def claim_duplicate_rank(rank: int, size: int, url: str, directory: str) -> int:
     initialize(url, rank, size)
     count_ranks()
     running.touch()
-    while not refused.exists():
-        time.sleep(0.01)
+    wait_until(refused.exists)
     count_ranks()
     dist.destroy_process_group()
     if rank == 0:
@@ -282,8 +279,7 @@ def test_waiting_rank_prints_only_frogzmq_warnings(pool: Pool, tmp_path: Path, s
 def interrupted(rank: int, size: int, url: str, directory: str) -> tuple[str, str, float]:
     """Rank 0 is interrupted while it waits for rank 2, which never joins."""
     if rank == 2:
-        while not (Path(directory) / "done").exists():
-            time.sleep(0.05)
+        wait_until((Path(directory) / "done").exists)
         return "", "", 0.0
     interrupted_at: list[float] = []
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
@@ -15,6 +14,7 @@ import torch
 import torch.distributed as dist
 from support.fleet import Fleet
 from support.pool import Pool
+from support.waiting import wait_until
 
 from frogzmq import errors
 from frogzmq.backend.rendezvous.init_method import num_nodes_waiting
@@ -211,11 +211,6 @@ def test_enable_reconfigure_initializes_without_waiting(pool: Pool, tmp_path: Pa
 
 
 # ---------------------------------------------------------------------------- rounds of a job
-def wait_until(condition: Any) -> None:
-    deadline = time.monotonic() + TIMEOUT.total_seconds()
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 def next_round() -> int:

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from support.fleet import Fleet
+from support.waiting import wait_until
 from torch.distributed.elastic.rendezvous import (
     RendezvousClosedError,
     RendezvousConnectionError,
@@ -83,13 +84,6 @@ def rendezvous_all(*launchers: FrogRendezvous) -> list[RendezvousInfo]:
     """Run the rendezvous on all launchers concurrently."""
     waiting = [BackgroundCall(launcher.next_rendezvous) for launcher in launchers]
     return [each.get() for each in waiting]
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 def test_closing_affects_all_launchers_and_the_name_is_reusable_afterward(launchers: Launchers) -> None:

@@ -14,6 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from support.pool import Pool
+from support.waiting import wait_until
 
 import frogzmq
 from frogzmq.client import group as client_group
@@ -178,9 +179,7 @@ def post_buckets_early(rank: int, size: int) -> int:
     works = [dist.all_reduce(bucket, async_op=True) for bucket in buckets]
     held_bytes = 0
     if not rank:
-        deadline = time.monotonic() + 30
-        while group.client.posted.held(group.handle)[1] < 64 << 20 and time.monotonic() < deadline:
-            time.sleep(0.01)
+        wait_until(lambda: group.client.posted.held(group.handle)[1] >= 64 << 20)
         with pytest.raises(dist.DistBackendError, match="Timed out"):
             works[-1].wait(timedelta(seconds=0.5))
         held_bytes = group.client.posted.held(group.handle)[1]

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.fleet import Fleet
 from support.tcp import needs_tcp_statistics
+from support.waiting import wait_until
 
 from frogzmq.daemon.bandwidth.mtu import (
     MIN_LOST_PROBES,
@@ -141,12 +142,9 @@ def test_peer_accepts_a_full_size_probe_and_keeps_running(fleet: Fleet, encrypti
     peer = fleet.start(config=f'encryption = "{encryption}"\nport = 0')
     probe = MtuProbe("127.0.0.1", peer.peek()["fabric"]["port"], 10.0, time.monotonic())
     try:
-        outcome = None
-        deadline = time.monotonic() + 20
-        while outcome is None and time.monotonic() < deadline:
-            time.sleep(0.1)
-            outcome = probe.poll(0.0)  # The clock is frozen, so the probe cannot time out.
-        assert outcome is True
+        wait_until(
+            lambda: probe.poll(0.0), "the probe to succeed"
+        )  # With a frozen clock, it cannot time out.
         assert peer.peek()["fabric"]["port"]
         assert "WARNING" not in peer.text() or encryption == "off"
     finally:

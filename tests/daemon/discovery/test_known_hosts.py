@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +10,7 @@ import pytest
 from support.commands import frogzmq
 from support.fleet import Fleet, PeerProcess
 from support.machines import check_all_reduce
+from support.waiting import wait_until
 
 
 def linked_to(name: str) -> Any:
@@ -32,10 +32,7 @@ def test_allow_and_deny_take_effect_on_running_peers(fleet: Fleet) -> None:
     keys = [frogzmq(peer.runtime_dir, "keygen").strip() for peer in (one, two)]
     frogzmq(one.runtime_dir, "allow", keys[1], address(two), "--name", "beta")
     one.wait_for(lambda status: "authentication failed" in str(status["peers"]))
-    deadline = time.monotonic() + 15
-    while "authentication failed" not in two.text():
-        assert time.monotonic() < deadline, two.text()
-        time.sleep(0.05)
+    two.wait_for_log("authentication failed")
     frogzmq(two.runtime_dir, "allow", keys[0])  # No address is needed: alpha connects and sends its own.
     one.wait_for(linked_to("beta"))
     two.wait_for(lambda status: [row["state"] for row in status["peers"]] == ["up"])
@@ -43,10 +40,11 @@ def test_allow_and_deny_take_effect_on_running_peers(fleet: Fleet) -> None:
     assert " up " in frogzmq(two.runtime_dir, "peers")
     assert "frogzmq allow" in two.text()
 
-    deadline = time.monotonic() + 10  # The name from alpha's handshake is saved to the known hosts.
-    while "alpha" not in (two.runtime_dir / "keys/known.json").read_text():
-        assert time.monotonic() < deadline, two.text()
-        time.sleep(0.05)
+    # The name from alpha's handshake is saved to the known hosts.
+    wait_until(
+        lambda: "alpha" in (two.runtime_dir / "keys/known.json").read_text(),
+        lambda: f"the saved name:\n{two.text()}",
+    )
     frogzmq(two.runtime_dir, "deny", "alpha")
     two.wait_for(lambda status: not status["peers"])
     one.wait_for(lambda status: status["peers"][0]["state"] in ("lost", "down"), 30)

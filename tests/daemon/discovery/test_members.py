@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from support.fleet import Fleet, PeerProcess
+from support.waiting import wait_until
 
 PLAINTEXT_CONFIG = 'encryption = "off"\nbind = "127.0.0.1"\n'
 
@@ -19,10 +20,7 @@ def start_cluster(fleet: Fleet, count: int, timeout_s: float) -> tuple[list[Peer
     seed = f'{PLAINTEXT_CONFIG}peers = ["tcp://127.0.0.1:{first.peek()["fabric"]["port"]}"]'
     peers = [first, *(fleet.start(config=seed, ready=False) for _ in range(count - 1))]
     for peer in peers:
-        deadline = time.monotonic() + timeout_s
-        while not peer.accepts_connections():
-            assert time.monotonic() < deadline, peer.text()
-            time.sleep(0.05)
+        wait_until(peer.accepts_connections, peer.text, timeout_s)
     for peer in peers:
         peer.wait_for(lambda snapshot: snapshot["swarm"]["living"] == count, timeout_s)
     return peers, time.monotonic() - started

@@ -22,6 +22,7 @@ from support.fleet import Fleet
 from support.light import LightJob, LightRank
 from support.peek_samples import full_snapshot
 from support.ports import free_port
+from support.waiting import wait_until
 
 from frogzmq.config import MAX_SOCKET_PATH, SOCKET_NAME
 from frogzmq.daemon.monitoring import publisher
@@ -34,19 +35,18 @@ from frogzmq.wire.published import TOPICS
 Events = list[tuple[str, dict[str, Any]]]
 
 
-def collect_events(
-    subscriber: Subscriber, events: Events, until: Callable[[], bool], seconds: float = 20.0
-) -> None:
+def collect_events(subscriber: Subscriber, events: Events, until: Callable[[], bool]) -> None:
     """Collect events until ``until()`` is true, checking their schema and that no event is missing."""
-    deadline = time.monotonic() + seconds
-    while not until():
-        assert time.monotonic() < deadline, events
+
+    def collect() -> None:
         for topic, message in subscriber.pending_events():
             TOPICS[topic].model_validate(message, strict=True)
             before = [other["n"] for name, other in events if name == topic]
             assert not before or message["n"] == before[-1] + 1
             events.append((topic, message))
         time.sleep(0.01)
+
+    wait_until(until, lambda: f"more events than {events}", pause=collect)
 
 
 def test_subscriber_receives_the_events_of_its_machine(fleet: Fleet, tmp_path: Path) -> None:
@@ -142,11 +142,11 @@ class PublisherHarness:
         return rows | {"arena": {}, "traffic": {}, "jobs": [], "groups": [], "past_groups": []}
 
     def run(self, until: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + 30
-        while not until():
-            assert time.monotonic() < deadline
+        def iterate() -> None:
             self.machine.poll(0)
             self.publisher.run(self.polls)  # The clock advances by one second per poll.
+
+        wait_until(until, pause=iterate)
 
 
 @pytest.fixture

@@ -10,9 +10,10 @@ from pathlib import Path
 from subprocess import Popen
 
 import pytest
-from support.accounts import Account, accepts, eventually
+from support.accounts import Account, accepts
 from support.leftovers import shared_memory
 from support.local import Local
+from support.waiting import wait_until
 
 from frogzmq.daemon.monitoring.subscriber import Subscriber
 from frogzmq.keys.keys import load_or_create
@@ -78,12 +79,12 @@ def test_an_explicit_directory_keeps_its_key_and_known_hosts(
 def test_background_peer_restores_its_log_and_event_socket_automatically(user: Account) -> None:
     user.frogzmq(user.login, "invite")
     user.login_runtime.rename(user.root / "deleted")
-    eventually(lambda: accepts(user.login_runtime), "the socket is restored")
+    wait_until(lambda: accepts(user.login_runtime), "the socket to be restored")
     log = user.login_runtime / "peer.log"
-    eventually(lambda: "was deleted" in log.read_text(), "the peer logs to the new file")
+    wait_until(lambda: "was deleted" in log.read_text(), "the peer to log to the new file")
     subscriber = Subscriber(user.login_runtime, ["counters"])
     try:
-        eventually(lambda: list(subscriber.pending_events()), "events are published")
+        wait_until(lambda: list(subscriber.pending_events()), "a published event")
     finally:
         subscriber.close()
 

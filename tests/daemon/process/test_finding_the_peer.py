@@ -5,7 +5,8 @@ from __future__ import annotations
 import signal
 
 import pytest
-from support.accounts import Account, eventually
+from support.accounts import Account
+from support.waiting import wait_until
 
 from frogzmq.errors import DeadlineExceeded
 from frogzmq.platform import NAME, PORTABLE, local_socket, processes
@@ -26,7 +27,7 @@ def test_a_suspended_peer_is_reported_and_still_counts_as_running(user: Account)
     peer = user.start_peer(user.login, user.login_runtime)
     peer.send_signal(signal.SIGSTOP)
     try:
-        eventually(lambda: processes.is_stopped(peer.pid), "the peer is suspended")
+        wait_until(lambda: processes.is_stopped(peer.pid), "the peer to be suspended")
         assert directories.is_listening(user.login_runtime)
         with pytest.raises(DeadlineExceeded, match="may be suspended"):
             ControlConnection(user.login_runtime, user.login, timeout_s=0.2)
@@ -39,5 +40,5 @@ def test_a_deleted_beacon_is_restored(user: Account) -> None:
     peer = user.start_peer(user.login, user.login_runtime)
     address = directories.beacon_address(user.login_runtime, user.login)
     address.unlink()
-    eventually(lambda: local_socket.listener_pid(address), "the beacon is restored")
+    wait_until(lambda: local_socket.listener_pid(address), "the beacon to be restored")
     assert user.job(user.cron)["pid"] == peer.pid

@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from support.accounts import Account, eventually
+from support.accounts import Account
+from support.waiting import wait_until
 
 from frogzmq.config import state_dir
 from frogzmq.keys.keys import load_or_create, peer_id_of
@@ -65,7 +66,7 @@ def test_paired_key_is_preferred_if_there_are_two(user: Account, paired: list[st
 def test_doctor_reports_both_keys_and_neither_is_deleted(user: Account) -> None:
     keys = create_two_keys(user, ["cron"])
     assert user.job(user.login)["peer"] == keys["cron"][1]
-    eventually(lambda: not user.processes(), "the job's peer has exited")
+    wait_until(lambda: not user.processes(), "the job's peer to exit")
     report = user.frogzmq(user.login, "doctor")
     assert f"{keys['cron'][1]} in {keys['cron'][0]} (paired, in use)" in report
     assert f"{keys['login'][1]} in {keys['login'][0]} (not paired, unused)" in report

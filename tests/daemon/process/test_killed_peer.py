@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from support.accounts import eventually
 from support.fabrics import ZmqFabric
 from support.fleet import Fleet
 from support.leftovers import shared_memory
+from support.waiting import wait_until
 
 from frogzmq.errors import PeerUnreachable
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
@@ -29,7 +29,7 @@ def test_the_ranks_of_a_killed_peer_remove_its_arena(fleet: Fleet, calls_again: 
         errors = fabric.run([(descriptor, data.tobytes())] * 2)
         assert [type(error) for error in errors] == [PeerUnreachable] * 2
         # The thread that detects the loss fails the calls first, and removes the arena afterward.
-        eventually(lambda: not arena.exists(), "the arena is removed")
+        wait_until(lambda: not arena.exists(), "the arena to be removed")
     else:
         fabric.close()
     assert not arena.exists()

@@ -24,7 +24,7 @@ def runtime_dir() -> Iterator[Path]:
     """A runtime directory. After the test, its peers must exit and leave nothing behind."""
     (path,) = machine_dirs(1)
     yield path
-    wait_until_exited([path], 20.0, ignore=[os.getpid()])
+    wait_until_exited([path], ignore=[os.getpid()])
     assert_nothing_left_behind(path)
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 from contextlib import closing
 
-from support.accounts import LOOPBACK, eventually
+from support.accounts import LOOPBACK
 from support.fleet import Fleet
+from support.waiting import wait_until
 
 from frogzmq.client import Client
 from frogzmq.wire import local
@@ -24,7 +25,7 @@ def test_group_query_names_the_failed_rank(fleet: Fleet) -> None:
             rank.expect(local.LocalJoined)
         assert client.queries.process(os.getpid()).groups == 2
         ranks[1].close()
-        assert eventually(lambda: client.queries.group("ab" * 16).gone, "the rank has left") == [1]
+        assert wait_until(lambda: client.queries.group("ab" * 16).gone, "the rank to leave") == [1]
         assert "rank 1" in client.queries.group("ab" * 16).error
 
 
@@ -35,5 +36,5 @@ def test_round_query_counts_waiting_launchers(fleet: Fleet) -> None:
         round_id = launcher.jobs.join(join).round
         assert rank.queries.round(round_id).waiting == 0
         peer.local().send_json(join)
-        assert eventually(lambda: rank.queries.round(round_id).waiting, "a launcher is waiting") == 1
+        assert wait_until(lambda: rank.queries.round(round_id).waiting, "a waiting launcher") == 1
         assert rank.queries.round("00" * 16).waiting == 0

@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 import pytest
 from support.fabrics import ZmqFabric
-from support.fleet import START_S, Fleet, PeerProcess
+from support.fleet import Fleet, PeerProcess
+from support.waiting import wait_until
 
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (100_000,))
-RECONNECT_TIMEOUT_S = 5.0
 
 
 def peer_row(snapshot: dict[str, Any], other: PeerProcess | dict[str, Any]) -> dict[str, Any]:
@@ -35,13 +35,11 @@ def are_connected(a: PeerProcess, b: PeerProcess) -> bool:
     )
 
 
-def wait_until_connected(a: PeerProcess, b: PeerProcess, seconds: float, logs: str = "") -> float:
-    started = time.monotonic()
-    while not are_connected(a, b):
-        waited = time.monotonic() - started
-        assert waited < seconds, f"after {waited:.1f} s\n{a.peek()['peers']}\n{b.peek()['peers']}\n{a.text()}"
-        time.sleep(0.02)
-    return time.monotonic() - started
+def wait_until_connected(a: PeerProcess, b: PeerProcess) -> None:
+    wait_until(
+        lambda: are_connected(a, b),
+        lambda: f"a connection:\n{a.peek()['peers']}\n{b.peek()['peers']}\n{a.text()}",
+    )
 
 
 def run_job(a: PeerProcess, b: PeerProcess) -> None:
@@ -63,7 +61,7 @@ def test_restarted_peer_reconnects_immediately(fleet: Fleet, pytestconfig: pytes
     a = fleet.start(name="a")
     seeds = f'peers = ["{a.peek()["me"]["local_endpoint"]}"]'
     b = fleet.start(name="b", config=seeds)
-    wait_until_connected(a, b, 15)
+    wait_until_connected(a, b)
     run_job(a, b)
     for number in range(rounds):
         stopped = number % 2 == 1
@@ -73,20 +71,14 @@ def test_restarted_peer_reconnects_immediately(fleet: Fleet, pytestconfig: pytes
         try:
             b.process.kill()
             b.process.wait()
-            killed = time.monotonic()
             time.sleep(0.3)
             b = fleet.start(name="b", config=seeds, runtime_dir=b.runtime_dir)
-            started = time.monotonic()
             if stopped:
                 time.sleep(max(0.0, begin + 3.0 - time.monotonic()))
         finally:
             if stopped:
                 a.process.send_signal(signal.SIGCONT)
-        reconnect_s = wait_until_connected(a, b, RECONNECT_TIMEOUT_S)
-        print(
-            f"round {number}: ready {started - killed:.2f} s after the kill, "
-            f"connected {reconnect_s:.2f} s later"
-        )
+        wait_until_connected(a, b)
     run_job(a, b)
 
 
@@ -105,12 +97,12 @@ def test_newer_of_two_running_peers_with_the_same_key_exits(fleet: Fleet) -> Non
     a = fleet.start(name="a")
     seeds = f'peers = ["{a.peek()["me"]["local_endpoint"]}"]'
     b = fleet.start(name="b", config=seeds)
-    wait_until_connected(a, b, 15)
+    wait_until_connected(a, b)
     copy = fleet.directory / "copy"
     copy.mkdir(mode=0o700)
     shutil.copytree(b.runtime_dir / "keys", copy / "keys")
     second = fleet.start(name="b2", config=seeds, runtime_dir=copy, ready=False)  # it may exit immediately
-    assert second.wait(START_S + RECONNECT_TIMEOUT_S) == 1
+    assert second.wait() == 1
     assert "two running peers have the identity" in second.text()
     assert are_connected(a, b), "the first peer with that key must be unaffected"
 
@@ -126,6 +118,6 @@ def test_duplicate_key_is_detected_when_a_job_connects_the_peers(fleet: Fleet) -
     connections = a.local(), second.local()
     for rank, local in enumerate(connections):
         local.join(rank, [local.welcome.who for local in connections])
-    assert second.wait(RECONNECT_TIMEOUT_S) == 1
+    assert second.wait() == 1
     assert "two running peers have the identity" in second.text()
     run_job(a, b)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from support.accounts import Account, accepts, eventually
+from support.accounts import Account, accepts
 from support.local import Local
+from support.waiting import wait_until
 
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import local
@@ -21,7 +22,7 @@ MAX_OPS = 1000  # their results exceed the buffers of either implementation
 
 def test_only_the_stalled_process_is_disconnected(user: Account) -> None:
     peer = user.python(user.login, "-c", PEER_WITH_SMALL_OUTBOX)
-    eventually(lambda: accepts(user.login_runtime), "the peer listens")
+    wait_until(lambda: accepts(user.login_runtime), "the peer to listen")
     path = user.login_runtime / "peer.sock"
     with Local(path) as observer, Local(path, torch="2") as stalled:
         stalled.join(0, [stalled.welcome.who])
@@ -29,6 +30,6 @@ def test_only_the_stalled_process_is_disconnected(user: Account) -> None:
         with suppress(ConnectionError):
             for seq in range(1, MAX_OPS):
                 stalled.post(seq, SUM, bytes(4 * COUNT))
-        eventually(lambda: len(observer.peek()["processes"]) == 1, "the stalled process is disconnected")
+        wait_until(lambda: len(observer.peek()["processes"]) == 1, "the stalled process to be disconnected")
     peer.terminate()
     assert user.finish(peer).count("because it is not reading its socket") == 1

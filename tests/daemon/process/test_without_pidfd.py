@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from support.accounts import Account, eventually, is_running
+from support.accounts import Account, is_running
+from support.waiting import wait_until
 
 LAUNCHER = "import subprocess, sys; subprocess.run([sys.executable, '-c', sys.argv[1]])"
 RANK = "import os, time, frogzmq; client = frogzmq.Client(); print(os.getpid(), flush=True); time.sleep(600)"
@@ -23,4 +24,4 @@ def test_torchrun_worker_still_exits_with_its_launcher(user: Account) -> None:
     launcher = user.python(without_pidfd(user) | {"TORCHELASTIC_RUN_ID": "job"}, "-c", LAUNCHER, RANK)
     rank = int(launcher.stdout.readline())
     launcher.kill()
-    eventually(lambda: not is_running(rank), "the rank has exited")
+    wait_until(lambda: not is_running(rank), "the rank to exit")

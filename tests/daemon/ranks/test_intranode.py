@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.fleet import Fleet, PeerProcess
+from support.waiting import wait_until
 
 from frogzmq.client import Client, intranode
 from frogzmq.client import group as group_module
@@ -403,8 +404,7 @@ def test_op_queued_behind_a_held_op_completes_promptly(fleet: Fleet, completion:
         raw = np.ones(4, np.float32).view(np.uint8)
         op = group.post(SUM, raw, [raw])
         if completion == "poll":
-            while not op.is_done():
-                time.sleep(0.001)
+            wait_until(op.is_done)
         elif completion == "callback":
             done = threading.Event()
             op.add_done_callback(lambda _: done.set())

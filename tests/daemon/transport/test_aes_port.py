@@ -12,6 +12,7 @@ import pytest
 import zmq
 from support.ports import free_port
 from support.tcp import needs_tcp_statistics
+from support.waiting import wait_until
 from support.wire_samples import CHUNK, IDENTITY, PAYLOAD
 from zmq.auth.thread import ThreadAuthenticator
 
@@ -235,12 +236,12 @@ class Sender:
         return bool(announcement_frame)
 
     def poll_until(self, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + 20
-        while not condition():
-            assert time.monotonic() < deadline, self.lanes.link_status("link")
+        def drain_all() -> None:
             time.sleep(0.01)
             for drain in list(self.drains.values()):
                 drain()
+
+        wait_until(condition, lambda: f"a change from {self.lanes.link_status('link')}", pause=drain_all)
 
 
 @pytest.fixture

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 
 import pytest
 import zmq
 from support.ports import free_port
+from support.waiting import wait_until
 
 from frogzmq.daemon.transport.link import Credentials, Link
 from frogzmq.daemon.transport.sockets import ZmqContext, ZmqSocket
@@ -24,10 +24,7 @@ def router() -> Iterator[tuple[ZmqContext, ZmqSocket]]:
 
 
 def wait_up(link: Link) -> None:
-    deadline = time.monotonic() + 20
-    while not any(up for up, _ in link.poll_state_changes()):
-        assert time.monotonic() < deadline, "never connected"
-        link.monitor.poll(100)
+    wait_until(lambda: any(up for up, _ in link.poll_state_changes()), "the link to connect")
 
 
 @pytest.mark.parametrize("first", ["open_lanes", "share"])
@@ -53,10 +50,11 @@ def test_shared_link_receives_on_every_lane(router: tuple[ZmqContext, ZmqSocket]
     assert len(watched) == LANES
 
     listener.close(0)
-    deadline = time.monotonic() + 20
-    while link.up:
-        assert time.monotonic() < deadline, "the disconnect was never detected"
-        link.poll_state_changes()
+    wait_until(
+        lambda: not link.up,
+        "the link to detect the disconnect",
+        pause=lambda: list(link.poll_state_changes()),
+    )
     assert not watched
     new_listener = context.socket(zmq.ROUTER)
     new_listener.bind(f"tcp://127.0.0.1:{port}")

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from support.waiting import wait_until
 
 from frogzmq.daemon.transport.relay import MAX_MISSED_HEARTBEATS, Relay
 from frogzmq.daemon.transport.relay_listener import SOCKS_REPLIES, socks_requests
@@ -195,12 +196,13 @@ class Transfer:
 
     def run(self) -> None:
         """Run until all data has arrived or one end sees the connection close."""
-        deadline = time.monotonic() + 20
-        while not (self.complete or self.closed):
-            assert time.monotonic() < deadline, "both ends are waiting forever"
+
+        def advance() -> None:
             for _ in range(20):
                 self.step()
             self.net.heartbeat()
+
+        wait_until(lambda: self.complete or self.closed, "the transfer to end", pause=advance)
 
     def close(self) -> None:
         for sock in self.socks:
@@ -259,10 +261,11 @@ def test_resumed_machine_learns_that_its_connection_was_closed(net: Network) -> 
     one, two = net.streams()
     assert (len(one), len(two)) == (1, 0)
     net.heartbeat()
-    deadline = time.monotonic() + 20
-    while net.streams() != (set(), set()) or not transfer.closed:
-        assert time.monotonic() < deadline, net.streams()
-        transfer.step()  # Read the data that arrived before the close.
+    wait_until(
+        lambda: net.streams() == (set(), set()) and transfer.closed,
+        lambda: f"the streams to close: {net.streams()}",
+        pause=transfer.step,  # Read the data that arrived before the close.
+    )
     transfer.close()
     check_recovery(net)
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import socket
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 import zmq
+from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.transport import relay_listener
@@ -22,7 +22,6 @@ from frogzmq.daemon.transport.relay_listener import (
 )
 from frogzmq.platform import polling
 
-WAIT_S = 30.0
 ZMTP_SIGNATURE = b"\xff"
 
 
@@ -35,18 +34,18 @@ class Port:
 
     def connect(self) -> socket.socket:
         number = int(self.listener.address.rpartition(":")[2].partition("/")[0])
-        client = socket.create_connection(("127.0.0.1", number), WAIT_S)
+        client = socket.create_connection(("127.0.0.1", number), DEADLINE_S)
         self.run(lambda: polling.wait_for(client.fileno(), polling.READ, 0))
         assert client.recv(100) == SOCKS_REPLIES
         return client
 
     def run(self, until: Callable[[], object]) -> None:
-        deadline = time.monotonic() + WAIT_S
-        while not until():
-            assert time.monotonic() < deadline
+        def iterate() -> None:
             for fd, _ in self.poller.poll(0.001):
                 self.sockets.mark_ready(fd)
             self.sockets.drain()
+
+        wait_until(until, pause=iterate)
 
     def close(self) -> None:
         self.listener.close()
@@ -79,6 +78,6 @@ def test_libzmq_is_admitted_although_silent_clients_are_waiting(port: Port) -> N
         dealer = stack.enter_context(port.sockets.context.socket(zmq.DEALER))
         relay_listener.connect(dealer, port.listener.address)
         port.run(lambda: port.admitted)
-        assert polling.wait_for(port.admitted[0].fileno(), polling.READ, WAIT_S)
+        assert polling.wait_for(port.admitted[0].fileno(), polling.READ, DEADLINE_S)
         assert port.admitted[0].recv(1) == ZMTP_SIGNATURE
         assert silent[0].recv(1) == b""

@@ -111,10 +111,7 @@ def test_unknown_key_is_rejected(fleet: Fleet, clients: RawClients) -> None:
     socket.send(frames.encode(Hello(who=ME)))
     snapshot = peer.wait_for(lambda status: status["fabric"]["denied_keys"] >= 1)
     assert snapshot["peers"] == []
-    deadline = time.monotonic() + 15
-    while "is not allowed here" not in peer.text():
-        assert time.monotonic() < deadline, peer.text()
-        time.sleep(0.1)
+    peer.wait_for_log("is not allowed here")
 
 
 def test_authorized_peer_cannot_impersonate_another(fleet: Fleet, clients: RawClients) -> None:
@@ -215,14 +212,8 @@ def test_protocol_mismatch_is_logged_by_both_peers(fleet: Fleet) -> None:
         config=f'peers = ["{local}"]',
         before=f"import frogzmq.wire.messages as m; m.PROTOCOL = {OTHER_PROTOCOL}",
     )
-    deadline = time.monotonic() + 15
-    both = (
-        f"protocol version {OTHER_PROTOCOL}, but this peer speaks version {PROTOCOL}",
-        f"protocol version {PROTOCOL}, but this peer speaks version {OTHER_PROTOCOL}",
-    )
-    while not (both[0] in old.text() and both[1] in new.text()):
-        assert time.monotonic() < deadline, fleet.logs()
-        time.sleep(0.05)
+    old.wait_for_log(f"protocol version {OTHER_PROTOCOL}, but this peer speaks version {PROTOCOL}")
+    new.wait_for_log(f"protocol version {PROTOCOL}, but this peer speaks version {OTHER_PROTOCOL}")
 
 
 def test_configured_address_that_refuses_connections_is_reported(fleet: Fleet) -> None:

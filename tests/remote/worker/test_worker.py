@@ -6,7 +6,8 @@ import signal
 from datetime import datetime, timedelta
 
 import pytest
-from support.workers import Cluster, wait_until
+from support.waiting import wait_until
+from support.workers import Cluster
 
 from frogzmq.errors import ConfigError, IntegrityError
 from frogzmq.platform import processes
@@ -58,7 +59,7 @@ def wait_for_start(asker, worker, job, count=1):
 
 
 def wait_until_gone(pids):
-    wait_until(lambda: not any(map(processes.is_alive, pids)), lambda: pids)
+    wait_until(lambda: not any(map(processes.is_alive, pids)), f"processes {pids} to exit")
 
 
 def finish(worker, job):

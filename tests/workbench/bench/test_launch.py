@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import sys
-import time
 from pathlib import Path
 
 import pytest
+from support.waiting import wait_until
 
 from frogzmq.workbench.bench.launch import RankFailed, Ranks
 from frogzmq.workbench.bench.spec import RankLayout
@@ -76,9 +76,7 @@ def test_hung_ranks_are_killed_after_the_timeout() -> None:
     with Ranks(
         RankLayout(1, 1), python_command(IGNORE_SIGTERM), on_line=lambda rank, line: lines.append(line)
     ) as ranks:
-        deadline = time.monotonic() + 60
-        while not lines and time.monotonic() < deadline:
-            time.sleep(0.02)
+        wait_until(lambda: lines)
         with pytest.raises(RankFailed, match="did not exit within 1 s"):
             ranks.wait(1)
     assert lines == ["ready"]
@@ -108,9 +106,7 @@ time.sleep(600)
     with Ranks(
         RankLayout(2, 2), python_command(code), on_line=lambda rank, line: connected.append(rank)
     ) as ranks:
-        deadline = time.monotonic() + 60
-        while len(connected) < 2 and time.monotonic() < deadline:
-            time.sleep(0.05)
+        wait_until(lambda: len(connected) == 2)
         peers = ranks.peers()
     assert sorted(connected) == [0, 1]
     assert [host for host, _ in peers] == [0, 1]

@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 import pytest
+from support.waiting import wait_until
 
 from frogzmq.platform import tcp
 from frogzmq.platform.probes import cpu_seconds, private_bytes
@@ -34,10 +35,7 @@ def test_cpu_seconds_match_the_process_time() -> None:
 def test_cpu_seconds_of_another_process() -> None:
     with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy:
         try:
-            deadline = time.monotonic() + 20
-            while cpu_seconds(busy.pid) < 0.05:
-                assert time.monotonic() < deadline
-                time.sleep(0.01)
+            wait_until(lambda: cpu_seconds(busy.pid) >= 0.05)
         finally:
             busy.kill()
 
@@ -95,12 +93,7 @@ def test_sent_tcp_bytes_are_attributed_by_destination_machine() -> None:
                 while remaining:
                     remaining -= len(accepted.recv(remaining))
                 # Both sockets are in this process, but only the client sends from machine 0 to machine 1.
-                deadline = time.monotonic() + 10
-                while (
-                    probes.bytes_sent_to_other_hosts(ports, 0) - before != 50_000
-                    and time.monotonic() < deadline
-                ):
-                    time.sleep(0.01)
+                wait_until(lambda: probes.bytes_sent_to_other_hosts(ports, 0) - before >= 50_000)
                 assert probes.bytes_sent_to_other_hosts(ports, 0) - before == 50_000
                 assert probes.bytes_sent_to_other_hosts({}, 0) == 0
 

@@ -9,6 +9,7 @@ import threading
 import time
 
 import pytest
+from support.waiting import wait_until
 
 from frogzmq.workbench.lab.emulator import Emulator
 from frogzmq.workbench.lab.lab import Lab, unavailable_reason
@@ -46,13 +47,10 @@ def test_traffic_uses_the_fast_network_and_fails_over_to_the_slow_one(tmp_path) 
     stop_file = tmp_path / "stop"
     reports: list[list] = []
 
-    def wait_for_route(network: str | None, seconds: float) -> str:
+    def wait_for_route(network: str | None) -> str:
         """Wait until rank 0 reaches the other machine through ``network``. Return the reported reason."""
-        deadline = time.monotonic() + seconds
         address = lab.address(1, network)
-        while not reports or f"/{address}:" not in reports[-1][1]:
-            assert time.monotonic() < deadline, reports
-            time.sleep(0.1)
+        wait_until(lambda: reports and f"/{address}:" in reports[-1][1], lambda: f"{address} in {reports}")
         return str(reports[-1][2])
 
     def on_line(rank: int, line: str) -> None:
@@ -70,7 +68,7 @@ def test_traffic_uses_the_fast_network_and_fails_over_to_the_slow_one(tmp_path) 
         job = threading.Thread(target=lambda: codes.append(run(lab, command, timeout_s=200, on_line=on_line)))
         job.start()
         try:
-            reason = wait_for_route(None, 60)
+            reason = wait_for_route(None)
             # If the LAN address responded first, the route never had to change.
             assert "ms instead of" in reason or reason == "the first address that responded"
             before = bytes_sent()
@@ -78,9 +76,9 @@ def test_traffic_uses_the_fast_network_and_fails_over_to_the_slow_one(tmp_path) 
             lan, vpn = (now - then for now, then in zip(bytes_sent(), before, strict=True))
             assert lan > 20 * vpn
             lab.manifest.apply_layout(layout.with_changes("desk:attic", {"loss": "100%"}))
-            assert wait_for_route("vpn", 30).endswith("stopped responding")
+            assert wait_for_route("vpn").endswith("stopped responding")
             lab.manifest.apply_layout(layout)
-            wait_for_route(None, 60)
+            wait_for_route(None)
         finally:
             stop_file.touch()
             job.join()

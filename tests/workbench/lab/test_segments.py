@@ -9,11 +9,11 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import time
 
 import psutil
 import pytest
 from support.labs import lab_name
+from support.waiting import wait_until
 
 from frogzmq.workbench.lab.emulator import LinkStats
 from frogzmq.workbench.lab.lab import Lab, unavailable_reason
@@ -82,17 +82,14 @@ def stream(lab: Lab, source: int, size: int) -> tuple[float, LinkStats]:
 
 def settled_stats(lab: Lab, source: int) -> LinkStats:
     """Return the counters once no packet is in flight. The packets that close a stream follow its data."""
-    deadline = time.monotonic() + 10
-    while True:
+
+    def read_if_settled() -> LinkStats | None:
         stats = lab.emulator.stats()
-        path_counters = stats.paths[source][1 - source]
         link_counters = stats.down[1 - source]
-        if (
-            link_counters.packets + link_counters.dropped == path_counters.packets
-            or time.monotonic() > deadline
-        ):
-            return stats
-        time.sleep(0.02)
+        is_settled = link_counters.packets + link_counters.dropped == stats.paths[source][1 - source].packets
+        return stats if is_settled else None
+
+    return wait_until(read_if_settled, lambda: f"the counters to agree: {lab.emulator.stats()}")
 
 
 CASES = [

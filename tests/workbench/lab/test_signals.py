@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from support.nets import nets_unavailable_reason
+from support.waiting import wait_until
 
 from frogzmq.workbench.lab.lab import list_labs, unavailable_reason
 
@@ -39,11 +40,8 @@ def test_signal_removes_the_lab(tmp_path: Path, command: list[str], signum: sign
         ]
 
     with subprocess.Popen(args, stdout=subprocess.DEVNULL) as process:
-        deadline = time.monotonic() + 60
-        while not lab_namespaces():
-            assert process.poll() is None
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
+        wait_until(lambda: lab_namespaces() or process.poll() is not None, "the lab's namespaces")
+        assert process.poll() is None
         created = lab_namespaces()
         time.sleep(1.0)  # The command is now setting up the lab or measuring.
         process.send_signal(signum)
