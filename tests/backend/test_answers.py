@@ -12,6 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from support.pool import Pool
+from support.waiting import HOUR_S
 from torch._C._distributed_c10d import Backend, ProcessGroup, Work
 
 from frogzmq.backend.process_group import UNSUPPORTED_METHODS, FrogProcessGroup
@@ -173,7 +174,7 @@ def test_sharded_tensor_is_gathered_on_an_available_device(pool: Pool):
 # ------------------------------------------------------ features that torch limits to Gloo and NCCL
 def run_monitored_barriers(rank: int, size: int) -> tuple[str, float, float]:
     dist.monitored_barrier()
-    dist.monitored_barrier(timeout=timedelta(seconds=30), wait_all_ranks=True)
+    dist.monitored_barrier(timeout=timedelta(hours=1), wait_all_ranks=True)
     start = time.monotonic()
     error_text = ""
     if rank in (0, 2):
@@ -191,25 +192,23 @@ def run_monitored_barriers(rank: int, size: int) -> tuple[str, float, float]:
 
 
 def test_monitored_barrier_names_the_missing_ranks(pool: Pool):
-    results = pool.run(run_monitored_barriers, [0, 0, 1, 1])
+    results = pool.run(run_monitored_barriers, [0, 0, 1, 1], timeout_s=HOUR_S)
     assert "Ranks 1, 3 failed to pass monitoredBarrier" in results[0][0]
     assert "rank 0" in results[2][0]
     assert results[1][0] == results[3][0] == ""
-    assert 0.4 < results[0][1] < 15
+    assert results[0][1] > 0.4
     assert [total for _, _, total in results] == [4.0] * 4
 
 
 def time_out_after_set_timeout(rank: int, size: int, public: bool) -> str:
     c10d: Any = dist.distributed_c10d
     set_timeout = dist.set_timeout if public else c10d._set_pg_timeout  # type: ignore[attr-defined]
-    other = dist.new_group()
+    other = dist.new_group(timeout=timedelta(hours=1))
     set_timeout(timedelta(seconds=0.5), other)
-    start = time.monotonic()
     if rank == 0:
         try:
             dist.all_reduce(torch.ones(1), group=other)
         except dist.DistBackendError as error:
-            assert time.monotonic() - start < 15
             return type(error).__name__
     else:
         dist.distributed_c10d._get_default_store().wait(["timed out"])

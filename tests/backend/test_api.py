@@ -158,7 +158,7 @@ def test_ddp_hook_and_zero_optimizer_match_gloo(pool: Pool, placement: list[int]
 
 
 # ------------------------------------------------------------------- backend names and device maps
-def use_backend_string(rank: int, size: int, backend: str, delay_s: float) -> float:
+def use_backend_string(rank: int, size: int, backend: str) -> tuple[float, float]:
     # torch returns the backend string that was passed in, as it does for its own backends.
     assert dist.get_backend() == backend
     other = dist.new_group(backend=backend.replace("frogzmq", "gloo"))
@@ -182,13 +182,13 @@ def use_backend_string(rank: int, size: int, backend: str, delay_s: float) -> fl
     dist.barrier()
     before = dist.group.WORLD._get_sequence_number_for_group()
     if rank == 1:
-        time.sleep(delay_s)
-    begin = time.monotonic()
+        time.sleep(0.5)
+    entered_at = time.monotonic()  # All processes share this clock.
     dist.barrier()
-    waited = time.monotonic() - begin
+    left_at = time.monotonic()
     assert dist.group.WORLD._get_sequence_number_for_group() == before + 1  # frogzmq ran the barrier.
     assert isinstance(dist.group.WORLD._get_backend(torch.device("cpu")), dist.ProcessGroup)
-    return waited
+    return entered_at, left_at
 
 
 @pytest.mark.parametrize("backend", ["frogzmq", "cpu:frogzmq", "cpu:frogzmq,cuda:frogzmq"])
@@ -196,10 +196,8 @@ def use_backend_string(rank: int, size: int, backend: str, delay_s: float) -> fl
 def test_collectives_and_barrier_work_with_every_backend_string(
     pool: Pool, backend: str, placement: list[int]
 ) -> None:
-    delay_s = 5.0 if backend == "frogzmq" else 1.0
-    first, _, third = pool.run(use_backend_string, placement, backend, delay_s, backend=backend)
-    # The tolerance is needed because rank 1 may have left the previous barrier slightly earlier.
-    assert min(first, third) >= delay_s - 0.05
+    entered_at, left_at = zip(*pool.run(use_backend_string, placement, backend, backend=backend), strict=True)
+    assert min(left_at) >= max(entered_at), "a rank left the barrier before the last one had entered it"
 
 
 def init_with_typo(rank: int, size: int, directory: str) -> list[str]:

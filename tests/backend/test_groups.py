@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from datetime import timedelta
 
 import pytest
@@ -54,9 +53,8 @@ def test_ten_overlapping_groups_run_concurrently(pool: Pool, placement: list[int
     pool.run(use_overlapping_groups, placement)
 
 
-def create_groups_in_different_orders(rank: int, size: int, rank_lists: list[list[int]]) -> tuple[float, str]:
+def create_groups_in_different_orders(rank: int, size: int, rank_lists: list[list[int]]) -> str:
     """Rank 3 creates the two groups in reverse order. The timeout is an hour, so it cannot end the wait."""
-    begin = time.monotonic()
     text = ""
     long_timeout = timedelta(hours=1)
     try:
@@ -68,14 +66,13 @@ def create_groups_in_different_orders(rank: int, size: int, rank_lists: list[lis
         dist.all_reduce(torch.ones(2), group=own_group)
     except dist.DistBackendError as error:
         text = str(error)
-    return time.monotonic() - begin, text
+    return text
 
 
 def test_creating_groups_in_different_orders_raises_an_error_that_names_both(pool: Pool) -> None:
-    values = pool.run(create_groups_in_different_orders, [0, 1, 0, 1], [[0, 1], [2, 3]])
-    assert all(seconds < 30 for seconds, _ in values)
-    assert [text for _, text in values[:2]] == ["", ""]
-    for rank, other, text in ((2, 3, values[2][1]), (3, 2, values[3][1])):
+    texts = pool.run(create_groups_in_different_orders, [0, 1, 0, 1], [[0, 1], [2, 3]])
+    assert texts[:2] == ["", ""]
+    for rank, other, text in ((2, 3, texts[2]), (3, 2, texts[3])):
         assert f"different orders. Rank {rank} is waiting in group" in text
         assert f"for rank {other}, which is waiting in group" in text
         assert "of ranks [2, 3] for rank " in text

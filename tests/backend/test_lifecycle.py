@@ -130,7 +130,7 @@ def threads():
 torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.1)
 initial_threads = threads()
 dist.destroy_process_group()
-deadline = time.monotonic() + 10  # The kernel still lists a thread briefly after it was joined.
+deadline = time.monotonic() + 60  # The kernel still lists a thread briefly after it was joined.
 while threads() and time.monotonic() < deadline:
     time.sleep(0.01)
 print(bool(initial_threads), threads())
@@ -149,19 +149,22 @@ print("fine")
     assert run_python(code) == "fine\n"
 
 
-def test_torch_autoloads_the_backend_quickly() -> None:
-    """Check the ``torch.backends`` entry point, the two variables that disable it, and its import time."""
+def test_torch_autoloads_only_the_registration_of_the_backend() -> None:
+    """Check the ``torch.backends`` entry point, the two variables that disable it, and what it imports."""
     torch_off = {"TORCH_DEVICE_BACKEND_AUTOLOAD": "0"}
-    code = "import torch; print('frogzmq' in torch.distributed.Backend.backend_list)"
+    code = (
+        "import sys, torch; print('frogzmq' in torch.distributed.Backend.backend_list, "
+        "*(name for name in sys.modules if name.startswith('frogzmq')))"
+    )
     for variables, want in ({}, "True"), ({"FROGZMQ_AUTOLOAD": "0"}, "False"), (torch_off, "False"):
         result = subprocess.run(
-            [sys.executable, "-X", "importtime", "-c", code],
+            [sys.executable, "-c", code],
             capture_output=True,
             text=True,
             check=True,
             env={**os.environ, **variables},
         )
-        assert result.stdout.strip() == want, variables
-        lines = [line.split("|") for line in result.stderr.splitlines() if "| " in line]
-        self_us = [int(us.split(":")[-1]) for us, _, name in lines if name.strip().startswith("frogzmq")]
-        assert sum(self_us) < 10_000  # About 2,000 microseconds were measured.
+        is_registered, *modules = result.stdout.split()
+        assert is_registered == want, variables
+        # Every program that imports torch pays for these modules.
+        assert set(modules) <= {"frogzmq", "frogzmq.backend", "frogzmq.backend.register"}

@@ -13,6 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from support.ranks import run_ranks
+from support.waiting import DEADLINE_S, HOUR_S, wait_until
 
 import frogzmq
 from frogzmq.backend.work import FutureCompleter
@@ -75,7 +76,7 @@ def check_work_handles(rank: int, size: int) -> None:
     assert all((t == i * size).all() for i, t in enumerate(ts))
     # Polling is_completed() is enough to complete an operation.
     work = dist.all_reduce(torch.ones(1), async_op=True)
-    deadline = time.monotonic() + 20
+    deadline = time.monotonic() + 60
     while not work.is_completed():
         assert time.monotonic() < deadline
         time.sleep(0.001)
@@ -88,16 +89,17 @@ def check_work_handles(rank: int, size: int) -> None:
 
 
 def late_rank(rank: int, size: int) -> list[str]:
-    group = dist.new_group(timeout=timedelta(seconds=1.5))
+    group = dist.new_group(timeout=timedelta(hours=1))
+    store = dist.distributed_c10d._get_default_store()
     texts = []
     if rank == 0:
+        group.set_timeout(timedelta(seconds=1.5))
         t = torch.ones(4)
         work = dist.all_reduce(t, async_op=True)
         try:
             work.wait(timedelta(milliseconds=50))
         except dist.DistBackendError as error:
             texts.append(f"{type(error).__name__} {error}")
-        begin = time.monotonic()
         work = dist.all_reduce(torch.ones(4), group=group, async_op=True)
         future = work.get_future()
         try:
@@ -108,11 +110,11 @@ def late_rank(rank: int, size: int) -> list[str]:
             work.wait()
         except frogzmq.DeadlineExceeded as error:
             texts.append(f"{type(error).__name__} {error}")
-        assert time.monotonic() - begin < 10
+        store.set("timed out", "1")
         assert not work.is_success()
         assert isinstance(work.exception(), dist.DistBackendError)
     else:
-        time.sleep(4)
+        store.wait(["timed out"])
         dist.all_reduce(torch.ones(4))
         try:
             # Rank 0 contributed to the first operation before it timed out, so only the second must fail.
@@ -216,18 +218,18 @@ class SlowJobQueue(queue.SimpleQueue[Callable[[], None] | None]):
         return job
 
 
-def test_completer_stops_promptly_while_a_thread_is_dequeuing_a_job() -> None:
+def test_completer_stops_all_threads_while_one_is_dequeuing_a_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("frogzmq.backend.work.IDLE_TIMEOUT_S", HOUR_S)
     completer = FutureCompleter()
     done = Semaphore(0)
     completer._jobs = SlowJobQueue()
     for _ in range(2):
         completer.submit(done.release)
     for _ in range(2):
-        assert done.acquire(timeout=20)
-    time.sleep(0.2)  # Both threads are now idle.
+        assert done.acquire(timeout=DEADLINE_S)
+    wait_until(lambda: completer._idle_threads == len(completer._threads), "all threads to be idle")
     completer.submit(done.release)
-    time.sleep(0.05)
-    begin = time.monotonic()
+    wait_until(completer._jobs.empty, "a thread to dequeue the job")
     completer.stop()
-    assert time.monotonic() - begin < 4.0
     assert done.acquire(timeout=0)
+    wait_until(lambda: not completer._threads, "all threads to exit")

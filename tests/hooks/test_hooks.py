@@ -8,7 +8,8 @@ import time
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool
+from support.pool import Pool, set_flag, wait_for_flags
+from support.waiting import HOUR_S
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -149,16 +150,19 @@ def fresh_run(rank: int, size: int, slow_rank: int, steps: int) -> tuple[list[tu
 
     model = _model()
     ddp = DistributedDataParallel(model)
-    state = FreshState(grace_s=0.0 if slow_rank >= 0 else 20.0, max_behind=3)
+    state = FreshState(grace_s=0.0 if slow_rank >= 0 else HOUR_S, max_behind=3)
     ddp.register_comm_hook(state, fresh_only)
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.05)
     first_gradient: list[float] = []
     for step in range(steps):
         optimizer.zero_grad()
         loss = _loss(ddp, rank, step)
-        if rank == slow_rank:
+        if rank == slow_rank and step == 0:
+            wait_for_flags(*(f"stepped {other}" for other in range(size) if other != rank))
+        elif rank == slow_rank:
             time.sleep(0.4)
         loss.backward()
+        set_flag(f"stepped {rank}")
         if not first_gradient:
             first_gradient = torch.cat([p.grad.reshape(-1) for p in ddp.parameters()]).tolist()
         optimizer.step()

@@ -23,10 +23,11 @@ from typing import Any
 
 from support.fleet import Fleet
 from support.poolrank import receive, send
+from support.waiting import DEADLINE_S, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 MACHINES = 3
-DEADLINE_S = 60.0
+GROUP_TIMEOUT_S = 60.0  # shorter than the deadline, so that a job that hangs names the missing ranks
 
 
 class Rank:
@@ -77,7 +78,7 @@ class Pool:
         options: object = None,
         backend: str = "frogzmq",
         init: bool = True,
-        timeout_s: float = 30.0,
+        timeout_s: float = GROUP_TIMEOUT_S,
         deadline_s: float = DEADLINE_S,
     ) -> list[Any]:
         """Call ``function(rank, size, *args)`` on every rank and return the results in rank order.
@@ -149,6 +150,22 @@ class Pool:
             self.fleet.close()
         finally:
             shutil.rmtree(self.directory, ignore_errors=True)
+
+
+def set_flag(name: str) -> None:
+    """Tell the other ranks of the job that this rank has reached ``name``. Runs in a rank."""
+    _job_store().set(f"test flag {name}", "1")
+
+
+def wait_for_flags(*names: str) -> None:
+    """Wait until ranks have set all of these flags. This uses torch's store, not a collective."""
+    wait_until(lambda: _job_store().check([f"test flag {name}" for name in names]), f"the flags {names}")
+
+
+def _job_store() -> Any:
+    import torch.distributed as dist
+
+    return dist.distributed_c10d._get_default_store()
 
 
 def _tail(log: Path) -> str:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import math
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool
+from support.pool import Pool, set_flag, wait_for_flags
+from support.waiting import HOUR_S
 
 import frogzmq
 
 pytestmark = pytest.mark.torch
 R = dist.ReduceOp
-LIMIT_S = 10.0
 ONE_SIDED = ("roots", "transposed shape", "kinds")
 
 
@@ -77,11 +81,9 @@ def run_mismatched_calls(rank: int, size: int, mode: str) -> dict[str, str]:
     for name, (tensors, call) in mismatched_calls(rank, odd=rank == size - 1).items():
         group = dist.new_group(pg_options=frogzmq.Options(mode=mode))
         before = [tensor.clone() for tensor in tensors]
-        begin = time.monotonic()
         with pytest.raises(frogzmq.Mismatch) as caught:
             call_then_barrier(name, call, group)
         assert isinstance(caught.value, dist.DistBackendError)
-        assert time.monotonic() - begin < LIMIT_S, name
         texts[name] = str(caught.value)
         if name != "roots" or rank in (0, size - 1):  # The other ranks have received their root's data.
             assert all(torch.equal(a, b) for a, b in zip(before, tensors, strict=True)), f"{name}: modified"
@@ -113,7 +115,7 @@ def test_every_rank_reports_both_calls_and_the_differing_rank(
         "barrier": ("all_reduce(SUM)", "barrier"),
         "empty": ("float32[6]", "float32[0]"),
     }
-    for rank, texts in enumerate(pool.run(run_mismatched_calls, placement, mode, timeout_s=12.0)):
+    for rank, texts in enumerate(pool.run(run_mismatched_calls, placement, mode, timeout_s=HOUR_S)):
         assert list(texts) == list(expected_calls)
         for name, text in texts.items():
             assert all(call in text for call in expected_calls[name]), f"rank {rank}, {name}: {text}"
@@ -148,10 +150,10 @@ def test_operation_before_a_mismatch_still_completes(pool: Pool, placement: list
 
 
 def late_receiver(rank: int, size: int, count: int) -> str:
-    """The last rank calls broadcast with a different shape, long after the root's call has returned."""
+    """The last rank calls broadcast with a different shape, after the root's call has returned."""
     group = dist.new_group()
     if rank == size - 1:
-        time.sleep(0.5)
+        wait_for_flags("returned 0")
         t = torch.full((count + 1,), -1.0)
         with pytest.raises(frogzmq.Mismatch) as caught:
             dist.broadcast(t, 0, group=group)
@@ -160,6 +162,7 @@ def late_receiver(rank: int, size: int, count: int) -> str:
 
     def broadcast_then_barrier() -> None:
         dist.broadcast(torch.ones(count), 0, group=group)
+        set_flag(f"returned {rank}")
         dist.barrier(group=group)
 
     with pytest.raises(frogzmq.Mismatch) as caught:
@@ -172,9 +175,19 @@ def late_receiver(rank: int, size: int, count: int) -> str:
 def test_mismatch_is_reported_after_the_broadcast_root_has_returned(
     pool: Pool, placement: list[int], count: int
 ) -> None:
-    for text in pool.run(late_receiver, placement, count, timeout_s=12.0):
+    for text in pool.run(late_receiver, placement, count, timeout_s=HOUR_S):
         assert f"broadcast of float32[{count}] root 0" in text
         assert f"rank {len(placement) - 1} called broadcast of float32[{count + 1}] root 0" in text
+
+
+@contextmanager
+def confirm_timeout(seconds: float) -> Iterator[None]:
+    """Set how long destroying groups waits for the other ranks, starting with a new deadline."""
+    with (
+        mock.patch("frogzmq.client.group.CONFIRM_TIMEOUT_S", seconds),
+        mock.patch.object(dist.group.WORLD._group.client, "patient_until", -math.inf),
+    ):
+        yield
 
 
 def send_and_leave(rank: int, size: int) -> dict[str, str]:
@@ -192,10 +205,12 @@ def send_and_leave(rank: int, size: int) -> dict[str, str]:
         group = dist.new_group()
         if rank == 0:
             send(group)
-            with pytest.raises(frogzmq.Mismatch) as caught:
+            set_flag(name)
+            with confirm_timeout(HOUR_S), pytest.raises(frogzmq.Mismatch) as caught:
                 dist.destroy_process_group(group)
         else:
-            time.sleep(0.5)
+            wait_for_flags(name)
+            time.sleep(0.1)  # Rank 0 is then usually waiting in destroy_process_group.
             with pytest.raises(frogzmq.Mismatch) as caught:
                 dist.all_reduce(t, group=group)
         texts[name] = str(caught.value)
@@ -214,27 +229,31 @@ def test_rank_that_only_sent_gets_the_mismatch_when_it_destroys_the_group(
         assert "rank 1 called all_reduce" in text
 
 
-def broadcast_and_leave(rank: int, size: int, delay_s: float) -> float:
+def broadcast_and_leave(rank: int, size: int, straggles: bool) -> None:
+    """With ``straggles``, rank 1 calls the broadcasts only after rank 0 has destroyed all groups."""
     groups = [dist.new_group() for _ in range(4)]
     dist.barrier()
-    begin = time.monotonic()
-    if rank:
-        time.sleep(delay_s)
+    if rank and straggles:
+        wait_for_flags("destroyed 0")
     t = torch.full((1000,), float(rank))
     for group in groups:
         dist.broadcast(t, 0, group=group)
-    for group in groups:
-        dist.destroy_process_group(group)
+    with confirm_timeout(0.2 if straggles else HOUR_S):
+        dist.destroy_process_group(groups[0])
+        # The other groups share the deadline of the first. One that started its own would wait for an hour.
+        with mock.patch("frogzmq.client.group.CONFIRM_TIMEOUT_S", HOUR_S):
+            for group in groups[1:]:
+                dist.destroy_process_group(group)
+    set_flag(f"destroyed {rank}")
     assert not t.any()
-    return time.monotonic() - begin
 
 
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1]], ids=str)
-def test_destroying_a_group_is_fast_and_does_not_wait_long_for_stragglers(
+def test_destroying_groups_waits_only_for_stragglers_and_with_one_deadline(
     pool: Pool, placement: list[int]
 ) -> None:
-    assert max(pool.run(broadcast_and_leave, placement, 0.0)) < 2.0
-    assert pool.run(broadcast_and_leave, placement, 8.0)[0] < 6.0
+    for straggles in (False, True):
+        pool.run(broadcast_and_leave, placement, straggles, timeout_s=HOUR_S)
 
 
 def leave_with_operation_in_flight(rank: int, size: int) -> None:

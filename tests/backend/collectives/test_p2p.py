@@ -9,7 +9,8 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool
+from support.pool import Pool, set_flag, wait_for_flags
+from support.waiting import HOUR_S
 
 pytestmark = pytest.mark.torch
 PLACEMENTS = {"one machine": [0, 0, 0, 0], "two machines": [0, 0, 1, 1]}
@@ -265,29 +266,31 @@ def test_size_or_dtype_mismatch_raises_on_both_ranks(
 
 def time_out_receiving(rank: int, size: int) -> list[str]:
     if rank == 1:
-        time.sleep(1.2)  # Longer than the receiver's first wait.
-        dist.send(torch.ones(1), 0, tag=5)
+        wait_for_flags("wait 0")
         dist.send(torch.ones(1), 0, tag=77)
-        time.sleep(2.5)
+        dist.send(torch.ones(1), 0, tag=5)
+        wait_for_flags("wait 2")
         return []
+
+    def receive_unsent_tag() -> None:
+        dist.group.WORLD.set_timeout(timedelta(seconds=0.3))
+        dist.recv(torch.zeros(1), 1, tag=6)
+
     work = dist.irecv(torch.zeros(1), 1, tag=5)
     texts = []
-    for wait in (
-        lambda: work.wait(timedelta(seconds=0.3)),
-        work.wait,
-        lambda: dist.recv(torch.zeros(1), 1, tag=6),
-    ):
+    for number, wait in enumerate((lambda: work.wait(timedelta(seconds=0.3)), work.wait, receive_unsent_tag)):
         try:
             wait()
             texts.append("done")
         except dist.DistBackendError as error:
             texts.append(f"{type(error).__name__}: {error}")
+        set_flag(f"wait {number}")
     return texts
 
 
 @two_ranks
 def test_recv_timeout_describes_the_awaited_message(pool: Pool, placement: list[int]) -> None:
-    (first, second, third), _ = pool.run(time_out_receiving, placement, timeout_s=2.0)
+    (first, second, third), _ = pool.run(time_out_receiving, placement, timeout_s=HOUR_S)
     assert (
         "DeadlineExceeded: Timed out after 0.3 s: rank 0 reached its timeout while waiting for "
         "the recv of 4 bytes of float32" in first

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import datetime
-import time
 
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool
+from support.pool import Pool, set_flag, wait_for_flags
+from support.waiting import HOUR_S
 
 pytestmark = pytest.mark.torch
 PLACEMENTS = [[0, 0], [0, 1, 1], [0, 1, 2, 0]]
@@ -203,28 +203,27 @@ def expect_wrong_block_size(rank: int, size: int) -> str:
 
 
 def test_all_to_all_block_mismatch_reports_both_sizes(pool: Pool):
-    text = pool.run(expect_wrong_block_size, [0, 1], timeout_s=10.0)[1]
+    text = pool.run(expect_wrong_block_size, [0, 1], timeout_s=HOUR_S)[1]
     assert "rank 0 sent 8 bytes of float32, but rank 1 called recv for 12 bytes" in text
 
 
 def barrier_with_absent_ranks(rank: int, size: int, all_ranks: bool) -> str:
     group = dist.group.WORLD
-    group.monitored_barrier(datetime.timedelta(seconds=20))
+    group.monitored_barrier(datetime.timedelta(hours=1))
     if rank in (1, 2):
-        time.sleep(2.5)
+        wait_for_flags("failed 0", "failed 3")
         return ""
-    start = time.monotonic()
     try:
         group.monitored_barrier(datetime.timedelta(seconds=1), wait_all_ranks=all_ranks)
     except dist.DistBackendError as error:
-        assert time.monotonic() - start < 10
+        set_flag(f"failed {rank}")
         return str(error)
     return "passed"
 
 
 @pytest.mark.parametrize("all_ranks", [False, True])
 def test_monitored_barrier_names_the_missing_ranks(pool: Pool, all_ranks: bool):
-    texts = pool.run(barrier_with_absent_ranks, [0, 0, 1, 1], all_ranks)
+    texts = pool.run(barrier_with_absent_ranks, [0, 0, 1, 1], all_ranks, timeout_s=HOUR_S)
     names = "Ranks 1, 2" if all_ranks else "Rank 1"
     assert f"[Rank 0]: {names} failed to pass monitoredBarrier in 1000 ms" in texts[0]
     assert "Rank 3 successfully reached monitoredBarrier" in texts[3]

@@ -14,6 +14,7 @@ from support.pool import Pool
 
 from frogzmq.backend.rendezvous import init_method
 from frogzmq.backend.rendezvous.init_method import open_store
+from frogzmq.errors import DeadlineExceeded, DuplicateIdentity
 
 pytestmark = pytest.mark.torch
 
@@ -47,30 +48,39 @@ def test_each_process_is_assigned_a_distinct_rank(pool: Pool, placement: list[in
     assert len(ranks_on_machine_0) == placement.count(0)
 
 
-def claim_duplicate_rank(rank: int, size: int, url: str) -> tuple[str, str, float]:
-    """Claim a rank that another process also claims."""
-    start = time.monotonic()
-    try:
+def claim_duplicate_rank(rank: int, size: int, url: str) -> str:
+    """Claim a rank that another process also claims. If that is refused, take a free rank instead."""
+
+    def claim(number: int) -> None:
         dist.init_process_group(
-            "frogzmq", init_method=url, rank=rank % 2, world_size=size, timeout=timedelta(seconds=7)
+            "frogzmq", init_method=url, rank=number, world_size=size, timeout=timedelta(hours=1)
         )
-    except dist.DistBackendError as error:
-        return type(error).__name__, str(error), time.monotonic() - start
-    raise AssertionError("init_process_group succeeded unexpectedly")
+
+    refusal = ""
+    try:
+        claim(rank % 2)
+    except DuplicateIdentity as error:
+        refusal = str(error)
+        claim(rank % 2 + 2)
+    dist.barrier()
+    return refusal
 
 
-def test_duplicate_claim_is_refused_and_the_timeout_lists_the_missing_ranks(
-    pool: Pool,
-) -> None:
+def test_duplicate_claim_is_refused(pool: Pool) -> None:
     pool.run(connect_machines, [0, 1, 0, 1])
-    results = pool.run(claim_duplicate_rank, [0, 1, 0, 1], "frogzmq://twice", init=False)
-    refused = [(text, elapsed) for kind, text, elapsed in results if kind == "DuplicateIdentity"]
-    timed_out = [text for kind, text, _ in results if kind == "DeadlineExceeded"]
-    assert len(refused) == len(timed_out) == 2, results
-    for text, elapsed in refused:
-        assert "belongs to process" in text
-        assert elapsed < 5
-    assert all("Missing ranks or node ranks: 2, 3." in text for text in timed_out), timed_out
+    refusals = pool.run(claim_duplicate_rank, [0, 1, 0, 1], "frogzmq://twice", init=False)
+    assert sorted("belongs to process" in text for text in refusals) == [False, False, True, True], refusals
+
+
+def wait_for_absent_ranks(rank: int, size: int, url: str) -> None:
+    with pytest.raises(DeadlineExceeded, match=r"Missing ranks or node ranks: 0, 2, 3\."):
+        dist.init_process_group(
+            "frogzmq", init_method=url, rank=1, world_size=4, timeout=timedelta(seconds=1)
+        )
+
+
+def test_timeout_lists_the_missing_ranks(pool: Pool) -> None:
+    pool.run(wait_for_absent_ranks, [0], "frogzmq://absent", init=False)
 
 
 def url_errors(rank: int, size: int) -> list[str]:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from support.fleet import Fleet
-from support.waiting import wait_until
+from support.waiting import DEADLINE_S, wait_until
 from torch.distributed.elastic.rendezvous import (
     RendezvousClosedError,
     RendezvousConnectionError,
@@ -22,7 +22,7 @@ from torch.distributed.elastic.rendezvous import (
 from frogzmq.backend.rendezvous.torchrun import FrogRendezvous, job_of
 
 pytestmark = pytest.mark.torch
-TIMEOUT_S = 20.0
+
 """The test's time limit for each wait. It is much shorter than a launcher's join timeout."""
 
 
@@ -73,11 +73,16 @@ class BackgroundCall:
         return self._thread.is_alive()
 
     def get(self) -> Any:
-        self._thread.join(TIMEOUT_S)
+        self._thread.join(DEADLINE_S)
         assert not self.is_running, "the call is still blocked"
         if self._error is not None:
             raise self._error
         return self._value
+
+
+def wait_for_launchers(fleet: Fleet, count: int) -> None:
+    """Wait until ``count`` launchers have joined the job at the peer."""
+    fleet.peers[0].wait_for(lambda snapshot: sum(len(row["parties"]) for row in snapshot["jobs"]) == count)
 
 
 def rendezvous_all(*launchers: FrogRendezvous) -> list[RendezvousInfo]:
@@ -108,10 +113,13 @@ def test_closing_affects_all_launchers_and_the_name_is_reusable_afterward(launch
     assert len(rendezvous_all(launchers.new(2, 2), launchers.new(2, 2))) == 2
 
 
-def test_shutdown_after_a_timeout_closes_the_rendezvous_for_waiting_launchers(launchers: Launchers) -> None:
+def test_shutdown_after_a_timeout_closes_the_rendezvous_for_waiting_launchers(
+    launchers: Launchers, fleet: Fleet
+) -> None:
     impatient = launchers.new(3, 3, join_timeout=2)
     other = launchers.new(3, 3)
     waiting = BackgroundCall(other.next_rendezvous)
+    wait_for_launchers(fleet, 1)
     with pytest.raises(RendezvousTimeoutError, match="has 2 of 3 participants"):
         impatient.next_rendezvous()
     assert waiting.is_running
@@ -133,11 +141,11 @@ def test_spare_launcher_waits_on_standby_and_exits_gracefully_with_the_job(launc
         waiting.get()
 
 
-def test_spare_launcher_replaces_one_that_was_killed_by_a_signal(launchers: Launchers) -> None:
+def test_spare_launcher_replaces_one_that_was_killed_by_a_signal(launchers: Launchers, fleet: Fleet) -> None:
     member = launchers.new(1, 1)
     rendezvous_all(member)
     waiting = BackgroundCall(launchers.new(1, 1).next_rendezvous)
-    time.sleep(0.5)
+    wait_for_launchers(fleet, 2)
     assert member._client is not None
     member._client.abandon()  # On a signal, torchrun does not call shutdown().
     assert waiting.get().world_size == 1
@@ -147,7 +155,7 @@ def test_spare_launcher_replaces_one_that_was_killed_by_a_signal(launchers: Laun
 def test_losing_the_peer_raises_a_connection_error(launchers: Launchers, fleet: Fleet) -> None:
     launcher = launchers.new(2, 2)
     waiting = BackgroundCall(launcher.next_rendezvous)
-    time.sleep(0.5)
+    wait_for_launchers(fleet, 1)
     fleet.peers[0].stop()
     with pytest.raises(RendezvousConnectionError):
         waiting.get()

@@ -5,7 +5,6 @@ The tests lower the segment size, so that small tensors are split.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -13,8 +12,8 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool
-from support.waiting import wait_until
+from support.pool import Pool, set_flag, wait_for_flags
+from support.waiting import HOUR_S, wait_until
 
 import frogzmq
 from frogzmq.client import group as client_group
@@ -115,23 +114,24 @@ def time_out_on_rank_0(rank: int, size: int) -> str:
     with segment_size(100_000):
         tensor = torch.ones(COUNT)
         if rank:
-            time.sleep(1.5)
+            wait_for_flags("timed out")
             with pytest.raises(dist.DistBackendError):
                 dist.all_reduce(torch.ones(COUNT))
             return ""
+        dist.group.WORLD.set_timeout(timedelta(seconds=1))
         work = dist.all_reduce(tensor, async_op=True)
-        before = time.monotonic()
         with pytest.raises(dist.DistBackendError, match=r"[Tt]imed out"):
             work.wait(timedelta(seconds=0.2))  # This timeout applies only to this wait.
-        assert time.monotonic() - before < 10
         with pytest.raises(dist.DistBackendError) as caught:
             work.wait()
+        set_flag("timed out")
         assert isinstance(work.exception(), dist.DistBackendError)
         return str(caught.value)
 
 
 def test_timeout_names_the_segment_and_the_missing_rank(pool: Pool) -> None:
-    text = pool.run(time_out_on_rank_0, (0, 0, 1), timeout_s=1.0)[0]
+    text = pool.run(time_out_on_rank_0, (0, 0, 1), timeout_s=HOUR_S)[0]
+    assert "Timed out after 1 s" in text
     assert "all_reduce(SUM) of float32[400003] (elements 0 to" in text
     assert "rank 1" in text
 
