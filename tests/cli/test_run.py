@@ -8,7 +8,6 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -29,11 +28,12 @@ SCRIPT = """
 import os, sys, time
 scenario, rank = sys.argv[1], int(os.environ["RANK"])
 print(scenario, "of", os.environ["WORLD_SIZE"], os.environ["LOCAL_RANK"])
-open(f"{sys.argv[2]}/{scenario}.{rank}", "w").close()
-if scenario == "fails":
-    time.sleep(0.3)
-    if rank == 3:
-        sys.exit(7)
+with open(f"{sys.argv[2]}/{scenario}.{rank}", "w") as file:
+    file.write(str(os.getpid()))
+if scenario == "fails" and rank == 3:
+    while not all(os.path.exists(f"{sys.argv[2]}/fails.{other}") for other in range(3)):
+        time.sleep(0.01)
+    sys.exit(7)
 if scenario == "idle" or scenario == "fails" or (scenario == "late" and rank > 1):
     time.sleep(600)
 """
@@ -157,8 +157,13 @@ def test_interrupt_stops_all_ranks_and_is_reported_as_the_cause(cluster: TwoMach
 def test_finished_launcher_waits_for_the_others_and_can_interrupt_them(cluster: TwoMachines) -> None:
     launchers = cluster.launch("late")
     cluster.wait_for_ranks("late")
-    time.sleep(1.0)  # the ranks on machine a exit immediately
-    assert launchers[0].poll() is None
+    markers = [cluster.directory / f"late.{rank}" for rank in range(2)]
+    wait_until(
+        lambda: all((pid := marker.read_text()) and not Path("/proc", pid).exists() for marker in markers),
+        "the ranks on machine a to exit",
+    )
+    with pytest.raises(subprocess.TimeoutExpired):
+        launchers[0].wait(1)
     launchers[0].send_signal(signal.SIGINT)
     assert [launcher.wait(90) for launcher in launchers] == [130, 1], cluster.read_outputs()
     for text in cluster.read_outputs():

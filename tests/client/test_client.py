@@ -19,7 +19,7 @@ import pytest
 from support.fakepeer import FakePeer, join_request
 from support.local import connected_pair
 from support.ranks import ROOT, machine_dirs
-from support.waiting import wait_until
+from support.waiting import DEADLINE_S, HOUR_S, wait_until
 
 from frogzmq.client import Client, GroupHandle
 from frogzmq.client import group as group_module
@@ -54,7 +54,7 @@ def peer(runtime_dir: Path) -> Iterator[FakePeer]:
         yield peer
 
 
-def join_all(runtime_dir: Path, size: int, timeout_s: float = 20.0) -> list[GroupHandle]:
+def join_all(runtime_dir: Path, size: int, timeout_s: float = HOUR_S) -> list[GroupHandle]:
     clients = [Client(runtime_dir) for _ in range(size)]
     groups: dict[int, GroupHandle] = {}
 
@@ -351,7 +351,6 @@ def test_close_stops_all_threads_and_disconnects_cleanly(runtime_dir: Path, peer
     groups[0].client.close()
     threads = {t.name for t in threading.enumerate() if t.name.startswith("frogzmq")}
     assert not threads - {"frogzmq-accept"}  # that one belongs to the fake peer
-    time.sleep(0.1)
     assert peer.received(w.Leave)[0].clean
     assert peer.received(w.LocalBye)[0].clean
 
@@ -413,24 +412,24 @@ def test_uncaught_exception_is_reported_before_exit_handlers_run(runtime_dir: Pa
     raise ValueError("bad batch")
     """
     process = start_script(runtime_dir, body)
-    _, stderr = process.communicate(timeout=20)
+    _, stderr = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 1
     assert "bad batch" in stderr
     assert [(m.clean, m.reason) for m in peer.received(w.LocalBye)] == [(False, "ValueError: bad batch")]
 
 
 def test_keyboard_interrupt_is_reported_to_the_peer(runtime_dir: Path, peer: FakePeer) -> None:
-    process = start_script(runtime_dir, "time.sleep(30)")
+    process = start_script(runtime_dir, "time.sleep(600)")
     assert process.stdout.readline() == "joined\n"
     process.send_signal(signal.SIGINT)
-    process.communicate(timeout=20)
+    process.communicate(timeout=DEADLINE_S)
     assert process.returncode != 0
     assert [(m.clean, m.reason) for m in peer.received(w.LocalBye)] == [(False, "interrupted")]
 
 
 def test_normal_exit_without_close_is_reported_as_clean(runtime_dir: Path, peer: FakePeer) -> None:
     process = start_script(runtime_dir, "pass")
-    process.communicate(timeout=20)
+    process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 0
     assert [(m.clean, m.reason) for m in peer.received(w.LocalBye)] == [(True, "exited")]
 
@@ -511,7 +510,7 @@ def test_closing_the_connection_during_a_handler_does_not_raise_in_the_reader(tm
 
     connection = PeerConnection(client_socket, on_message, lambda now: None, lost.append, lambda now: None)
     peer_socket.send(w.encode_freed(1, 1))
-    assert polling.wait_for(client_socket.fileno(), polling.READ, 20)
+    assert polling.wait_for(client_socket.fileno(), polling.READ, DEADLINE_S)
     connection.pump()
     assert [str(error) for error in lost] == ["closed"]
     peer_socket.close()

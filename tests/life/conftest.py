@@ -13,9 +13,6 @@ from support.leftovers import assert_nothing_left_behind, is_idle, wait_until_ex
 from support.light import LightJob
 from support.ranks import machine_dirs
 
-IDLE_S = 10.0
-"""A peer must release all resources of a job within this time, however the job ended."""
-
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Parametrize the ``run`` argument of tests that are decorated with ``repeated``."""
@@ -43,7 +40,7 @@ def peers(long_lived: list[PeerProcess]) -> Iterator[list[PeerProcess]]:
     yield long_lived
     for peer in long_lived:
         assert peer.process.poll() is None, peer.text()[-4000:]
-        peer.wait_for(is_idle, IDLE_S)
+        peer.wait_for(is_idle)
 
 
 @pytest.fixture

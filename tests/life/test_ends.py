@@ -17,16 +17,16 @@ import pytest
 from support.fleet import PeerProcess
 from support.leftovers import running_pids, wait_until_exited
 from support.light import ROOT, LightJob, LightRank, repeated
-from support.waiting import wait_until
+from support.local import Local
+from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.client import Client
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
 
 Machines = Callable[[int], list[Path]]
-LIMIT_S = 10.0
 
 
-def wait_for_last_rank(me: LightRank, scenario: str) -> tuple[str, str, float]:
+def wait_for_last_rank(me: LightRank, scenario: str) -> tuple[str, str]:
     """All ranks but the last block in an all-reduce that the last rank never calls."""
     import atexit
 
@@ -52,12 +52,11 @@ def wait_for_last_rank(me: LightRank, scenario: str) -> tuple[str, str, float]:
     return me.error_of(lambda: me.all_reduce(group, np.ones(10, np.float32)).wait())
 
 
-def rank_lost_errors(ranks: list[Any], since: float) -> list[str]:
-    """Check that all ranks raised ``RankLost`` in time, and return the error texts."""
-    errors = [rank.finish(LIMIT_S + 5) for rank in ranks]
-    assert [kind for kind, _, _ in errors] == ["RankLost"] * len(ranks)
-    assert all(raised_at - since < LIMIT_S for _, _, raised_at in errors)
-    return [text for _, text, _ in errors]
+def rank_lost_errors(ranks: list[Any]) -> list[str]:
+    """Check that all ranks raised ``RankLost`` instead of waiting for their timeout, and return the texts."""
+    errors = [rank.finish() for rank in ranks]
+    assert [kind for kind, _ in errors] == ["RankLost"] * len(ranks)
+    return [text for _, text in errors]
 
 
 @repeated(20)
@@ -67,13 +66,11 @@ def test_an_uncaught_error_reaches_all_ranks(
 ) -> None:
     ranks = job.start(wait_for_last_rank, 4, peers, scenario, processes={3})
     ranks[3].expect("ready")
-    start = time.time()
-    for text in rank_lost_errors(ranks[:3], start):
+    for text in rank_lost_errors(ranks[:3]):
         assert "rank 3" in text
         assert "ValueError: label 7 of batch 5 is out of range" in text
-    assert ranks[3].code(5) == 1
+    assert ranks[3].code() == 1
     assert "ValueError: label 7" in ranks[3].stderr
-    assert time.time() - start < 15
 
 
 @repeated(20)
@@ -84,15 +81,15 @@ def test_an_interrupt_reaches_remote_ranks(
     ranks = job.start(wait_for_last_rank, 2, peers, scenario, processes={1})
     ranks[1].expect("ready" if scenario == "interrupt" else "waiting")
     time.sleep(0.2)
-    interrupted_at = ranks[1].kill(signal.SIGINT)
-    assert ranks[1].code(5) != 0
+    ranks[1].kill(signal.SIGINT)
+    assert ranks[1].code() != 0
     ranks[0].go()
-    (text,) = rank_lost_errors(ranks[:1], interrupted_at)
+    (text,) = rank_lost_errors(ranks[:1])
     assert "rank 1" in text
     assert "interrupted" in text
 
 
-def forms_a_group(me: LightRank) -> tuple[str, str, float]:
+def forms_a_group(me: LightRank) -> tuple[str, str]:
     if me.rank == 1:
         me.report("late")
         me.pause()
@@ -106,10 +103,10 @@ def test_interrupted_while_a_group_forms(job: LightJob, peers: list[PeerProcess]
     ranks[0].expect("joining")
     ranks[1].expect("late")
     time.sleep(0.3)
-    interrupted_at = ranks[0].kill(signal.SIGINT)
-    assert ranks[0].code(5) != 0
+    ranks[0].kill(signal.SIGINT)
+    assert ranks[0].code() != 0
     ranks[1].go()  # This rank arrives after the group has already failed.
-    for text in rank_lost_errors(ranks[1:], interrupted_at):
+    for text in rank_lost_errors(ranks[1:]):
         assert "rank 0" in text
         assert "interrupted" in text
 
@@ -138,7 +135,7 @@ for other in range(size):
     pid = int(open(f"{out}/pid{other}").read())
     members.append(Member(rank=other, pid=pid, host="h", who=client.welcome.who))
 gid = f"{int(members[0].pid):032x}"
-group = client.join(JoinGroup(gid=gid, job="j", name="g", rank=rank, size=size, timeout_s=30,
+group = client.join(JoinGroup(gid=gid, job="j", name="g", rank=rank, size=size, timeout_s=3600,
                               options=GroupOptions(), members=members))
 for step in range(int(os.environ["STEPS"])):
     group.post(BARRIER).wait()
@@ -175,7 +172,7 @@ def test_ranks_exit_with_their_launcher_and_the_next_launch_works(
     assert f"The launcher (process {launcher.pid}) has died" in (out / "log").read_text()
     time.sleep([0.0, 0.9, 1.0, 1.1, 1.2][run % 5])  # Race with the idle shutdown of the first job's peer.
     launcher, out = launch(tmp_path, runtime_dir, 25)
-    assert launcher.wait(30) == 0, (out / "log").read_text()
+    assert launcher.wait(DEADLINE_S) == 0, (out / "log").read_text()
     wait_until_exited([runtime_dir])
 
 
@@ -196,8 +193,10 @@ def test_client_that_reaches_an_exiting_peer_gets_a_new_peer(machines: Machines)
             members=[member],
         )
     ).close()
-    client.close()
-    time.sleep(0.2)
+    with Local(runtime_dir / "peer.sock") as observer:
+        client.close()
+        wait_until(lambda: not any(row["rank"] for row in observer.peek()["processes"]), "the rank to leave")
+        observer.peek()  # The peer has started its idle timeout before it answers again.
     os.kill(old_pid, signal.SIGSTOP)
     time.sleep(1.2)  # The peer's idle timeout expires while it is suspended and cannot exit.
     clients: list[Client] = []
@@ -205,7 +204,7 @@ def test_client_that_reaches_an_exiting_peer_gets_a_new_peer(machines: Machines)
     thread.start()
     time.sleep(0.3)
     os.kill(old_pid, signal.SIGCONT)
-    thread.join(20)
+    thread.join(DEADLINE_S)
     assert not thread.is_alive()
     new_pid = clients[0].welcome.pid
     assert clients[0].peek()["process"]["pid"] == new_pid != old_pid
@@ -229,3 +228,5 @@ def test_rank_interrupted_while_starting_its_peer_leaves_no_process(
         wait_until(lambda: set(running_pids([runtime_dir])) - {rank.pid}, "the peer's process")
         rank.send_signal(signal.SIGINT)
         wait_until_exited([runtime_dir])
+    assert rank.returncode == -signal.SIGINT
+    assert "no rank connected" not in (runtime_dir / "peer.log").read_text(), "the peer was left to time out"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 
 import numpy as np
 import pytest
@@ -44,9 +43,7 @@ def test_killing_one_job_does_not_affect_another(
         other[0].expect(f"op {count // 4}.", 60)
         victim[0].expect("op 1.", 60)
         victim[run % 2].kill()
-        killed_at = time.monotonic()
-        assert victim[1 - run % 2].code(10) == 1
-        assert time.monotonic() - killed_at < 10
+        assert victim[1 - run % 2].code() == 1
         assert [rank.finish(100) for rank in other] == [count, count]
     assert "RankLost" in victim[1 - run % 2].stderr
     assert not caplog.records, caplog.text

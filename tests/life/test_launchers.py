@@ -21,9 +21,8 @@ from support.waiting import wait_until
 pytestmark = pytest.mark.torch
 Machines = Callable[[int], list[Path]]
 
-ORPHAN_EXIT_S = 10.0
-"""Ranks must exit within this time after their launcher."""
-INTERRUPT_EXIT_S = 5.0
+FORCED_EXIT = "forcefully exiting"
+"""torchrun logs this when it kills ranks that did not exit on a signal."""
 
 
 @pytest.fixture
@@ -62,6 +61,7 @@ def test_interrupted_in_the_middle_of_an_op(tmp_path: Path, machines: Machines, 
         wait_until_exited([runtime_dirs[0]], ignore=[job.launchers[0].pid])
         wait_until_exited([runtime_dirs[1]], ignore=[job.launchers[1].pid])
         assert all(job.exit_codes()), job.text()
+        assert FORCED_EXIT not in job.text()
         assert "interrupted" in job.text(1)
         assert "rank 0" in job.text(1) or "rank 1" in job.text(1)
 
@@ -74,6 +74,7 @@ def test_interrupted_during_init_process_group(tmp_path: Path, machines: Machine
         time.sleep(1.0)  # rank 0 is in init_process_group
         job.signal(signal.SIGINT, [0])
         wait_until_exited(runtime_dirs)
+        assert FORCED_EXIT not in job.text()
 
 
 @repeated(20, 0)
@@ -85,3 +86,4 @@ def test_interrupted_while_idle(tmp_path: Path, machines: Machines, nproc: int, 
         wait_until_exited([runtime_dirs[0]])
         job.signal(signal.SIGINT, [1])
         wait_until_exited([runtime_dirs[1]])
+        assert FORCED_EXIT not in job.text()

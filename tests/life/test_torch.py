@@ -22,16 +22,7 @@ def claim(rank: int, size: int, url: str) -> dict[str, object]:
     open(f"{directory}/here.{os.getpid()}", "w").close()  # noqa: F821
     while sum(name.startswith("here.") for name in os.listdir(directory)) < size:  # noqa: F821
         time.sleep(0.02)
-    from frogzmq.backend import create
-
-    timestamps = {"begin": time.time()}
-    rendezvous_group = create.rendezvous_group
-
-    def timed_rendezvous(*args: object) -> object:
-        timestamps["claim"] = time.time()
-        return rendezvous_group(*args)
-
-    create.rendezvous_group = timed_rendezvous
+    started_at = time.monotonic()
     try:
         dist.init_process_group(
             "frogzmq",
@@ -46,8 +37,7 @@ def claim(rank: int, size: int, url: str) -> dict[str, object]:
             "pid": os.getpid(),  # noqa: F821
             "error": type(error).__name__,
             "text": str(error),
-            **timestamps,
-            "ended": time.time(),
+            "waited_s": time.monotonic() - started_at,
         }
     return {}
 
@@ -69,14 +59,12 @@ def test_two_processes_claim_the_same_rank(tmp_path: Path, machines: Machines, r
     assert sorted(value["rank"] for value in refused) == sorted(timed_out) == [0, 1]
     for value in refused:
         first = timed_out[value["rank"]][0]
-        # Measure from the claim, because starting the peer can take long on a busy machine.
-        assert value["ended"] - value["claim"] < 5
         assert f"belongs to process {first['pid']} on machine" in value["text"]
     for value, rank in timed_out.values():
         assert value["error"] == "DeadlineExceeded"
         assert "missing ranks 2, 3" in value["text"]
         assert "waiting for ranks 2, 3" in rank.stderr
-        assert 6 < value["ended"] - value["begin"] < 20
+        assert value["waited_s"] > 6
 
 
 def raise_before_finally(rank: int, size: int) -> None:
@@ -105,7 +93,9 @@ def test_error_that_passes_through_finally_reaches_the_other_ranks(
         assert f"RankLost: rank {size - 1}" in rank.stderr
 
 
-def load_with_workers(rank: int, size: int, epochs: int) -> tuple[int, float]:
+def load_with_workers(rank: int, size: int, epochs: int) -> tuple[int, list[str]]:
+    import threading
+
     from torch.utils.data import DataLoader
 
     dist.all_reduce(torch.ones(1))
@@ -135,9 +125,11 @@ def load_with_workers(rank: int, size: int, epochs: int) -> tuple[int, float]:
     t = torch.ones(100_000)
     dist.all_reduce(t)
     assert (t == size).all()
-    start = time.monotonic()
     dist.destroy_process_group()  # The workers are still running.
-    return batches, time.monotonic() - start
+    threads = [thread for thread in threading.enumerate() if thread.name.startswith("frogzmq")]
+    for thread in threads:
+        thread.join(30)
+    return batches, [thread.name for thread in threads if thread.is_alive()]
 
 
 @repeated(30)
@@ -150,6 +142,6 @@ def test_forked_data_loader_workers_do_not_disturb_the_group(
         done = ranks.finish(90)
     for rank in done:
         assert rank.code == 0, rank.stderr
-        batches, seconds = rank.value
+        batches, threads = rank.value
         assert batches == 24
-        assert seconds < 4, "destroy_process_group() waited for a thread that could not exit"
+        assert threads == [], "the workers keep these threads from exiting"

@@ -50,9 +50,7 @@ def test_machines_discover_each_other_on_their_shared_network(net: Net, tmp_path
     with Fleet(tmp_path) as fleet:
         a, b = start_peers(fleet, net, {"a": "", "b": ""})
         pair([a, b])
-        started = time.monotonic()
         assert "10.5.9." in wait_up(a) + wait_up(b)
-        assert time.monotonic() - started < 30
 
 
 @pytest.mark.soak
@@ -83,8 +81,8 @@ def test_known_host_is_dialed_at_the_addresses_from_a_launcher(net: Net, tmp_pat
             timeout_s=60.0,
             at=["tcp://10.5.9.2:29400", "tcp://10.5.9.2:29650"],
         )
-        time.sleep(1.5)  # The peer polls its known hosts once per second.
-        assert [row["state"] for row in a.peek()["peers"]] == ["down"]
+        for peer in (a, b):  # A peer polls its known hosts.
+            assert [row["state"] for row in peer.wait_for(lambda now: now["peers"])["peers"]] == ["down"]
         with a.local() as launcher:
             launcher.send_json(join)
             assert wait_up(a) == "tcp://10.5.9.2:29650"

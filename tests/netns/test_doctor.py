@@ -12,7 +12,7 @@ import pytest
 from support.commands import frogzmq
 from support.fabrics import ZmqFabric
 from support.fleet import Fleet
-from support.machines import check_all_reduce, start_peers
+from support.machines import NO_SILENCE_TIMEOUT, check_all_reduce, start_peers
 from support.nets import Net, nets_unavailable_reason
 
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
@@ -70,7 +70,7 @@ def test_doctor_reports_routes_clock_skew_and_an_mtu_black_hole(net: Net, tmp_pa
 
 def test_stopping_peer_does_not_wait_for_an_unreachable_machine(net: Net, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
-        a, b = start_peers(fleet, net, {"a": "", "b": ""})
+        a, b = start_peers(fleet, net, {"a": "", "b": ""}, NO_SILENCE_TIMEOUT)
         fabric = ZmqFabric([0, 1], Mode.AUTO, Order.MACHINE, [a, b])
         try:
             net.nft(
@@ -80,10 +80,7 @@ def test_stopping_peer_does_not_wait_for_an_unreachable_machine(net: Net, tmp_pa
             for _ in range(2):
                 fabric.groups[0].post(LARGE_BROADCAST, data, [])
             a.wait_for(lambda snapshot: any(row["queued"] > 50 for row in snapshot["transfer"].values()))
-            started = time.monotonic()
-            a.process.terminate()
-            assert a.wait(10) == 0
-            assert time.monotonic() - started < 10
+            assert a.stop() == 0
             line = next(line for line in a.text().splitlines() if "bytes not delivered" in line)
             assert int(line.split(" bytes ")[0].split()[-1]) > 50_000_000
         finally:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -16,6 +15,7 @@ from support.commands import frogzmq
 from support.fleet import ROOT, Fleet
 from support.machines import SHORT_REACH_TIMEOUT, check_all_reduce, join_errors, route_types, start_peers
 from support.nets import Net, lan_of_three
+from support.waiting import DEADLINE_S
 
 from frogzmq.keys.keys import read_token
 
@@ -38,7 +38,7 @@ def test_wrong_key_is_reported_on_both_sides_and_does_not_affect_other_peers(
         thread = threading.Thread(target=lambda: texts.extend(join_errors([a, b], identities=identities)))
         thread.start()
         assert route_types(check_all_reduce([a, c], 100_000)[0])["c"]
-        thread.join(40)
+        thread.join(DEADLINE_S)
         assert len(texts) == 2
         for text in texts:
             assert "authentication failed" in text
@@ -127,7 +127,7 @@ def test_random_bytes_pickles_and_used_tokens_from_unknown_peers_reach_no_handle
 
 
 REPLAY = """
-import socket, sys, threading, time
+import socket, sys, threading
 def pipe(a, b, recorded):
     try:
         while data := a.recv(65536):
@@ -136,7 +136,6 @@ def pipe(a, b, recorded):
     except OSError:
         pass
 def replay(recorded):
-    time.sleep(1)  # Wait until the invited machine has joined.
     with socket.create_connection((sys.argv[1], 29650)) as connection:
         connection.settimeout(2)
         reply_bytes = 0
@@ -147,13 +146,23 @@ def replay(recorded):
         except OSError:
             pass
     print("replayed", len(recorded), "reads, reply bytes:", reply_bytes, flush=True)
-listener = socket.create_server(("0.0.0.0", 29650))
-while True:
-    client, recorded = listener.accept()[0], []
-    server = socket.create_connection((sys.argv[1], 29650))
-    for ends in ((client, server, recorded), (server, client, [])):
-        threading.Thread(target=pipe, args=ends, daemon=True).start()
-    threading.Thread(target=replay, args=(recorded,), daemon=True).start()
+def forward(listener):
+    while True:
+        client = listener.accept()[0]
+        recordings.append([])
+        server = socket.create_connection((sys.argv[1], 29650))
+        for ends in ((client, server, recordings[-1]), (server, client, [])):
+            threading.Thread(target=pipe, args=ends, daemon=True).start()
+
+recordings = []
+threading.Thread(target=forward, args=(socket.create_server(("0.0.0.0", 29650)),), daemon=True).start()
+print("listening", flush=True)
+sys.stdin.readline()  # The invited machine has joined.
+replays = [threading.Thread(target=replay, args=(list(recorded),)) for recorded in list(recordings)]
+for thread in replays:
+    thread.start()
+for thread in replays:
+    thread.join()
 """
 
 
@@ -163,15 +172,18 @@ def test_replaying_a_recorded_join_has_no_effect(net: Net, tmp_path: Path) -> No
         a, b = start_peers(fleet, net, {"a": 'advertise = ["10.4.0.3"]', "b": ""})
         token = frogzmq(a.runtime_dir, "invite").strip()
         proxy = subprocess.Popen(
-            net.command("c", [sys.executable, "-c", REPLAY, "10.4.0.1"]), stdout=subprocess.PIPE, text=True
+            net.command("c", [sys.executable, "-c", REPLAY, "10.4.0.1"]),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
         )
         try:
-            time.sleep(0.5)
+            assert proxy.stdout.readline() == "listening\n"
             assert "Joined a" in frogzmq(b.runtime_dir, "join", token, on=partial(net.command, "b"))
-            time.sleep(2)
+            output = proxy.communicate("\n", timeout=DEADLINE_S)[0]
         finally:
             proxy.kill()
-            output = proxy.communicate()[0]
+            proxy.wait()
         assert "replayed" in output
         snapshot = a.peek()
         assert [row["name"] for row in snapshot["peers"]] == ["b"]

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import numpy as np
+from support.waiting import DEADLINE_S
 
 from frogzmq.client import Client, GroupHandle, OpHandle
 from frogzmq.errors import FrogError
@@ -87,12 +88,12 @@ class LightRank:
         """Block until the test calls ``go``. There is no timeout."""
         sys.stdin.readline()
 
-    def error_of(self, call: Callable[[], object]) -> tuple[str, str, float]:
-        """Return the class name, message and wall-clock time of the ``FrogError`` that ``call`` raises."""
+    def error_of(self, call: Callable[[], object]) -> tuple[str, str]:
+        """Return the class name and message of the ``FrogError`` that ``call`` raises."""
         try:
             call()
         except FrogError as error:
-            return type(error).__name__, str(error), time.time()
+            return type(error).__name__, str(error)
         raise AssertionError("no error was raised")
 
 
@@ -127,7 +128,7 @@ class _RankOutput:
         """The rank's error output, for use in assertion messages."""
         return ""
 
-    def expect(self, text: str, seconds: float = 30.0) -> None:
+    def expect(self, text: str, seconds: float = DEADLINE_S) -> None:
         """Wait until the rank reports a line that starts with ``text``."""
         deadline = time.monotonic() + seconds
         while True:
@@ -188,19 +189,17 @@ class LightProcess(_RankOutput):
         self.process.stdin.write(line.encode() + b"\n")
         self.process.stdin.flush()
 
-    def kill(self, number: int = signal.SIGKILL) -> float:
-        """Send a signal and return the wall-clock time at which it was sent."""
-        sent_at = time.time()
+    def kill(self, number: int = signal.SIGKILL) -> None:
+        """Send a signal to the process."""
         self.process.send_signal(number)
-        return sent_at
 
-    def finish(self, seconds: float = 30.0) -> Any:
+    def finish(self, seconds: float = DEADLINE_S) -> Any:
         """Return the function's result. Fails if the rank failed or does not exit in time."""
         code = self.code(seconds)
         assert code == 0, f"the rank exited with status {code}\n{self.stderr}"
         return pickle.loads(self.out.read_bytes())
 
-    def code(self, seconds: float = 30.0) -> int:
+    def code(self, seconds: float = DEADLINE_S) -> int:
         """Wait for the process to exit, and return its exit status."""
         try:
             return self.process.wait(seconds)
@@ -258,14 +257,14 @@ class LightThread(_RankOutput, LightRank):
 
     def pause(self) -> None:
         """Block until the test calls ``go``."""
-        assert self._go.wait(60)
+        assert self._go.wait(DEADLINE_S)
         self._go.clear()
 
     def go(self) -> None:
         """Resume the rank from ``pause``."""
         self._go.set()
 
-    def finish(self, seconds: float = 30.0) -> Any:
+    def finish(self, seconds: float = DEADLINE_S) -> Any:
         """Return the function's result, or re-raise its exception."""
         self._thread.join(seconds)
         assert not self._thread.is_alive(), f"rank {self.rank} did not finish in {seconds} s"

@@ -7,12 +7,12 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+from support.waiting import DEADLINE_S, HOUR_S
+
 from frogzmq.platform import local_socket, polling
 from frogzmq.types import Descriptor
 from frogzmq.wire import limits, local
 from frogzmq.wire.messages import PROTOCOL, GroupOptions, Identity, Member
-
-WAIT_S = 20.0
 
 
 class Local:
@@ -22,7 +22,7 @@ class Local:
     """
 
     def __init__(self, path: Path, *, torch: str = "", hello: bool = True) -> None:
-        self.sock = local_socket.connect(path, WAIT_S)
+        self.sock = local_socket.connect(path, DEADLINE_S)
         self._assembler = local.Assembler(local.FROM_PEER)
         self.seen: list[local.Datagram] = []
         if hello:
@@ -93,7 +93,7 @@ class Local:
                 name="default",
                 rank=rank,
                 size=len(identities),
-                timeout_s=30.0,
+                timeout_s=HOUR_S,
                 options=GroupOptions(),
                 members=members,
             )
@@ -119,6 +119,6 @@ class Local:
 def connected_pair(directory: Path) -> tuple[local_socket.Connection, local_socket.Connection]:
     """Return the client's and the server's end of a new connection."""
     with closing(local_socket.listen(directory / "pair.sock")) as listener:
-        client = local_socket.connect(directory / "pair.sock", WAIT_S)
-        assert polling.wait_for(listener.fileno(), polling.READ, WAIT_S)
+        client = local_socket.connect(directory / "pair.sock", DEADLINE_S)
+        assert polling.wait_for(listener.fileno(), polling.READ, DEADLINE_S)
         return client, listener.accept()

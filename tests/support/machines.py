@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from typing import Any
 
 import numpy as np
@@ -11,6 +10,7 @@ from support.fabrics import ZmqFabric
 from support.fleet import Fleet, PeerProcess
 from support.nets import Net
 from support.reference import reference
+from support.waiting import DEADLINE_S, HOUR_S
 
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.wire import local as ranks
@@ -27,6 +27,12 @@ import functools, frogzmq.daemon.build as build
 build.CoreSettings = functools.partial(build.CoreSettings, slow_after_s=1.5, silent_dead_after_s=3.0)
 """
 """Makes a peer declare another one failed after 3 s of silence instead of 15 s."""
+
+NO_SILENCE_TIMEOUT = f"""
+import functools, frogzmq.daemon.build as build
+build.CoreSettings = functools.partial(build.CoreSettings, silent_dead_after_s={HOUR_S})
+"""
+"""Keeps a peer from declaring another one failed only because it is silent."""
 
 
 def start_peers(fleet: Fleet, net: Net, machines: dict[str, str], before: str = "") -> list[PeerProcess]:
@@ -58,15 +64,10 @@ def check_all_reduce(peers: list[PeerProcess], count: int) -> list[dict[str, Any
         fabric.close()
 
 
-def join_errors(
-    peers: list[PeerProcess], seconds: float = 32.0, identities: list[Identity] | None = None
-) -> list[str]:
-    """Join a group from one rank per peer, expect all to fail within ``seconds``, and return the errors."""
+def join_errors(peers: list[PeerProcess], identities: list[Identity] | None = None) -> list[str]:
+    """Join a group from one rank per peer, expect all to fail, and return the errors."""
     connections = [peer.local() for peer in peers]
-    for local in connections:
-        local.sock.settimeout(seconds)
     identities = identities or [local.welcome.who for local in connections]
-    started = time.monotonic()
     errors = [""] * len(peers)
 
     def join_and_record_error(rank: int) -> None:
@@ -80,8 +81,7 @@ def join_errors(
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(seconds)
-    assert time.monotonic() - started < seconds
+        thread.join(DEADLINE_S)
     assert all(errors), errors
     return errors
 

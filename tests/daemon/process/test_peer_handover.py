@@ -13,6 +13,7 @@ import pytest
 from support.fleet import Fleet
 from support.leftovers import assert_nothing_left_behind, running_pids, wait_until_exited
 from support.ranks import machine_dirs
+from support.waiting import DEADLINE_S, HOUR_S
 
 from frogzmq.client import Client
 from frogzmq.wire import local as local_wire
@@ -40,7 +41,7 @@ def test_client_that_connects_during_idle_exit_gets_a_peer_that_keeps_running(ru
     connector.start()  # connects and sends its hello, which the suspended peer does not answer yet
     time.sleep(1.0)  # lets the peer's 1 s grace period for new ranks expire
     os.kill(peer, signal.SIGCONT)
-    connector.join(30.0)
+    connector.join(DEADLINE_S)
     (client,) = clients
     try:
         deadline = time.monotonic() + 2.0
@@ -85,6 +86,7 @@ def test_group_fails_if_a_rank_was_connected_to_the_previous_peer(fleet: Fleet) 
 def test_redundant_ephemeral_peer_exits_without_waiting_for_the_lock(fleet: Fleet) -> None:
     """This happens if a rank starts a peer just before another peer begins to listen."""
     first = fleet.start()
-    second = fleet.start(runtime_dir=first.runtime_dir, ephemeral=True, ready=False)
-    assert second.wait(8.0) == 1
+    patient = f"from frogzmq.daemon import main\nmain.HANDOVER_TIMEOUT_S += {HOUR_S}"
+    second = fleet.start(runtime_dir=first.runtime_dir, ephemeral=True, ready=False, before=patient)
+    assert second.wait() == 1
     assert str(first.pid) in second.text()

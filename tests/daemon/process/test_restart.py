@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from support.fabrics import ZmqFabric
 from support.fleet import Fleet, PeerProcess
+from support.machines import NO_SILENCE_TIMEOUT
 from support.waiting import wait_until
 
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
@@ -56,9 +57,9 @@ def run_job(a: PeerProcess, b: PeerProcess) -> None:
 
 
 @pytest.mark.timeout(400)
-def test_restarted_peer_reconnects_immediately(fleet: Fleet, pytestconfig: pytest.Config) -> None:
+def test_restarted_peer_replaces_its_previous_instance(fleet: Fleet, pytestconfig: pytest.Config) -> None:
     rounds = 20 if pytestconfig.getoption("--repeats") else 2
-    a = fleet.start(name="a")
+    a = fleet.start(name="a", before=NO_SILENCE_TIMEOUT)
     seeds = f'peers = ["{a.peek()["me"]["local_endpoint"]}"]'
     b = fleet.start(name="b", config=seeds)
     wait_until_connected(a, b)

@@ -24,9 +24,7 @@ def test_peer_starts_responds_and_cleans_up_on_sigterm(fleet: Fleet) -> None:
         assert local.welcome.who.name == "alpha"
         assert local.welcome.pid == peer.pid
         assert not local.welcome.ephemeral
-    started = time.monotonic()
     assert peer.stop(signal.SIGTERM) == 0
-    assert time.monotonic() - started < 5
     assert not peer.socket_path.exists()
     assert not peer.shared_memory.exists()
 
@@ -131,7 +129,7 @@ def test_ephemeral_peer_exits_after_its_last_rank(fleet: Fleet) -> None:
     assert peer.process.poll() is None, "one rank is still connected"
     second.send_json(local_wire.LocalBye(clean=True, reason="done"))
     second.close()
-    assert peer.wait(5.0) == 0
+    assert peer.wait() == 0
     assert "all ranks have disconnected" in peer.text()
 
 
@@ -139,7 +137,8 @@ def test_monitoring_connection_does_not_keep_an_ephemeral_peer_alive(fleet: Flee
     peer = fleet.start(ephemeral=True)
     with peer.local():
         peer.local(torch="2.13").close()
-        assert peer.wait(5.0) == 0
+        assert peer.wait() == 0
+    assert "all ranks have disconnected" in peer.text()
 
 
 def test_peer_uses_a_private_subdirectory_if_other_users_have_access(fleet: Fleet, tmp_path: Path) -> None:

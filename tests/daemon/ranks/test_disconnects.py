@@ -6,10 +6,10 @@ import os
 import secrets
 import signal
 import threading
-import time
 
 import pytest
 from support.fleet import Fleet
+from support.waiting import HOUR_S
 
 from frogzmq.client import Client
 from frogzmq.errors import PeerUnreachable
@@ -83,18 +83,16 @@ def test_ctrl_c_interrupts_joining_a_group(fleet: Fleet) -> None:
         name="default",
         rank=0,
         size=2,
-        timeout_s=60.0,
+        timeout_s=HOUR_S,
         options=GroupOptions(),
         members=members,
     )
-    pressed: list[float] = []
 
-    def press() -> None:
-        pressed.append(time.monotonic())
+    def press_when_joining() -> None:
+        peer.wait_for(lambda snapshot: snapshot["groups"])
         os.kill(os.getpid(), signal.SIGINT)
 
-    threading.Timer(0.5, press).start()
+    threading.Thread(target=press_when_joining).start()
     with pytest.raises(KeyboardInterrupt):
         client.join(request)
-    assert time.monotonic() - pressed[0] < 1.0
     client.close()

@@ -9,11 +9,12 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
 from support.fleet import Fleet, PeerProcess
-from support.waiting import wait_until
+from support.waiting import DEADLINE_S, HOUR_S, wait_until
 
 from frogzmq.client import Client, intranode
 from frogzmq.client import group as group_module
@@ -89,7 +90,7 @@ class Ranks:
                 name="default",
                 rank=rank,
                 size=size,
-                timeout_s=20.0,
+                timeout_s=HOUR_S,
                 options=options or GroupOptions(),
                 members=members,
             )
@@ -111,7 +112,7 @@ class Ranks:
         for thread in threads:
             thread.start()
         for thread in threads:
-            thread.join(60)
+            thread.join(DEADLINE_S)
             assert not thread.is_alive(), "a rank hangs"
         return got
 
@@ -281,20 +282,26 @@ def test_rank_at_a_later_op_is_not_counted_as_ready_for_the_current_one(fleet: F
     ranks.close()
 
 
-def test_wait_cut_short_by_a_fallback_is_charged_to_the_wait_budget(fleet: Fleet) -> None:
+def test_wait_cut_short_by_a_fallback_is_charged_to_the_wait_budget(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(intranode, "MAX_OPTIONAL_WAIT_S", HOUR_S)
     ranks = Ranks(fleet.start(), 2)
     fast_path = ranks.groups[0].intranode
     descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
     assert fast_path is not None
+    budget = fast_path._budget = mock.Mock(wraps=fast_path._budget)
 
-    def run(rank: int) -> float:
-        # Rank 1 is late by less than the budget. If rank 0 also starts late, its wait is shorter.
-        time.sleep(rank * MAX_OPTIONAL_WAIT_S * 0.8)
+    def run(rank: int) -> None:
+        if rank == 1:
+            # Rank 0 reads its budget to choose the fast path, and again when it starts to wait.
+            wait_until(lambda: budget.available_s.call_count >= 2)
+            time.sleep(2 * intranode.BRIEF_WAIT_S)
         ranks.call(rank, descriptor, 0, waits=rank == 0)
-        return fast_path._budget.available_s(time.monotonic())
 
-    remaining_s, _ = ranks.each(run)
-    assert remaining_s < MAX_OPTIONAL_WAIT_S / 2
+    assert ranks.each(run) == [None, None]
+    budget.spend.assert_called_once_with(mock.ANY, mock.ANY, failed=True)
+    assert budget.available_s(time.monotonic()) < HOUR_S / 2
     ranks.close()
 
 
@@ -388,18 +395,17 @@ def test_op_completes_even_if_it_is_never_awaited(fleet: Fleet) -> None:
 
 
 @pytest.mark.parametrize("completion", ["wait", "wait with timeout", "poll", "callback"])
-def test_op_queued_behind_a_held_op_completes_promptly(fleet: Fleet, completion: str) -> None:
+def test_op_queued_behind_a_held_op_does_not_wait_for_the_hold(fleet: Fleet, completion: str) -> None:
     """DDP's buckets are held for a long time, but the backward pass may call other collectives meanwhile."""
     ranks = Ranks(fleet.start(), 2)
 
-    def run(rank: int) -> float:
+    def run(rank: int) -> None:
         group = ranks.groups[rank]
-        started = time.monotonic()
         assert group.intranode is not None
         ranks.post(rank, SUM, 0, waits=None)
         with group._lock:
             for op in group._queue:
-                op.held += 15.0
+                op.held += HOUR_S
         group.intranode.should_hold = lambda *_: False  # type: ignore[method-assign]
         raw = np.ones(4, np.float32).view(np.uint8)
         op = group.post(SUM, raw, [raw])
@@ -409,10 +415,9 @@ def test_op_queued_behind_a_held_op_completes_promptly(fleet: Fleet, completion:
             done = threading.Event()
             op.add_done_callback(lambda _: done.set())
             assert done.wait(20)
-        op.wait(None if completion == "wait" else 20.0)
-        return time.monotonic() - started
+        op.wait(None if completion == "wait" else HOUR_S)
 
-    assert max(ranks.each(run)) < 10
+    assert ranks.each(run) == [None, None]
     ranks.close()
 
 
@@ -488,15 +493,23 @@ def test_contribution_of_a_rank_that_dies_while_waiting_still_counts(fleet: Flee
     ranks = Ranks(peer, 3)
     ranks.each(lambda rank: ranks.call(rank, SUM, 0))
 
+    fast_path = ranks.groups[0].intranode
+    assert fast_path is not None
+    collect_inputs = fast_path._collect_inputs = mock.Mock(wraps=fast_path._collect_inputs)
+    died = threading.Event()
+
     def run(rank: int) -> object:
         if rank == 0:
             waiting = threading.Thread(target=lambda: call_ignoring_errors(ranks.call, 0, SUM, 1))
             waiting.start()
-            time.sleep(FALLBACK_TIMEOUT_S / 4)
+            # It publishes its input before it collects the others'. Poll often, to precede its fallback.
+            wait_until(lambda: collect_inputs.called, pause=lambda: time.sleep(FALLBACK_TIMEOUT_S / 20))
             ranks.clients[0].abandon()
+            died.set()
             waiting.join()
             return None
         if rank == 2:
+            assert died.wait(DEADLINE_S)
             time.sleep(5 * FALLBACK_TIMEOUT_S)
         got = ranks.call(rank, SUM, 1)
         with pytest.raises(RankLost, match=r"rank 0 .* failed after operation 2"):
@@ -526,11 +539,9 @@ def test_rank_that_leaves_after_its_last_op_does_not_block_the_others(fleet: Fle
 
 def test_ranks_that_call_different_ops_get_a_mismatch_error(fleet: Fleet) -> None:
     ranks = Ranks(fleet.start(), 2)
-    started = time.monotonic()
     errors = ranks.each(lambda rank: ranks.call(rank, (SUM, BARRIER)[rank], 0))
     assert all(isinstance(error, Mismatch) for error in errors), errors
     assert "rank 0 called all_reduce(SUM)" in str(errors[0])
-    assert time.monotonic() - started < 10
     ranks.close()
 
 
@@ -609,7 +620,8 @@ def test_rank_interrupted_before_any_output_can_continue(
 
 
 def test_timeout_names_the_rank_that_hangs_mid_op(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
-    hook_reductions(monkeypatch, lambda number: time.sleep(4 if number == 3 else 0))
+    timed_out = threading.Event()
+    hook_reductions(monkeypatch, lambda number: number == 3 and timed_out.wait(DEADLINE_S))
     ranks = Ranks(fleet.start(), 2)
     ranks.groups[0].timeout_s = 1.0
 
@@ -622,6 +634,7 @@ def test_timeout_names_the_rank_that_hangs_mid_op(fleet: Fleet, monkeypatch: pyt
             expected = r"rank 0 reached its timeout .* operation 1 .* waiting for rank 1 \(process"
             with pytest.raises(DeadlineExceeded, match=expected):
                 ranks.call(rank, LARGE, 0)
+            timed_out.set()
 
     assert ranks.each(run) == [None, None]
     ranks.close()

@@ -48,7 +48,7 @@ def test_messages_of_all_sizes_arrive_intact(job: LightJob, peers: list[Any]) ->
 
     ranks = job.start(rank, 2, peers)
     for handle in ranks:
-        handle.finish(60)
+        handle.finish()
 
 
 def test_messages_are_matched_by_order_tag_and_source(job: LightJob, peers: list[Any]) -> None:
@@ -88,7 +88,7 @@ def test_messages_are_matched_by_order_tag_and_source(job: LightJob, peers: list
 
     ranks = job.start(rank, 4, peers)
     for handle in ranks:
-        handle.finish(60)
+        handle.finish()
 
 
 def test_killed_rank_fails_the_messages_of_all_other_ranks(job: LightJob, peers: list[Any]) -> None:
@@ -110,7 +110,7 @@ def test_killed_rank_fails_the_messages_of_all_other_ranks(job: LightJob, peers:
         handle.expect("joined" if handle is ranks[1] else "waiting")
     ranks[1].kill()
     for handle in (ranks[0], ranks[2]):
-        for name, text, _ in handle.finish(30):
+        for name, text in handle.finish():
             assert name == "RankLost"
             assert f"rank 1 (process {ranks[1].pid} on" in text
 
@@ -127,8 +127,8 @@ def test_killed_peer_fails_the_messages_of_its_ranks(job: LightJob, fleet: Fleet
     for handle in ranks:
         handle.expect("waiting")
     extra.process.kill()
-    assert ranks[0].finish(30)[0] == "RankLost"
-    assert ranks[1].finish(30)[0] == "PeerUnreachable"
+    assert ranks[0].finish()[0] == "RankLost"
+    assert ranks[1].finish()[0] == "PeerUnreachable"
     fleet.peers.remove(extra)
     extra.process.wait()
 
@@ -160,8 +160,8 @@ def test_delivery_to_a_rank_that_does_not_read_is_bounded(job: LightJob, peers: 
     state = peers[-1].peek()["groups"][-1]["mail"]
     assert state["received"] <= 64, "too many messages are in flight to a rank that does not read"
     second.go()
-    first.finish(30)
-    second.finish(30)
+    first.finish()
+    second.finish()
 
 
 @pytest.mark.parametrize(
@@ -188,5 +188,5 @@ def test_a_rank_that_breaks_the_protocol_is_disconnected(job: LightJob, fleet: F
         return me.error_of(lambda: group.messages.receive(1 - me.rank, 0, "uint8", [sink]).wait())
 
     first, second = job.start(rank, 2, fleet.peers[:1], violation)
-    assert first.finish(30)[0] in ("PeerUnreachable", "RankLost")
-    assert second.finish(30)[0] == "RankLost"
+    assert first.finish()[0] in ("PeerUnreachable", "RankLost")
+    assert second.finish()[0] == "RankLost"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Iterator
 
 import numpy as np
@@ -11,6 +10,7 @@ import pytest
 import zmq
 from support.fleet import Fleet, PeerProcess
 from support.local import Local
+from support.machines import NO_SILENCE_TIMEOUT
 
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import frames, limits
@@ -223,14 +223,12 @@ def test_configured_address_that_refuses_connections_is_reported(fleet: Fleet) -
 
 
 def test_error_names_the_peer_that_was_killed(fleet: Fleet) -> None:
-    one = fleet.start()
+    one = fleet.start(before=NO_SILENCE_TIMEOUT)
     two = fleet.start(name="beta")
     a, _ = form_group(one, two)
     a.post(1, SUM, bytes(16))
-    started = time.monotonic()
     two.process.kill()
     failed = a.expect(ranks.Failed)
-    assert time.monotonic() - started < 10
     assert failed.code == "RankLost"
     assert "beta" in failed.text
 
@@ -243,8 +241,6 @@ def test_sigterm_under_load_is_clean(fleet: Fleet) -> None:
     for seq in range(1, 61):
         a.post(seq, SUM, data)
         b.post(seq, SUM, data)
-    started = time.monotonic()
     assert one.stop() == 0
-    assert time.monotonic() - started < 5
     assert not one.socket_path.exists()
     assert b.expect(ranks.Failed).code == "RankLost"

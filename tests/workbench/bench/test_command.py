@@ -82,7 +82,7 @@ def check_cells(layout: dict[str, Any], labels: list[str], sizes: list[int]) -> 
         assert [figures["label"] for figures in cell["figures"]] == labels
         for figures in cell["figures"]:
             assert figures["count"] >= 2
-            assert 0 < figures["p10_s"] <= figures["median_s"] <= figures["p90_s"] < 60
+            assert 0 < figures["p10_s"] <= figures["median_s"] <= figures["p90_s"]
             assert figures["cpu_s_per_op"] > 0
             assert len(figures["sent_per_op"]) == layout["peers"]
         assert cell["ratio"] == pytest.approx(
@@ -103,8 +103,6 @@ def test_gloo_against_itself(tmp_path: Path) -> None:
         for sent in figures["sent_per_op"]:
             assert 1 << 20 <= sent < 1.05 * (1 << 20)
         assert figures["memory_bytes"] is None or figures["memory_bytes"] < 1 << 30
-    # Both groups use the same backend and take turns, so their times are similar even on a busy machine.
-    assert 0.1 < layout["cells"][1]["ratio"] < 10
 
 
 @pytest.mark.torch

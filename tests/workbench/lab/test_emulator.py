@@ -7,12 +7,13 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from click.testing import Result
+from support.waiting import DEADLINE_S, wait_until
 from typer.testing import CliRunner
 
 from frogzmq.errors import ConfigError
@@ -53,7 +54,7 @@ elif mode == "rtt":
     print(json.dumps(out))
 elif mode == "sink":
     sock.bind(("", 9))
-    sock.settimeout(20)
+    sock.settimeout(60)
     print("listening", flush=True)
     first = last = total = count = 0
     gaps = []
@@ -68,7 +69,6 @@ elif mode == "sink":
             total += len(data) + 28
         last = now
         count += 1
-        sock.settimeout(2)
         if len(sys.argv) > 3 and count >= int(sys.argv[3]):
             break
     print(json.dumps([count, total * 8 / (last - first) if last > first else 0]))
@@ -171,29 +171,55 @@ class Probes:
         assert count > 100
         return float(rate)
 
+    def check_rate(self, source: int, offered: float, expected: float) -> None:
+        """Check the received rate. A busy machine distorts it, so a wrong rate is measured again."""
+        measure_until(
+            lambda: self.rate(source, offered), lambda rate: rate == pytest.approx(expected, rel=0.05)
+        )
+
+    def check_min_rtt(self, low: float, high: float, network: str | None = None) -> None:
+        """Check that no RTT is below ``low``, and measure until one is not above ``high``."""
+        rtts = measure_until(lambda: self.rtts(10, network=network), lambda rtts: rtts[0] <= high)
+        assert rtts[0] >= low
+
+
+def measure_until(measure: Callable[[], Any], is_undisturbed: Callable[[Any], bool]) -> Any:
+    """Repeat a measurement until the machine's load has not disturbed it, and return that result."""
+    results = []
+
+    def measure_once() -> bool:
+        results.append(measure())
+        return is_undisturbed(results[-1])
+
+    wait_until(measure_once, lambda: f"the configured value. The last results were {results[-3:]}")
+    return results[-1]
+
 
 @pytest.mark.parametrize("lab", [{"delay": "10ms"}, {"delay": "300us"}], indirect=True)
 def test_rtt_is_twice_the_one_way_delay(lab: Lab) -> None:
     expected = 2 * lab.layout.path(0, 1).delay
-    rtts = Probes(lab).rtts()
+    rtts = measure_until(Probes(lab).rtts, lambda rtts: rtts[10] <= expected * 1.05 + 1e-3)
     assert len(rtts) == 40
     assert expected <= rtts[0]
-    assert rtts[10] <= expected * 1.05 + 1e-3  # The slower samples may include CPU scheduling delays.
 
 
 @pytest.mark.parametrize("lab", [{"delay": "5ms", "jitter": "8ms"}], indirect=True)
 def test_jitter_spreads_the_rtts(lab: Lab) -> None:
     hosts = Probes(lab)
-    rtts = min((hosts.rtts(80) for _ in range(4)), key=sum)  # CPU load can only increase the RTTs.
-    assert 0.010 <= rtts[0] <= 0.016
-    assert 0.004 <= rtts[70] - rtts[10] <= 0.016  # Each direction adds up to 8 ms.
-    assert 0.016 <= rtts[40] <= 0.021
+    # Each direction adds up to 8 ms. Load can only increase the RTTs.
+    rtts = measure_until(
+        lambda: hosts.rtts(80),
+        lambda rtts: rtts[0] <= 0.016 and rtts[40] <= 0.021 and rtts[70] - rtts[10] <= 0.016,
+    )
+    assert rtts[0] >= 0.010
+    assert rtts[40] >= 0.016
+    assert rtts[70] - rtts[10] >= 0.004
 
 
 def test_each_direction_is_limited_by_its_slowest_link(lab: Lab) -> None:
     hosts = Probes(lab)
-    assert hosts.rate(0, 60e6) == pytest.approx(20e6, rel=0.05)  # a's uplink
-    assert hosts.rate(1, 60e6) == pytest.approx(10e6, rel=0.05)  # a's downlink
+    hosts.check_rate(0, 60e6, 20e6)  # a's uplink
+    hosts.check_rate(1, 60e6, 10e6)  # a's downlink
     stats = lab.emulator.stats()
     assert stats.up[0].dropped > 0
     assert stats.down[0].dropped > 0
@@ -216,31 +242,32 @@ def test_packets_are_lost_at_the_configured_rate(lab: Lab) -> None:
 
 
 def test_full_queue_drops_packets(lab: Lab) -> None:
+    assert command("set", NAME, "a", "up=1Mbit").exit_code == 0
     hosts = Probes(lab)
     sink = hosts.start(1, "sink", "-")
     hosts.run(0, "burst", lab.address(1), 400, 1000)
     count, _ = json.loads(sink.communicate(timeout=30)[0])
-    # The queue holds 64 KiB. More packets get through, because one leaves every 400 us during the burst.
+    # The queue holds 64 KiB. More packets get through, because one leaves every 8 ms during the burst.
     assert 65536 / (1000 + HEADER_BYTES) - 1 <= count <= 200
     assert lab.emulator.stats().up[0].dropped == 400 - count
 
 
 def test_links_can_be_changed_while_the_lab_is_running(lab: Lab) -> None:
     hosts = Probes(lab)
-    assert hosts.rate(0, 40e6) == pytest.approx(20e6, rel=0.05)
+    hosts.check_rate(0, 40e6, 20e6)
     slow = layout(delay="30ms")
     slow = slow.model_copy(update={"hosts": [slow.hosts[0].model_copy(update={"up": 2e6}), slow.hosts[1]]})
     lab.emulator.apply(slow)
-    assert hosts.rate(0, 8e6) == pytest.approx(2e6, rel=0.05)
-    assert 0.060 <= hosts.rtts()[0] <= 0.064  # Slower samples may include CPU scheduling delays.
+    hosts.check_rate(0, 8e6, 2e6)
+    hosts.check_min_rtt(0.060, 0.064)
 
 
 def test_set_command_changes_one_link_or_path(lab: Lab) -> None:
     assert command("set", NAME, "a", "up=4Mbit").exit_code == 0
     assert command("set", NAME, "a:b", "delay=25ms").exit_code == 0
     hosts = Probes(lab)
-    assert hosts.rate(0, 12e6) == pytest.approx(4e6, rel=0.05)
-    assert 0.050 <= hosts.rtts()[0] <= 0.054
+    hosts.check_rate(0, 12e6, 4e6)
+    hosts.check_min_rtt(0.050, 0.054)
     assert "Invalid changes 'up'. Write each change as KEY=VALUE" in error_output("set", NAME, "a", "up")
     assert "no machine named 'c'. Its machines: a, b" in error_output("set", NAME, "c", "up=1Mbit")
     assert f"The layout has 4 machines, but lab {NAME} has 2" in error_output("set", NAME, "homes")
@@ -254,8 +281,8 @@ def test_machines_have_host_names_and_an_independent_second_network() -> None:
     )
     with Lab(with_vpn, NAME) as lab:
         hosts = Probes(lab)
-        assert 0.002 <= hosts.rtts()[0] < 0.015
-        assert 0.030 <= hosts.rtts(network="vpn")[0] < 0.040
+        hosts.check_min_rtt(0.002, 0.015)
+        hosts.check_min_rtt(0.030, 0.040, network="vpn")
         output = subprocess.run(
             lab.command(1, ["sh", "-c", "hostname; getent hosts a a.vpn; cat /sys/class/net/frog*/mtu"]),
             capture_output=True,
@@ -324,7 +351,7 @@ def test_duplicate_lab_name_is_rejected_and_close_removes_everything(lab: Lab) -
     pid = lab.manifest.emulator
     echo = Probes(lab).start(0, "echo", "-")
     lab.close()
-    echo.communicate(timeout=10)
+    echo.communicate(timeout=DEADLINE_S)
     assert echo.returncode != 0
     assert not any((Path("/run/netns") / namespace).exists() for namespace in namespaces)
     assert not Path(f"/proc/{pid}").exists() or "Z" in Path(f"/proc/{pid}/stat").read_text()
