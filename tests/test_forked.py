@@ -14,7 +14,7 @@ import pytest
 from support import forked
 from support.leftovers import running_pids
 from support.netns import Lan, netns_unavailable_reason
-from support.waiting import wait_until
+from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.compat import SAFE_PATH
 
@@ -116,7 +116,7 @@ def test_signals_timeouts_and_leftovers(tmp_path: Path) -> None:
                 process.wait(0.05)
         finally:
             process.kill()
-        assert process.wait(10) == -signal.SIGKILL
+        assert process.wait(DEADLINE_S) == -signal.SIGKILL
     assert not Path(f"/proc/{process.pid}").exists()
 
 

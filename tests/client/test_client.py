@@ -65,7 +65,7 @@ def join_all(runtime_dir: Path, size: int, timeout_s: float = HOUR_S) -> list[Gr
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(20)
+        thread.join(DEADLINE_S)
     return [groups[r] for r in range(size)]
 
 
@@ -90,7 +90,7 @@ def test_all_reduce_of_every_size(runtime_dir: Path, peer: FakePeer, n: int) -> 
     groups = join_all(runtime_dir, 2)
     ops = [post_all_reduce(group, n, rank + 1.0) for rank, group in enumerate(groups)]
     for op, out in ops:
-        op.wait(20)
+        op.wait(DEADLINE_S)
         assert (out == 3.0).all()
     close_all(groups)
 
@@ -98,7 +98,7 @@ def test_all_reduce_of_every_size(runtime_dir: Path, peer: FakePeer, n: int) -> 
 def test_large_contribution_reports_progress_while_it_is_copied(runtime_dir: Path, peer: FakePeer) -> None:
     groups = join_all(runtime_dir, 1)
     op, _ = post_all_reduce(groups[0], 5_000_000, 1.0)
-    op.wait(20)
+    op.wait(DEADLINE_S)
     post = peer.received(w.Post)[0]
     assert (post.nbytes, post.ready) == (20_000_000, COPY_STEP_BYTES)
     steps = [*range(2 * COPY_STEP_BYTES, 20_000_000, COPY_STEP_BYTES), 20_000_000]
@@ -112,7 +112,7 @@ def test_result_fills_multiple_output_buffers_in_order(runtime_dir: Path, peer: 
     data = np.arange(100_000, dtype=np.uint8)
     sinks = [np.zeros(n, np.uint8) for n in (1, 0, 49_999, 50_000)]
     descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (100_000,))
-    groups[0].post(descriptor, data, sinks).wait(20)
+    groups[0].post(descriptor, data, sinks).wait(DEADLINE_S)
     assert (np.concatenate(sinks) == data).all()
     close_all(groups)
 
@@ -125,7 +125,7 @@ def test_ops_beyond_the_window_queue_and_complete(runtime_dir: Path, peer: FakeP
     assert len(peer.received(w.Post)) == OPS_IN_FLIGHT
     peer.release()
     for i, (op, out) in enumerate(ops):
-        op.wait(20)
+        op.wait(DEADLINE_S)
         assert out[0] == i
     assert [m.seq for m in peer.received(w.Post)] == list(range(1, 3 * OPS_IN_FLIGHT + 1))
     close_all(groups)
@@ -153,7 +153,7 @@ def test_fence_waits_for_earlier_ops(runtime_dir: Path, peer: FakePeer) -> None:
     assert [m.seq for m in peer.received(w.Post)] == [1]
     assert not barrier.is_done()
     peer.release()
-    barrier.wait(20)
+    barrier.wait(DEADLINE_S)
     assert first.done
     close_all(groups)
 
@@ -171,7 +171,7 @@ def test_callbacks_run_once_without_a_call_to_wait(runtime_dir: Path, peer: Fake
 
     for op, _ in ops:
         op.add_done_callback(on_done)
-    assert all_done.wait(20)
+    assert all_done.wait(DEADLINE_S)
     assert completed == [1, 1]
     assert all((out == 2.0).all() for _, out in ops)
     late_calls: list[int] = []
@@ -188,7 +188,7 @@ def test_many_threads_wait_for_one_op(runtime_dir: Path, peer: FakePeer) -> None
 
     def wait() -> None:
         try:
-            op.wait(20)
+            op.wait(DEADLINE_S)
             assert out[0] == 4.0
         except BaseException as error:
             errors.append(error)
@@ -199,7 +199,7 @@ def test_many_threads_wait_for_one_op(runtime_dir: Path, peer: FakePeer) -> None
     time.sleep(0.1)
     peer.release()
     for thread in threads:
-        thread.join(20)
+        thread.join(DEADLINE_S)
     assert not any(thread.is_alive() for thread in threads)
     assert errors == []
     close_all(groups)
@@ -213,7 +213,7 @@ def test_wait_timeout_does_not_cancel_the_op(runtime_dir: Path, peer: FakePeer) 
     with pytest.raises(DeadlineExceeded, match="operation 1 .*all_reduce.*rank 9 has not called it"):
         op.wait(0.05)
     peer.release()
-    op.wait(20)
+    op.wait(DEADLINE_S)
     assert out[0] == 1.0
     close_all(groups)
 
@@ -239,7 +239,7 @@ def test_op_times_out_without_a_call_to_wait(runtime_dir: Path, peer: FakePeer) 
     failed = threading.Event()
     op, _ = post_all_reduce(groups[0], 10, 1.0, timeout_s=0.3)
     op.add_done_callback(lambda _: failed.set())
-    assert failed.wait(10)
+    assert failed.wait(DEADLINE_S)
     assert isinstance(op.error, DeadlineExceeded)
     close_all(groups)
 
@@ -252,14 +252,14 @@ def test_failure_affects_later_ops_but_not_earlier_ones(runtime_dir: Path, peer:
     wait_until(lambda: len(peer.held) == 2)
     peer.fail(2, "RankLost", "rank 3 was killed")
     with pytest.raises(RankLost, match="rank 3 was killed"):
-        second.wait(20)
+        second.wait(DEADLINE_S)
     with pytest.raises(RankLost):
         second.wait()
     assert not untouched.any()
     with pytest.raises(RankLost):
         post_all_reduce(groups[0], 10, 1.0)
     peer.release()
-    first.wait(20)
+    first.wait(DEADLINE_S)
     assert out[0] == 1.0
     close_all(groups)
 
@@ -275,10 +275,10 @@ def test_segmented_op_fails_as_soon_as_one_segment_fails(
     large, out = post_all_reduce(groups[0], 1 << 20, 1.0)
     peer.fail(4, "RankLost", "rank 3 was killed")
     with pytest.raises(RankLost, match="rank 3 was killed"):
-        large.wait(10)
+        large.wait(DEADLINE_S)
     peer.hold = False
     peer.release()
-    earlier.wait(10)
+    earlier.wait(DEADLINE_S)
     assert not out.any()  # Results of the earlier segments are discarded after the failure.
     close_all(groups)
 
@@ -289,7 +289,7 @@ def test_losing_the_peer_fails_pending_and_new_ops(runtime_dir: Path, peer: Fake
     op, _ = post_all_reduce(groups[0], 10, 1.0)
     threading.Timer(0.2, peer.kill).start()
     with pytest.raises(PeerUnreachable, match="this machine's peer"):
-        op.wait(20)
+        op.wait(DEADLINE_S)
     with pytest.raises(PeerUnreachable):
         post_all_reduce(groups[0], 10, 1.0)
     close_all(groups)
@@ -300,7 +300,7 @@ def test_full_arena_fails_the_op_and_reports_the_reason_to_the_peer(runtime_dir:
         groups = join_all(runtime_dir, 1)
         op, _ = post_all_reduce(groups[0], 1_000_000, 1.0)
         with pytest.raises(StoreFull, match="the arena is full"):
-            op.wait(20)
+            op.wait(DEADLINE_S)
         close_all(groups)
         assert "StoreFull" in peer.received(w.Leave)[0].reason
 
@@ -310,7 +310,7 @@ def test_queued_ops_complete_if_the_arena_fits_only_one_at_a_time(runtime_dir: P
         groups = join_all(runtime_dir, 1)
         ops = [post_all_reduce(groups[0], 200_000, float(i)) for i in range(10)]
         for i, (op, out) in enumerate(ops):
-            op.wait(20)
+            op.wait(DEADLINE_S)
             assert out[0] == i
         close_all(groups)
 
@@ -344,7 +344,7 @@ def test_close_stops_all_threads_and_disconnects_cleanly(runtime_dir: Path, peer
     groups = join_all(runtime_dir, 1)
     op, _ = post_all_reduce(groups[0], 10, 1.0)
     op.add_done_callback(lambda _: None)
-    op.wait(20)
+    op.wait(DEADLINE_S)
     groups[0].close()
     with pytest.raises(GroupBroken, match="destroyed"):
         post_all_reduce(groups[0], 10, 1.0)
@@ -360,7 +360,7 @@ def test_client_raises_in_a_forked_child_and_still_works_in_the_parent(
 ) -> None:
     groups = join_all(runtime_dir, 1)
     op, _ = post_all_reduce(groups[0], 10, 1.0)
-    op.wait(20)
+    op.wait(DEADLINE_S)
     child = os.fork()
     if child == 0:
         code = 1
@@ -373,7 +373,7 @@ def test_client_raises_in_a_forked_child_and_still_works_in_the_parent(
             os._exit(code)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
     op, out = post_all_reduce(groups[0], 10, 2.0)
-    op.wait(20)
+    op.wait(DEADLINE_S)
     assert out[0] == 2.0
     close_all(groups)
 

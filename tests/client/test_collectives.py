@@ -89,7 +89,7 @@ def test_each_collective_gives_the_expected_result(tmp_path: Path, peers: list[A
     with LightJob(tmp_path) as job:
         for count in (1, 1000, 300_000):
             for rank in job.start(run_collectives, size, peers, count, processes=range(size)):
-                assert rank.finish(60) == []
+                assert rank.finish() == []
 
 
 LARGE_DESCRIPTOR = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (2_750_000,), -1, (250,) * 11_000)
@@ -122,7 +122,7 @@ def test_peer_decodes_a_large_descriptor_and_reports_its_wrong_split_count(
         ranks = job.start(rank, 2, fleet.peers, LARGE_DESCRIPTOR)
         for process in ranks:
             with pytest.raises(Mismatch, match="11000 split sizes, but a group of 2 ranks"):
-                process.finish(30)
+                process.finish()
 
 
 def test_too_many_splits_are_rejected_before_they_are_sent(tmp_path: Path) -> None:

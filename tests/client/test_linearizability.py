@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from support.fleet import ROOT, Fleet
 from support.linear import Operation, linearizable
 from support.ports import free_port
-from support.waiting import wait_until
+from support.waiting import DEADLINE_S, wait_until
 
 WORKER = """
 import json, os, random, sys, time
@@ -83,7 +83,7 @@ def test_store_stays_linearizable_when_one_of_three_machines_fails(tmp_path: Pat
         # the workers on the surviving machines
         wait_until(lambda: len(list(tmp_path.glob("finished.*"))) == 6)
         (tmp_path / "stop").touch()
-        assert [worker.wait(30) for worker in workers] == [0] * 8
+        assert [worker.wait(DEADLINE_S) for worker in workers] == [0] * 8
     reports = [json.loads((tmp_path / f"history.{number}").read_text()) for number in range(8)]
     rows = [row for history, _ in reports for row in history]
     refused = {key for _, rows in reports for key, _, text in rows if "machine c, which owns the key" in text}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 
 import pytest
+from support.waiting import DEADLINE_S
 
 from frogzmq.client.drainer import QueueDrainer
 
@@ -23,7 +24,7 @@ def test_wakeup_during_a_failed_attempt_causes_a_retry() -> None:
             blocks.append("block")
             receiver = threading.Thread(target=lambda: drainer.run(head, start))
             receiver.start()
-            receiver.join(20)
+            receiver.join(DEADLINE_S)
             assert not receiver.is_alive(), "the receiving thread must not block on the draining thread"
             return False
         waiting.remove(op)

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from support.fabrics import ZmqFabric
 from support.fleet import Fleet
+from support.waiting import DEADLINE_S
 
 from frogzmq.daemon.driver import (
     FEW_CORES_OFFLOAD_THRESHOLD_BYTES,
@@ -20,8 +21,6 @@ from frogzmq.daemon.driver import (
 )
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
-WAIT_S = 10.0
-
 
 def collect(workers: WorkerThreads, count: int) -> list[Outcome]:
     """Wait for ``count`` outcomes by polling the pool's file descriptor, as the event loop does."""
@@ -29,7 +28,7 @@ def collect(workers: WorkerThreads, count: int) -> list[Outcome]:
     poller.register(workers.fd, select.POLLIN)
     outcomes: list[Outcome] = []
     while len(outcomes) < count:
-        assert poller.poll(WAIT_S * 1000), f"only {len(outcomes)} of {count} outcomes arrived"
+        assert poller.poll(DEADLINE_S * 1000), f"only {len(outcomes)} of {count} outcomes arrived"
         outcomes += workers.finished()
     return outcomes
 
@@ -97,7 +96,7 @@ def test_close_drops_queued_tasks_and_reports_a_hung_task() -> None:
     workers.submit(1, 1, lambda: ran.append(1))
     assert not workers.close(0.1)
     gate.set()
-    assert workers.close(WAIT_S)
+    assert workers.close(DEADLINE_S)
     assert ran == []
 
 

@@ -27,7 +27,7 @@ def test_machines_discover_each_other_through_a_common_peer(lan: Lan, tmp_path: 
             closing(ZmqFabric([1, 2], Mode.AUTO, Order.MACHINE, peers)),
         ):
             for peer in peers:
-                links = peer.wait_for(is_fully_connected, 40.0)["fabric"]["links"]
+                links = peer.wait_for(is_fully_connected)["fabric"]["links"]
                 assert [(link["encrypted"], link["up"]) for link in links] == [(True, True)] * 2
 
 

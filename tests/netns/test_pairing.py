@@ -34,7 +34,7 @@ def test_two_joins_form_a_full_mesh_that_survives_a_restart(lan: Lan, tmp_path: 
             assert "Joined machine0" in output
             assert "Connected to machine0" in output
         for peer in peers:
-            peer.wait_for(has_links_to(2), 30)
+            peer.wait_for(has_links_to(2))
         assert "introduced by machine0" in frogzmq(peers[2].runtime_dir, "peers")
         peers[0].stop()  # The machine that introduced the other two is no longer needed.
         peers[1].stop()

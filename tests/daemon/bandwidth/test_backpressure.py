@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from support.fleet import ROOT, Fleet
+from support.waiting import DEADLINE_S
 
 GIGABYTE = 1 << 30
 
@@ -115,7 +116,7 @@ def test_nothing_is_lost_while_the_receiver_is_stopped(fleet: Fleet, pytestconfi
             counters = peer.peek()["counters"]
             assert counters["drops"] == 0, counters
             assert counters["rejected_chunks"] == 0
-        assert [rank.wait(20) for rank in ranks] == [0, 0]
+        assert [rank.wait(DEADLINE_S) for rank in ranks] == [0, 0]
     finally:
         for rank in ranks:
             if rank.poll() is None:

@@ -47,11 +47,11 @@ def test_allow_and_deny_take_effect_on_running_peers(fleet: Fleet) -> None:
     )
     frogzmq(two.runtime_dir, "deny", "alpha")
     two.wait_for(lambda status: not status["peers"])
-    one.wait_for(lambda status: status["peers"][0]["state"] in ("lost", "down"), 30)
+    one.wait_for(lambda status: status["peers"][0]["state"] in ("lost", "down"))
     assert "denied on the remote machine" in str(one.peek()["peers"])
     assert "denied" in frogzmq(two.runtime_dir, "peers")
     frogzmq(two.runtime_dir, "allow", "alpha")
-    two.wait_for(lambda status: status["peers"] and status["peers"][0]["state"] == "up", 60)
+    two.wait_for(lambda status: status["peers"] and status["peers"][0]["state"] == "up")
 
 
 def test_known_host_is_reconnected_after_a_restart(fleet: Fleet) -> None:
@@ -76,7 +76,7 @@ def test_peers_in_the_configuration_behave_like_known_hosts(fleet: Fleet) -> Non
     assert "Denied alpha" in frogzmq(fleet.directory, "deny", "alpha")
     two.wait_for(lambda status: not status["peers"])
     frogzmq(fleet.directory, "allow", "alpha")
-    two.wait_for(linked_to("alpha"), 60)
+    two.wait_for(linked_to("alpha"))
 
 
 def test_unpaired_machines_with_the_same_name_get_unique_names_that_deny_accepts(fleet: Fleet) -> None:

@@ -36,7 +36,7 @@ def test_peers_form_a_cluster_from_one_seed_address(fleet: Fleet) -> None:
     peers, _ = start_cluster(fleet, 6, 30.0)
     names = {f"machine{number}" for number in range(6)}
     # A member is known to be alive shortly before its name is known.
-    peers[5].wait_for(lambda snapshot: {row["name"] for row in snapshot["swarm"]["members"]} == names, 30.0)
+    peers[5].wait_for(lambda snapshot: {row["name"] for row in snapshot["swarm"]["members"]} == names)
     peers[2].stop(signal.SIGKILL)
     peers[3].stop(signal.SIGTERM)
 
@@ -44,7 +44,7 @@ def test_peers_form_a_cluster_from_one_seed_address(fleet: Fleet) -> None:
         return snapshot["swarm"]["living"] == 4
 
     for peer in (peers[0], peers[5]):
-        rows = {row["name"]: row for row in peer.wait_for(both_gone, 30.0)["swarm"]["members"]}
+        rows = {row["name"]: row for row in peer.wait_for(both_gone)["swarm"]["members"]}
         assert rows["machine2"]["state"] == "dead"
         assert rows["machine2"]["reason"]
         assert rows["machine3"]["state"] == "left"

@@ -22,7 +22,7 @@ from support.fleet import Fleet
 from support.light import LightJob, LightRank
 from support.peek_samples import full_snapshot
 from support.ports import free_port
-from support.waiting import wait_until
+from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.config import MAX_SOCKET_PATH, SOCKET_NAME
 from frogzmq.daemon.monitoring import publisher
@@ -110,7 +110,7 @@ def test_tcp_port_publishes_events_only_to_explicit_topic_subscriptions(fleet: F
             sockets[topic].setsockopt(zmq.SUBSCRIBE, topic)
             sockets[topic].connect(peer.peek()["me"]["pub_endpoints"][-1])
         for _ in range(2):
-            assert sockets[b"counters"].poll(10_000)
+            assert sockets[b"counters"].poll(1000 * DEADLINE_S)
             topic, body = sockets[b"counters"].recv_multipart()
             assert (topic, json.loads(body)["processes"]) == (b"counters", 0)
         assert not sockets[b""].poll(100)

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 from blake3 import blake3
 from support.fleet import Fleet
+from support.waiting import DEADLINE_S
 
 from frogzmq.client import Client
 from frogzmq.errors import FrogError
@@ -44,13 +45,13 @@ def test_group_fails_if_a_partly_received_result_does_not_fit(fleet: Fleet) -> N
         try:
             group = clients[rank].join(join)
             if rank == 2:
-                posted.wait(10)
+                posted.wait(DEADLINE_S)
                 peers[2].wait_for(lambda snapshot: snapshot["counters"]["chunks_received"] >= 4)
             src = np.ones(SIZE, np.uint8) if rank == 0 else None
             op = group.post(BROADCAST, src, [] if rank == 0 else [np.zeros(SIZE, np.uint8)])
             posted.set()
-            op.wait(20)
-            group.post(Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))).wait(20)
+            op.wait(DEADLINE_S)
+            group.post(Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))).wait(DEADLINE_S)
         except FrogError as error:
             errors[rank] = error
 

@@ -197,7 +197,7 @@ def test_broadcast_root_does_not_wait_for_late_receivers(fleet: Fleet) -> None:
 
     def run(rank: int) -> list[bytes]:
         if rank != 1:
-            assert ahead.wait(30)
+            assert ahead.wait(DEADLINE_S)
         got = [ranks.call(rank, descriptor, number) for number in range(50)]
         ahead.set()
         return got
@@ -251,7 +251,7 @@ def test_late_receiver_does_not_block_other_receivers(fleet: Fleet) -> None:
 
     def run(rank: int) -> bytes:
         if rank == 0:
-            assert completed.wait(10)
+            assert completed.wait(DEADLINE_S)
         got = ranks.call(rank, descriptor, 0)
         if rank == 2:
             completed.set()
@@ -387,7 +387,7 @@ def test_op_completes_even_if_it_is_never_awaited(fleet: Fleet) -> None:
             descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (50_000,))
             op = group.post(descriptor, raw, [raw])
             op.add_done_callback(lambda _: done[rank].set(), waited=waited)
-            assert done[rank].wait(20)
+            assert done[rank].wait(DEADLINE_S)
             return float(tensor[-1])
 
         assert ranks.each(run) == [3.0, 3.0]
@@ -414,7 +414,7 @@ def test_op_queued_behind_a_held_op_does_not_wait_for_the_hold(fleet: Fleet, com
         elif completion == "callback":
             done = threading.Event()
             op.add_done_callback(lambda _: done.set())
-            assert done.wait(20)
+            assert done.wait(DEADLINE_S)
         op.wait(None if completion == "wait" else HOUR_S)
 
     assert ranks.each(run) == [None, None]

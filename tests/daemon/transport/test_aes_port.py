@@ -12,7 +12,7 @@ import pytest
 import zmq
 from support.ports import free_port
 from support.tcp import needs_tcp_statistics
-from support.waiting import wait_until
+from support.waiting import DEADLINE_S, wait_until
 from support.wire_samples import CHUNK, IDENTITY, PAYLOAD
 from zmq.auth.thread import ThreadAuthenticator
 
@@ -403,7 +403,7 @@ def test_connection_survives_a_receiver_that_does_not_read_for_ten_seconds(conte
     sender.poll_until(stalls)
     assert not sender.lost
     for _ in range(sent):
-        assert port.poll(10_000)
+        assert port.poll(1000 * DEADLINE_S)
         port.recv_multipart()
     port.close(0)
 

@@ -14,6 +14,7 @@ import pytest
 import zmq
 from support.fabrics import ZmqFabric
 from support.fleet import Fleet, PeerProcess
+from support.waiting import DEADLINE_S
 
 from frogzmq.errors import IntegrityError
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
@@ -153,7 +154,7 @@ class GarbageSender:
     def stop(self) -> int:
         """Stop sending and return the number of completed rounds."""
         self._stop.set()
-        self._thread.join(20)
+        self._thread.join(DEADLINE_S)
         assert not self._thread.is_alive()
         return self.rounds
 
@@ -198,7 +199,7 @@ def test_oversized_message_closes_the_connection(fleet: Fleet, context: zmq.Cont
             sock.send(frames.encode(Hello(who=ME)))
             assert isinstance(frames.decode([sock.recv()]), Welcome)
             sock.send(bytes(64 << 20))
-            assert monitor.poll(10_000), "the connection must be closed"
+            assert monitor.poll(1000 * DEADLINE_S), "the connection must be closed"
             sock.disable_monitor()
     after = peer.peek()
     assert after["process"]["rss_bytes"] - before["process"]["rss_bytes"] < 4 * limits.FRAME_BYTES
@@ -219,7 +220,7 @@ def test_protocol_mismatch_fails_the_job_and_reports_both_versions(
         endpoint = f"tcp://127.0.0.1:{port}"
         remote = ME.model_copy(update={"name": "delta", "netns": me.netns, "local_endpoint": endpoint})
         local.join(0, [me, remote])
-        assert router.poll(20_000), "the peer must connect to the job's other machine"
+        assert router.poll(1000 * DEADLINE_S), "the peer must connect to the job's other machine"
         route, hello = router.recv_multipart()
         assert isinstance(frames.decode([hello]), Hello)
         refuse = bytearray(frames.encode(Refuse(code="VersionMismatch", text="no")))

@@ -11,6 +11,7 @@ import pytest
 import zmq
 from support.encrypted import Node
 from support.tcp import needs_tcp_statistics
+from support.waiting import DEADLINE_S
 
 from frogzmq.addresses import tcp_endpoint
 from frogzmq.daemon.bandwidth.meter import UplinkMeter
@@ -38,7 +39,7 @@ def connect_lane(context: ZmqContext, port: int, lane: bytes) -> ZmqSocket:
 
 def register_lanes(link: ReturnLink, messages: int) -> None:
     for _ in range(messages):
-        assert link.router.poll(20_000)
+        assert link.router.poll(1000 * DEADLINE_S)
         route = link.router.recv()
         link.register_lane(route, link.router.recv(copy=False))
 

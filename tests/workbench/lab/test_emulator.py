@@ -326,7 +326,7 @@ def test_detached_lab_runs_until_it_is_taken_down() -> None:
         assert len(json.loads(probe.stdout)) == 5
     finally:
         assert command("down", name).output == f"Lab {name} is down.\n"
-    assert echo.wait(10) != 0
+    assert echo.wait(DEADLINE_S) != 0
     echo.stdout.close()
     assert name not in [manifest.name for manifest in list_labs()]
     assert f"No lab named '{name}' is running" in error_output("down", name)
