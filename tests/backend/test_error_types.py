@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool
+from support.pool import Pool, set_flag, wait_for_flags
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -151,8 +151,10 @@ def lose_rank_1(rank: int, size: int, api: str) -> str:
     """Rank 1 leaves while the others wait for it."""
     call = calls_by_api()[api]
     call()
+    set_flag(f"called {rank}")
     if rank == 1:
-        time.sleep(0.3)
+        wait_for_flags(*(f"called {other}" for other in range(size)))
+        time.sleep(0.1)  # The others are then usually waiting in the next call.
         dist.group.WORLD.abort()
         return ""
     try:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import socket
-import time
+import threading
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -14,17 +15,20 @@ from frogzmq.errors import ConfigError, PeerUnreachable
 
 
 @pytest.fixture
-def fake_dns(monkeypatch: pytest.MonkeyPatch) -> None:
+def fake_dns(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Install a resolver that knows only the host ``box``, and hangs when asked for ``silent``."""
+    test_ended = threading.Event()
 
     def getaddrinfo(host: str, port: Any, **_: Any) -> list[tuple[Any, ...]]:
         if host.lower() == "silent":
-            time.sleep(1.0)
+            test_ended.wait()
         if host.lower() not in ("box", "box.example.net"):
             raise socket.gaierror(-2, "Name or service not known")
         return [(2, 1, 6, "", ("192.168.1.7", 0)), (10, 1, 6, "", ("fd00::7", 0, 0, 0))]
 
     monkeypatch.setattr(jobs.socket, "getaddrinfo", getaddrinfo)
+    yield
+    test_ended.set()
 
 
 @pytest.mark.parametrize("text", ["box", "BOX", "box.example.net", " box:29650 ", "box:0"])

@@ -15,6 +15,7 @@ import pytest
 import torch
 from support.fleet import ROOT
 from support.members import note
+from support.waiting import wait_until
 
 pytestmark = [pytest.mark.torch, pytest.mark.ecosystem, pytest.mark.soak, pytest.mark.timeout(400)]
 
@@ -161,10 +162,7 @@ def train_member(
 def hold_until_joined(team, size):
     """Slow this member down while a joining member catches up, so that it joins however slowly it starts."""
     roster = team._loop.member.machine.roster
-    deadline = time.monotonic() + 80
-    while team.size < size and len(roster.others) < size - 1:
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    wait_until(lambda: team.size >= size or len(roster.others) >= size - 1, "the joining member")
     if team.size < size:
         time.sleep(0.5)
 

@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.pool import Pool
 from support.ranks import Ranks
+from support.waiting import wait_until
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
@@ -112,12 +113,11 @@ def run_with_straggler(rank: int, size: int) -> tuple[Any, ...]:
     model = nn.ParameterList([torch.zeros(2, size)])
     outer = DiLoCo(model, every=4, fragments=2, quorum=2, outer_lr=1.0, outer_momentum=0.0, mixing=0.0)
     waited_s = frogzmq.stats()["frogzmq/waited_s"]
-    deadline = time.monotonic() + 30
-    while not outer.finished and time.monotonic() < deadline and (rank == 2 or not model[0][:, 2].all()):
+    while not outer.finished and (rank == 2 or not model[0][:, 2].all()):
         model[0].data[:, rank] += rank < 2 or not outer.inner_steps
         time.sleep(0.01)
-        while rank == 2 and outer.report.count < 6 and time.monotonic() < deadline:
-            time.sleep(0.01)
+        if rank == 2:
+            wait_until(lambda: outer.report.count >= 6, "six exchanges without this rank")
         outer.step()
     waited_s = frogzmq.stats()["frogzmq/waited_s"] - waited_s
     outer.finish()

@@ -41,8 +41,10 @@ def wait_for_last_rank(me: LightRank, scenario: str) -> tuple[str, str]:
         elif scenario == "in the op":
             data = np.ones(10, np.float32)
             me.all_reduce(group, data).wait()
+            op = me.all_reduce(group, data)
+            me.client.peek()  # The peer has now received the contribution.
             me.report("waiting")
-            me.all_reduce(group, data).wait()
+            op.wait()
         raise ValueError("label 7 of batch 5 is out of range")
     if scenario == "in the op":
         me.all_reduce(group, np.ones(10, np.float32)).wait()
@@ -80,7 +82,6 @@ def test_an_interrupt_reaches_remote_ranks(
 ) -> None:
     ranks = job.start(wait_for_last_rank, 2, peers, scenario, processes={1})
     ranks[1].expect("ready" if scenario == "interrupt" else "waiting")
-    time.sleep(0.2)
     ranks[1].kill(signal.SIGINT)
     assert ranks[1].code() != 0
     ranks[0].go()
@@ -102,7 +103,8 @@ def test_interrupted_while_a_group_forms(job: LightJob, peers: list[PeerProcess]
     ranks = job.start(forms_a_group, 3, peers, processes={0})
     ranks[0].expect("joining")
     ranks[1].expect("late")
-    time.sleep(0.3)
+    for peer in peers:
+        peer.wait_for(lambda snapshot: snapshot["groups"])
     ranks[0].kill(signal.SIGINT)
     assert ranks[0].code() != 0
     ranks[1].go()  # This rank arrives after the group has already failed.

@@ -143,6 +143,7 @@ def test_killed_while_a_group_forms(job: LightJob, peers: list[PeerProcess], run
     ranks = job.start(while_a_group_forms, 3, peers, processes={1})
     for rank in ranks:
         rank.expect("idle")
-    time.sleep(0.3)
+    for peer in peers:
+        peer.wait_for(lambda snapshot: len(snapshot["groups"]) == 2)
     ranks[1].kill()
     check_survivors(ranks)

@@ -9,6 +9,7 @@ import os
 import signal
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -25,6 +26,7 @@ from support.machines import (
     start_peers,
 )
 from support.nets import Net, nets_unavailable_reason
+from support.waiting import wait_until
 
 from frogzmq.client.store import StoreClient
 from frogzmq.errors import RankLost
@@ -225,10 +227,10 @@ def test_suspended_peer_learns_that_it_was_declared_failed_and_reconnects(
         errors = fabric.run([(barrier, b"")] * 3)
         assert [type(error) for error in errors] == [RankLost] * 3, errors
         fabric.close()
-        deadline = time.monotonic() + 60
-        while True:  # Each peer may need a moment to detect that a link has failed.
-            try:
-                check_all_reduce(peers, 100_000)
-                break
-            except AssertionError:
-                assert time.monotonic() < deadline, fleet.logs()
+
+        def has_recovered() -> bool:  # Each peer may need a moment to detect that a link has failed.
+            with suppress(AssertionError):
+                return bool(check_all_reduce(peers, 100_000))
+            return False
+
+        wait_until(has_recovered, lambda: f"a successful all-reduce:\n{fleet.logs()}")

@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 from support.fleet import Fleet
 from support.leftovers import assert_nothing_left_behind, running_pids, wait_until_exited
+from support.local import Local
 from support.ranks import machine_dirs
-from support.waiting import DEADLINE_S, HOUR_S
+from support.waiting import DEADLINE_S, HOUR_S, wait_until
 
 from frogzmq.client import Client
 from frogzmq.wire import local as local_wire
@@ -33,8 +34,10 @@ def test_client_that_connects_during_idle_exit_gets_a_peer_that_keeps_running(ru
     """On a busy machine, a peer can wake up to an expired idle timeout and a new connection at once."""
     first = Client(runtime_dir)
     peer = first.welcome.pid
-    first.close()
-    time.sleep(0.5)
+    with Local(runtime_dir / "peer.sock") as observer:
+        first.close()
+        wait_until(lambda: len(observer.peek()["processes"]) == 1, "the first client to leave")
+        observer.peek()  # The peer has started its idle timeout before it answers again.
     os.kill(peer, signal.SIGSTOP)
     clients: list[Client] = []
     connector = threading.Thread(target=lambda: clients.append(Client(runtime_dir)))

@@ -156,6 +156,12 @@ class Ranks:
 
         return outcome
 
+    def wait_for_fallback(self, late_rank: int, seq: int) -> None:
+        """Wait until the other ranks have given up on ``late_rank`` and posted ``seq`` to the peer."""
+        words = self.groups[late_rank].intranode._buffer.words
+        rows = [rank * shared_buffer.ROW_WORDS for rank in range(len(self.groups)) if rank != late_rank]
+        wait_until(lambda: all(words[row + shared_buffer.POSTED] >= seq for row in rows), "the fallback")
+
     def close(self) -> None:
         for client in self.clients:
             client.close()
@@ -478,7 +484,7 @@ def test_fallback_leaves_no_open_op_in_the_peer(fleet: Fleet) -> None:
     def run(rank: int) -> None:
         for number in range(20):
             if rank == number % 3:
-                time.sleep(2 * FALLBACK_TIMEOUT_S)
+                ranks.wait_for_fallback(rank, number + 1)
             ranks.call(rank, SUM, number)
 
     assert ranks.each(run) == [None] * 3
@@ -527,7 +533,7 @@ def test_rank_that_leaves_after_its_last_op_does_not_block_the_others(fleet: Fle
 
     def run(rank: int) -> bytes:
         if rank == 1:
-            time.sleep(2 * FALLBACK_TIMEOUT_S)  # By then, the others have fallen back to the peer.
+            ranks.wait_for_fallback(rank, 1)
         got = ranks.call(rank, SUM, 0)
         ranks.groups[rank].close()
         return got
@@ -655,7 +661,7 @@ def test_interrupt_after_the_result_is_written_breaks_the_group(fleet: Fleet) ->
         tensor = np.full(4, rank + 1, np.float32)
         raw = tensor.view(np.uint8)
         if rank == 0:
-            time.sleep(2 * FALLBACK_TIMEOUT_S)  # By then, the other rank has fallen back to the peer.
+            ranks.wait_for_fallback(rank, 1)
             with pytest.raises(KeyboardInterrupt):
                 ranks.groups[0].post(SUM, raw, [raw], waits=True)
             with pytest.raises(FrogError, match="interrupted"):

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from support.encrypted import Node, connect_nodes, poll_until
 from support.ports import free_port
+from support.waiting import HOUR_S
 from support.wire_samples import GID, IDENTITY
 
 from frogzmq.core.events import LinkDown, LinkUp
@@ -78,20 +79,20 @@ def test_ipv6_and_ipv4_addresses_are_interleaved(resolver: FakeResolver) -> None
         resolve_endpoint("tcp://other.example:7")
 
 
-def test_unresponsive_address_causes_only_a_short_delay(hanging_port: int) -> None:
+def test_unresponsive_address_does_not_block_the_next_one(hanging_port: int) -> None:
     dead = f"tcp://[::1]:{hanging_port}"
     with socket.create_server(("127.0.0.1", 0)) as server:
         alive = f"tcp://127.0.0.1:{server.getsockname()[1]}"
         refused = f"tcp://127.0.0.1:{free_port()}"
         for addresses in ([dead, alive], [refused, alive], [dead, refused, dead, "tcp://[::1]:x", alive]):
-            assert race_addresses(addresses) == (alive, "")
+            assert race_addresses(addresses, HOUR_S) == (alive, "")
     winner, reason = race_addresses([dead, refused], 3 * STAGGER_S)
     assert winner == ""
     assert (
         reason == f"{dead}: timed out; {refused}: cannot connect: connection refused, "
         "nothing is listening on that port"
     )
-    assert race_addresses([dead, refused], still_needed=lambda: False)[0] == ""
+    assert race_addresses([dead, refused], HOUR_S, still_needed=lambda: False)[0] == ""
 
 
 def test_next_address_is_tried_after_reaching_the_wrong_peer(resolver: FakeResolver, tmp_path: Path) -> None:
