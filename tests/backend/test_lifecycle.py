@@ -167,4 +167,10 @@ def test_torch_autoloads_only_the_registration_of_the_backend() -> None:
         is_registered, *modules = result.stdout.split()
         assert is_registered == want, variables
         # Every program that imports torch pays for these modules.
-        assert set(modules) <= {"frogzmq", "frogzmq.backend", "frogzmq.backend.register"}
+        assert set(modules) <= {
+            "frogzmq",
+            "frogzmq.errors",
+            "frogzmq.backend",
+            "frogzmq.backend.register",
+            "frogzmq.backend.torch_version",
+        }
