@@ -19,6 +19,7 @@ import pytest
 from support.fakepeer import FakePeer, join_request
 from support.local import connected_pair
 from support.ranks import ROOT, machine_dirs
+from support.waiting import DEADLINE_S, HOUR_S, wait_until
 
 from frogzmq.client import Client, GroupHandle
 from frogzmq.client import group as group_module
@@ -53,7 +54,7 @@ def peer(runtime_dir: Path) -> Iterator[FakePeer]:
         yield peer
 
 
-def join_all(runtime_dir: Path, size: int, timeout_s: float = 20.0) -> list[GroupHandle]:
+def join_all(runtime_dir: Path, size: int, timeout_s: float = HOUR_S) -> list[GroupHandle]:
     clients = [Client(runtime_dir) for _ in range(size)]
     groups: dict[int, GroupHandle] = {}
 
@@ -64,7 +65,7 @@ def join_all(runtime_dir: Path, size: int, timeout_s: float = 20.0) -> list[Grou
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(20)
+        thread.join(DEADLINE_S)
     return [groups[r] for r in range(size)]
 
 
@@ -89,7 +90,7 @@ def test_all_reduce_of_every_size(runtime_dir: Path, peer: FakePeer, n: int) -> 
     groups = join_all(runtime_dir, 2)
     ops = [post_all_reduce(group, n, rank + 1.0) for rank, group in enumerate(groups)]
     for op, out in ops:
-        op.wait(20)
+        op.wait(DEADLINE_S)
         assert (out == 3.0).all()
     close_all(groups)
 
@@ -97,11 +98,11 @@ def test_all_reduce_of_every_size(runtime_dir: Path, peer: FakePeer, n: int) -> 
 def test_large_contribution_reports_progress_while_it_is_copied(runtime_dir: Path, peer: FakePeer) -> None:
     groups = join_all(runtime_dir, 1)
     op, _ = post_all_reduce(groups[0], 5_000_000, 1.0)
-    op.wait(20)
+    op.wait(DEADLINE_S)
     post = peer.received(w.Post)[0]
     assert (post.nbytes, post.ready) == (20_000_000, COPY_STEP_BYTES)
     steps = [*range(2 * COPY_STEP_BYTES, 20_000_000, COPY_STEP_BYTES), 20_000_000]
-    assert [m.ready for m in peer.received(w.Ready)] == steps
+    assert [m.ready for m in peer.received(w.Ready, len(steps))] == steps
     assert peer.received(w.Consumed) == [w.Consumed(1, 1)]
     close_all(groups)
 
@@ -111,7 +112,7 @@ def test_result_fills_multiple_output_buffers_in_order(runtime_dir: Path, peer: 
     data = np.arange(100_000, dtype=np.uint8)
     sinks = [np.zeros(n, np.uint8) for n in (1, 0, 49_999, 50_000)]
     descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (100_000,))
-    groups[0].post(descriptor, data, sinks).wait(20)
+    groups[0].post(descriptor, data, sinks).wait(DEADLINE_S)
     assert (np.concatenate(sinks) == data).all()
     close_all(groups)
 
@@ -120,13 +121,11 @@ def test_ops_beyond_the_window_queue_and_complete(runtime_dir: Path, peer: FakeP
     peer.hold = True
     groups = join_all(runtime_dir, 1)
     ops = [post_all_reduce(groups[0], 10, float(i)) for i in range(3 * OPS_IN_FLIGHT)]
-    deadline = time.monotonic() + 10
-    while len(peer.held) < OPS_IN_FLIGHT and time.monotonic() < deadline:
-        time.sleep(0.01)
+    wait_until(lambda: len(peer.held) >= OPS_IN_FLIGHT)
     assert len(peer.received(w.Post)) == OPS_IN_FLIGHT
     peer.release()
     for i, (op, out) in enumerate(ops):
-        op.wait(20)
+        op.wait(DEADLINE_S)
         assert out[0] == i
     assert [m.seq for m in peer.received(w.Post)] == list(range(1, 3 * OPS_IN_FLIGHT + 1))
     close_all(groups)
@@ -154,7 +153,7 @@ def test_fence_waits_for_earlier_ops(runtime_dir: Path, peer: FakePeer) -> None:
     assert [m.seq for m in peer.received(w.Post)] == [1]
     assert not barrier.is_done()
     peer.release()
-    barrier.wait(20)
+    barrier.wait(DEADLINE_S)
     assert first.done
     close_all(groups)
 
@@ -172,7 +171,7 @@ def test_callbacks_run_once_without_a_call_to_wait(runtime_dir: Path, peer: Fake
 
     for op, _ in ops:
         op.add_done_callback(on_done)
-    assert all_done.wait(20)
+    assert all_done.wait(DEADLINE_S)
     assert completed == [1, 1]
     assert all((out == 2.0).all() for _, out in ops)
     late_calls: list[int] = []
@@ -189,7 +188,7 @@ def test_many_threads_wait_for_one_op(runtime_dir: Path, peer: FakePeer) -> None
 
     def wait() -> None:
         try:
-            op.wait(20)
+            op.wait(DEADLINE_S)
             assert out[0] == 4.0
         except BaseException as error:
             errors.append(error)
@@ -200,7 +199,7 @@ def test_many_threads_wait_for_one_op(runtime_dir: Path, peer: FakePeer) -> None
     time.sleep(0.1)
     peer.release()
     for thread in threads:
-        thread.join(20)
+        thread.join(DEADLINE_S)
     assert not any(thread.is_alive() for thread in threads)
     assert errors == []
     close_all(groups)
@@ -214,7 +213,7 @@ def test_wait_timeout_does_not_cancel_the_op(runtime_dir: Path, peer: FakePeer) 
     with pytest.raises(DeadlineExceeded, match="operation 1 .*all_reduce.*rank 9 has not called it"):
         op.wait(0.05)
     peer.release()
-    op.wait(20)
+    op.wait(DEADLINE_S)
     assert out[0] == 1.0
     close_all(groups)
 
@@ -240,7 +239,7 @@ def test_op_times_out_without_a_call_to_wait(runtime_dir: Path, peer: FakePeer) 
     failed = threading.Event()
     op, _ = post_all_reduce(groups[0], 10, 1.0, timeout_s=0.3)
     op.add_done_callback(lambda _: failed.set())
-    assert failed.wait(10)
+    assert failed.wait(DEADLINE_S)
     assert isinstance(op.error, DeadlineExceeded)
     close_all(groups)
 
@@ -250,18 +249,17 @@ def test_failure_affects_later_ops_but_not_earlier_ones(runtime_dir: Path, peer:
     groups = join_all(runtime_dir, 1)
     first, out = post_all_reduce(groups[0], 10, 1.0)
     second, untouched = post_all_reduce(groups[0], 10, 1.0)
-    while len(peer.held) < 2:
-        time.sleep(0.01)
+    wait_until(lambda: len(peer.held) == 2)
     peer.fail(2, "RankLost", "rank 3 was killed")
     with pytest.raises(RankLost, match="rank 3 was killed"):
-        second.wait(20)
+        second.wait(DEADLINE_S)
     with pytest.raises(RankLost):
         second.wait()
     assert not untouched.any()
     with pytest.raises(RankLost):
         post_all_reduce(groups[0], 10, 1.0)
     peer.release()
-    first.wait(20)
+    first.wait(DEADLINE_S)
     assert out[0] == 1.0
     close_all(groups)
 
@@ -277,10 +275,10 @@ def test_segmented_op_fails_as_soon_as_one_segment_fails(
     large, out = post_all_reduce(groups[0], 1 << 20, 1.0)
     peer.fail(4, "RankLost", "rank 3 was killed")
     with pytest.raises(RankLost, match="rank 3 was killed"):
-        large.wait(10)
+        large.wait(DEADLINE_S)
     peer.hold = False
     peer.release()
-    earlier.wait(10)
+    earlier.wait(DEADLINE_S)
     assert not out.any()  # Results of the earlier segments are discarded after the failure.
     close_all(groups)
 
@@ -291,7 +289,7 @@ def test_losing_the_peer_fails_pending_and_new_ops(runtime_dir: Path, peer: Fake
     op, _ = post_all_reduce(groups[0], 10, 1.0)
     threading.Timer(0.2, peer.kill).start()
     with pytest.raises(PeerUnreachable, match="this machine's peer"):
-        op.wait(20)
+        op.wait(DEADLINE_S)
     with pytest.raises(PeerUnreachable):
         post_all_reduce(groups[0], 10, 1.0)
     close_all(groups)
@@ -302,7 +300,7 @@ def test_full_arena_fails_the_op_and_reports_the_reason_to_the_peer(runtime_dir:
         groups = join_all(runtime_dir, 1)
         op, _ = post_all_reduce(groups[0], 1_000_000, 1.0)
         with pytest.raises(StoreFull, match="the arena is full"):
-            op.wait(20)
+            op.wait(DEADLINE_S)
         close_all(groups)
         assert "StoreFull" in peer.received(w.Leave)[0].reason
 
@@ -312,7 +310,7 @@ def test_queued_ops_complete_if_the_arena_fits_only_one_at_a_time(runtime_dir: P
         groups = join_all(runtime_dir, 1)
         ops = [post_all_reduce(groups[0], 200_000, float(i)) for i in range(10)]
         for i, (op, out) in enumerate(ops):
-            op.wait(20)
+            op.wait(DEADLINE_S)
             assert out[0] == i
         close_all(groups)
 
@@ -346,14 +344,13 @@ def test_close_stops_all_threads_and_disconnects_cleanly(runtime_dir: Path, peer
     groups = join_all(runtime_dir, 1)
     op, _ = post_all_reduce(groups[0], 10, 1.0)
     op.add_done_callback(lambda _: None)
-    op.wait(20)
+    op.wait(DEADLINE_S)
     groups[0].close()
     with pytest.raises(GroupBroken, match="destroyed"):
         post_all_reduce(groups[0], 10, 1.0)
     groups[0].client.close()
     threads = {t.name for t in threading.enumerate() if t.name.startswith("frogzmq")}
     assert not threads - {"frogzmq-accept"}  # that one belongs to the fake peer
-    time.sleep(0.1)
     assert peer.received(w.Leave)[0].clean
     assert peer.received(w.LocalBye)[0].clean
 
@@ -363,7 +360,7 @@ def test_client_raises_in_a_forked_child_and_still_works_in_the_parent(
 ) -> None:
     groups = join_all(runtime_dir, 1)
     op, _ = post_all_reduce(groups[0], 10, 1.0)
-    op.wait(20)
+    op.wait(DEADLINE_S)
     child = os.fork()
     if child == 0:
         code = 1
@@ -376,7 +373,7 @@ def test_client_raises_in_a_forked_child_and_still_works_in_the_parent(
             os._exit(code)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
     op, out = post_all_reduce(groups[0], 10, 2.0)
-    op.wait(20)
+    op.wait(DEADLINE_S)
     assert out[0] == 2.0
     close_all(groups)
 
@@ -415,24 +412,24 @@ def test_uncaught_exception_is_reported_before_exit_handlers_run(runtime_dir: Pa
     raise ValueError("bad batch")
     """
     process = start_script(runtime_dir, body)
-    _, stderr = process.communicate(timeout=20)
+    _, stderr = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 1
     assert "bad batch" in stderr
     assert [(m.clean, m.reason) for m in peer.received(w.LocalBye)] == [(False, "ValueError: bad batch")]
 
 
 def test_keyboard_interrupt_is_reported_to_the_peer(runtime_dir: Path, peer: FakePeer) -> None:
-    process = start_script(runtime_dir, "time.sleep(30)")
+    process = start_script(runtime_dir, "time.sleep(600)")
     assert process.stdout.readline() == "joined\n"
     process.send_signal(signal.SIGINT)
-    process.communicate(timeout=20)
+    process.communicate(timeout=DEADLINE_S)
     assert process.returncode != 0
     assert [(m.clean, m.reason) for m in peer.received(w.LocalBye)] == [(False, "interrupted")]
 
 
 def test_normal_exit_without_close_is_reported_as_clean(runtime_dir: Path, peer: FakePeer) -> None:
     process = start_script(runtime_dir, "pass")
-    process.communicate(timeout=20)
+    process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 0
     assert [(m.clean, m.reason) for m in peer.received(w.LocalBye)] == [(True, "exited")]
 
@@ -450,7 +447,7 @@ sys.path.insert(0, os.environ["TESTS"])
 from frogzmq.client import Client
 client = Client()
 print("up", flush=True)
-time.sleep(60)
+time.sleep(600)
 """
     env = {
         **os.environ,
@@ -466,9 +463,7 @@ time.sleep(60)
     assert process.stdout.readline() == "up\n"
     process.kill()
     process.wait()
-    deadline = time.monotonic() + 10
-    while Path(f"/proc/{pid}/exe").exists() and time.monotonic() < deadline:
-        time.sleep(0.05)
+    wait_until(lambda: not Path(f"/proc/{pid}/exe").exists(), "the rank to exit")
     process.stdout.close()
     assert [m.clean for m in peer.received(w.LocalBye)] == [False]
     assert "launcher" in peer.received(w.LocalBye)[0].reason
@@ -515,7 +510,7 @@ def test_closing_the_connection_during_a_handler_does_not_raise_in_the_reader(tm
 
     connection = PeerConnection(client_socket, on_message, lambda now: None, lost.append, lambda now: None)
     peer_socket.send(w.encode_freed(1, 1))
-    assert polling.wait_for(client_socket.fileno(), polling.READ, 20)
+    assert polling.wait_for(client_socket.fileno(), polling.READ, DEADLINE_S)
     connection.pump()
     assert [str(error) for error in lost] == ["closed"]
     peer_socket.close()

@@ -12,7 +12,9 @@ from pathlib import Path
 import pytest
 from support.fleet import Fleet
 from support.leftovers import assert_nothing_left_behind, running_pids, wait_until_exited
+from support.local import Local
 from support.ranks import machine_dirs
+from support.waiting import DEADLINE_S, HOUR_S, wait_until
 
 from frogzmq.client import Client
 from frogzmq.wire import local as local_wire
@@ -24,7 +26,7 @@ def runtime_dir() -> Iterator[Path]:
     """A runtime directory. After the test, its peers must exit and leave nothing behind."""
     (path,) = machine_dirs(1)
     yield path
-    wait_until_exited([path], 20.0, ignore=[os.getpid()])
+    wait_until_exited([path], ignore=[os.getpid()])
     assert_nothing_left_behind(path)
 
 
@@ -32,15 +34,17 @@ def test_client_that_connects_during_idle_exit_gets_a_peer_that_keeps_running(ru
     """On a busy machine, a peer can wake up to an expired idle timeout and a new connection at once."""
     first = Client(runtime_dir)
     peer = first.welcome.pid
-    first.close()
-    time.sleep(0.5)
+    with Local(runtime_dir / "peer.sock") as observer:
+        first.close()
+        wait_until(lambda: len(observer.peek()["processes"]) == 1, "the first client to leave")
+        observer.peek()  # The peer has started its idle timeout before it answers again.
     os.kill(peer, signal.SIGSTOP)
     clients: list[Client] = []
     connector = threading.Thread(target=lambda: clients.append(Client(runtime_dir)))
     connector.start()  # connects and sends its hello, which the suspended peer does not answer yet
     time.sleep(1.0)  # lets the peer's 1 s grace period for new ranks expire
     os.kill(peer, signal.SIGCONT)
-    connector.join(30.0)
+    connector.join(DEADLINE_S)
     (client,) = clients
     try:
         deadline = time.monotonic() + 2.0
@@ -85,6 +89,7 @@ def test_group_fails_if_a_rank_was_connected_to_the_previous_peer(fleet: Fleet) 
 def test_redundant_ephemeral_peer_exits_without_waiting_for_the_lock(fleet: Fleet) -> None:
     """This happens if a rank starts a peer just before another peer begins to listen."""
     first = fleet.start()
-    second = fleet.start(runtime_dir=first.runtime_dir, ephemeral=True, ready=False)
-    assert second.wait(8.0) == 1
+    patient = f"from frogzmq.daemon import main\nmain.HANDOVER_TIMEOUT_S += {HOUR_S}"
+    second = fleet.start(runtime_dir=first.runtime_dir, ephemeral=True, ready=False, before=patient)
+    assert second.wait() == 1
     assert str(first.pid) in second.text()
