@@ -16,6 +16,7 @@ from safetensors.torch import load_file
 from support.commands import frogzmq as command
 from support.fake_members import connected_peers
 from support.fleet import ROOT, Fleet, PeerProcess
+from support.members import SHORT_DISCOVERY
 from support.waiting import wait_until
 from torch import nn
 from typer.testing import CliRunner
@@ -26,7 +27,7 @@ from frogzmq.cli import checkpoint_catalog, checkpoint_export
 from frogzmq.cli.main import app
 from frogzmq.diloco import DiLoCo
 from frogzmq.store.disk import Store
-from frogzmq.team.protocol import agreement
+from frogzmq.team.context import use_context
 from frogzmq.wire.team import Position, Setup
 
 pytestmark = pytest.mark.torch
@@ -40,11 +41,14 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProcess
 
 
 @pytest.fixture(autouse=True)
-def _on_the_trainer(peers: list[PeerProcess], monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def _on_the_trainer(
+    peers: list[PeerProcess], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> Iterator[None]:
     monkeypatch.setenv("FROGZMQ_RUNTIME_DIR", str(peers[1].runtime_dir))
-    monkeypatch.setattr(agreement, "DISCOVERY_S", 0.0)
     monkeypatch.setattr(checkpoint_catalog, "DISCOVERY_S", 0.0)
     monkeypatch.chdir(tmp_path)
+    with use_context(SHORT_DISCOVERY):
+        yield
 
 
 def save(directory: str, job: str, *steps: int, run: str = "aaaa") -> dict[int, dict[str, torch.Tensor]]:

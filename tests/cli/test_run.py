@@ -215,6 +215,7 @@ for x in team.batches(torch.ones(4, 1), global_batch_size=2, epochs=1):
 """
 MEMBER_WITHOUT_TORCH = """
 import time
+from frogzmq.team.driver import MachineDriver
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.agreement import Quorum
 from frogzmq.team.protocol.machine import MemberMachine, Rules
@@ -222,15 +223,16 @@ from frogzmq.team.session import TeamSession
 from frogzmq.wire.team import Position, Setup
 scale = SCALE
 rules = Rules("team", lambda position: False, Quorum())
-session = TeamSession("team", lambda me, now: MemberMachine(me, Setup(), Position(), rules, now))
-session.start(lambda: None, lambda *request: b"")
-others = session.machine.roster.others
+session = TeamSession("team")
+driver = MachineDriver(session, lambda me, now: MemberMachine(me, Setup(), Position(), rules, now))
+driver.start(lambda: None, lambda *request: b"")
+others = driver.machine.roster.others
 while not others:
     time.sleep(0.02)
-session.dispatch(events.StatusChanged(share=1))
+driver.dispatch(events.StatusChanged(share=1))
 while not next(iter(others.values())).beat.share:
     time.sleep(0.02)
-session.close(True, "done")
+driver.close(True, "done")
 """
 
 

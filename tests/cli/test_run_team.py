@@ -22,7 +22,8 @@ pytestmark = pytest.mark.torch
 SCRIPT = """
 import os, sys, time
 import torch, frogzmq
-from frogzmq.team.protocol import agreement
+from frogzmq.team.context import TeamContext, use_context
+from frogzmq.team.protocol.timeouts import Timeouts
 
 def wait_for(name):
     while not os.path.exists(name):
@@ -37,11 +38,12 @@ class SlowCheckpoint(frogzmq.Checkpoint):
 if os.environ["LOCAL_RANK"] == "1":
     wait_for("training")
     sys.exit(3)
-agreement.DISCOVERY_S = 0.1
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 team = frogzmq.Team(model, optimizer, checkpoint=SlowCheckpoint("run", seconds=3600))
-for x in team.batches(torch.ones(8, 1), 2, epochs=10):
+with use_context(TeamContext(Timeouts(discovery_s=0.1))):
+    batches = team.batches(torch.ones(8, 1), 2, epochs=10)
+for x in batches:
     if team.step == 3:
         with open("pid", "w") as file:
             file.write(str(os.getpid()))

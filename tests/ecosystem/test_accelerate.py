@@ -255,7 +255,7 @@ def lose_leader_and_wait(accelerator, flags):
 def test_a_kill_and_a_late_join_give_the_result_of_a_single_process(members, tmp_path):
     script = partial(train, Flags(tmp_path), disturb=lose_leader_and_wait)
     first = members.start(*(partial(script, delay_s=delay_s) for delay_s in (0.0, 0.01, 0.1)))
-    members.wait_until(lambda: any("waiting" in member.notes for member in first))
+    members.collect_until(lambda: any("waiting" in member.notes for member in first))
     (late,) = members.start(script, others=2)
     members.finish()
     team = [*first, late]
@@ -319,7 +319,7 @@ def test_adamw_in_bfloat16_survives_a_late_leader_and_the_loss_of_all_members(me
     script = partial(train, flags, adam=True, mixed_precision="bf16")
     checkpoint = tmp_path / "checkpoint"
     (first,) = members.start(partial(script, disturb=hand_over))
-    members.wait_until(lambda: "waiting" in first.notes)
+    members.collect_until(lambda: "waiting" in first.notes)
     (late,) = members.start(partial(take_over_and_die, script, checkpoint))
     members.finish()
     assert first.process.returncode == late.process.returncode == -signal.SIGKILL
@@ -461,7 +461,7 @@ def test_a_run_that_ends_at_exit_stays_finished_until_epochs_is_passed(members, 
 def test_a_script_that_stops_in_a_skipped_epoch_does_not_end_the_run(members, tmp_path):
     directory = tmp_path / "checkpoint"
     (paused,) = members.start(partial(pauses, directory))
-    members.wait_until(lambda: paused.notes)
+    members.collect_until(lambda: paused.notes)
     command = [sys.executable, "-m", "frogzmq", "stop", "team train.py"]
     subprocess.run(command, env=os.environ | {"FROGZMQ_RUNTIME_DIR": str(members.runtime)}, check=True)
     members.finish()

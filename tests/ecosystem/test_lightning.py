@@ -262,7 +262,9 @@ def run_with_faults(members, directory, **options):
     """Start three members, let the leader die, and add a member. Return the three that finish."""
     run = partial(member, directory, **options)
     first = members.start(*(partial(run, delay_s, "suffers") for delay_s in (0.001, 0.005, 0.02)))
-    members.wait_until(lambda: len(steps_of(*first)) >= JOIN_STEP or all(each.has_exited for each in first))
+    members.collect_until(
+        lambda: len(steps_of(*first)) >= JOIN_STEP or all(each.has_exited for each in first)
+    )
     (late,) = members.start(partial(run, 0.002, "joins"), others=2)
     members.finish()
     survivors = [each for each in first if each.process.returncode != -signal.SIGKILL]
@@ -322,8 +324,8 @@ def test_adamw_with_bf16_reaches_the_held_out_loss_of_a_single_process(members, 
 def test_training_resumes_after_all_members_were_killed(members, tmp_path):
     run = partial(member, tmp_path, max_epochs=3)
     killed = members.start(*(partial(run, faults="hangs", disk=disk) for disk in "ab"))
-    members.wait_until(lambda: all("hanging" in each.notes for each in killed))
-    members.wait_until(lambda: any(tmp_path.glob(f"a/team/step-*0{JOIN_STEP}.json")))
+    members.collect_until(lambda: all("hanging" in each.notes for each in killed))
+    members.collect_until(lambda: any(tmp_path.glob(f"a/team/step-*0{JOIN_STEP}.json")))
     for each in killed:
         each.process.kill()
     members.finish()

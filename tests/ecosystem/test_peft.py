@@ -69,7 +69,7 @@ def test_qlora_joins_and_resumes(members: Members, bases, tmp_path: Path, mode: 
     member = partial(train, mode=mode, exchange=exchange)
     joining_base = bases[mode == "share"]
     (first,) = members.start(partial(member, bases[0], 0, tmp_path / "a"))
-    members.wait_until(lambda: len(first.notes) > 3 or first.has_exited)
+    members.collect_until(lambda: len(first.notes) > 3 or first.has_exited)
     (second,) = members.start(partial(member, joining_base, 1, tmp_path / "b"))
     members.finish()
     (resumed,) = members.start(partial(member, joining_base, 2, tmp_path / "b"))

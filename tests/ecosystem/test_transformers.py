@@ -14,8 +14,7 @@ from pathlib import Path
 import pytest
 import torch
 from support.fleet import ROOT
-from support.members import note
-from support.waiting import wait_until
+from support.members import note, wait_for_members
 
 pytestmark = [pytest.mark.torch, pytest.mark.ecosystem, pytest.mark.soak, pytest.mark.timeout(400)]
 
@@ -131,6 +130,9 @@ def train_member(
 
     class Observer(TrainerCallback):
         def on_step_begin(self, args, state, control, **_):
+            if state.global_step in (waits or {}):
+                note("waiting")
+                wait_for_members(trainer.team, waits[state.global_step])
             time.sleep(delay_s * len(trainer.team.indices))
             if dies_at is not None and state.global_step >= dies_at:
                 if args.save_strategy != "no":
@@ -142,10 +144,6 @@ def train_member(
             bar = next(each for each in trainer.callback_handler.callbacks if type(each) is ProgressCallback)
             step = {"step": state.global_step, "epoch": state.epoch, "bar": bar.training_bar.n}
             note(step | {"indices": team.global_indices, "own": len(team.indices), "size": team.size})
-            if state.global_step in (waits or {}):
-                note("waiting")
-            sizes = [size for step, size in (waits or {}).items() if step <= state.global_step]
-            hold_until_joined(team, max(sizes, default=1))
 
     trainer = make_trainer(directory, **arguments)
     exchange = DiLoCo(trainer.model, every=2) if diloco else None
@@ -157,14 +155,6 @@ def train_member(
     result = outcome(trainer)
     trainer.save_model()
     return result | {"learning_rate": trainer.optimizer.param_groups[0]["lr"]}
-
-
-def hold_until_joined(team, size):
-    """Slow this member down while a joining member catches up, so that it joins however slowly it starts."""
-    roster = team._loop.member.machine.roster
-    wait_until(lambda: team.size >= size or len(roster.others) >= size - 1, "the joining member")
-    if team.size < size:
-        time.sleep(0.5)
 
 
 def steps_of(member):
@@ -180,9 +170,9 @@ def run_with_kill_and_join(members, tmp_path, **arguments):
     """A third member joins after step 6, and then the leader is killed. Each has its own ``output_dir``."""
     member = partial(train_member, **arguments)
     (leader,) = members.start(partial(member, tmp_path / "a", 0.005, waits={1: 2, 6: 3}, dies_at=16))
-    members.wait_until(lambda: leader.notes.count("waiting") == 1 or leader.has_exited)
+    members.collect_until(lambda: leader.notes.count("waiting") == 1 or leader.has_exited)
     (slow,) = members.start(partial(member, tmp_path / "b", 0.02))
-    members.wait_until(lambda: leader.notes.count("waiting") == 2 or leader.has_exited)
+    members.collect_until(lambda: leader.notes.count("waiting") == 2 or leader.has_exited)
     (late,) = members.start(partial(member, tmp_path / "c"))
     members.finish()
     assert leader.process.returncode == -signal.SIGKILL
@@ -297,7 +287,7 @@ def test_early_stopping_restores_a_best_model_that_a_late_member_never_saved(mem
     }
     arguments |= {"patience": 9}
     (first,) = members.start(partial(train_member, tmp_path / "a", 0.01, waits={14: 2}, **arguments))
-    members.wait_until(lambda: "waiting" in first.notes or first.has_exited)
+    members.collect_until(lambda: "waiting" in first.notes or first.has_exited)
     (late,) = members.start(partial(train_member, tmp_path / "b", **arguments))
     members.finish()
     reference = run_reference(members, tmp_path, batches=global_batches(first) * 4, **arguments)

@@ -8,10 +8,7 @@ import time
 from typing import Any
 
 from support.fleet import Fleet, PeerProcess
-from support.waiting import (
-    DEADLINE_S,
-    wait_until,  # noqa: F401  # only for team/test_data.py
-)
+from support.waiting import DEADLINE_S
 
 from frogzmq.client.client import Client
 from frogzmq.client.handles import PendingReply

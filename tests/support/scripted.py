@@ -30,6 +30,7 @@ import math
 import string
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -41,7 +42,7 @@ import pytest
 import torch
 from support.memory_session import TIMEOUTS, Killed, MemoryNetwork, MemorySession
 from support.turns import Turns
-from support.waiting import DEADLINE_S, wait_until
+from support.waiting import DEADLINE_S, POLL_INTERVAL_S, wait_until
 
 from frogzmq import Team
 from frogzmq.algorithms.diloco.streaming import StreamingDiLoCo
@@ -327,15 +328,11 @@ class ScriptedTeam:
     def _wait(self, condition: Callable[[], object], description: str) -> None:
         """Let the members run until ``condition`` holds. It is checked while no script is running."""
 
-        def check() -> bool:
-            self.turns.take()
-            if condition():
-                return True
-            self.turns.end()
-            return False
+        def let_members_run() -> None:
+            with self.turns.given_up():
+                time.sleep(POLL_INTERVAL_S)
 
-        self.turns.end()
-        wait_until(check, lambda: f"{description}.\n{self._describe()}")
+        wait_until(condition, lambda: f"{description}.\n{self._describe()}", pause=let_members_run)
 
     def _describe(self) -> str:
         frames = sys._current_frames()
