@@ -31,6 +31,7 @@ from frogzmq.cli.view import (
     spell_out_routes,
 )
 from frogzmq.config import environment, load_config, runtime_dir, state_dir, unknown_variables
+from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.names import base_name
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import disk_of, format_bytes
@@ -246,6 +247,8 @@ def _check_links(snapshot: dict[str, Any], rows: list[dict[str, Any]] | None = N
             if describe_skew(row):
                 fix = f"Synchronize the clocks of both machines with `{system.advice().synchronize_clock}`."
                 yield Finding("note", f"{name}: {describe_skew(row)}.", fix)
+        elif row.get("other_protocol") is not None:
+            yield Finding("bad", other_protocol_text(row["other_protocol"], str(name)))
         elif row["state"] not in ("self", "known"):  # these two are not connection failures
             tried = "; ".join(
                 f"{endpoint}: {reason}" for endpoint, reason in (row.get("tried") or {}).items()

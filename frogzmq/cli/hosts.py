@@ -22,6 +22,7 @@ from frogzmq.cli.view import Columns, Row, describe_route, spell_out_routes, tab
 from frogzmq.client.lifecycle import connect
 from frogzmq.commands import console
 from frogzmq.config import environment, locate_runtime_dir, runtime_dir, state_dir
+from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.errors import ConfigError
 from frogzmq.files import decode, expand_path
 from frogzmq.keys import keys
@@ -173,6 +174,8 @@ def _listing(machine: NamedMachine, host: KnownHost) -> dict[str, Any]:
     state = str(status.get("state", "unknown")) if "endpoint" in status else "unknown"
     if host.blocked:
         state = "revoked" if host.revoked else "denied"
+    other_protocol = status.get("other_protocol")
+    reason = status.get("reason") if other_protocol is None else other_protocol_text(other_protocol)
     return {
         "peer": host.peer,
         "name": machine.name,
@@ -183,7 +186,8 @@ def _listing(machine: NamedMachine, host: KnownHost) -> dict[str, Any]:
         "addresses": host.addresses,
         "how": host.how,
         "key": keys.format_key(host.key),
-        "reason": "" if host.blocked else status.get("reason") or "",
+        "reason": "" if host.blocked else reason or "",
+        "other_protocol": other_protocol,  # None unless its protocol version is known to differ
     }
 
 

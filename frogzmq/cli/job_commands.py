@@ -18,7 +18,7 @@ from frogzmq.commands import EXIT_CHECK_FAILED, EXIT_ERROR, console
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.remote.launcher.follower import Follower, read_log
-from frogzmq.remote.launcher.listing import Job, explain_missing, find_job, list_jobs, refusals
+from frogzmq.remote.launcher.listing import Job, explain_missing, find_job, list_jobs, mismatches, refusals
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.remote.launcher.supervisor import Supervisor, describe
 from frogzmq.wire.launch import JobState, WorkerStatus
@@ -34,7 +34,9 @@ def show_jobs(runtime: Path | None, *, as_json: bool) -> None:
         )
     has_worker = any(isinstance(answer, WorkerStatus) for answer in answers.values())
     if not has_worker and refusals(answers):
-        raise ConfigError(f"No worker shows its jobs to this machine.{refusals(answers)}")
+        raise ConfigError(
+            f"No worker shows its jobs to this machine.{refusals(answers)}{mismatches(answers)}"
+        )
     rows = [_job_row(job, answers) for job in list_jobs(answers)]
     workers = [_worker_row(machine, answer) for machine, answer in answers.items()]
     if as_json:
@@ -51,6 +53,8 @@ def show_jobs(runtime: Path | None, *, as_json: bool) -> None:
         console().print(table(columns, rows, len(rows)))
     elif has_worker:
         print("The workers have no jobs. Start one with `frogzmq run --on all SCRIPT`.")
+    elif mismatches(answers):
+        print("No worker is reachable.")
     else:
         print("No worker was found. Start one on each machine with `frogzmq worker --allow NAME`.")
     for row in workers:

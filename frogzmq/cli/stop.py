@@ -15,8 +15,8 @@ from frogzmq.client.jobs import derive_job_name
 from frogzmq.commands import EXIT_CHECK_FAILED
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable
 from frogzmq.remote.launcher.cluster import Answers, Survey
-from frogzmq.remote.launcher.listing import Job, explain_missing, find_job, list_jobs, refusals
-from frogzmq.remote.launcher.machines import Absence, Cause
+from frogzmq.remote.launcher.listing import Job, explain_missing, find_job, list_jobs, mismatches, refusals
+from frogzmq.remote.launcher.machines import Absence
 from frogzmq.types import PeerId
 from frogzmq.wire import local
 from frogzmq.wire.launch import JobState
@@ -77,7 +77,11 @@ def _find_on_workers(answers: Answers, name: str) -> Job | None:
 
 def _may_run_offline(job: Job, answers: Answers) -> bool:
     """Return whether a job that has ended on the reachable machines may continue on another one."""
-    offline = {machine.peer for machine, answer in answers.items() if answer == Absence(Cause.OFFLINE)}
+    offline = {
+        machine.peer
+        for machine, answer in answers.items()
+        if isinstance(answer, Absence) and answer.is_unreachable
+    }
     return job.info.elastic and job.state is not JobState.FINISHED and bool(offline & job.workers)
 
 
@@ -86,7 +90,9 @@ def _explain_not_found(name: str, answers: Answers, team_error: ConfigError, *, 
     if refusals(answers):
         otherwise = "" if force else f"\nIf the job was started without --on: {team_error}"
         return explain_missing(name, answers) + otherwise
-    return f"{team_error} {explain_missing(name, answers)}" if list_jobs(answers) else str(team_error)
+    if list_jobs(answers):
+        return f"{team_error} {explain_missing(name, answers)}"
+    return f"{team_error}{mismatches(answers)}"
 
 
 def _find_team(client: Client, name: str, survey: Survey) -> str:

@@ -80,7 +80,8 @@ class RemoteCalls:
         """Start a call. The future always completes, and can be canceled.
 
         It raises ``ServiceUnavailable`` if no process on that machine provides the service,
-        ``PeerUnreachable`` if the machine cannot be reached, and ``DeadlineExceeded`` after ``timeout_s``.
+        ``PeerUnreachable`` if the machine cannot be reached, ``VersionMismatch`` if it has another protocol
+        version, and ``DeadlineExceeded`` after ``timeout_s``.
         """
         _check_size(body)
         timeout_s = min(max(timeout_s, 0.0), limits.CALL_TIMEOUT_S)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import NamedTuple, Protocol, TypeAlias
 
+from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire import limits, local
 from frogzmq.wire.messages import CallReply, CallRequest
@@ -54,6 +55,7 @@ class Links(Protocol):
 
     def is_up(self, peer: PeerId) -> bool: ...
     def name_of(self, peer: PeerId) -> str: ...
+    def other_protocol(self, peer: PeerId) -> int | None: ...
 
 
 @dataclass(slots=True)
@@ -181,7 +183,10 @@ class CallRouter:
 
     def on_peer_down(self, peer: PeerId, reason: str, out: list[CallEffect]) -> None:
         for call in [call for call in self._outgoing.values() if call.peer == peer]:
-            self._fail(call, "PeerUnreachable", f"Cannot reach {self._links.name_of(peer)}: {reason}", out)
+            if not self._fail_if_other_protocol(call, out):
+                self._fail(
+                    call, "PeerUnreachable", f"Cannot reach {self._links.name_of(peer)}: {reason}", out
+                )
 
     def tick(self, now: float, out: list[CallEffect]) -> None:
         for call in list(self._outgoing.values()):
@@ -205,6 +210,14 @@ class CallRouter:
             call.link_deadline = math.inf
             call.interval_s = min(2 * call.interval_s, MAX_RETRANSMIT_S)
             out.append(ToPeer(call.peer, call.request))
+        else:
+            self._fail_if_other_protocol(call, out)
+
+    def _fail_if_other_protocol(self, call: _Outgoing, out: list[CallEffect]) -> bool:
+        protocol = self._links.other_protocol(call.peer)
+        if protocol is not None:
+            self._fail(call, "VersionMismatch", other_protocol_text(protocol), out)
+        return protocol is not None
 
     def _fail(self, call: _Outgoing, code: str, text: str, out: list[CallEffect]) -> None:
         del self._outgoing[call.request.number]

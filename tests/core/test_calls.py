@@ -31,6 +31,9 @@ class Pair:
     def name_of(self, peer):
         return peer[0]
 
+    def other_protocol(self, peer):
+        return None
+
     def step(self, peer, action):
         out = []
         action(self.routers[peer], out)

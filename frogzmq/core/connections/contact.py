@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from frogzmq.compat import StrEnum
 from frogzmq.types import PeerId
-from frogzmq.wire.messages import Identity
+from frogzmq.wire.messages import PROTOCOL, Identity
 
 
 @dataclass(slots=True)
@@ -212,6 +212,8 @@ class Contact:
     since: float = 0.0  # when the current dialing or downtime began
     round_at: float = -math.inf  # when the last dialing round began
     reason: str = ""  # why the peer is lost or down
+    other_protocol: int | None = None  # its protocol version, if that prevents a link
+    mismatch_at: float = -math.inf  # when it last used ``other_protocol``
     lost_at: float = -math.inf  # when its connection closed
     dormant: bool = True  # down and not redialed, because it sent Bye or nothing needs it
     last_seen: float = -math.inf  # when anything last arrived from it
@@ -322,6 +324,7 @@ class Contact:
             "clock": self.clock,
             "heard_s_ago": now - self.last_seen if self.last_seen > -math.inf else None,
             "reason": self.reason,
+            "other_protocol": self.other_protocol,
             "tried": dict(self.dial_errors),
             "sent_bytes_per_s": self.sent.rate(now),
             "received_bytes_per_s": self.received.rate(now),
@@ -343,6 +346,7 @@ class Seed:
     deadline: float = math.inf
     failures: int = 0
     error: str = ""
+    other_protocol: int | None = None  # the protocol version there, if that made the last attempt fail
     is_self: bool = False  # the address leads back to this peer, so it is not dialed again
     timer_at: float = math.inf  # time of its current entry in the timer heap
 
@@ -355,6 +359,7 @@ class Seed:
             "state": state,
             "endpoint": self.endpoint,
             "tried": {self.endpoint: self.error} if self.error else {},
+            "other_protocol": self.other_protocol,
         }
 
 
@@ -435,6 +440,15 @@ def attempt_timeout_text(connected: bool) -> str:
         "connected, but the handshake was not answered (the peer is suspended, or this is another program)"
         if connected
         else "no connection in time (packets are being dropped, or the address is not in use)"
+    )
+
+
+def other_protocol_text(protocol: int, subject: str = "It") -> str:
+    """Say that a machine has another protocol version, and which side to upgrade."""
+    age, side = ("an older", "that") if protocol < PROTOCOL else ("a newer", "this")
+    return (
+        f"{subject} runs {age} frogzmq (protocol {protocol}; this machine has protocol {PROTOCOL}). "
+        f"On {side} machine, upgrade frogzmq and run `frogzmq peer --restart`."
     )
 
 

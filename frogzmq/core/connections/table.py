@@ -39,6 +39,9 @@ from frogzmq.wire.messages import PROTOCOL, Bye, Hello, Identity, Message, Ping,
 
 SUSPEND_THRESHOLD_S = 1.0  # a timer this late means that this process itself was suspended
 RELAY_IDLE_S = 30.0  # a link that is needed only for relaying becomes idle after this long without traffic
+# An unreachable peer counts as offline again if it has not used its other protocol version for this long.
+# That exceeds the delay between redials, because it may be the only side that can connect.
+MISMATCH_RETENTION_S = 60.0
 
 
 class PeerTable:
@@ -282,6 +285,11 @@ class PeerTable:
         owner = self._touch_owner(source) or self._touch_contact(PeerId(source))
         name = describe_peer(owner.who) if isinstance(owner, Contact) else f"the peer at {source}"
         self._on_refused(owner, source, str(VersionMismatch(PROTOCOL, remote_version, name)), now)
+        if isinstance(owner, Seed):
+            owner.other_protocol = remote_version
+        elif owner is not None and owner.state not in ATTACHED:
+            owner.other_protocol = remote_version
+            owner.mismatch_at = now
         return self._finish(now)
 
     # ---------------------------------------------------------------------- queries
@@ -297,6 +305,11 @@ class PeerTable:
         """Whether ``peer`` is a known host or has a configured address."""
         contact = self.contacts.get(peer)
         return contact is not None and contact.is_configured
+
+    def other_protocol(self, peer: PeerId) -> int | None:
+        """Return the protocol version of ``peer`` if it is known to differ from this peer's."""
+        contact = self.contacts.get(peer)
+        return contact.other_protocol if contact is not None else None
 
     def is_relaying(self, peer: PeerId) -> bool:
         contact = self.contacts.get(peer)
@@ -453,6 +466,7 @@ class PeerTable:
             self._search.on_addresses_changed(contact, now)
         contact.who = who
         contact.inbound_at = now
+        contact.other_protocol = None
         self._reply(route, Welcome(who=self.me))
         self._on_sign_of_life(contact, now)
 
@@ -476,6 +490,7 @@ class PeerTable:
         if contact.state in ATTACHED:
             self._dialer.out.append(PeerDown(contact.peer, restarted_text(contact.who)))
         contact.who = challenger.who
+        contact.other_protocol = None
         contact.challenger = None
         if challenger.route:
             contact.inbound_at = now
@@ -591,6 +606,7 @@ class PeerTable:
             return
         seed.peer = PeerId(who.peer)
         seed.error = ""
+        seed.other_protocol = None
         seed.failures = 0
         seed.dialed = False
         contact.seeds[seed.endpoint] = ""
@@ -625,6 +641,7 @@ class PeerTable:
         contact.state = State.UP
         contact.rehello_pending = False
         contact.reason = ""
+        contact.other_protocol = None
         contact.rounds = 0
         contact.auth_failures = 0
         contact.dormant = False
@@ -694,6 +711,8 @@ class PeerTable:
 
     def _on_round_failed(self, contact: Contact, now: float) -> None:
         """Handle a round in which every address failed."""
+        if now > contact.mismatch_at + MISMATCH_RETENTION_S:
+            contact.other_protocol = None
         # No job is waiting for an idle peer, so it gets only one round.
         if contact.idle and contact.state == State.DIALING:
             self._mark_down(contact, unreachable_text(contact, self.me, now), now)
@@ -759,6 +778,7 @@ class PeerTable:
         seed.dialed = False
         seed.connected = False
         seed.error = reason
+        seed.other_protocol = None
         seed.peer = None
         seed.deadline = now + self._dialer.backoff(seed.failures)
         seed.failures += 1

@@ -6,7 +6,7 @@ import math
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from frogzmq.core.connections.contact import Contact
+from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.jobs.directory import ACTIVE_STATES, JobDirectory, is_active
 from frogzmq.types import ConnId, PeerId
@@ -190,28 +190,21 @@ def _describe_disconnected(peers: PeerTable, mentioned: Container[PeerId]) -> li
     disconnected = [
         contact for contact in contacts if contact.is_configured and not peers.is_up(contact.peer)
     ]
-    outdated = [contact.who.name for contact in disconnected if _has_other_protocol(contact)]
-    unreachable = [contact.who.name for contact in disconnected if contact.who.name not in outdated]
-    texts = (
-        [
-            f"A different frogzmq release is running on {_format_names(outdated)}. Install the same release "
-            "everywhere."
-        ]
-        if outdated
-        else []
-    )
+    by_protocol: dict[int | None, list[str]] = {}
+    for contact in disconnected:
+        by_protocol.setdefault(contact.other_protocol, []).append(contact.who.name)
+    texts = [
+        other_protocol_text(protocol, "Each of " * (len(names) > 1) + _format_names(names))
+        for protocol, names in by_protocol.items()
+        if protocol is not None
+    ]
+    unreachable = by_protocol.get(None)
     if unreachable:
         texts.append(
             f"This machine is not connected to {_format_names(unreachable)}. "
             f"Run `frogzmq doctor {unreachable[0]}` to find out why."
         )
     return texts
-
-
-def _has_other_protocol(contact: Contact) -> bool:
-    return any(
-        "protocol version mismatch" in reason for reason in (contact.reason, *contact.dial_errors.values())
-    )
 
 
 def _describe_missing_ranks(join: JobJoin, rows: Mapping[PeerId, JobRecordMessage]) -> str:

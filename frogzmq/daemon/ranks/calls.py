@@ -37,6 +37,9 @@ class CallServer:
         identity = self._core.peers.identity_of(peer)
         return identity.name if identity is not None and identity.name else peer
 
+    def other_protocol(self, peer: PeerId) -> int | None:
+        return self._core.peers.other_protocol(peer)
+
     def run(self, now: float) -> None:
         self._apply(self._router.tick)
 

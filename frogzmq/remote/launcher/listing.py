@@ -85,10 +85,19 @@ def find_job(jobs: list[Job], text: str, *, must_be_unique: bool = False) -> Job
 
 def refusals(answers: Mapping[Machine, WorkerStatus | Absence]) -> str:
     """Return a line for each worker that has refused this machine, each preceded by a newline."""
+    return _absences(answers, Cause.REFUSED)
+
+
+def mismatches(answers: Mapping[Machine, WorkerStatus | Absence]) -> str:
+    """Return a line for each machine that has another protocol version, each preceded by a newline."""
+    return _absences(answers, Cause.OTHER_PROTOCOL)
+
+
+def _absences(answers: Mapping[Machine, WorkerStatus | Absence], cause: Cause) -> str:
     return "".join(
         f"\n  {machine}: {answer}"
         for machine, answer in answers.items()
-        if isinstance(answer, Absence) and answer.cause is Cause.REFUSED
+        if isinstance(answer, Absence) and answer.cause is cause
     )
 
 
@@ -105,4 +114,4 @@ def explain_missing(text: str, answers: Mapping[Machine, WorkerStatus | Absence]
         message = "No worker shows its jobs to this machine."
     else:
         message = "No worker is reachable. Check `frogzmq peers`, and that `frogzmq worker` is running there."
-    return message + refusals(answers)
+    return message + refusals(answers) + mismatches(answers)

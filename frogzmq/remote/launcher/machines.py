@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
 
-from frogzmq.errors import DeadlineExceeded, FrogError, PeerUnreachable, ServiceUnavailable
+from frogzmq.errors import DeadlineExceeded, FrogError, PeerUnreachable, ServiceUnavailable, VersionMismatch
 from frogzmq.keys.keys import peer_id_of
 from frogzmq.types import PeerId
 
@@ -30,13 +30,14 @@ class Machine:
 
 class Cause(Enum):
     OFFLINE = "offline"
+    OTHER_PROTOCOL = "other protocol"
     NO_WORKER = "no worker"
     REFUSED = "refused"
     NO_JOB = "no job"  #: The worker does not know the job.
 
 
 class Absence(NamedTuple):
-    """Why a machine reports no status. ``text`` is the worker's explanation of a refusal."""
+    """Why a machine reports no status. ``text`` explains a refusal or another protocol version."""
 
     cause: Cause
     text: str = ""
@@ -47,7 +48,12 @@ class Absence(NamedTuple):
             return cls(Cause.NO_WORKER)
         if isinstance(error, PeerUnreachable | DeadlineExceeded):
             return cls(Cause.OFFLINE)
-        return cls(Cause.REFUSED, str(error))
+        return cls(Cause.OTHER_PROTOCOL if isinstance(error, VersionMismatch) else Cause.REFUSED, str(error))
+
+    @property
+    def is_unreachable(self) -> bool:
+        """Whether there is no connection to the machine, so that nothing is known about its worker."""
+        return self.cause in (Cause.OFFLINE, Cause.OTHER_PROTOCOL)
 
     def __str__(self) -> str:
         """A sentence to follow the machine's name and a colon."""

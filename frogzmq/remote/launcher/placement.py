@@ -86,7 +86,7 @@ def _current_job(status: WorkerStatus) -> JobStatus | None:
 
 
 def _may_join_later(answer: WorkerStatus | Absence) -> bool:
-    return _accepts_elastic_job(answer) or answer == Absence(Cause.OFFLINE)
+    return _accepts_elastic_job(answer) or (isinstance(answer, Absence) and answer.is_unreachable)
 
 
 def _reason(answer: WorkerStatus | Absence, own_name: str) -> str:

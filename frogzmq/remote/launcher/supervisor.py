@@ -260,7 +260,8 @@ class Supervisor:
 
     def _wait_for_absent(self, absent: list[Participant], names: str, now: float) -> None:
         may_return = any(
-            each.absence is not None and each.absence.cause in (Cause.OFFLINE, Cause.NO_WORKER)
+            each.absence is not None
+            and (each.absence.is_unreachable or each.absence.cause is Cause.NO_WORKER)
             for each in absent
         )
         timeout_s = ABSENCE_TIMEOUT_S if may_return and self.accepts_machines else ABSENCE_GRACE_S

@@ -8,6 +8,7 @@ from itertools import permutations
 import pytest
 from support.cluster_life import PairedCluster, Process, formed
 
+from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.events import Received
 from frogzmq.wire.local import JobFormed, ParticipantGone
 from frogzmq.wire.messages import Hello, JobRecordMessage
@@ -105,7 +106,7 @@ def test_waiting_job_reports_paired_machines_that_are_offline_or_run_another_ver
     cluster.world.advance(3)
     assert process.notes() == [
         "Job 'train' has 1 of 3 participants: A. "
-        "A different frogzmq release is running on B. Install the same release everywhere. "
+        f"{other_protocol_text(2, 'B')} "
         "This machine is not connected to C. Run `frogzmq doctor C` to find out why."
     ]
 

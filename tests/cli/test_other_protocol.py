@@ -1,0 +1,187 @@
+"""Commands name a machine that has another protocol version, and say which side to upgrade."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+from random import Random
+
+import pytest
+from support.launches import A, B, status
+from support.peernet import identity
+from support.waiting import wait_until
+from support.workers import Cluster
+
+from frogzmq.cli import doctor, hosts, stop
+from frogzmq.cli.machines import NamedMachine
+from frogzmq.core.calls import CallRouter, ToProcess
+from frogzmq.core.connections.contact import other_protocol_text
+from frogzmq.core.connections.table import MISMATCH_RETENTION_S, PeerTable
+from frogzmq.core.events import LinkReceived, LinkUp, Received, Tick
+from frogzmq.core.jobs.participants import _describe_disconnected
+from frogzmq.core.settings import CoreSettings
+from frogzmq.errors import ConfigError, from_code
+from frogzmq.keys.keys import load_or_create
+from frogzmq.keys.known_hosts import KnownHostsData
+from frogzmq.remote.launcher.listing import Job, explain_missing
+from frogzmq.remote.launcher.machines import Absence, Cause
+from frogzmq.remote.launcher.placement import Demand, place
+from frogzmq.wire import local
+from frogzmq.wire.launch import JobState, WorkerStatus
+from frogzmq.wire.messages import PROTOCOL, Hello, Welcome
+
+OLDER, NEWER = PROTOCOL - 1, PROTOCOL + 1
+ALICE, BOB = identity(1, "alice"), identity(2, "bob")
+ENDPOINT = BOB.endpoints[0]
+IDLE_WORKER = WorkerStatus(name="a", jobs=[])
+
+
+class Peer(PeerTable):
+    """Alice's table, which is dialing the known host Bob, and the router of her calls."""
+
+    def __init__(self):
+        super().__init__(ALICE, CoreSettings(), Random(1))
+        self.router = CallRouter(ALICE.peer, ALICE.instance, self)
+        self.add_known_host(BOB, [ENDPOINT], 0.0)
+
+    def name_of(self, peer):
+        return self.identity_of(peer).name
+
+    def run_until(self, end):
+        while self.deadline <= end:
+            self.handle(Tick(), self.deadline)
+            self.check()
+
+    def call_bob(self, out):
+        self.router.start(
+            1, local.StartCall(req=1, peer=BOB.peer, service="s", body=b"", timeout_s=60), 0, out
+        )
+
+    def status(self):
+        return {"me": ALICE.model_dump(), "peers": self.snapshot(0.0), "swarm": {}}
+
+
+def absence_in(effects):
+    (result,) = (effect.message for effect in effects if isinstance(effect, ToProcess))
+    return Absence.of(from_code(result.code, result.text))
+
+
+def test_the_text_says_which_side_to_upgrade():
+    assert other_protocol_text(OLDER, "bob") == (
+        f"bob runs an older frogzmq (protocol {OLDER}; this machine has protocol {PROTOCOL}). "
+        "On that machine, upgrade frogzmq and run `frogzmq peer --restart`."
+    )
+    assert other_protocol_text(NEWER) == (
+        f"It runs a newer frogzmq (protocol {NEWER}; this machine has protocol {PROTOCOL}). "
+        "On this machine, upgrade frogzmq and run `frogzmq peer --restart`."
+    )
+
+
+@pytest.mark.parametrize("protocol", [OLDER, NEWER])
+@pytest.mark.parametrize("source", [ENDPOINT, BOB.peer], ids=["outbound", "inbound"])
+def test_doctor_peers_and_a_waiting_job_name_the_machine(tmp_path, source, protocol):
+    alice = Peer()
+    alice.on_version_mismatch(source, protocol, 0.0)
+    (finding,) = doctor._check_links(alice.status())
+    assert (finding.state, finding.message) == ("bad", other_protocol_text(protocol, "bob"))
+    assert _describe_disconnected(alice, []) == [other_protocol_text(protocol, "bob")]
+    host = KnownHostsData().entry(load_or_create(tmp_path).public, "by hand")
+    row = hosts._listing(NamedMachine(BOB.peer, "bob", status=alice.snapshot(0.0)[0]), host)
+    assert (row["state"], row["other_protocol"]) == ("down", protocol)
+    assert row["reason"] == other_protocol_text(protocol)
+
+
+def test_doctor_names_a_configured_address():
+    alice = PeerTable(ALICE, CoreSettings(), Random(1))
+    alice.add_seed(ENDPOINT, 0.0)
+    alice.on_version_mismatch(ENDPOINT, OLDER, 0.0)
+    (finding,) = doctor._check_links({"peers": alice.snapshot(0.0)})
+    assert finding.message == other_protocol_text(OLDER, ENDPOINT)
+
+
+@pytest.mark.parametrize("direction", ["outbound", "inbound"])
+def test_a_handshake_after_the_upgrade_ends_the_mismatch(direction):
+    alice = Peer()
+    alice.on_version_mismatch(ENDPOINT, OLDER, 0.0)
+    now = alice.deadline
+    upgraded = identity(2, "bob", instance="2")
+    alice.run_until(now)
+    assert alice.other_protocol(BOB.peer) == OLDER
+    if direction == "outbound":
+        alice.handle(LinkUp(ENDPOINT), now)
+        alice.handle(LinkReceived(ENDPOINT, Welcome(who=upgraded)), now)
+    else:
+        alice.handle(Received(BOB.peer, upgraded.instance, b"route", Hello(who=upgraded)), now)
+    assert alice.other_protocol(BOB.peer) is None
+
+
+def test_a_machine_that_has_gone_silent_counts_as_offline_again():
+    alice = Peer()
+    alice.on_version_mismatch(BOB.peer, OLDER, 0.0)
+    alice.run_until(MISMATCH_RETENTION_S)
+    assert alice.other_protocol(BOB.peer) == OLDER
+    alice.run_until(3 * MISMATCH_RETENTION_S)
+    assert alice.other_protocol(BOB.peer) is None
+
+
+@pytest.mark.parametrize("noticed", ["before the call", "while dialing", "by a lost link"])
+def test_a_call_fails_with_the_mismatch(noticed):
+    alice, out = Peer(), []
+    if noticed != "before the call":
+        alice.call_bob(out)
+    alice.on_version_mismatch(ENDPOINT, OLDER, 0.0)
+    if noticed == "before the call":
+        alice.call_bob(out)
+    elif noticed == "while dialing":
+        alice.router.tick(alice.router.deadline, out)
+    else:
+        alice.router.on_peer_down(BOB.peer, "any reason", out)
+    assert absence_in(out) == Absence(Cause.OTHER_PROTOCOL, other_protocol_text(OLDER))
+
+
+def test_a_launch_treats_the_machine_like_an_offline_one_but_says_why():
+    answers = {A: IDLE_WORKER, B: Absence(Cause.OTHER_PROTOCOL, "Upgrade it.")}
+    with pytest.raises(ConfigError, match="not started.\n  b: Upgrade it."):
+        place(answers, Demand(is_elastic=False, is_named=True), "a")
+    fixed = place(answers, Demand(is_elastic=False, is_named=False), "a")
+    assert fixed.notes == ["b does not take part: Upgrade it."]
+    elastic = place(answers, Demand(is_elastic=True, is_named=True), "a")
+    assert elastic.notes == ["b can join later: Upgrade it."]
+    assert explain_missing("train", answers).endswith("\n  b: Upgrade it.")
+    assert stop._may_run_offline(Job({A: status(JobState.STOPPED)}), answers)
+
+
+def test_commands_name_real_peers_with_an_older_and_a_newer_protocol(tmp_path, monkeypatch):
+    cluster = Cluster(tmp_path, "laptop", "old", "new")
+    laptop, *others = cluster.machines
+    protocols = {"old": OLDER, "new": NEWER}
+    (tmp_path / "project").mkdir()
+    (tmp_path / "project" / "train.py").touch()
+    monkeypatch.chdir(tmp_path / "project")
+
+    def listed():
+        rows = json.loads(laptop.frogzmq("peers", "--json"))["machines"]
+        return {row["name"]: row["other_protocol"] for row in rows}
+
+    with closing(cluster.fleet):
+        for machine in others:
+            cluster.fleet.start(
+                name=machine.name,
+                config=f'bind = "127.0.0.1"\nport = {machine.port}',
+                runtime_dir=machine.runtime_dir,
+                ready=False,
+                before=f"import frogzmq.wire.messages as m; m.PROTOCOL = {protocols[machine.name]}",
+            )
+        laptop.start_peer()
+        laptop.peer.wait_ready()
+        wait_until(lambda: listed() == protocols, cluster.fleet.logs)
+        workers = {row["name"]: row for row in json.loads(laptop.frogzmq("jobs", "--json"))["workers"]}
+        for name, protocol in protocols.items():
+            line = f"{name}: {other_protocol_text(protocol)}"
+            assert (workers[name]["state"], workers[name]["detail"]) == (
+                "other protocol",
+                other_protocol_text(protocol),
+            )
+            assert line in laptop.frogzmq("run", "--on", name, "train.py", code=2)
+            assert other_protocol_text(protocol, name) in laptop.frogzmq("doctor", name, code=1)
+            assert other_protocol_text(protocol, name) in laptop.frogzmq("doctor", code=1)
