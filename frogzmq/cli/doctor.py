@@ -38,6 +38,7 @@ from frogzmq.files import disk_of, format_bytes
 from frogzmq.keys.keys import KEY_FILE, load, peer_id_of
 from frogzmq.platform import system
 from frogzmq.platform.processes import is_alive
+from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_with_other_protocol
 from frogzmq.runtime import directories, last_failure
 from frogzmq.runtime.control import NoPeerRunning
 from frogzmq.wire import limits
@@ -74,6 +75,8 @@ def check_local_machine(runtime: Path | None) -> Iterator[Finding]:
     directory = locate_peer_files(runtime)[0]
     yield doctor_system.check_shared_memory(directory)
     yield from _check_duplicate_keys(directory)
+    if has_worker_with_other_protocol(state_dir(directory)):
+        yield Finding("bad", OTHER_PROTOCOL_TEXT)
     failure = last_failure.read(state_dir(directory))
     try:
         with PeerQuery(directory) as peer:

@@ -31,6 +31,7 @@ from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.files import describe_os_error, expand_path, write_atomic
 from frogzmq.platform import local_socket, processes
 from frogzmq.platform.files import current_user, make_private_dir
+from frogzmq.remote.worker.lock import exclusive
 from frogzmq.remote.worker.settings import Policy, describe_allowed
 from frogzmq.wire.launch import JobState
 from frogzmq.wire.reports import printable
@@ -405,8 +406,6 @@ def _start_with_worker(runtime: Path | None) -> None:
 
 
 def _has_worker(directory: Path) -> bool:
-    from frogzmq.remote.worker.main import exclusive
-
     with suppress(ConfigError), exclusive(state_dir(directory)):
         return False
     return True

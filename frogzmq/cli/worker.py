@@ -18,6 +18,7 @@ from frogzmq.errors import ConfigError, ServiceUnavailable
 from frogzmq.keys.keys import load_or_create, peer_id_of, read_key
 from frogzmq.remote.channel import WorkerChannel
 from frogzmq.remote.hours import Hours
+from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, exclusive, has_worker_with_other_protocol
 from frogzmq.remote.worker.settings import Policy, SettingsFile, WorkerSettings, describe_allowed
 from frogzmq.runtime.directories import is_listening
 from frogzmq.types import PeerId
@@ -63,7 +64,7 @@ def worker(
         if allowed or hours is not None:
             raise ConfigError(f"--allow and --hours cannot be combined with `{ctx.invoked_subcommand}`.")
         return
-    from frogzmq.remote.worker.main import WorkerProcess, exclusive
+    from frogzmq.remote.worker.main import WorkerProcess
 
     directory = _directory(ctx, runtime)
     with exclusive(state_dir(directory)):
@@ -159,7 +160,10 @@ def status(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
     settings = Policy(state, "").settings
     report = query_status(directory)
     running = "is not running. Start it with `frogzmq worker`." if report is None else "is running."
-    print(f"The worker's process {running} {settings.unavailable(datetime.now())}".strip())
+    if report is None and has_worker_with_other_protocol(state):
+        print(OTHER_PROTOCOL_TEXT)
+    else:
+        print(f"The worker's process {running} {settings.unavailable(datetime.now())}".strip())
     _print(f"Allowed: {describe_allowed(settings)}")
     print(f"Hours: {settings.hours or ANY_TIME}")
     if report is None:
@@ -183,7 +187,7 @@ def configure(directory: Path, allowed: list[str], hours: str | None) -> WorkerS
 
 def serve_under_service_manager(directory: Path) -> None:
     """Run the worker beside a peer that a service manager restarts."""
-    from frogzmq.remote.worker.main import WorkerProcess, exclusive
+    from frogzmq.remote.worker.main import WorkerProcess
 
     with exclusive(state_dir(directory)), RemoteCalls(directory, persistent=True) as calls:
         WorkerProcess(calls, dict(environment()), _other_machines, starts_peer=False).run()

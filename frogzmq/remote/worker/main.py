@@ -1,23 +1,21 @@
-"""The worker's process: its lock, its main loop, and its connection to the peer."""
+"""The worker's process: its main loop and its connection to the peer."""
 
 from __future__ import annotations
 
-import os
 import queue
 import signal
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.client.calls import RemoteCalls
 from frogzmq.config import state_dir
-from frogzmq.errors import ConfigError, FrogError
-from frogzmq.files import describe_os_error
+from frogzmq.errors import FrogError
 from frogzmq.keys.keys import KEY_FILE, load, load_or_create
-from frogzmq.platform import files, signals
+from frogzmq.platform import signals
 from frogzmq.remote.channel import SERVICE, WorkerChannel, WorkerEndpoint
 from frogzmq.remote.worker import lifecycle
 from frogzmq.remote.worker.exchange import Machine, OrderExchange
@@ -38,28 +36,8 @@ MAX_PENDING_EVENTS = 100  # while there is no peer
 _EXIT_SIGNALS = (*signals.STOP_REQUESTS, *signals.HANGUP)
 
 
-@contextmanager
-def exclusive(state: Path) -> Iterator[None]:
-    """Raise ``ConfigError`` if this peer already has a worker."""
-    path = worker_dir(state) / "worker.lock"
-    try:
-        files.make_private_dir(path.parent)
-        fd = files.open_file(path, os.O_RDWR | os.O_CREAT, private=True)
-    except OSError as error:
-        raise ConfigError(f"Cannot create {path}: {describe_os_error(error, path)}.") from None
-    try:
-        if not files.lock_for_process(fd, 0):
-            raise ConfigError(
-                "A worker is already running on this machine. To change its settings, use `frogzmq worker "
-                "allow`, `deny`, `hours`, `pause` and `resume`."
-            )
-        yield
-    finally:
-        os.close(fd)
-
-
 class WorkerProcess:
-    """Runs a worker in the main thread. Create it inside ``exclusive``.
+    """Runs a worker in the main thread. Create it inside ``lock.exclusive``.
 
     Args:
         calls: The connection to the peer.

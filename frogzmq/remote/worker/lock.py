@@ -1,0 +1,63 @@
+"""The lock that allows one worker per peer. Its file holds the worker's protocol version."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from frogzmq.errors import ConfigError
+from frogzmq.files import describe_os_error
+from frogzmq.platform import files
+from frogzmq.remote.worker.settings import worker_dir
+from frogzmq.wire.messages import PROTOCOL
+
+OTHER_PROTOCOL_TEXT = (
+    "The worker on this machine was started with a version of frogzmq that has another protocol. Stop it and "
+    "run `frogzmq worker` again. If it is a service, run `frogzmq service install --worker` instead."
+)
+_LOCK_NAME = "worker.lock"
+
+
+@contextmanager
+def exclusive(state: Path) -> Iterator[None]:
+    """Raise ``ConfigError`` if this peer already has a worker."""
+    path = worker_dir(state) / _LOCK_NAME
+    try:
+        files.make_private_dir(path.parent)
+        fd = files.open_file(path, os.O_RDWR | os.O_CREAT, private=True)
+    except OSError as error:
+        raise ConfigError(f"Cannot create {path}: {describe_os_error(error, path)}.") from None
+    try:
+        if not files.lock_for_process(fd, 0):
+            raise ConfigError(
+                "A worker is already running on this machine. To change its settings, use `frogzmq worker "
+                "allow`, `deny`, `hours`, `pause` and `resume`."
+                if _names_this_protocol(fd)
+                else OTHER_PROTOCOL_TEXT
+            )
+        with suppress(OSError):  # a worker must start on a full disk
+            files.write_at(fd, bytes([PROTOCOL]), 0)
+        yield
+    finally:
+        os.close(fd)
+
+
+def has_worker_with_other_protocol(state: Path) -> bool:
+    """Return whether a worker with another protocol version is running, as it is after an upgrade.
+
+    The peer cannot tell, because it refuses such a worker's connection.
+    """
+    try:
+        fd = files.open_file(worker_dir(state) / _LOCK_NAME, os.O_RDWR, private=True)
+    except OSError:
+        return False
+    try:
+        return not _names_this_protocol(fd) and not files.lock_for_process(fd, 0)
+    finally:
+        os.close(fd)
+
+
+def _names_this_protocol(fd: int) -> bool:
+    return os.read(fd, 1) == bytes([PROTOCOL])  # workers of protocol 3 leave the file empty
