@@ -34,7 +34,7 @@ from frogzmq.types import (
 )
 from frogzmq.wire import limits
 
-PROTOCOL = 3  #: Version of everything in this package. Both ends of a connection must use the same one.
+PROTOCOL = 4  #: Version of all messages between processes. Both ends of a connection must use the same one.
 CHUNK_KIND = 32
 
 Name = Annotated[str, Field(max_length=limits.NAME_CHARS)]

@@ -46,11 +46,13 @@ def test_chunk_matches_its_vector() -> None:
 
 def test_chunk_announcement_format() -> None:
     head = frames.encode_chunk(CHUNK)
-    assert announce(head) == b"FZ\x03\x22" + head[4:], HINT
+    assert announce(head) == b"FZ" + bytes((messages.PROTOCOL, 34)) + head[4:], HINT
     assert decode_announcement(announce(head)) == ChunkAnnouncement(head, head)
     name = bytes(range(16))
     key = bytes(range(32))
-    assert announce_encrypted(name, key, head) == b"FZ\x03\x23" + name + key + head[4:], HINT
+    assert (
+        announce_encrypted(name, key, head) == b"FZ" + bytes((messages.PROTOCOL, 35)) + name + key + head[4:]
+    ), HINT
     assert decode_announcement(announce_encrypted(name, key, head)) == ChunkAnnouncement(name, head, key)
 
 

@@ -19,11 +19,12 @@ import frogzmq
 from frogzmq.client import Client
 from frogzmq.errors import VersionMismatch
 from frogzmq.platform import PORTABLE, processes
+from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_with_other_protocol
 from frogzmq.runtime import directories, process
 from frogzmq.runtime.control import ControlConnection
 from frogzmq.wire.messages import PROTOCOL
 
-RELEASES = {"0.1.0": "ea9c78a", "0.2.0": "fedf5f8"}
+RELEASES = {"0.1.0": "ea9c78a", "0.2.0": "fedf5f8", "0.3.0": "40b371b", "0.3.0-last": "a890056"}
 USER_SERVICE = "0::/user.slice/user-1000.slice/user@1000.service/app.slice/frogzmq-peer.service\n"
 SYSTEMCTL = """#!/bin/sh
 echo "$XDG_RUNTIME_DIR $*" >> "$HOME/systemctl.log"
@@ -82,7 +83,7 @@ def test_idle_peer_is_replaced_by_a_persistent_one_with_the_same_settings(
     first, second = (user.report(user.finish(rank)) for rank in ranks)
     assert first["pid"] == second["pid"]
     assert (first["version"], first["name"], first["ephemeral"]) == (frogzmq.__version__, "kept", False)
-    assert f"({first['peer']}) ready" in user.finish(peer)
+    assert f"kept ({first['peer']})" in user.finish(peer)
 
 
 def test_a_cron_job_replaces_the_login_shells_peer(
@@ -126,6 +127,27 @@ def test_busy_peer_is_not_replaced_but_can_be_restarted(user: Account, old_relea
     report = user.job(user.login)
     assert f"(pid {report['pid']})" in output
     assert not report["ephemeral"]
+
+
+def test_a_worker_that_outlives_an_upgrade_is_reported(
+    user: Account, sources: dict[str, dict[str, str]]
+) -> None:
+    old_env = user.login | sources["0.3.0-last"]
+    user.start_peer(old_env, user.login_runtime)
+    worker = user.python(old_env, "-m", "frogzmq", "worker")
+    assert any("runs jobs from" in line for line in worker.stdout)
+    user.frogzmq(user.login, "peer", "--restart")
+    assert f"BAD  {OTHER_PROTOCOL_TEXT}" in user.frogzmq(user.login, "doctor", code=1)
+    assert OTHER_PROTOCOL_TEXT in user.frogzmq(user.login, "worker", "status", code=1)
+    assert OTHER_PROTOCOL_TEXT in user.frogzmq(user.login, "worker", code=2)
+
+    worker.terminate()
+    user.finish(worker)
+    state = directories.state_dir(user.login_runtime, user.login)
+    assert not has_worker_with_other_protocol(state)
+    worker = user.python(user.login, "-m", "frogzmq", "worker")
+    assert any("runs jobs from" in line for line in worker.stdout)
+    assert not has_worker_with_other_protocol(state)
 
 
 def test_stop_works_on_an_older_peer(user: Account, old_release: dict[str, str]) -> None:
