@@ -1,7 +1,7 @@
 """Regenerate the golden vectors of the wire tests: ``python tools/wirevectors.py``.
 
-Run this only after renaming a message class, because the files are named after the classes, or after a
-deliberate protocol change, which also requires increasing ``frogzmq.wire.messages.PROTOCOL``.
+Run this after raising ``frogzmq.wire.messages.PROTOCOL``, or after renaming a message class, because the
+files are named after the classes. It changes an existing vector only if the protocol version is higher.
 """
 
 from __future__ import annotations
@@ -13,11 +13,20 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 from support.wire_samples import VECTORS, vectors
 
+from frogzmq.wire.messages import PROTOCOL
+
 
 def main() -> None:
     """Write one file per message kind and delete the files of kinds that no longer exist."""
-    VECTORS.mkdir(exist_ok=True)
     expected = vectors()
+    stored = {path.name: path.read_bytes() for path in VECTORS.glob("*.bin")}
+    changed = [name for name, data in expected.items() if stored.get(name, data) != data]
+    stored_protocol = next(data[2] for name, data in stored.items() if name.startswith("peer-"))
+    if changed and stored_protocol >= PROTOCOL:
+        sys.exit(
+            f"These vectors would change, but PROTOCOL is not above {stored_protocol}: {', '.join(changed)}. "
+            "Raise it in frogzmq/wire/messages.py. If only a sample has changed, delete its vector first."
+        )
     for path in VECTORS.glob("*.bin"):
         if path.name not in expected:
             path.unlink()
