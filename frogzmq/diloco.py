@@ -33,6 +33,8 @@ from frogzmq.team.protocol.agreement import Quorum
 from frogzmq.team.protocol.setups import make_setup
 from frogzmq.wire.limits import TEAM_MEMBERS
 
+__all__ = ["DiLoCo"]
+
 OUTER_LR = 0.7
 STREAMING_LR = 0.4
 # How long to wait for the first exchange. The ranks have just finished a collective, so all are running.

@@ -7,6 +7,25 @@ names and inherit from both. A frogzmq bug inside a rank raises `AssertionError`
 
 from __future__ import annotations
 
+__all__ = [
+    "ConfigError",
+    "ContentNotFound",
+    "DeadlineExceeded",
+    "DuplicateIdentity",
+    "FrogError",
+    "GroupBroken",
+    "IntegrityError",
+    "InternalError",
+    "Mismatch",
+    "PeerUnreachable",
+    "RankLost",
+    "ServiceUnavailable",
+    "StoreFull",
+    "VersionMismatch",
+    "WireError",
+    "from_code",
+]
+
 
 class FrogError(Exception):
     """Base class of all frogzmq errors. Catch it to handle any of them.

@@ -22,6 +22,8 @@ from torch.optim import Optimizer
 from frogzmq.backend.tensors import Bytes, as_bytes, host_copy, is_plain
 from frogzmq.errors import ConfigError, Mismatch
 
+__all__ = ["ReplicaSync", "keep_in_sync"]
+
 BLOCK_BYTES = 16 << 10
 DIGEST_BYTES = 16
 BATCH_BYTES = 16 << 20  # small tensors share a broadcast until they add up to this size

@@ -27,6 +27,25 @@ from torch.distributed import DistBackendError, Work
 from frogzmq import errors
 from frogzmq.errors import FrogError as PlainError
 
+__all__ = [
+    "BadTensor",
+    "ConfigError",
+    "DeadlineExceeded",
+    "DuplicateIdentity",
+    "FrogError",
+    "GroupBroken",
+    "IntegrityError",
+    "InternalError",
+    "Mismatch",
+    "PeerUnreachable",
+    "RankLost",
+    "StoreFull",
+    "UnsupportedError",
+    "UnsupportedType",
+    "VersionMismatch",
+    "WireError",
+]
+
 
 class FrogError(errors.FrogError, DistBackendError):
     """Base class of all errors that frogzmq raises through torch's API.

@@ -9,6 +9,8 @@ from __future__ import annotations
 from importlib import import_module
 from types import ModuleType
 
+__all__: list[str] = []  # Listing the modules would make `import *` need all three libraries.
+
 
 def __getattr__(name: str) -> ModuleType:
     if name not in ("accelerate", "lightning", "transformers"):
