@@ -31,12 +31,14 @@ from frogzmq.cli.view import (
     spell_out_routes,
 )
 from frogzmq.config import environment, load_config, runtime_dir, state_dir, unknown_variables
+from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.names import base_name
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import disk_of, format_bytes
 from frogzmq.keys.keys import KEY_FILE, load, peer_id_of
 from frogzmq.platform import system
 from frogzmq.platform.processes import is_alive
+from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_with_other_protocol
 from frogzmq.runtime import directories, last_failure
 from frogzmq.runtime.control import NoPeerRunning
 from frogzmq.wire import limits
@@ -73,6 +75,8 @@ def check_local_machine(runtime: Path | None) -> Iterator[Finding]:
     directory = locate_peer_files(runtime)[0]
     yield doctor_system.check_shared_memory(directory)
     yield from _check_duplicate_keys(directory)
+    if has_worker_with_other_protocol(state_dir(directory)):
+        yield Finding("bad", OTHER_PROTOCOL_TEXT)
     failure = last_failure.read(state_dir(directory))
     try:
         with PeerQuery(directory) as peer:
@@ -246,6 +250,8 @@ def _check_links(snapshot: dict[str, Any], rows: list[dict[str, Any]] | None = N
             if describe_skew(row):
                 fix = f"Synchronize the clocks of both machines with `{system.advice().synchronize_clock}`."
                 yield Finding("note", f"{name}: {describe_skew(row)}.", fix)
+        elif row.get("other_protocol") is not None:
+            yield Finding("bad", other_protocol_text(row["other_protocol"], str(name)))
         elif row["state"] not in ("self", "known"):  # these two are not connection failures
             tried = "; ".join(
                 f"{endpoint}: {reason}" for endpoint, reason in (row.get("tried") or {}).items()
