@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from support.commands import frogzmq as run_in_process
 from support.peek_samples import full_snapshot
+from support.waiting import DEADLINE_S
 
 import frogzmq
 from frogzmq.cli import hosts, query
@@ -163,7 +164,7 @@ def test_stop_waits_until_the_process_exits(
 ) -> None:
     with query.PeerQuery(directory) as connection:
         connection.stop()
-    assert process.wait(10) == -signal.SIGTERM
+    assert process.wait(DEADLINE_S) == -signal.SIGTERM
 
 
 def test_stop_timeout_suggests_killing_the_peer(peer: FakePeer, directory: Path, monkeypatch) -> None:
@@ -197,7 +198,7 @@ def test_peek_json_prints_one_line_per_interval(peer: FakePeer, directory: Path)
         lines = [running.stdout.readline() for _ in range(3)]
         running.send_signal(signal.SIGINT)
         assert running.stderr.read() == b""
-        assert running.wait(10) == 130
+        assert running.wait(DEADLINE_S) == 130
     assert [json.loads(line) for line in lines] == [full_snapshot() | NO_REPORTS] * 3
 
 

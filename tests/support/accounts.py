@@ -46,9 +46,6 @@ client.peek()
 """
 
 
-eventually = wait_until  # only for daemon/process/test_upgrade.py
-
-
 def is_running(pid: int) -> bool:
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"

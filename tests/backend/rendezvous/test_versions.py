@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 from support.fleet import Fleet
 from support.pool import Pool
+from support.waiting import wait_until
 from torch._C._distributed_c10d import HashStore
 
 from frogzmq import __version__
@@ -116,8 +117,7 @@ def run_with_mixed_versions(rank: int, size: int, directory: str) -> list[str]:
         assert tensor.tolist() == [size] * 3
         if rank == 0:
             (Path(directory) / "joined").touch()
-            while not (Path(directory) / "seen").exists():
-                time.sleep(0.02)
+            wait_until((Path(directory) / "seen").exists, "the test to see the job")
         dist.barrier()
         dist.destroy_process_group()
     finally:
@@ -134,11 +134,8 @@ def test_versions_are_shown_in_peek_and_logged_once(own_pool: Pool, tmp_path: Pa
         job = executor.submit(
             own_pool.run, run_with_mixed_versions, [0, 1, 1], os.fspath(tmp_path), init=False
         )
-        deadline = time.monotonic() + 30
-        while not (tmp_path / "joined").exists():
-            assert time.monotonic() < deadline
-            assert not job.done(), job.result()
-            time.sleep(0.02)
+        wait_until(lambda: (tmp_path / "joined").exists() or job.done(), "the ranks to join")
+        assert not job.done(), job.result()
         peer = own_pool.fleet.peers[1]
         snapshot = peer.peek()
         (tmp_path / "seen").touch()

@@ -10,10 +10,11 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from support.accounts import LOOPBACK, Account, accepts, eventually, is_running
+from support.accounts import LOOPBACK, Account, accepts, is_running
 from support.fleet import ROOT
 from support.forked import COLD
 from support.local import Local
+from support.waiting import wait_until
 
 import frogzmq
 from frogzmq.client import Client
@@ -65,7 +66,7 @@ def start_relabeled_peer(user: Account, version: str, protocol: int) -> subproce
         "from frogzmq.daemon.main import main; main([])"
     )
     peer = user.python(user.login | {COLD: "1"}, "-c", code)  # the changes must precede the other imports
-    eventually(lambda: accepts(user.login_runtime), "the peer listens")
+    wait_until(lambda: accepts(user.login_runtime), "the peer to listen")
     return peer
 
 
@@ -106,7 +107,7 @@ def test_commands_that_start_a_peer_replace_it_too(
     peer = user.start_peer(user.login | old_release, user.login_runtime)
     started = user.python(user.login, "-m", "frogzmq", command)
     user.finish(peer)
-    eventually(lambda: accepts(user.login_runtime), "the new peer listens")
+    wait_until(lambda: accepts(user.login_runtime), "the new peer to listen")
     with ControlConnection(user.login_runtime, user.login) as successor:
         assert successor.protocol == PROTOCOL
     if command == "invite":
