@@ -17,6 +17,8 @@ from hypothesis import HealthCheck, settings
 from support import forked, portable
 from support.pool import Pool
 
+pytest_plugins = ["pytester", "support.tiers"]
+
 # Disable Hypothesis's timing checks, so that a busy machine does not fail tests.
 settings.register_profile("frogzmq", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 # Only --exhaustive tries new examples in every run.
