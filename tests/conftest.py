@@ -17,7 +17,7 @@ from hypothesis import HealthCheck, settings
 from support import forked, portable
 from support.pool import Pool
 
-pytest_plugins = ["pytester", "support.tiers"]
+pytest_plugins = ["pytester", "support.retry", "support.tiers"]
 
 # Disable Hypothesis's timing checks, so that a busy machine does not fail tests.
 settings.register_profile("frogzmq", deadline=None, suppress_health_check=[HealthCheck.too_slow])
