@@ -111,6 +111,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "quantized", "diloco"),
     [
