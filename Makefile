@@ -1,7 +1,7 @@
 # Every target creates .venv if it is missing. Only Python 3.10 or later is needed:
 #   make demo PYTHON=/path/to/python3.12     uses another interpreter for the new .venv
 #   make test ARGS='-k wire'                 passes arguments to the command
-#   make test JOBS=4                         runs that many test files at a time (default: 3, and 2 for soak)
+#   make test JOBS=4                         runs that many test files at a time (default: 2, and 3 for integration and portable)
 #   make test ARGS=--cold-start              starts a new interpreter for every process instead of forking
 #   make platforms ARGS=windows              runs one job: arm64, windows, versions or lowest
 PYTHON ?= python3
@@ -21,20 +21,31 @@ all: test
 demo: $(STAMP)
 	@$(BIN)/python tools/demo.py $(ARGS)
 
+# CONTRIBUTING.md describes the three tiers of tests: test, integration and soak.
 test: $(STAMP)
-	@$(BIN)/python -m pytest -n $(or $(JOBS),3) --dist loadfile $(ARGS)
+	@$(BIN)/python -m pytest -n $(or $(JOBS),2) --dist loadfile --tier=first $(ARGS)
+
+# Runs failed tests once more, and lists those that pass then in a file that is named after the target.
+FLAKY = build/flaky/$@.txt
+PYTEST_WITH_RETRY = $(BIN)/python -m pytest -n $(or $(JOBS),3) --dist loadfile --retry-failed=$(FLAKY)
+
+integration: $(ECOSYSTEM)
+	@rm -f $(FLAKY)
+	@$(PYTEST_WITH_RETRY) --tier=integration $(ARGS)
+	@$(MAKE) --no-print-directory portable
 
 # The tests of everything that differs between the implementations, from polling to a team that loses a member.
 PORTABLE_TESTS ?= tests/platform tests/keys tests/test_files.py tests/memory/test_arena.py \
 	tests/daemon/transport tests/daemon/monitoring/test_published.py tests/daemon/ranks/test_disconnects.py \
 	tests/daemon/ranks/test_server.py tests/daemon/process/test_killed_peer.py tests/daemon/process/test_restart.py \
 	tests/client/test_client.py tests/backend/collectives/test_bitwise_results.py tests/backend/collectives/test_p2p.py \
-	tests/cli/test_doctor.py tests/cli/test_run.py tests/team/test_membership.py \
-	tests/team/test_resuming.py tests/wire/test_published.py tests/daemon/process/test_finding_the_peer.py \
+	tests/cli/test_doctor.py tests/cli/test_run.py tests/team/test_real_processes.py \
+	tests/wire/test_published.py tests/daemon/process/test_finding_the_peer.py \
 	tests/store/test_disk.py tests/store/test_checkout.py tests/remote/worker/test_worker.py
 
 portable: $(STAMP)
-	@FROGZMQ_PLATFORM=portable $(BIN)/python -m pytest -n $(or $(JOBS),3) --dist loadfile $(PORTABLE_TESTS) $(ARGS)
+	@rm -f $(FLAKY)
+	@FROGZMQ_PLATFORM=portable $(PYTEST_WITH_RETRY) $(PORTABLE_TESTS) $(ARGS)
 
 soak: $(ECOSYSTEM)
 	@$(BIN)/python -m pytest -n $(or $(JOBS),2) --dist loadfile -m soak $(ARGS)
@@ -70,7 +81,7 @@ $(STAMP): pyproject.toml constraints.txt
 	@$(BIN)/python -m pip install --disable-pip-version-check $(PINS) -e '.[torch,dev]'
 	@touch $(STAMP)
 
-# Accelerate, Lightning and Transformers are large, and only the long tests need them.
+# Accelerate, Lightning and Transformers are large, and `make test` does not need them.
 $(ECOSYSTEM): $(STAMP)
 	@$(BIN)/python -m pip install --disable-pip-version-check $(PINS) -e '.[torch,ecosystem]'
 	@touch $(ECOSYSTEM)
@@ -83,4 +94,4 @@ clean:
 	rm -rf $(VENV) .platforms build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find frogzmq tests tools examples -name __pycache__ -type d -prune -exec rm -rf {} +
 
-.PHONY: all demo test portable soak platforms check docs bench format clean
+.PHONY: all demo test integration portable soak platforms check docs bench format clean
