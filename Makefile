@@ -12,6 +12,9 @@ PLATFORMS_CACHE ?= .platforms
 BIN = $(VENV)/bin
 # Some pinned versions need Python 3.11. On Python 3.10, pip chooses the versions.
 PINS = $$($(BIN)/python -c 'import sys; print("-c constraints.txt" * (sys.version_info >= (3, 11)))')
+INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --no-compile $(PINS)
+# pip would compile on one core, including the packages' own tests. Like pip, this ignores files that do not compile.
+COMPILE = $(BIN)/python -W ignore -m compileall -qq -j 0 -x 'site-packages/.*/tests/' $(VENV)/lib || true
 STAMP = $(VENV)/.frogzmq-installed
 ECOSYSTEM = $(VENV)/.frogzmq-ecosystem
 DOCS = $(VENV)/.frogzmq-docs
@@ -78,16 +81,19 @@ $(STAMP): pyproject.toml constraints.txt
 	@echo 'Setting up $(VENV). This installs PyTorch, which takes a few minutes the first time.'
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV) || \
 	  { rm -rf $(VENV); echo 'python3 -m venv failed; on Debian and Ubuntu: apt install python3-venv' >&2; exit 1; }
-	@$(BIN)/python -m pip install --disable-pip-version-check $(PINS) -e '.[torch,dev]'
+	@$(INSTALL) -e '.[torch,dev]'
+	@$(COMPILE)
 	@touch $(STAMP)
 
 # Accelerate, Lightning and Transformers are large, and `make test` does not need them.
 $(ECOSYSTEM): $(STAMP)
-	@$(BIN)/python -m pip install --disable-pip-version-check $(PINS) -e '.[torch,ecosystem]'
+	@$(INSTALL) -e '.[torch,ecosystem]'
+	@$(COMPILE)
 	@touch $(ECOSYSTEM)
 
 $(DOCS): $(STAMP)
-	@$(BIN)/python -m pip install --disable-pip-version-check $(PINS) -e '.[docs]'
+	@$(INSTALL) -e '.[docs]'
+	@$(COMPILE)
 	@touch $(DOCS)
 
 clean:
