@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from support.fleet import Fleet, PeerProcess
+from support.waiting import wait_until
 
 PLAINTEXT_CONFIG = 'encryption = "off"\nbind = "127.0.0.1"\n'
 
@@ -19,10 +20,7 @@ def start_cluster(fleet: Fleet, count: int, timeout_s: float) -> tuple[list[Peer
     seed = f'{PLAINTEXT_CONFIG}peers = ["tcp://127.0.0.1:{first.peek()["fabric"]["port"]}"]'
     peers = [first, *(fleet.start(config=seed, ready=False) for _ in range(count - 1))]
     for peer in peers:
-        deadline = time.monotonic() + timeout_s
-        while not peer.accepts_connections():
-            assert time.monotonic() < deadline, peer.text()
-            time.sleep(0.05)
+        wait_until(peer.accepts_connections, peer.text, timeout_s)
     for peer in peers:
         peer.wait_for(lambda snapshot: snapshot["swarm"]["living"] == count, timeout_s)
     return peers, time.monotonic() - started
@@ -38,7 +36,7 @@ def test_peers_form_a_cluster_from_one_seed_address(fleet: Fleet) -> None:
     peers, _ = start_cluster(fleet, 6, 30.0)
     names = {f"machine{number}" for number in range(6)}
     # A member is known to be alive shortly before its name is known.
-    peers[5].wait_for(lambda snapshot: {row["name"] for row in snapshot["swarm"]["members"]} == names, 30.0)
+    peers[5].wait_for(lambda snapshot: {row["name"] for row in snapshot["swarm"]["members"]} == names)
     peers[2].stop(signal.SIGKILL)
     peers[3].stop(signal.SIGTERM)
 
@@ -46,7 +44,7 @@ def test_peers_form_a_cluster_from_one_seed_address(fleet: Fleet) -> None:
         return snapshot["swarm"]["living"] == 4
 
     for peer in (peers[0], peers[5]):
-        rows = {row["name"]: row for row in peer.wait_for(both_gone, 30.0)["swarm"]["members"]}
+        rows = {row["name"]: row for row in peer.wait_for(both_gone)["swarm"]["members"]}
         assert rows["machine2"]["state"] == "dead"
         assert rows["machine2"]["reason"]
         assert rows["machine3"]["state"] == "left"

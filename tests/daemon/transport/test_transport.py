@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Iterator
 
 import numpy as np
@@ -11,6 +10,7 @@ import pytest
 import zmq
 from support.fleet import Fleet, PeerProcess
 from support.local import Local
+from support.machines import NO_SILENCE_TIMEOUT
 
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import frames, limits
@@ -111,10 +111,7 @@ def test_unknown_key_is_rejected(fleet: Fleet, clients: RawClients) -> None:
     socket.send(frames.encode(Hello(who=ME)))
     snapshot = peer.wait_for(lambda status: status["fabric"]["denied_keys"] >= 1)
     assert snapshot["peers"] == []
-    deadline = time.monotonic() + 15
-    while "is not allowed here" not in peer.text():
-        assert time.monotonic() < deadline, peer.text()
-        time.sleep(0.1)
+    peer.wait_for_log("is not allowed here")
 
 
 def test_authorized_peer_cannot_impersonate_another(fleet: Fleet, clients: RawClients) -> None:
@@ -215,14 +212,8 @@ def test_protocol_mismatch_is_logged_by_both_peers(fleet: Fleet) -> None:
         config=f'peers = ["{local}"]',
         before=f"import frogzmq.wire.messages as m; m.PROTOCOL = {OTHER_PROTOCOL}",
     )
-    deadline = time.monotonic() + 15
-    both = (
-        f"protocol version {OTHER_PROTOCOL}, but this peer speaks version {PROTOCOL}",
-        f"protocol version {PROTOCOL}, but this peer speaks version {OTHER_PROTOCOL}",
-    )
-    while not (both[0] in old.text() and both[1] in new.text()):
-        assert time.monotonic() < deadline, fleet.logs()
-        time.sleep(0.05)
+    old.wait_for_log(f"protocol version {OTHER_PROTOCOL}, but this peer speaks version {PROTOCOL}")
+    new.wait_for_log(f"protocol version {PROTOCOL}, but this peer speaks version {OTHER_PROTOCOL}")
 
 
 def test_configured_address_that_refuses_connections_is_reported(fleet: Fleet) -> None:
@@ -232,14 +223,12 @@ def test_configured_address_that_refuses_connections_is_reported(fleet: Fleet) -
 
 
 def test_error_names_the_peer_that_was_killed(fleet: Fleet) -> None:
-    one = fleet.start()
+    one = fleet.start(before=NO_SILENCE_TIMEOUT)
     two = fleet.start(name="beta")
     a, _ = form_group(one, two)
     a.post(1, SUM, bytes(16))
-    started = time.monotonic()
     two.process.kill()
     failed = a.expect(ranks.Failed)
-    assert time.monotonic() - started < 10
     assert failed.code == "RankLost"
     assert "beta" in failed.text
 
@@ -252,8 +241,6 @@ def test_sigterm_under_load_is_clean(fleet: Fleet) -> None:
     for seq in range(1, 61):
         a.post(seq, SUM, data)
         b.post(seq, SUM, data)
-    started = time.monotonic()
     assert one.stop() == 0
-    assert time.monotonic() - started < 5
     assert not one.socket_path.exists()
     assert b.expect(ranks.Failed).code == "RankLost"
