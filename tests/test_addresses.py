@@ -131,6 +131,7 @@ def test_endpoints_bracket_ipv6():
     assert tcp_endpoint("fd00::7", 7000) == "tcp://[fd00::7]:7000"
 
 
+@pytest.mark.integration
 def test_netns_id_is_the_same_in_another_process():
     code = "from frogzmq.platform.network import netns_id; print(netns_id())"
     other = subprocess.run(
@@ -140,6 +141,7 @@ def test_netns_id_is_the_same_in_another_process():
     assert other.stdout.strip() == netns_id()
 
 
+@pytest.mark.integration
 @pytest.mark.netns
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_netns_id_differs_in_another_namespace():

@@ -99,6 +99,7 @@ def test_missing_state_directory_is_created_so_the_identity_survives_a_reboot(tm
     assert load_or_create(state_dir(runtime_dir(env), env)) == key_pair
 
 
+@pytest.mark.integration
 def test_inaccessible_xdg_directory_of_another_user_is_ignored(tmp_path: Path) -> None:
     env = {"XDG_STATE_HOME": str(tmp_path / "state")}  # inherited from another user, as with `sudo -E`
     tmp_path.chmod(0)

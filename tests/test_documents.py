@@ -91,6 +91,7 @@ def save_tutorial_scripts(directory: Path, step: int) -> str:
 
 
 # ------------------------------------------------------------------------------ runnable examples
+@pytest.mark.integration
 @pytest.mark.timeout(300)
 def test_the_readmes_backend_example_runs_in_an_empty_directory(tmp_path: Path) -> None:
     section = README.partition("## Use it as a backend")[2].partition("\n## ")[0]
@@ -107,6 +108,7 @@ def test_the_readmes_first_screen_installs_runs_and_tests() -> None:
     assert "make test" in test
 
 
+@pytest.mark.integration
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("step", "processes"), [(1, 1), (2, 2), (4, 2)])
@@ -117,6 +119,7 @@ def test_the_tutorial_runs_in_an_empty_directory(tmp_path: Path, step: int, proc
     assert_same_trained_model(output, processes)
 
 
+@pytest.mark.integration
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_tutorials_second_terminal_joins_the_team(tmp_path: Path) -> None:

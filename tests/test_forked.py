@@ -18,6 +18,8 @@ from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.compat import SAFE_PATH
 
+pytestmark = pytest.mark.integration
+
 # Prints whether the process was forked, then all attributes that must be the same either way.
 DESCRIBE = """
 import os, resource, signal, socket, sys, tempfile, frogzmq

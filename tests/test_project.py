@@ -71,6 +71,7 @@ def test_entry_points_exist() -> None:
         assert callable(getattr(frogzmq, name))
 
 
+@pytest.mark.integration
 def test_importing_the_package_loads_nothing_heavy() -> None:
     code = (
         "import sys, frogzmq; print([m for m in ('torch', 'zmq', 'numpy', 'pydantic') if m in sys.modules])"
@@ -128,6 +129,7 @@ def test_documented_make_targets_exist() -> None:
     assert {"demo", "test", "check", "bench", "docs"} <= documented <= _targets()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("tool", ["clidoc.py", "settingsdoc.py"])
 def test_generated_pages_are_up_to_date(tool: str) -> None:
     command = [sys.executable, os.fspath(ROOT / "tools" / tool), "--check"]
@@ -181,6 +183,7 @@ def test_import_contracts_are_in_force() -> None:
     assert layered == modules | packages
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "module", ["core.peer", "core.plan", "wire.frames", "core.collectives.receipts", "digests"]
 )

@@ -121,6 +121,7 @@ for x in team.batches(list(torch.ones(6, 1)), {arguments}, shuffle=False):
 """
 
 
+@pytest.mark.integration
 @pytest.mark.torch
 @pytest.mark.parametrize("arguments", ["4, 1", "global_batch_size=4", "batch=4"])
 def test_a_team_trains_with_either_spelling(tmp_path: Path, arguments: str) -> None:
@@ -149,6 +150,7 @@ def watch_the_other_rank_finish(rank: int, size: int) -> list[tuple[bool, bool]]
     return seen
 
 
+@pytest.mark.integration
 @pytest.mark.torch
 def test_diloco_finished_and_over_agree(pool: Pool) -> None:
     assert pool.run(watch_the_other_rank_finish, [0, 0])[1] == [(False, False), (True, True)]

@@ -27,7 +27,7 @@ from frogzmq.backend.accelerator import accelerator_of
 from frogzmq.backend.tensors import output_buffers, read_bytes
 from frogzmq.diloco import DiLoCo
 
-pytestmark = [pytest.mark.torch, device.required]
+pytestmark = [pytest.mark.integration, pytest.mark.torch, device.required]
 CPU = torch.device("cpu")
 
 

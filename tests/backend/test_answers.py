@@ -113,6 +113,7 @@ def query_capabilities(rank: int, size: int) -> dict[str, Any]:
     }
 
 
+@pytest.mark.integration
 def test_capabilities_are_reported_and_unsupported_methods_give_advice(pool: Pool):
     want = {"supports": ["supports_reconfigure"], "alloc": False, "error": "SUCCESS", "bound": None}
     assert pool.run(query_capabilities, [0, 0]) == [want] * 2
@@ -132,6 +133,7 @@ def work_timeouts(rank: int, size: int) -> list[float]:
     return [work.timeout.total_seconds() for work in works]
 
 
+@pytest.mark.integration
 def test_every_work_reports_its_timeout(pool: Pool):
     assert pool.run(work_timeouts, [0, 0], timeout_s=40.0) == [[40.0] * 5] * 2
 
@@ -149,6 +151,7 @@ def fsdp2_from_group_memory(rank: int, size: int) -> float:
     return float(loss)
 
 
+@pytest.mark.integration
 def test_fsdp2_allocation_from_the_process_group_matches_gloo(pool: Pool):
     assert pool.run(fsdp2_from_group_memory, [0, 1]) == pool.run(
         fsdp2_from_group_memory, [0, 1], backend="gloo"
@@ -167,6 +170,7 @@ def gather_sharded_tensor(rank: int, size: int) -> list[float]:
     return [] if gathered is None else gathered.flatten().tolist()
 
 
+@pytest.mark.integration
 def test_sharded_tensor_is_gathered_on_an_available_device(pool: Pool):
     assert pool.run(gather_sharded_tensor, [0, 0]) == [[2.0] * 15, []]
 
@@ -191,6 +195,7 @@ def run_monitored_barriers(rank: int, size: int) -> tuple[str, float, float]:
     return error_text, seconds, float(total)
 
 
+@pytest.mark.integration
 def test_monitored_barrier_names_the_missing_ranks(pool: Pool):
     results = pool.run(run_monitored_barriers, [0, 0, 1, 1], timeout_s=HOUR_S)
     assert "Ranks 1, 3 failed to pass monitoredBarrier" in results[0][0]
@@ -223,6 +228,7 @@ def time_out_and_notify(rank: int, size: int, public: bool) -> str:
             dist.distributed_c10d._get_default_store().set("timed out", "1")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("public", [False, True], ids=["_set_pg_timeout", "set_timeout"])
 @pytest.mark.filterwarnings("ignore:`torch.distributed.distributed_c10d._set_pg_timeout` is deprecated")
 def test_group_timeout_can_be_changed(pool: Pool, public: bool):
@@ -239,6 +245,7 @@ def call_patched_functions(rank: int, size: int) -> list[str]:
     return [type(group).__name__, str(group._get_backend(torch.device("cpu")).options._timeout)]
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:`torch.distributed.distributed_c10d._set_pg_timeout` is deprecated")
 def test_torch_patches_do_not_affect_gloo_groups(pool: Pool):
     assert pool.run(call_patched_functions, [0, 0], backend="gloo") == [["ProcessGroup", "0:00:07"]] * 2

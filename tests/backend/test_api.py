@@ -12,7 +12,7 @@ from support.pool import Pool
 
 import frogzmq
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 R = dist.ReduceOp
 
 
@@ -109,6 +109,7 @@ def failing_futures(rank: int, size: int) -> list[str]:
     return failed
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("count", [3, 50_000])
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1, 0]])
 def test_every_collective_has_a_future(pool: Pool, placement: list[int], count: int) -> None:
@@ -151,6 +152,7 @@ def train_with_hook_and_zero(rank: int, size: int) -> float:
     return float(final_parameters[1].double().sum())
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1]])
 def test_ddp_hook_and_zero_optimizer_match_gloo(pool: Pool, placement: list[int]) -> None:
     sums = pool.run(train_with_hook_and_zero, placement)

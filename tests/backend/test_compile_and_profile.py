@@ -18,7 +18,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.profiler import ProfilerActivity, profile
 
-pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("ignore:Profiler")]
+pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.filterwarnings("ignore:Profiler")]
 DELAY_S = 0.5
 
 

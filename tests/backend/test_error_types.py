@@ -72,6 +72,7 @@ def inject_async_failures(rank: int, size: int, options: dict[str, bool]) -> dic
     return outcomes
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "options", [{}, {"gradient_as_bucket_view": True}, {"static_graph": True}, {"sparse": True}], ids=str
 )
@@ -123,6 +124,7 @@ def test_future_fails_if_torch_rejects_its_value() -> None:
         future.wait()
 
 
+@pytest.mark.integration
 def test_error_keeps_its_type_through_future_callbacks(pool: Pool) -> None:
     pool.run(chain_failed_futures, [0])
 
@@ -165,6 +167,7 @@ def lose_rank_1(rank: int, size: int, api: str) -> str:
     return "nothing raised"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("api", ["call", "future", "functional", "ddp", "fsdp1", "fsdp2"])
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1]], ids=str)
 def test_lost_rank_raises_rank_lost_through_every_api(pool: Pool, placement: list[int], api: str) -> None:
@@ -192,6 +195,7 @@ def interrupt_backward(rank: int, size: int) -> str:
     return "nothing raised"
 
 
+@pytest.mark.integration
 def test_ctrl_c_interrupts_a_waiting_backward_pass(pool: Pool) -> None:
     assert pool.run(interrupt_backward, [0, 0]) == ["interrupted", "done"]
 
@@ -223,5 +227,6 @@ def backward_with_checkpointing(rank: int, size: int) -> None:
     ddp(torch.ones(2, 4, requires_grad=True)).sum().backward()
 
 
+@pytest.mark.integration
 def test_backward_continues_while_gradients_of_checkpointed_layers_are_in_flight(pool: Pool) -> None:
     pool.run(backward_with_checkpointing, [0, 0])

@@ -15,7 +15,7 @@ from frogzmq.backend.rendezvous.store import FrogStore
 from frogzmq.client import Client
 from frogzmq.wire.local import JobJoin
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
 
 def call_with_floats(rank: int, size: int) -> list[float]:

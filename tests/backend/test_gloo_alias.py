@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from support.pool import Pool
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
 
 def use_gloo_alias(rank: int, size: int) -> tuple[str, str, float]:

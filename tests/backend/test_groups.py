@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from support.pool import Pool
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 PLACEMENTS = [[0, 0, 0, 0], [0, 1, 0, 1]]
 
 

@@ -17,7 +17,7 @@ from support.pool import Pool
 from support.waiting import HOUR_S
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 INTERRUPT_DELAY_S = 0.6
 """Delay before SIGINT. By then, the rank has stopped trying to complete the operation without its peer."""
 

@@ -15,7 +15,7 @@ from support.ranks import ROOT, Ranks, run_ranks
 
 import frogzmq
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 Machines = Callable[[int], list[Path]]
 
 

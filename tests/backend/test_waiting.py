@@ -12,7 +12,7 @@ import torch.distributed as dist
 from support.pool import Pool, set_flag, wait_for_flags
 from support.waiting import HOUR_S
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 PLACEMENTS = [[0, 0, 0, 0], [0, 1, 0, 1]]
 
 

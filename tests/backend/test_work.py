@@ -178,10 +178,12 @@ def profile_and_call_functional(rank: int, size: int) -> float:
     return (out + 0).sum().item()
 
 
+@pytest.mark.integration
 def test_work_handles_support_waiting_polling_and_callbacks(tmp_path: Path, machines: Machines) -> None:
     run_ranks(tmp_path, check_work_handles, 2, machines(1))
 
 
+@pytest.mark.integration
 def test_timeout_names_the_late_rank_and_other_groups_keep_working(
     tmp_path: Path, machines: Machines
 ) -> None:
@@ -197,6 +199,7 @@ def test_timeout_names_the_late_rank_and_other_groups_keep_working(
     assert "rank 0" in second[0]
 
 
+@pytest.mark.integration
 @pytest.mark.slow
 def test_ddp_matches_gloo(tmp_path: Path, machines: Machines) -> None:
     cases = ["plain", "view", "unused", "fp16", "powersgd"]
@@ -204,6 +207,7 @@ def test_ddp_matches_gloo(tmp_path: Path, machines: Machines) -> None:
     assert values[0] == values[1]
 
 
+@pytest.mark.integration
 def test_functional_collectives_and_profiles(tmp_path: Path, machines: Machines) -> None:
     assert run_ranks(tmp_path, profile_and_call_functional, 2, machines(1)) == [4.0, 4.0]
 

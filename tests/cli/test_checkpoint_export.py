@@ -29,7 +29,7 @@ from frogzmq.store.disk import Store
 from frogzmq.team.protocol import agreement
 from frogzmq.wire.team import Position, Setup
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 WITHOUT_TORCH = "import sys; sys.modules['torch'] = None; from frogzmq.cli.main import app; app()"
 
 
@@ -85,6 +85,7 @@ def damage(directory: str, tensor: torch.Tensor) -> None:
     path.write_bytes(bytes(path.stat().st_size))
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("kind", ["exact", "diloco", "frozen"])
 def test_a_finished_team_is_exported_on_another_machine(peers, kind: str) -> None:
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 4))

@@ -117,6 +117,7 @@ def frogzmq_command(*args: str, **env: str) -> subprocess.CompletedProcess[str]:
 
 
 # ----------------------------------------------------------------------- queries
+@pytest.mark.integration
 def test_query_returns_the_snapshot(peer: FakePeer, directory: Path) -> None:
     with query.PeerQuery(directory) as connection:
         assert connection.welcome.who.name == "alpha"
@@ -132,6 +133,7 @@ def test_missing_peer_error_names_the_directory_and_the_fix(directory: Path) -> 
         query.PeerQuery(directory)
 
 
+@pytest.mark.integration
 def test_stale_socket_is_reported_as_no_peer(directory: Path) -> None:
     code = "import sys, pathlib, frogzmq.platform.local_socket as s; s.listen(pathlib.Path(sys.argv[1]))"
     subprocess.run([sys.executable, "-c", code, directory / SOCKET_NAME], check=True, timeout=60)
@@ -140,24 +142,28 @@ def test_stale_socket_is_reported_as_no_peer(directory: Path) -> None:
         query.PeerQuery(directory)
 
 
+@pytest.mark.integration
 def test_query_times_out_if_the_peer_does_not_respond(peer: FakePeer, directory: Path) -> None:
     peer.mute = True
     with pytest.raises(DeadlineExceeded, match="has not responded for 0.2 s"):
         query.PeerQuery(directory, timeout_s=0.2)
 
 
+@pytest.mark.integration
 def test_protocol_mismatch_names_both_versions(peer: FakePeer, directory: Path) -> None:
     peer.protocol = 99
     with pytest.raises(VersionMismatch, match=f"this side speaks {messages.PROTOCOL}, .* speaks 99"):
         query.PeerQuery(directory)
 
 
+@pytest.mark.integration
 def test_error_reply_is_raised_with_its_class_and_message(peer: FakePeer, directory: Path) -> None:
     peer.error_reply = local.Error(code="ConfigError", text="not for you", req=0)
     with pytest.raises(ConfigError, match="not for you"):
         query.PeerQuery(directory)
 
 
+@pytest.mark.integration
 def test_stop_waits_until_the_process_exits(
     peer: FakePeer, directory: Path, process: subprocess.Popen[bytes]
 ) -> None:
@@ -166,6 +172,7 @@ def test_stop_waits_until_the_process_exits(
     assert process.wait(10) == -signal.SIGTERM
 
 
+@pytest.mark.integration
 def test_stop_timeout_suggests_killing_the_peer(peer: FakePeer, directory: Path, monkeypatch) -> None:
     monkeypatch.setattr(query, "STOP_S", 0.1)
     with query.PeerQuery(directory) as connection:
@@ -175,12 +182,14 @@ def test_stop_timeout_suggests_killing_the_peer(peer: FakePeer, directory: Path,
 
 
 # ---------------------------------------------------------------------- commands
+@pytest.mark.end_to_end
 def test_peek_once_json(peer: FakePeer, directory: Path) -> None:
     result = frogzmq_command("peek", "--once", "--json", FROGZMQ_RUNTIME_DIR=str(directory))
     assert (result.returncode, result.stderr) == (0, "")
     assert json.loads(result.stdout) == full_snapshot() | NO_REPORTS
 
 
+@pytest.mark.integration
 def test_peek_without_a_terminal_prints_once(peer: FakePeer, directory: Path) -> None:
     result = frogzmq_command("peek", "--runtime-dir", str(directory))
     assert result.returncode == 0
@@ -188,6 +197,7 @@ def test_peek_without_a_terminal_prints_once(peer: FakePeer, directory: Path) ->
     assert "2-3 beta +2.10ms > 0-1 here +31ms" in result.stdout
 
 
+@pytest.mark.integration
 def test_peek_json_prints_one_line_per_interval(peer: FakePeer, directory: Path) -> None:
     command = [sys.executable, "-m", "frogzmq", "peek", "--json", "--interval", "0.05"]
     env = os.environ | {"FROGZMQ_RUNTIME_DIR": str(directory)}
@@ -201,6 +211,7 @@ def test_peek_json_prints_one_line_per_interval(peer: FakePeer, directory: Path)
     assert [json.loads(line) for line in lines] == [full_snapshot() | NO_REPORTS] * 3
 
 
+@pytest.mark.integration
 def test_tools_peek_is_the_same_command(peer: FakePeer, directory: Path) -> None:
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     env = os.environ | {"FROGZMQ_RUNTIME_DIR": str(directory), "PATH": path}
@@ -215,11 +226,13 @@ def test_tools_peek_is_the_same_command(peer: FakePeer, directory: Path) -> None
     assert json.loads(result.stdout) == full_snapshot() | NO_REPORTS
 
 
+@pytest.mark.integration
 def test_peer_stop(peer: FakePeer, directory: Path, process: subprocess.Popen[bytes]) -> None:
     result = frogzmq_command("peer", "--stop", "--runtime-dir", str(directory))
     assert (result.returncode, result.stdout) == (0, f"Stopped peer alpha (pid {process.pid}).\n")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("args", "env", "parts"),
     [
@@ -250,6 +263,7 @@ def test_usage_errors_exit_with_code_2_and_no_traceback(
         assert part in result.stderr
 
 
+@pytest.mark.integration
 def test_version_names_release_and_protocol() -> None:
     result = frogzmq_command("version")
     assert result.stdout == f"frogzmq {frogzmq.__version__} (protocol {messages.PROTOCOL})\n"
@@ -262,12 +276,14 @@ def test_commands_work_in_a_deleted_working_directory(tmp_path: Path, monkeypatc
     assert "No other machine is known" in run_in_process(tmp_path, "peers")
 
 
+@pytest.mark.integration
 def test_cli_runs_as_a_module() -> None:
     command = [sys.executable, "-m", "frogzmq", "version"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
     assert result.stdout == frogzmq_command("version").stdout
 
 
+@pytest.mark.integration
 def test_peer_commands_import_neither_torch_nor_zmq() -> None:
     code = (
         "import sys, frogzmq.cli.main, frogzmq.cli.peek, frogzmq.cli.peek, frogzmq.cli.query;"

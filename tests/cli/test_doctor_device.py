@@ -19,7 +19,7 @@ from frogzmq.cli import device_report
 from frogzmq.errors import ConfigError
 from frogzmq.workbench.device_checks import find_device
 
-pytestmark = [pytest.mark.torch, pytest.mark.cold_start]
+pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.cold_start]
 
 EXTENSION = """
 import os, sys, time

@@ -49,6 +49,7 @@ def test_doctor_names_the_system_and_the_implementation(tmp_path: Path) -> None:
     assert f"on {platform.machine()}, with the {NAME} implementation." in frogzmq(tmp_path / "peer", "doctor")
 
 
+@pytest.mark.end_to_end
 def test_nat_mode_prints_commands_with_the_running_peers_ports(fake: FakeWsl, tmp_path: Path) -> None:
     fake.install("wslinfo", '[ "$1" = --networking-mode ] && echo nat')
     fake.install("powershell.exe", r"printf '192.168.1.20\r\n'")
@@ -73,6 +74,7 @@ def test_nat_mode_prints_commands_with_the_running_peers_ports(fake: FakeWsl, tm
         assert expected in lines
 
 
+@pytest.mark.integration
 def test_without_a_peer_the_ports_come_from_the_settings(fake: FakeWsl, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("FROGZMQ_CONFIG", str(fake.write("peer.toml", "port = 7000")))
     output = frogzmq(tmp_path / "peer", "doctor")
@@ -80,6 +82,7 @@ def test_without_a_peer_the_ports_come_from_the_settings(fake: FakeWsl, tmp_path
     assert "Replace WINDOWS_ADDRESS with" in output  # powershell.exe is missing
 
 
+@pytest.mark.integration
 def test_mirrored_mode_needs_only_the_firewall_rule(fake: FakeWsl) -> None:
     fake.install("wslinfo", "echo mirrored")
     (finding,) = doctor_system.check_inbound_connections([7000])
@@ -87,6 +90,7 @@ def test_mirrored_mode_needs_only_the_firewall_rule(fake: FakeWsl) -> None:
     assert "netsh" not in finding.fix
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("script", [None, "echo unknown option; exit 1", "exec /bin/sleep 60"])
 def test_mode_is_inferred_if_wslinfo_does_not_work(fake: FakeWsl, monkeypatch, script: str | None) -> None:
     monkeypatch.setattr(wsl, "PROGRAM_TIMEOUT_S", 0.1)

@@ -58,6 +58,7 @@ def blocked_job(tmp_path: Path) -> Iterator[tuple[list[PeerProcess], Any]]:
         yield peers, ranks[1]
 
 
+@pytest.mark.integration
 def test_terminal_responds_to_keys_and_exits_with_its_peer(blocked_job: Any) -> None:
     peers, _ = blocked_job
     with (
@@ -80,6 +81,7 @@ def test_terminal_responds_to_keys_and_exits_with_its_peer(blocked_job: Any) -> 
         assert "has exited" in alpha_screen.text().replace("\n", "")
 
 
+@pytest.mark.integration
 def test_events_report_departures_and_are_readable_without_a_peer(blocked_job: Any) -> None:
     peers, straggler = blocked_job
     runtime_dir = peers[0].runtime_dir
@@ -109,6 +111,7 @@ def test_events_report_departures_and_are_readable_without_a_peer(blocked_job: A
     assert "--runtime-dir" in frogzmq(runtime_dir / "none", "events", code=2)
 
 
+@pytest.mark.integration
 def test_dashboard_checks_the_host_header_and_is_read_only(blocked_job: Any) -> None:
     runtime_dir = blocked_job[0][0].runtime_dir
     with web_dashboard(runtime_dir, "--host", "Desk.example", "--bind", "127.0.0.1") as address:
@@ -130,6 +133,7 @@ def test_dashboard_checks_the_host_header_and_is_read_only(blocked_job: Any) -> 
         assert "--port" in frogzmq(runtime_dir, "peek", "--web", "--port", address.split(":")[2][:-1], code=2)
 
 
+@pytest.mark.integration
 def test_the_widest_row_fits_80_columns(blocked_job: Any) -> None:
     overview = read_state_once(blocked_job[0][0].runtime_dir).overview()
     overview["machines"][0] |= {
@@ -193,6 +197,7 @@ def test_machine_update_fits_one_message_and_invalid_ones_are_rejected(
             MachineUpdate.from_bytes(invalid)
 
 
+@pytest.mark.integration
 def test_gpu_load_is_read_from_nvml(monkeypatch: pytest.MonkeyPatch) -> None:
     reading = SimpleNamespace(used=1, total=8, gpu=40)
     monkeypatch.setattr(pynvml, "nvmlInit", lambda: None)
@@ -226,6 +231,7 @@ def count_steps(rank: int, size: int) -> list[dict[str, float]]:
     return samples
 
 
+@pytest.mark.integration
 @pytest.mark.torch
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1]])
 def test_stats_count_steps_and_waits(pool: Pool, placement: list[int]) -> None:
@@ -240,6 +246,7 @@ def test_stats_count_steps_and_waits(pool: Pool, placement: list[int]) -> None:
     assert [key for key in fast if f"`frogzmq/{key}`" not in stats.__doc__] == []
 
 
+@pytest.mark.integration
 def test_idle_machine_refreshes_its_rtt_when_monitored(tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         address = fleet.start().peek()["me"]["local_endpoint"]

@@ -14,6 +14,8 @@ from support.fleet import ROOT
 from support.ports import free_port
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 def allowed_origin(port: int, origin: str) -> str | None:
     """Wait until Prometheus is ready, and return the CORS header that it sends to a page from ``origin``."""

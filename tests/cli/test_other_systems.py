@@ -34,6 +34,7 @@ def test_a_campaign_learns_that_the_lab_needs_linux(monkeypatch: pytest.MonkeyPa
     assert "needs Linux" in lab.unavailable_reason()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("arguments", [("frogzmq", "peers"), ("frogzmq.daemon",)])
 def test_an_invalid_platform_is_a_one_line_error(arguments: tuple[str, ...], tmp_path: Path) -> None:
     env = {**os.environ, "FROGZMQ_PLATFORM": "beos", "FROGZMQ_RUNTIME_DIR": str(tmp_path)}

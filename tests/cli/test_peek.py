@@ -16,6 +16,8 @@ from support.waiting import wait_until
 from frogzmq.cli.peek import LiveSnapshot
 from frogzmq.cli.query import PeerQuery
 
+pytestmark = pytest.mark.integration
+
 
 class CountingQuery(PeerQuery):
     """A ``PeerQuery`` that counts its snapshot requests."""

@@ -116,6 +116,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TwoMachines]:
             os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.end_to_end
 def test_ranks_are_numbered_across_machines_and_output_is_prefixed(cluster: TwoMachines) -> None:
     codes = [launcher.wait(90) for launcher in cluster.launch("ends")]
     assert codes == [0, 0], cluster.read_outputs()
@@ -127,6 +128,7 @@ def test_ranks_are_numbered_across_machines_and_output_is_prefixed(cluster: TwoM
     cluster.wait_for_cleanup()
 
 
+@pytest.mark.end_to_end
 def test_failed_rank_stops_the_job_on_all_machines(cluster: TwoMachines) -> None:
     codes = [launcher.wait(90) for launcher in cluster.launch("fails")]
     assert codes == [1, 7], cluster.read_outputs()
@@ -137,6 +139,7 @@ def test_failed_rank_stops_the_job_on_all_machines(cluster: TwoMachines) -> None
     cluster.wait_for_cleanup()
 
 
+@pytest.mark.integration
 def test_interrupt_stops_all_ranks_and_is_reported_as_the_cause(cluster: TwoMachines) -> None:
     launchers = cluster.launch("idle")
     cluster.wait_for_ranks("idle")
@@ -154,6 +157,7 @@ def test_interrupt_stops_all_ranks_and_is_reported_as_the_cause(cluster: TwoMach
     cluster.wait_for_cleanup()
 
 
+@pytest.mark.integration
 def test_finished_launcher_waits_for_the_others_and_can_interrupt_them(cluster: TwoMachines) -> None:
     launchers = cluster.launch("late")
     cluster.wait_for_ranks("late")
@@ -173,6 +177,7 @@ def test_finished_launcher_waits_for_the_others_and_can_interrupt_them(cluster: 
     cluster.wait_for_cleanup()
 
 
+@pytest.mark.integration
 def test_killed_launcher_leaves_nothing_behind_and_can_restart_immediately(cluster: TwoMachines) -> None:
     launchers = cluster.launch("idle")
     cluster.wait_for_ranks("idle")
@@ -260,6 +265,7 @@ def run_copies(
     return [re.findall(WARNING, output) for output in outputs]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("path", "arguments"), [("train.py", ["train.py"]), ("project/train.py", ["-m", "project.train"])]
 )
@@ -270,11 +276,13 @@ def test_both_machines_warn_if_the_script_differs(
     assert run_copies(cluster, tmp_path, path, texts, "--nnodes", "2", *arguments) == [["b"], ["a"]]
 
 
+@pytest.mark.integration
 def test_script_comparison_ignores_line_endings(cluster: TwoMachines, tmp_path: Path) -> None:
     texts = ["lr = 0.1\nsteps = 3\n", "lr = 0.1\r\nsteps = 3\r\n"]
     assert run_copies(cluster, tmp_path, "same.py", texts, "--nnodes", "2", "same.py") == [[], []]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "member",
     [

@@ -125,6 +125,7 @@ def launch(directory, script, ranks=1, lines=24, columns=100, **files):
 DONE = r"frogzmq run: Process \d+ .* done"
 
 
+@pytest.mark.integration
 def test_nested_tqdm_bars_are_redrawn_in_place_at_the_terminal_width(tmp_path):
     with launch(tmp_path, NESTED) as (window, launcher):
         lines = window.wait_for(r"\[0\] loss at 50$", r"\[0\] train: +50%.*100/200", r"\[0\] eval: .* 20/40")
@@ -135,6 +136,7 @@ def test_nested_tqdm_bars_are_redrawn_in_place_at_the_terminal_width(tmp_path):
         assert launcher.wait(60) == 0
 
 
+@pytest.mark.integration
 def test_bars_of_several_ranks_stay_below_the_other_output(tmp_path):
     with launch(tmp_path, NESTED, ranks=3, lines=10) as (window, _):
         bars = [rf"\[{rank}\] {text}" for rank in range(3) for text in ("train.*100/200", "eval.* 20/40")]
@@ -146,6 +148,7 @@ def test_bars_of_several_ranks_stay_below_the_other_output(tmp_path):
             window.wait_for(*losses, ".*train: 100%", ".* end$", rank=rank)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_rich_bars_are_redrawn_in_place(tmp_path, ranks):
     names = ("first", "second", "third")
@@ -161,6 +164,7 @@ def test_rich_bars_are_redrawn_in_place(tmp_path, ranks):
         assert not window.screen.cursor.hidden
 
 
+@pytest.mark.integration
 def test_messages_and_resizing_do_not_garble_a_bar(tmp_path):
     script = """
 signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -183,6 +187,7 @@ pause("go")
         window.wait_for(*before, "frogzmq run: Waiting .* now.$", r"\[0\] train: +50%")
 
 
+@pytest.mark.integration
 def test_rank_can_finish_its_checkpoint_after_the_terminal_is_closed(tmp_path):
     script = """
 signal.signal(signal.SIGHUP, lambda *_: open("hangup", "w").close())
@@ -202,6 +207,7 @@ open("saved", "w").close()
     assert (tmp_path / "saved").exists()
 
 
+@pytest.mark.integration
 def test_redirected_stdout_gets_only_its_own_lines(tmp_path):
     (tmp_path / "go").touch()
     with open(tmp_path / "log", "wb") as log, launch(tmp_path, NESTED, stdout=log) as (window, _):
@@ -210,6 +216,7 @@ def test_redirected_stdout_gets_only_its_own_lines(tmp_path):
     assert (tmp_path / "log").read_text() == losses + "[0] end\n"
 
 
+@pytest.mark.integration
 def test_log_is_not_flooded(tmp_path):
     (tmp_path / "go").touch()
     script = NESTED + r"sys.stdout.buffer.write(b'\xff\ttab\r\n\n\x1b[31mred\x1b[0m\nno newline')"

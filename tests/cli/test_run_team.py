@@ -16,7 +16,7 @@ import frogzmq
 from frogzmq.cli import run
 from frogzmq.cli.query import PeerQuery
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
 # Writing a checkpoint takes until the file "written" exists. Rank 1 fails once rank 0 is training.
 SCRIPT = """

@@ -36,6 +36,8 @@ from frogzmq.remote.worker.main import EXIT_TIMEOUT_S
 from frogzmq.wire.launch import JobState
 from frogzmq.wire.local import JobJoin, LocalWelcome
 
+pytestmark = pytest.mark.integration
+
 LOOPBACK = 'bind = "127.0.0.1"\nport = 0\nbulk_port = 0\ndiscover = false\n'
 ONE_RANK = JobJoin(job="train", slots=1, place=-1, low=1, high=1, last_call_s=0.0, timeout_s=60.0)
 

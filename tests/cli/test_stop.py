@@ -15,6 +15,8 @@ from support.waiting import wait_until
 
 from frogzmq.cli import stop
 
+pytestmark = pytest.mark.integration
+
 JOB = "team train.py"
 
 

@@ -30,6 +30,8 @@ from frogzmq.client.progress import TrainingProgress
 from frogzmq.wire import limits
 from frogzmq.wire.messages import TeamPhase
 
+pytestmark = pytest.mark.integration
+
 JOB = "team train.py"
 ODD_NAME = '<b>"a"\\[red]'
 fetch = build_opener(ProxyHandler({})).open

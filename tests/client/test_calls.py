@@ -9,6 +9,8 @@ from frogzmq.client.calls import RemoteCalls
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable, ServiceUnavailable, WireError
 from frogzmq.wire import limits
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def pair(tmp_path):

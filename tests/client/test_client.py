@@ -95,6 +95,7 @@ def test_all_reduce_of_every_size(runtime_dir: Path, peer: FakePeer, n: int) -> 
     close_all(groups)
 
 
+@pytest.mark.integration
 def test_large_contribution_reports_progress_while_it_is_copied(runtime_dir: Path, peer: FakePeer) -> None:
     groups = join_all(runtime_dir, 1)
     op, _ = post_all_reduce(groups[0], 5_000_000, 1.0)
@@ -117,6 +118,7 @@ def test_result_fills_multiple_output_buffers_in_order(runtime_dir: Path, peer: 
     close_all(groups)
 
 
+@pytest.mark.integration
 def test_ops_beyond_the_window_queue_and_complete(runtime_dir: Path, peer: FakePeer) -> None:
     peer.hold = True
     groups = join_all(runtime_dir, 1)
@@ -131,6 +133,7 @@ def test_ops_beyond_the_window_queue_and_complete(runtime_dir: Path, peer: FakeP
     close_all(groups)
 
 
+@pytest.mark.integration
 def test_rank_leaves_the_group_even_if_close_is_interrupted(runtime_dir: Path, peer: FakePeer) -> None:
     groups = join_all(runtime_dir, 2)
     for value in (1.0, 2.0):  # The second operation waits for the first, which waits for the other rank.
@@ -144,6 +147,7 @@ def test_rank_leaves_the_group_even_if_close_is_interrupted(runtime_dir: Path, p
     close_all(groups)
 
 
+@pytest.mark.integration
 def test_fence_waits_for_earlier_ops(runtime_dir: Path, peer: FakePeer) -> None:
     peer.hold = True
     groups = join_all(runtime_dir, 1)
@@ -180,6 +184,7 @@ def test_callbacks_run_once_without_a_call_to_wait(runtime_dir: Path, peer: Fake
     close_all(groups)
 
 
+@pytest.mark.integration
 def test_many_threads_wait_for_one_op(runtime_dir: Path, peer: FakePeer) -> None:
     peer.hold = True
     groups = join_all(runtime_dir, 1)
@@ -205,6 +210,7 @@ def test_many_threads_wait_for_one_op(runtime_dir: Path, peer: FakePeer) -> None
     close_all(groups)
 
 
+@pytest.mark.integration
 def test_wait_timeout_does_not_cancel_the_op(runtime_dir: Path, peer: FakePeer) -> None:
     peer.hold = True
     peer.explanation = "rank 9 has not called it"
@@ -218,6 +224,7 @@ def test_wait_timeout_does_not_cancel_the_op(runtime_dir: Path, peer: FakePeer) 
     close_all(groups)
 
 
+@pytest.mark.integration
 def test_op_timeout_names_the_missing_rank_and_breaks_the_group(runtime_dir: Path, peer: FakePeer) -> None:
     peer.hold = True
     peer.explanation = "rank 9 has not called it"
@@ -233,6 +240,7 @@ def test_op_timeout_names_the_missing_rank_and_breaks_the_group(runtime_dir: Pat
     close_all(groups)
 
 
+@pytest.mark.integration
 def test_op_times_out_without_a_call_to_wait(runtime_dir: Path, peer: FakePeer) -> None:
     peer.hold = True
     groups = join_all(runtime_dir, 1)
@@ -244,6 +252,7 @@ def test_op_times_out_without_a_call_to_wait(runtime_dir: Path, peer: FakePeer) 
     close_all(groups)
 
 
+@pytest.mark.integration
 def test_failure_affects_later_ops_but_not_earlier_ones(runtime_dir: Path, peer: FakePeer) -> None:
     peer.hold = True
     groups = join_all(runtime_dir, 1)
@@ -283,6 +292,7 @@ def test_segmented_op_fails_as_soon_as_one_segment_fails(
     close_all(groups)
 
 
+@pytest.mark.integration
 def test_losing_the_peer_fails_pending_and_new_ops(runtime_dir: Path, peer: FakePeer) -> None:
     peer.hold = True
     groups = join_all(runtime_dir, 1)
@@ -295,6 +305,7 @@ def test_losing_the_peer_fails_pending_and_new_ops(runtime_dir: Path, peer: Fake
     close_all(groups)
 
 
+@pytest.mark.integration
 def test_full_arena_fails_the_op_and_reports_the_reason_to_the_peer(runtime_dir: Path) -> None:
     with FakePeer(runtime_dir, max_lease=1 << 20) as peer:
         groups = join_all(runtime_dir, 1)
@@ -323,6 +334,7 @@ def test_notes_from_the_peer_are_logged(
     assert "Group 'test': rank 0 is here" in caplog.text
 
 
+@pytest.mark.integration
 def test_join_times_out_if_a_rank_is_missing(
     runtime_dir: Path, peer: FakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -340,6 +352,7 @@ def test_peek_reassembles_a_fragmented_reply(runtime_dir: Path, peer: FakePeer) 
     client.close()
 
 
+@pytest.mark.integration
 def test_close_stops_all_threads_and_disconnects_cleanly(runtime_dir: Path, peer: FakePeer) -> None:
     groups = join_all(runtime_dir, 1)
     op, _ = post_all_reduce(groups[0], 10, 1.0)
@@ -355,6 +368,7 @@ def test_close_stops_all_threads_and_disconnects_cleanly(runtime_dir: Path, peer
     assert peer.received(w.LocalBye)[0].clean
 
 
+@pytest.mark.integration
 def test_client_raises_in_a_forked_child_and_still_works_in_the_parent(
     runtime_dir: Path, peer: FakePeer
 ) -> None:
@@ -405,6 +419,7 @@ print("joined", flush=True)
     )
 
 
+@pytest.mark.integration
 def test_uncaught_exception_is_reported_before_exit_handlers_run(runtime_dir: Path, peer: FakePeer) -> None:
     body = """
     import atexit
@@ -418,6 +433,7 @@ def test_uncaught_exception_is_reported_before_exit_handlers_run(runtime_dir: Pa
     assert [(m.clean, m.reason) for m in peer.received(w.LocalBye)] == [(False, "ValueError: bad batch")]
 
 
+@pytest.mark.integration
 def test_keyboard_interrupt_is_reported_to_the_peer(runtime_dir: Path, peer: FakePeer) -> None:
     process = start_script(runtime_dir, "time.sleep(600)")
     assert process.stdout.readline() == "joined\n"
@@ -427,6 +443,7 @@ def test_keyboard_interrupt_is_reported_to_the_peer(runtime_dir: Path, peer: Fak
     assert [(m.clean, m.reason) for m in peer.received(w.LocalBye)] == [(False, "interrupted")]
 
 
+@pytest.mark.integration
 def test_normal_exit_without_close_is_reported_as_clean(runtime_dir: Path, peer: FakePeer) -> None:
     process = start_script(runtime_dir, "pass")
     process.communicate(timeout=DEADLINE_S)
@@ -434,6 +451,7 @@ def test_normal_exit_without_close_is_reported_as_clean(runtime_dir: Path, peer:
     assert [(m.clean, m.reason) for m in peer.received(w.LocalBye)] == [(True, "exited")]
 
 
+@pytest.mark.integration
 def test_rank_exits_when_its_launcher_is_killed(runtime_dir: Path, peer: FakePeer) -> None:
     launcher = """
 import os, subprocess, sys
@@ -469,6 +487,7 @@ time.sleep(600)
     assert "launcher" in peer.received(w.LocalBye)[0].reason
 
 
+@pytest.mark.integration
 def test_peer_startup_error_includes_the_peer_output(
     runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

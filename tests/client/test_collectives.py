@@ -84,6 +84,7 @@ def run_collectives(me: LightRank, count: int) -> list[str]:
     return mismatches
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [2, 3])
 def test_each_collective_gives_the_expected_result(tmp_path: Path, peers: list[Any], size: int) -> None:
     with LightJob(tmp_path) as job:
@@ -95,6 +96,7 @@ def test_each_collective_gives_the_expected_result(tmp_path: Path, peers: list[A
 LARGE_DESCRIPTOR = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (2_750_000,), -1, (250,) * 11_000)
 
 
+@pytest.mark.integration
 def test_input_uses_the_arena_if_it_does_not_fit_in_a_datagram_with_its_descriptor(tmp_path: Path) -> None:
     assert len(LARGE_DESCRIPTOR.encoded) <= limits.DESCRIPTOR_BYTES
     with FakePeer(tmp_path) as peer:
@@ -111,6 +113,7 @@ def test_input_uses_the_arena_if_it_does_not_fit_in_a_datagram_with_its_descript
         client.close()
 
 
+@pytest.mark.integration
 def test_peer_decodes_a_large_descriptor_and_reports_its_wrong_split_count(
     tmp_path: Path, fleet: Fleet
 ) -> None:

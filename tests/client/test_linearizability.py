@@ -61,6 +61,7 @@ with open(f"{out}/history.{number}", "w") as file:
 """
 
 
+@pytest.mark.integration
 @pytest.mark.slow
 def test_store_stays_linearizable_when_one_of_three_machines_fails(tmp_path: Path) -> None:
     port = free_port()

@@ -51,6 +51,7 @@ def test_loopback_addresses_give_no_endpoints() -> None:
     assert resolve_rendezvous_endpoints("127.0.1.1") == []
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("fake_dns")
 def test_unresolvable_or_invalid_address_raises_a_descriptive_error() -> None:
     with pytest.raises(

@@ -20,6 +20,8 @@ from frogzmq.store.disk import Store
 from frogzmq.store.importing import add_path
 from frogzmq.wire.content import CUT_BYTES, ChunkRef, build_manifest
 
+pytestmark = pytest.mark.integration
+
 MB = 1 << 20
 
 

@@ -26,7 +26,7 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProc
         yield [peer.wait_ready() for peer in started]
 
 
-@pytest.fixture(params=["sim", "zmq"])
+@pytest.fixture(params=["sim", pytest.param("zmq", marks=pytest.mark.integration)])
 def make_fabric(request: pytest.FixtureRequest) -> Iterator[FabricFactory]:
     fabrics: list[Fabric] = []
 

@@ -18,6 +18,8 @@ from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import local as ranks
 from frogzmq.wire.messages import PROTOCOL
 
+pytestmark = pytest.mark.integration
+
 BUGS = """
 from frogzmq.daemon.ranks import server
 from frogzmq.daemon.discovery import known_hosts

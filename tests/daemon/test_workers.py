@@ -86,6 +86,7 @@ def test_exception_becomes_the_outcome_and_the_thread_survives(single: WorkerThr
     assert (good.value, good.error) == (7, None)
 
 
+@pytest.mark.integration
 def test_close_drops_queued_tasks_and_reports_a_hung_task() -> None:
     gate = threading.Event()
     workers = WorkerThreads(1)
@@ -118,6 +119,7 @@ def test_machines_with_few_cores_offload_only_large_tasks(
     assert workers.close()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("mode", [Mode.FAITHFUL, Mode.SHARD])
 def test_peers_offload_work_to_the_configured_worker_threads(fleet: Fleet, mode: Mode) -> None:
     peers = [fleet.start(config="workers = 2") for _ in range(2)]

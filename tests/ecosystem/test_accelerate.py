@@ -26,9 +26,9 @@ from frogzmq.diloco import DiLoCo
 from frogzmq.errors import ConfigError
 
 pytestmark = [
+    pytest.mark.integration,
     pytest.mark.torch,
     pytest.mark.ecosystem,
-    pytest.mark.soak,
     pytest.mark.timeout(400),
     pytest.mark.skipif(
         not all(map(importlib.util.find_spec, ["accelerate", "transformers", "tensorboard"])),
@@ -343,6 +343,7 @@ def test_adamw_in_bfloat16_survives_a_late_leader_and_the_loss_of_all_members(me
     assert finished["weights"] == resumed.value["weights"]
 
 
+@pytest.mark.soak
 def test_diloco_learns_and_its_schedule_follows_the_teams_step(members, tmp_path):
     epochs = 12
     script = partial(train, Flags(tmp_path), adam=True, epochs=epochs, loop_epochs=epochs, limit=100)
@@ -402,6 +403,7 @@ def train_until_trigger(directory, role):
     return state, accelerator.global_step, accelerator.is_main_process
 
 
+@pytest.mark.soak
 def test_a_trigger_on_one_member_stops_all_but_an_exception_does_not(members, tmp_path):
     roles = ["crash", "trigger", "other"]
     crash, trigger, other = members.start(*(partial(train_until_trigger, tmp_path, role) for role in roles))
@@ -449,6 +451,7 @@ def continues(directory, loop_epochs, **options):
     accelerator.end_training()
 
 
+@pytest.mark.soak
 def test_a_run_that_ends_at_exit_stays_finished_until_epochs_is_passed(members, tmp_path):
     directory = tmp_path / "checkpoint"
     assert run_alone(members, partial(skips_batches, directory)) == (32, 8)
@@ -458,6 +461,7 @@ def test_a_run_that_ends_at_exit_stays_finished_until_epochs_is_passed(members, 
     assert members.all[-1].notes == [(step, 2) for step in range(9, 13)]
 
 
+@pytest.mark.soak
 def test_a_script_that_stops_in_a_skipped_epoch_does_not_end_the_run(members, tmp_path):
     directory = tmp_path / "checkpoint"
     (paused,) = members.start(partial(pauses, directory))
@@ -491,6 +495,7 @@ def counts_its_steps(directory, crash_step=None, **options):
     return accelerator.global_step, completed_steps
 
 
+@pytest.mark.soak
 def test_steps_limits_a_run_whose_own_counter_is_behind(members, tmp_path):
     script = partial(counts_its_steps, tmp_path / "resumed")
     members.finish(*members.start(partial(script, crash_step=2, steps=10)))
@@ -587,10 +592,12 @@ def make_mistakes():
             run_loop(loop, job=f"mistake{index}", **options)
 
 
+@pytest.mark.soak
 def test_loops_that_cannot_be_right_are_refused(members):
     run_alone(members, make_mistakes)
 
 
+@pytest.mark.soak
 def test_the_example_runs_under_torchrun(peer, tmp_path):
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     script = [ROOT / "examples" / "finetune_accelerate.py", "--epochs=3"]

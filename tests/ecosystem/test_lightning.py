@@ -25,9 +25,9 @@ import frogzmq
 from frogzmq.diloco import DiLoCo
 
 pytestmark = [
+    pytest.mark.integration,
     pytest.mark.torch,
     pytest.mark.ecosystem,
-    pytest.mark.soak,
     pytest.mark.timeout(400),
     pytest.mark.skipif(not find_spec("lightning"), reason="Lightning is not installed"),
 ]
@@ -305,6 +305,7 @@ def test_a_team_with_a_kill_and_a_late_join_equals_a_single_process(members, tmp
     assert "width: 8" in (run / "hparams.yaml").read_text()
 
 
+@pytest.mark.soak
 def test_adamw_with_bf16_reaches_the_held_out_loss_of_a_single_process(members, tmp_path):
     options = {"adam": True, "precision": "bf16-mixed"}
     finishers = run_with_faults(members, tmp_path, max_epochs=4, val_check_interval=0.5, **options)
@@ -346,6 +347,7 @@ def test_training_resumes_after_all_members_were_killed(members, tmp_path):
     assert len(list(tmp_path.glob("a/lightning_logs/*/checkpoints/*.ckpt"))) == 1
 
 
+@pytest.mark.soak
 def test_one_member_can_stop_all_within_an_epoch(members, tmp_path):
     run = partial(member, tmp_path, max_epochs=3)
     started = members.start(partial(run, faults="stops"), run)
@@ -357,6 +359,7 @@ def test_one_member_can_stop_all_within_an_epoch(members, tmp_path):
         assert result["metrics"]["val_loss"] == pytest.approx(result["held_out"])
 
 
+@pytest.mark.soak
 def test_diloco_learns_and_its_schedule_follows_the_teams_step(members, tmp_path):
     run = partial(member, tmp_path, adam=True, diloco=True, max_epochs=12)
     started = members.start(partial(run, 0.003), partial(run, 0.006))
@@ -399,6 +402,7 @@ def lose_files(directory):
     return len(first.best_k_models), len(fit().best_k_models)
 
 
+@pytest.mark.soak
 def test_the_best_checkpoint_is_a_file_that_still_exists(members, tmp_path):
     assert values_of(members, *members.start(partial(lose_files, tmp_path))) == [(2, 1)]
 
@@ -438,6 +442,7 @@ def fit_alone_and_as_a_team():
     return outcomes
 
 
+@pytest.mark.soak
 def test_one_member_keeps_the_meaning_of_lightnings_options(members):
     (outcomes,) = values_of(members, *members.start(fit_alone_and_as_a_team))
     for name, (expected, result) in outcomes.items():
@@ -483,6 +488,7 @@ def make_mistakes(directory):
         assert advice in str(caught.value)
 
 
+@pytest.mark.soak
 def test_unsupported_features_say_what_to_do(members, tmp_path):
     values_of(members, *members.start(partial(make_mistakes, tmp_path)))
 
@@ -517,6 +523,7 @@ print(f"result {{trainer.global_step}} {{module.layer.weight.tolist()}}\\n", end
 """
 
 
+@pytest.mark.soak
 def test_torchrun_starts_members_of_the_other_package(peer, tmp_path):
     package = "pytorch_lightning" if find_spec("pytorch_lightning") else "lightning.pytorch"
     (tmp_path / "train.py").write_text(LAUNCHED_SCRIPT.format(package=package))

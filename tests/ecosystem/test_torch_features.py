@@ -14,7 +14,7 @@ from support.pool import Pool
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = [pytest.mark.torch, pytest.mark.ecosystem, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.ecosystem, pytest.mark.timeout(300)]
 STEPS = 5
 
 
@@ -91,6 +91,7 @@ def reference(pool: Pool) -> list[float]:
     return pool.run(with_ddp, [0, 0, 1], backend="gloo")[0]
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     "train", [with_ddp, with_fully_shard, with_fsdp1, with_zero], ids=lambda f: f.__name__
 )

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,13 @@ from support.fleet import ROOT
 from support.members import note
 from support.waiting import wait_until
 
-pytestmark = [pytest.mark.torch, pytest.mark.ecosystem, pytest.mark.soak, pytest.mark.timeout(400)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.torch,
+    pytest.mark.ecosystem,
+    pytest.mark.timeout(400),
+    pytest.mark.skipif(not find_spec("trl"), reason="TRL is not installed"),
+]
 
 VOCABULARY = 32
 STEPS = 24
@@ -247,6 +254,7 @@ def test_a_kill_and_a_join_give_the_weights_of_a_single_process(members, tmp_pat
     assert all((tmp_path / name / "model.safetensors").is_file() for name in "bc")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("bf16", [False, True])
 def test_lora_with_adamw_survives_a_kill_and_a_join(members, tmp_path, bf16):
     arguments = ADAMW | {"sft": True, "bf16": bf16, "learning_rate": 2e-2}
@@ -287,6 +295,7 @@ def worsening_metric(prediction):
     return {"distance": abs(spread - 0.2)}
 
 
+@pytest.mark.soak
 def test_early_stopping_restores_a_best_model_that_a_late_member_never_saved(members, tmp_path):
     arguments = ADAMW | {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
     arguments |= {"load_best_model_at_end": True, "metric_for_best_model": "distance", "save_total_limit": 1}
@@ -339,6 +348,7 @@ def test_a_run_resumes_after_all_members_were_killed_and_only_if_asked(members, 
     assert "which is now named _team.previous" in fresh.log
 
 
+@pytest.mark.soak
 def test_diloco_follows_the_schedule_and_resumes_after_all_members_were_killed(members, tmp_path):
     arguments = ADAMW | {"sft": True, "learning_rate": 2e-2, "max_steps": 60, "diloco": True}
     arguments |= {"eval_strategy": "steps", "eval_steps": 20, "save_strategy": "steps", "save_steps": 5}
@@ -371,6 +381,7 @@ def train_twice(directory):
     return results
 
 
+@pytest.mark.soak
 def test_a_second_call_of_train_equals_that_of_a_single_process(members, tmp_path):
     (member,) = members.start(partial(train_twice, tmp_path))
     members.finish()
@@ -413,6 +424,7 @@ def mistakes(directory):
     return messages
 
 
+@pytest.mark.soak
 def test_mistakes_are_explained(members, tmp_path):
     (member,) = members.start(partial(mistakes, tmp_path))
     members.finish()
@@ -445,6 +457,7 @@ print("result", trainer.team.size, trainer.state.global_step, dist.is_initialize
 """
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("launcher", [["frogzmq", "run"], ["torch.distributed.run", "--standalone"]])
 def test_launchers_start_members_instead_of_a_process_group(peer, tmp_path, launcher):
     here = Path(__file__).parent
@@ -475,6 +488,7 @@ def run_example(directory):
         runpy.run_path(str(ROOT / "examples" / "finetune_lora.py"), run_name="__main__")
 
 
+@pytest.mark.soak
 def test_the_example_trains_prints_samples_and_resumes(members, tmp_path):
     (member,) = members.start(partial(run_example, tmp_path))
     members.finish()

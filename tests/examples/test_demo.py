@@ -134,6 +134,7 @@ def require_emulation(prefix=()):
         pytest.skip("needs namespaces and /dev/net/tun")
 
 
+@pytest.mark.integration
 @whole_demo
 def test_ordinary_user_gets_emulated_links():
     require_emulation([*AS_ORDINARY_USER, "unshare", "--map-root-user"])
@@ -145,6 +146,7 @@ def test_ordinary_user_gets_emulated_links():
     assert float(re.search(r"gloo .* 12 steps in ([\d.]+) s", output)[1]) > 1.0
 
 
+@pytest.mark.integration
 @whole_demo
 def test_only_results_are_compared_if_namespaces_are_forbidden(tmp_path):
     (tmp_path / "unshare").write_text("#!/bin/sh\necho 'unshare: Operation not permitted' >&2; exit 1\n")
@@ -156,6 +158,7 @@ def test_only_results_are_compared_if_namespaces_are_forbidden(tmp_path):
     assert not re.search("steps in|fast", output)
 
 
+@pytest.mark.integration
 @whole_demo
 @pytest.mark.parametrize("is_emulated", [True, False])
 def test_ctrl_c_stops_everything(tmp_path, is_emulated):

@@ -50,6 +50,7 @@ def check_ranks_agree(outcomes: list[dict[str, Any]]) -> None:
     assert 0.2 < outcomes[0]["accuracy"] <= 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("backend", ["gloo", "frogzmq"])
 def test_allreduce_sums_on_every_rank(backend: str) -> None:
     lines = allreduce(RankLayout(2, 1), "--backend", backend)
@@ -98,6 +99,7 @@ def test_training_with_file_rendezvous(tmp_path: Path) -> None:
     assert [outcome["rank"] for outcome in outcomes] == [0, 1]
 
 
+@pytest.mark.integration
 def test_training_without_a_launcher_explains_how_to_start_it() -> None:
     env = {name: value for name, value in os.environ.items() if name not in ("RANK", "WORLD_SIZE")}
     env["OMP_NUM_THREADS"] = "1"

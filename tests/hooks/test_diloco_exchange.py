@@ -109,6 +109,7 @@ def stop_and_resume(rank: int, size: int) -> tuple[Any, ...]:
     return stopped.trained, stopped.merged_batches(), pool, resumed.trained, resumed.model.weight.tolist()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("placement", [[0], [0, 1]])
 def test_stop_merges_all_trained_batches_and_leaves_the_rest_for_a_resume(pool: Pool, placement: list[int]):
     before, merged, remaining, after, weights = zip(*pool.run(stop_and_resume, placement), strict=True)
@@ -129,6 +130,7 @@ def stop_before_the_first_batch(rank: int, size: int) -> tuple[list[int], bool]:
     return member.trained, member.position.pool == Position().pool
 
 
+@pytest.mark.integration
 def test_stop_before_the_first_batch_trains_nothing(pool: Pool) -> None:
     assert pool.run(stop_before_the_first_batch, [0, 1]) == [([], True)] * 2
 
@@ -163,6 +165,7 @@ def stop_during_a_failed_exchange(rank: int, size: int, replays: bool) -> tuple[
     return member.trained, member.merged_batches()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("replays", [False, True])
 def test_steps_taken_during_a_failed_exchange_are_merged(pool: Pool, replays: bool) -> None:
     assert pool.run(stop_during_a_failed_exchange, [0], replays) == [([0, 1, 2, 3, 4],) * 2]
@@ -195,6 +198,7 @@ def corrupt_once(rank: int, size: int, name: str) -> tuple[Any, ...]:
     return member.trained, member.events, {key: t.tolist() for key, t in member.model.state_dict().items()}
 
 
+@pytest.mark.integration
 def test_non_finite_parameters_are_left_out_and_their_batches_are_named(pool: Pool) -> None:
     (_, no_events, healthy), (trained, events, recovered) = pool.run(corrupt_once, [0, 1], "weight")
     assert healthy == recovered
@@ -206,6 +210,7 @@ def test_non_finite_parameters_are_left_out_and_their_batches_are_named(pool: Po
     assert set(suspects) <= set(trained)
 
 
+@pytest.mark.integration
 def test_non_finite_buffers_are_not_shared_unless_they_are_so_on_purpose(pool: Pool) -> None:
     for _, events, state in pool.run(corrupt_once, [0, 1], "statistic"):
         assert (events, state["statistic"], state["mask"]) == ([], [0.0], [-math.inf])
@@ -224,6 +229,7 @@ def corrupt_always(rank: int, size: int) -> int:
     return member.events.count("reset optimizer")
 
 
+@pytest.mark.integration
 def test_parameters_that_are_non_finite_three_times_in_a_row_are_an_error(pool: Pool) -> None:
     assert pool.run(corrupt_always, [0]) == [2]
 

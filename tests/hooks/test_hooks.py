@@ -62,6 +62,7 @@ def every_k_run(rank: int, size: int, k: int, steps: int) -> tuple[list[float], 
     return _values(ddp), stepped, str(state.report)
 
 
+@pytest.mark.end_to_end
 def test_every_k_equals_one_step_with_a_larger_batch(pool: Pool):
     k = 3
     steps = 9
@@ -108,6 +109,7 @@ def every_k_unused_run(rank: int, size: int, bucket_view: bool, set_to_none: boo
     return _values(ddp)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("bucket_view", "set_to_none"), [(False, True), (True, False)])
 def test_every_k_keeps_gradients_of_parameters_unused_in_the_last_pass(
     pool: Pool, bucket_view: bool, set_to_none: bool
@@ -141,6 +143,7 @@ def join_run(rank: int, size: int) -> tuple[int, bool]:
     return state.report.count, _equal_on_all_ranks(ddp)
 
 
+@pytest.mark.integration
 def test_every_k_under_join(pool: Pool):
     assert pool.run(join_run, [0, 1]) == [(4, True)] * 2
 
@@ -176,6 +179,7 @@ def _gradient(ranks: list[int]) -> torch.Tensor:
     return torch.cat([p.grad.reshape(-1) for p in model.parameters()])
 
 
+@pytest.mark.integration
 def test_fresh_only_with_a_long_grace_period_averages_all_ranks(pool: Pool):
     for steps, first, same in pool.run(fresh_run, [0, 1, 1], -1, 4):
         assert [(s.used, s.skipped, s.missing) for s in steps] == [(3, 0, ())] * 4
@@ -183,6 +187,7 @@ def test_fresh_only_with_a_long_grace_period_averages_all_ranks(pool: Pool):
         assert same
 
 
+@pytest.mark.integration
 def test_fresh_only_skips_a_straggler_and_averages_the_rest(pool: Pool):
     slow_rank = 2
     outcomes = pool.run(fresh_run, [0, 0, 1], slow_rank, 6)
@@ -240,6 +245,7 @@ def _diloco_reference(size: int, steps: int, every: int, lr: float, momentum: fl
     return anchor
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("steps", [7, 9])  # With 7 steps, finish() completes a partial last round.
 def test_diloco_matches_the_reference(pool: Pool, steps: int):
     options = {"every": 3, "outer_lr": 0.7, "outer_momentum": 0.9}
@@ -250,6 +256,7 @@ def test_diloco_matches_the_reference(pool: Pool, steps: int):
         assert same
 
 
+@pytest.mark.integration
 def test_diloco_with_one_inner_step_and_no_momentum_equals_gradient_averaging(pool: Pool):
     model = _model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
@@ -278,10 +285,12 @@ def diloco_with_assigned_lr(rank: int, size: int) -> list[float]:
     return values
 
 
+@pytest.mark.integration
 def test_diloco_uses_an_assigned_lr_and_continues_from_a_pickle(pool: Pool):
     assert pool.run(diloco_with_assigned_lr, [0, 0]) == [[1.0, 1.25]] * 2
 
 
+@pytest.mark.integration
 def test_overlapped_diloco_converges_and_ends_with_equal_parameters(pool: Pool):
     start = sum(float(_loss(_model(), r, 99).detach()) for r in range(2))
     for values, rounds, same in pool.run(diloco_run, [0, 1], {"every": 4, "overlap": True}, 40):
@@ -331,6 +340,7 @@ def every_k_across_a_pickle(rank: int, size: int, interrupt: bool) -> list[float
     return [value for parameter in model.parameters() for value in parameter.grad.reshape(-1).tolist()]
 
 
+@pytest.mark.integration
 def test_every_k_state_keeps_its_accumulated_gradients_in_a_pickle(pool: Pool) -> None:
     assert pool.run(every_k_across_a_pickle, [0, 0], True) == pool.run(every_k_across_a_pickle, [0, 0], False)
 
@@ -368,6 +378,7 @@ def checkpointed_steps(rank: int, size: int, name: str, reentrant: bool) -> list
     return history
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["every_k", "fresh_only", "quantized"])
 def test_reentrant_checkpointing_counts_as_one_backward_pass(pool: Pool, name: str) -> None:
     reentrant = pool.run(checkpointed_steps, [0, 0], name, True)

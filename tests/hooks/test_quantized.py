@@ -58,6 +58,7 @@ def sums_run(rank: int, size: int, steps: int, bucket_view: bool, bits: int) -> 
     return total.tolist(), same
 
 
+@pytest.mark.integration
 @pytest.mark.torch
 @pytest.mark.parametrize(("placement", "bucket_view"), [([0, 0, 1], True), ([0, 1], False), ([0], True)])
 @pytest.mark.parametrize(("bits", "levels", "steps"), [(8, LEVELS, 60), (4, 12, 340)])
@@ -92,6 +93,7 @@ def infinite_run(rank: int, size: int, bits: int) -> list[list[bool]]:
     return finite
 
 
+@pytest.mark.integration
 @pytest.mark.torch
 @pytest.mark.parametrize("bits", [8, 4])
 def test_infinite_gradient_reaches_all_ranks_and_does_not_affect_later_steps(pool: Pool, bits: int):
@@ -136,6 +138,7 @@ def rarely_used_run(rank: int, size: int, name: str) -> list[float]:
     return sums
 
 
+@pytest.mark.integration
 @pytest.mark.torch
 @pytest.mark.parametrize(
     ("name", "sums"), [("quantized", [2.0] * 6), ("fresh_only", [2.0] * 6), ("every_k", [0.0, 2.0] * 3)]

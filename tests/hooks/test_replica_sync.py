@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 import frogzmq
 from frogzmq.algorithms.replica_sync import BLOCK_BYTES
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
 
 def _setup(lr: float = 1e-3, dtype: torch.dtype = torch.float32):
@@ -86,6 +86,7 @@ def manual_sync(rank: int, size: int) -> tuple[list[int], str, str, float]:
     return sent, before, after, model[1].bias[0].item()
 
 
+@pytest.mark.end_to_end
 def test_sync_copies_rank_0s_strided_tensors_and_optimizer_state_but_no_ignored_parameter(pool: Pool):
     first, second = pool.run(manual_sync, [0, 1])
     assert first[0] == second[0] == [2 * 4 * 4 * 3 * 3 * 4, 0]

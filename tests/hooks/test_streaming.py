@@ -74,6 +74,7 @@ def reference(size: int, steps: int, delay: int) -> torch.Tensor:
     return local.mean(0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("placement", "bits", "delay", "error"),
     [
@@ -96,6 +97,7 @@ def test_streaming_matches_the_reference(
     assert all(other == first for other in others)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("extra_options", [{}, {"delay": 2}, {"quorum": 3}, {"fragments": 1}])
 def test_ranks_can_take_unequal_steps_and_continue_after_finish(
     pool: Pool, extra_options: dict[str, Any]
@@ -128,6 +130,7 @@ def run_with_straggler(rank: int, size: int) -> tuple[Any, ...]:
     )
 
 
+@pytest.mark.integration
 def test_straggler_delays_no_rank_and_contributes_later(pool: Pool) -> None:
     a, b, c = pool.run(run_with_straggler, [0, 1, 1])
     assert a == b == c
@@ -160,6 +163,7 @@ def run_with_crash(rank: int, size: int) -> tuple[object, str]:
     return model.weight.tolist(), error_text
 
 
+@pytest.mark.integration
 def test_crash_is_tolerated_with_a_quorum_and_reported_without_one(pool: Pool, tmp_path: Path) -> None:
     with Ranks(tmp_path) as ranks:
         ranks.start(run_with_crash, 3, [pool.machine(0), pool.machine(1)])
@@ -229,6 +233,7 @@ def _report(held: Any, wants: int) -> OuterReport:
 SPANS = st.sets(st.integers(0, 60)).map(lambda numbers: schedule.union([(n, n + 1) for n in numbers]))
 
 
+@pytest.mark.integration
 @given(SPANS, st.lists(st.builds(_report, SPANS, st.integers(1, 30)), min_size=1, max_size=4))
 def test_no_batch_is_leased_twice(pool: Any, reports: list[OuterReport]) -> None:
     leases = rules.lease(pool, reports)
@@ -259,6 +264,7 @@ def run_with_nan(rank: int, size: int) -> list[float] | str:
     return model[0].tolist()
 
 
+@pytest.mark.integration
 def test_rank_with_nan_parameters_fails_without_corrupting_the_others(pool: Pool) -> None:
     good, bad = pool.run(run_with_nan, [0, 1])
     assert all(0 < value < 9 for value in good)

@@ -117,6 +117,7 @@ def test_state_is_stored_separately_only_for_the_default_runtime_directory(tmp_p
     assert state_dir(tmp_path / "frogzmq", state).parent == tmp_path / "frogzmq"
 
 
+@pytest.mark.integration
 def test_edit_times_out_if_another_holds_the_lock(tmp_path: Path) -> None:
     second = KnownHosts(tmp_path, lock_timeout_s=0.05)
     with KnownHosts(tmp_path).edit(), pytest.raises(ConfigError, match="Another process"), second.edit():

@@ -23,6 +23,8 @@ from support.waiting import DEADLINE_S, wait_until
 from frogzmq.client import Client
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
 
+pytestmark = pytest.mark.integration
+
 Machines = Callable[[int], list[Path]]
 
 

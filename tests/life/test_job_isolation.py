@@ -17,7 +17,7 @@ from support.pool import Pool, Rank
 from support.poolrank import send
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 CONCURRENT_JOBS = 4
 """The number of faulty jobs that run concurrently. Each has two processes."""
 GROUP_TIMEOUT_S = 2.0

@@ -11,6 +11,8 @@ from support.fleet import PeerProcess
 from support.leftovers import is_idle
 from support.light import LightJob, LightRank, repeated
 
+pytestmark = pytest.mark.integration
+
 MAX_GROWTH_BYTES = 3 << 20
 """The allowed growth of a peer's memory during small operations. Allocators round their requests up."""
 

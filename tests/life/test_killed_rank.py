@@ -13,6 +13,8 @@ import pytest
 from support.fleet import PeerProcess
 from support.light import LightJob, LightRank, repeated
 
+pytestmark = pytest.mark.integration
+
 
 def between_ops(me: LightRank) -> tuple[str, str]:
     group = me.join()
@@ -90,6 +92,7 @@ def check_survivors(ranks: list[Any]) -> None:
         assert str(ranks[1].pid) in text
 
 
+@pytest.mark.end_to_end
 @repeated(20)
 @pytest.mark.parametrize("pause", [0.0, 0.5])
 def test_killed_between_ops(job: LightJob, peers: list[PeerProcess], pause: float, run: int) -> None:

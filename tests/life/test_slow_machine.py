@@ -15,7 +15,7 @@ from support.ports import free_port
 
 from frogzmq.cli.view import stragglers
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
 THROTTLE_SCRIPT = """
 import os, select, signal, sys, time

@@ -160,6 +160,7 @@ os._exit(9)
 """
 
 
+@pytest.mark.integration
 def test_segments_of_a_crashed_peer_are_removed_at_the_next_start(tmp_path: Path) -> None:
     first = tmp_path / "first"
     second = tmp_path / "second"
@@ -183,6 +184,7 @@ def test_segments_of_a_crashed_peer_are_removed_at_the_next_start(tmp_path: Path
     setup.arena.close()
 
 
+@pytest.mark.integration
 def test_startup_removes_stale_arenas_of_other_runtime_directories(tmp_path: Path) -> None:
     """This includes arenas of earlier releases, but not arenas in use or unrelated directories."""
     base = tmp_path / "shm"
@@ -207,6 +209,7 @@ def test_startup_removes_stale_arenas_of_other_runtime_directories(tmp_path: Pat
     active.close()
 
 
+@pytest.mark.integration
 def test_concurrent_cleanup_does_not_prevent_an_arena_from_starting(tmp_path: Path) -> None:
     stop = threading.Event()
 
@@ -229,6 +232,7 @@ def test_concurrent_cleanup_does_not_prevent_an_arena_from_starting(tmp_path: Pa
             thread.join()
 
 
+@pytest.mark.integration
 def test_two_open_arenas_cannot_share_a_directory(small: ArenaSetup, tmp_path: Path) -> None:
     extent = small.arena.lease("a", 10)
     with pytest.raises(DuplicateIdentity, match="in use by another running peer"):

@@ -223,6 +223,7 @@ def test_queued_reduction_ignores_data_that_arrives_after_close(arena: Arena) ->
     assert plane.usage()["early_bytes"] == 0
 
 
+@pytest.mark.integration
 def test_close_waits_for_a_running_reduction(arena: Arena, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the memory could be leased again while a thread is still writing to it."""
     plane = DataPlane(arena)

@@ -69,9 +69,10 @@ def can_mount() -> bool:
     return process.returncode == 0
 
 
-pytestmark = pytest.mark.skipif(
-    not can_mount(), reason="needs root and a private mount namespace (unshare -m)"
-)
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.skipif(not can_mount(), reason="needs root and a private mount namespace (unshare -m)"),
+]
 
 
 @pytest.mark.parametrize(

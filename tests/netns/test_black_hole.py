@@ -19,7 +19,7 @@ from support.tcp import needs_tcp_statistics
 from frogzmq.errors import PeerUnreachable
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 BARRIER = Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))
 

@@ -20,7 +20,7 @@ from frogzmq.daemon.monitoring.subscriber import Subscriber
 from frogzmq.digests import digest_chunk
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 PORT = 29649
 ENCRYPT_CONTROL_ONLY = 'encryption = "control"'

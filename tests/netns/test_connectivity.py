@@ -34,7 +34,7 @@ from frogzmq.store.disk import Store
 from frogzmq.store.importing import add_path
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 
 @pytest.fixture

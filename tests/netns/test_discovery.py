@@ -15,7 +15,7 @@ from support.nets import Net, nets_unavailable_reason
 
 from frogzmq.wire.local import JobJoin
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 
 @pytest.fixture

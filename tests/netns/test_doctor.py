@@ -17,7 +17,7 @@ from support.nets import Net, nets_unavailable_reason
 
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 
 @pytest.fixture

@@ -12,7 +12,13 @@ from support.leftovers import wait_until_exited
 from support.netns import Lan, _ip, netns_unavailable_reason
 from support.waiting import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.netns,
+    pytest.mark.torch,
+    pytest.mark.slow,
+    pytest.mark.timeout(300),
+]
 
 SECOND_ADDRESS = "10.77.3.201"
 ENDPOINTS = {

@@ -10,7 +10,7 @@ import pytest
 from support.fleet import Fleet
 from support.netns import Lan
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 BROKEN_STATS = """
 import psutil

@@ -17,7 +17,7 @@ from support.waiting import DEADLINE_S, wait_until
 from frogzmq.keys.keys import load_or_create, peer_id_of
 from frogzmq.keys.known_hosts import KnownHosts
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 
 class Machines:

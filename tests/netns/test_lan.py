@@ -20,7 +20,7 @@ from support.waiting import DEADLINE_S, wait_until
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.wire import local as ranks
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 RANK = """
 import hashlib, os, socket, sys, time

@@ -13,7 +13,7 @@ from support.netns import Lan
 
 from frogzmq.types import Mode, Order
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 
 def test_machines_discover_each_other_through_a_common_peer(lan: Lan, tmp_path: Path) -> None:

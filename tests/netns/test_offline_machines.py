@@ -14,7 +14,7 @@ from support.commands import frogzmq
 from support.fleet import Fleet, PeerProcess
 from support.nets import Net, nets_unavailable_reason
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 PORT = 29650
 LOCAL_ADDRESS = "10.9.0.1"

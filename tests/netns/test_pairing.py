@@ -11,7 +11,7 @@ from support.commands import frogzmq
 from support.fleet import Fleet, PeerProcess
 from support.netns import Lan
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 
 def has_links_to(count: int) -> Any:

@@ -19,7 +19,7 @@ from support.waiting import DEADLINE_S
 
 from frogzmq.keys.keys import read_token
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 
 @pytest.fixture

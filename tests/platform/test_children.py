@@ -18,7 +18,7 @@ from support.waiting import wait_until
 from frogzmq import platform
 from frogzmq.platform import children, processes, signals
 
-pytestmark = pytest.mark.cold_start
+pytestmark = [pytest.mark.integration, pytest.mark.cold_start]
 
 TIMEOUT_S = 60
 NAMES = (

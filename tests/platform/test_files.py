@@ -27,6 +27,7 @@ os._exit(9)
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["lock", "lock_for_process"])
 def test_lock_excludes_others_until_its_holder_dies(tmp_path: Path, kind: str) -> None:
     path = tmp_path / "lock"
@@ -103,6 +104,7 @@ def test_bytes_are_not_translated(tmp_path: Path) -> None:
     files.sync_directory(tmp_path)
 
 
+@pytest.mark.integration
 def test_replacing_a_file_outlasts_a_reader(tmp_path: Path) -> None:
     path = tmp_path / "known.json"
     path.write_bytes(b"old")
@@ -115,6 +117,7 @@ def test_replacing_a_file_outlasts_a_reader(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == ["known.json"]
 
 
+@pytest.mark.integration
 def test_waiting_for_a_busy_file_has_a_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files, "BUSY_TIMEOUT_S", 0.05)
     monkeypatch.setattr(files._implementation, "is_busy", lambda error: True)

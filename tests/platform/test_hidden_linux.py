@@ -9,6 +9,8 @@ import sys
 import pytest
 from support import portable
 
+pytestmark = pytest.mark.integration
+
 USES = {
     "import select; select.epoll().close()": "has no attribute 'epoll'",
     "from os import eventfd": "cannot import name 'eventfd'",

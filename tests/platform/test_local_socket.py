@@ -121,6 +121,7 @@ def test_an_oversized_datagram_is_cut_off_without_affecting_the_next(pair: Pair)
     assert server.recv(100) == b"next"
 
 
+@pytest.mark.integration
 def test_timeouts_raise_the_same_errors_as_a_socket(implementation: ModuleType, pair: Pair) -> None:
     client, _ = pair
     client.settimeout(0.01)
@@ -223,6 +224,7 @@ def test_a_beacon_has_one_holder(implementation: ModuleType, path: Path) -> None
                 assert client.recv(100) == b"here"
 
 
+@pytest.mark.integration
 def test_the_files_of_a_dead_listener_are_ignored_and_replaced(path: Path) -> None:
     beacon = path.with_name(f"frogzmq-test-{os.urandom(8).hex()}")
     with hold(path.parent, beacon.name, NAME):
@@ -237,6 +239,7 @@ def test_the_files_of_a_dead_listener_are_ignored_and_replaced(path: Path) -> No
         listener.close()
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has two implementations")
 def test_the_other_implementation_is_reported_only_while_it_runs(path: Path) -> None:
     other = "linux" if PORTABLE else "portable"
@@ -310,6 +313,7 @@ def test_a_server_without_the_secret_is_refused_and_does_not_learn_it() -> None:
     assert secret not in received
 
 
+@pytest.mark.integration
 def test_silent_connections_are_limited_and_do_not_displace_a_client(path: Path, cleanup: ExitStack) -> None:
     listener = cleanup.enter_context(closing(portable.listen(path)))
     slow_client = cleanup.enter_context(raw_connection(path))
@@ -326,6 +330,7 @@ def test_silent_connections_are_limited_and_do_not_displace_a_client(path: Path,
         accept(listener).close()
 
 
+@pytest.mark.integration
 def test_an_unfinished_handshake_expires(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handshake, "HANDSHAKE_TIMEOUT_S", 0.1)
     with closing(portable.listen(path)), raw_connection(path) as sock:

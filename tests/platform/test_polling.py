@@ -54,6 +54,7 @@ def test_closed_connection_is_readable(polling: ModuleType, make_pair: MakePair)
     assert polling.wait_for(ours.fileno(), polling.READ, WAIT_S)
 
 
+@pytest.mark.integration
 def test_wakeup_from_another_thread_ends_an_indefinite_wait(polling: ModuleType) -> None:
     with closing(polling.Poller()) as poller, closing(polling.Wakeup()) as wakeup:
         poller.register(wakeup.fd, polling.READ)
@@ -84,6 +85,7 @@ def test_failed_connect_is_reported_as_writable(polling: ModuleType) -> None:
     assert tcp.error_text(code) == "Connection refused"
 
 
+@pytest.mark.integration
 def test_more_sockets_than_one_selector_takes(make_pair: MakePair, monkeypatch: pytest.MonkeyPatch) -> None:
     """On Windows this exceeds the real limit of select()."""
     capacity = portable.SELECTOR_CAPACITY if portable.SELECTOR_CAPACITY < 1024 else 8

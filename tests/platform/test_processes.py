@@ -24,6 +24,7 @@ def implementation(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(processes, "TICKS_PER_S", module.TICKS_PER_S)
 
 
+@pytest.mark.integration
 def test_a_running_process_is_described_and_an_exited_one_is_not(tmp_path: Path) -> None:
     before = processes.kernel_clock()
     with subprocess.Popen(
@@ -57,6 +58,7 @@ def test_a_number_that_is_no_pid_is_not_alive(pid: int) -> None:
     assert processes.environment_of(pid) == {}
 
 
+@pytest.mark.integration
 @pytest.mark.cold_start
 def test_another_process_computes_the_same_kernel_id_and_start_time() -> None:
     module = processes._implementation.__name__

@@ -44,6 +44,7 @@ def test_all_tools_use_the_declared_lower_bounds() -> None:
     assert PYPROJECT["project"]["optional-dependencies"]["torch"] == ["torch>={}.{}".format(*OLDEST_TORCH)]
 
 
+@pytest.mark.integration
 @pytest.mark.torch
 def test_an_older_torch_gets_a_clear_error() -> None:
     result = subprocess.run(
@@ -61,6 +62,7 @@ def test_an_older_torch_gets_a_clear_error() -> None:
     assert result.stdout.splitlines() == [message] * 3, result.stderr
 
 
+@pytest.mark.integration
 def test_module_command_ignores_the_working_directory(tmp_path: Path) -> None:
     (tmp_path / "argparse.py").write_text("raise SystemExit('shadowed')")
     command = [*module_command("json.tool"), "--compact"]

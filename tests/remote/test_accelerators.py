@@ -10,6 +10,8 @@ import pytest
 from frogzmq.errors import ConfigError
 from frogzmq.remote import accelerators
 
+pytestmark = pytest.mark.integration
+
 FAKE_TORCH = """
 import os
 print("a banner", end="")

@@ -21,6 +21,8 @@ from frogzmq.platform import processes, signals
 from frogzmq.remote import environments, installer
 from frogzmq.remote.installed import Installed
 
+pytestmark = pytest.mark.integration
+
 # A build backend that needs no download. It returns the wheel that lies in its directory.
 BACKEND = """
 import glob, os, shutil, time

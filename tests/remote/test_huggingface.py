@@ -119,6 +119,7 @@ def test_invalid_names_are_refused_on_both_sides(tmp_path: Path, name: str) -> N
         huggingface.prepare_cache(tmp_path / "job", {name: tmp_path}, env)
 
 
+@pytest.mark.integration
 def test_a_job_finds_the_shared_and_the_owners_models_offline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

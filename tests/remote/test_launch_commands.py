@@ -17,6 +17,8 @@ from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.remote.worker.records import JobRecord
 from frogzmq.store.disk import Store
 
+pytestmark = pytest.mark.integration
+
 WAITING_SCRIPT = """
 import os, pathlib, signal, sys, time
 
@@ -113,6 +115,7 @@ def sent_bytes(machine: Machine) -> int:
     return sum(link["bytes_sent"] for link in machine.peer.peek()["fabric"]["links"])
 
 
+@pytest.mark.end_to_end
 def test_a_fixed_job_and_a_second_run_after_an_edit(laptop, monkeypatch):
     script = """
 import os, pathlib, sys

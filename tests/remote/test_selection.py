@@ -47,6 +47,7 @@ def random_rules(rng: random.Random) -> str:
     return rng.choice(["\n", "\r\n"]).join(lines)
 
 
+@pytest.mark.integration
 @needs_git
 def test_random_rules_select_the_same_files_as_git(tmp_path: Path) -> None:
     git(tmp_path, "init")
@@ -62,6 +63,7 @@ def test_random_rules_select_the_same_files_as_git(tmp_path: Path) -> None:
             assert project.select_files(tmp_path / "a") == expected, rules
 
 
+@pytest.mark.integration
 @needs_git
 def test_a_worktree_uses_the_exclude_file_of_its_repository(tmp_path: Path) -> None:
     git(tmp_path, "init", "main")

@@ -254,6 +254,7 @@ def test_all_corrupt_chunks_are_found_by_one_attempt(store, other, manifest, des
     assert read_tree(dest) == FILES
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("cleanup", ["rerun", "gc"])
 def test_a_killed_checkout_leaves_no_partial_file(store, manifest, dest, cleanup):
     existing = {"big": b"old"} if cleanup == "gc" else {}
@@ -298,6 +299,7 @@ def test_a_write_error_leaves_nothing(store, manifest, dest, monkeypatch):
     assert os.listdir(dest.parent) == []
 
 
+@pytest.mark.integration
 def test_a_destination_disk_that_fills_up(store, manifest, small_disk):
     with pytest.raises(StoreFull, match="Cannot write to"):
         checkout(
@@ -311,6 +313,7 @@ def test_a_destination_disk_that_fills_up(store, manifest, small_disk):
     assert read_tree(small_disk / "dest") == FILES
 
 
+@pytest.mark.integration
 def test_a_store_on_a_disk_that_fills_up(tmp_path, other, manifest, small_disk):
     with Store(small_disk / "store") as store:
         huge = add_path(other, write_tree(tmp_path / "huge", {"a": noise(9 << 20)}))

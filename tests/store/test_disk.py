@@ -144,6 +144,7 @@ def test_transfers_in_progress_reserve_their_space(small):
     small.begin(planned(3, 4))
 
 
+@pytest.mark.integration
 def test_a_killed_transfer_reserves_nothing(small):
     code = (
         "import os, sys; from frogzmq.store.disk import Store; from frogzmq.wire.content import *; "

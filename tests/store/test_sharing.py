@@ -27,6 +27,8 @@ from frogzmq.client.store import FetchCanceled, StoreClient
 from frogzmq.runtime.directories import is_listening
 from frogzmq.store.disk import Store
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def machines(tmp_path_factory):
@@ -111,6 +113,7 @@ def test_mistakes_get_clear_errors(machines, tmp_path):
     assert not os.path.exists(dest)
 
 
+@pytest.mark.end_to_end
 def test_a_corrupt_chunk_is_fetched_again(machines, tmp_path, files):
     first, second = machines
     digest = add(first, write_tree(tmp_path / "src", files))
@@ -137,6 +140,7 @@ def test_put_and_get_files(machines, tmp_path, files, on, monkeypatch):
     assert read_tree(tmp_path / directory[:16]) == files
 
 
+@pytest.mark.end_to_end
 def test_put_and_get_a_state_dict(machines, tmp_path, on):
     model = torch.nn.Sequential(torch.nn.Linear(500, 400), torch.nn.BatchNorm1d(400))
     extra = {"half": torch.randn(3, 5).bfloat16().T, "none": torch.empty(0, 2), "array": np.arange(3)}

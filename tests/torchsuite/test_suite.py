@@ -35,7 +35,7 @@ SELECTION = [
     "test_sparse_all_reduce_sum",
     "test_monitored_barrier_gloo_subgroup",
 ]
-pytestmark = [pytest.mark.torch, pytest.mark.torchsuite, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.torchsuite, pytest.mark.timeout(900)]
 
 
 def check(ranks: int, backend: str, tests: list[str]) -> int:

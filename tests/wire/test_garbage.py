@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support import wire_strategies as ws
@@ -135,6 +136,7 @@ def test_mutation_produces_both_valid_and_invalid_inputs() -> None:
     assert 100 < accepted < 4900
 
 
+@pytest.mark.integration
 def test_fuzzer_runs_as_a_script() -> None:
     process = subprocess.run(
         [sys.executable, str(FUZZ), "--seconds", "1", "--seed", "1"],

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from support.fleet import Fleet
 
 from frogzmq.platform import PORTABLE
@@ -43,6 +44,7 @@ def test_events_reference_lists_every_topic_and_field(rewrite: bool) -> None:
     assert PAGE.read_text() == text, "run pytest tests/wire/test_published.py --rewrite"
 
 
+@pytest.mark.integration
 def test_documented_example_prints_events(tmp_path: Path) -> None:
     example, portable_connect = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
     assert len(example.splitlines()) <= 10

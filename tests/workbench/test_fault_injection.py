@@ -12,6 +12,8 @@ from frogzmq.workbench.faults.records import StepRecord, verify
 from frogzmq.workbench.lab.emulator import LabError
 from frogzmq.workbench.lab.lab import unavailable_reason
 
+pytestmark = pytest.mark.integration
+
 
 def test_verify_rejects_duplicate_samples_missing_samples_and_differing_parameters() -> None:
     first = StepRecord(0, 1, 0.0, 1, 0, "start", "one", [0, 1], 0, 1, 2, "bits", 0)

@@ -13,7 +13,7 @@ from support.pool import MACHINES, Pool
 
 from frogzmq.types import OpKind, ReduceOp
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 SMALL = (0, 1, 7, 1000)
 ORDERS = ("machine", "rank")
 DELAYS_S = (0.0, 0.0, 0.001, 0.005)

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from support.ranks import run_ranks
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 Machines = Callable[[int], list[Path]]
 
 
@@ -213,6 +213,7 @@ def make_invalid_calls(rank: int, size: int) -> list[str]:
     return texts
 
 
+@pytest.mark.end_to_end
 def test_every_collective_gives_the_expected_result(tmp_path: Path, machines: Machines) -> None:
     run_ranks(tmp_path, check_every_collective, 3, machines(2))
 

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from support.cells import NEWER_DTYPES
 from support.pool import Pool
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "reference" / "torch-compatibility.md"
 MARKER = "from here to the end of the page. -->\n\n"
 R = dist.ReduceOp

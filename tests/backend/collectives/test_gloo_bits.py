@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from support.pool import Pool
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.timeout(600)]
 OPS = ("SUM", "PRODUCT", "MIN", "MAX")
 FLOATS = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 SIZES = (0, 1, 2, 3, 5, 7, 64, 1000, 4099, 100_003)

@@ -16,7 +16,7 @@ from support.waiting import HOUR_S
 
 import frogzmq
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 R = dist.ReduceOp
 ONE_SIDED = ("roots", "transposed shape", "kinds")
 
@@ -142,6 +142,7 @@ def mismatch_after_valid_call(rank: int, size: int) -> str:
     return str(second.exception())
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("placement", [[0, 0, 0], [0, 1, 2]])
 def test_operation_before_a_mismatch_still_completes(pool: Pool, placement: list[int]) -> None:
     for text in pool.run(mismatch_after_valid_call, placement):

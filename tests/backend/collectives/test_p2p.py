@@ -12,7 +12,7 @@ import torch.distributed as dist
 from support.pool import Pool, set_flag, wait_for_flags
 from support.waiting import HOUR_S
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 PLACEMENTS = {"one machine": [0, 0, 0, 0], "two machines": [0, 0, 1, 1]}
 four_ranks = pytest.mark.parametrize("placement", PLACEMENTS.values(), ids=PLACEMENTS.keys())
 two_ranks = pytest.mark.parametrize("placement", [[0, 0], [0, 1]], ids=PLACEMENTS.keys())
@@ -135,6 +135,7 @@ def send_around_ring(rank: int, size: int) -> None:
     assert futures[1].wait()[0].tolist() == [1, 1]
 
 
+@pytest.mark.end_to_end
 @four_ranks
 def test_ring_exchange_and_batch_isend_irecv(pool: Pool, placement: list[int]) -> None:
     pool.run(send_around_ring, placement)

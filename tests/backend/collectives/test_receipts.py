@@ -12,7 +12,7 @@ from support.waiting import wait_until
 
 import frogzmq
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
 PLACEMENTS = pytest.mark.parametrize("placement", [(0, 0, 0), (0, 0, 1)], ids=["one", "two"])
 RECEIPTS: dict[str, object] = {"receipts": True}
@@ -82,6 +82,7 @@ def compare_after_bit_flip(rank: int, size: int, count: int) -> tuple[int, tuple
     return difference.seq, difference.ranks, difference.text
 
 
+@pytest.mark.end_to_end
 @PLACEMENTS
 @pytest.mark.parametrize("count", [5, 100_000])
 def test_bit_flip_is_traced_to_its_rank_and_operation(

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from support.pool import Pool, set_flag, wait_for_flags
 from support.waiting import HOUR_S
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 PLACEMENTS = [[0, 0], [0, 1, 1], [0, 1, 2, 0]]
 SHAPES: list[tuple[int, ...]] = [(), (0,), (1,), (7,), (3, 5), (2, 3, 4), (100_003,)]
 DTYPES = [torch.float32, torch.int64, torch.bool, torch.bfloat16, torch.complex64]

@@ -25,7 +25,7 @@ from frogzmq.backend import create
 from frogzmq.backend.rendezvous import init_method, new_group
 from frogzmq.client import Client
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
 
 def count_ranks(group: Any = None) -> float:

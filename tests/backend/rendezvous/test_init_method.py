@@ -37,6 +37,7 @@ def init_twice(rank: int, size: int, url: str) -> list[int]:
     return ranks
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("placement", [[0, 0], [1, 0, 1]])
 def test_each_process_is_assigned_a_distinct_rank(pool: Pool, placement: list[int]) -> None:
     pool.run(connect_machines, placement)
@@ -66,6 +67,7 @@ def claim_duplicate_rank(rank: int, size: int, url: str) -> str:
     return refusal
 
 
+@pytest.mark.integration
 def test_duplicate_claim_is_refused(pool: Pool) -> None:
     pool.run(connect_machines, [0, 1, 0, 1])
     refusals = pool.run(claim_duplicate_rank, [0, 1, 0, 1], "frogzmq://twice", init=False)
@@ -79,6 +81,7 @@ def wait_for_absent_ranks(rank: int, size: int, url: str) -> None:
         )
 
 
+@pytest.mark.integration
 def test_timeout_lists_the_missing_ranks(pool: Pool) -> None:
     pool.run(wait_for_absent_ranks, [0], "frogzmq://absent", init=False)
 
@@ -93,6 +96,7 @@ def url_errors(rank: int, size: int) -> list[str]:
     return texts
 
 
+@pytest.mark.integration
 def test_invalid_url_error_names_the_problem(pool: Pool) -> None:
     (texts,) = pool.run(url_errors, [0], init=False)
     for text, expected in zip(
@@ -118,6 +122,7 @@ def test_out_of_range_port_is_rejected(rank: int) -> None:
         open_store("127.0.0.1", 70000, rank, 2, timedelta(seconds=3))
 
 
+@pytest.mark.integration
 def test_master_that_takes_seconds_to_accept_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
     connection = socket.socket()
 

@@ -22,7 +22,7 @@ from frogzmq.client.client import Client
 from frogzmq.config import store_variable
 from frogzmq.wire.local import JobJoin
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
 TIMEOUT = timedelta(seconds=40)
 HAS_RECONFIGURE = hasattr(dist, "_reconfigure")
@@ -106,6 +106,7 @@ def grows_and_shrinks(me: int, size: int, directory: Path) -> None:
         check_cpp_users(me, [1, 0])
 
 
+@pytest.mark.end_to_end
 def test_a_group_grows_and_shrinks(pool: Pool, tmp_path: Path) -> None:
     pool.run(grows_and_shrinks, [0, 0, 1], tmp_path, init=False, deadline_s=110)
 

@@ -22,7 +22,7 @@ from frogzmq.client import Client
 from frogzmq.wire.limits import VALUE_BYTES
 from frogzmq.wire.local import JobFormed, JobJoin
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
 
 class Pair:
@@ -211,6 +211,7 @@ CALLS = st.lists(
 )
 
 
+@pytest.mark.end_to_end
 @settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(CALLS)
 def test_random_calls_match_hash_store(pair: Pair, calls: list[tuple[Any, ...]]) -> None:

@@ -91,6 +91,7 @@ def rendezvous_all(*launchers: FrogRendezvous) -> list[RendezvousInfo]:
     return [each.get() for each in waiting]
 
 
+@pytest.mark.integration
 def test_closing_affects_all_launchers_and_the_name_is_reusable_afterward(launchers: Launchers) -> None:
     first = launchers.new(2, 2)
     second = launchers.new(2, 2)
@@ -113,6 +114,7 @@ def test_closing_affects_all_launchers_and_the_name_is_reusable_afterward(launch
     assert len(rendezvous_all(launchers.new(2, 2), launchers.new(2, 2))) == 2
 
 
+@pytest.mark.integration
 def test_shutdown_after_a_timeout_closes_the_rendezvous_for_waiting_launchers(
     launchers: Launchers, fleet: Fleet
 ) -> None:
@@ -128,6 +130,7 @@ def test_shutdown_after_a_timeout_closes_the_rendezvous_for_waiting_launchers(
         waiting.get()
 
 
+@pytest.mark.integration
 def test_spare_launcher_waits_on_standby_and_exits_gracefully_with_the_job(launchers: Launchers) -> None:
     member = launchers.new(1, 1)
     rendezvous_all(member)
@@ -141,6 +144,7 @@ def test_spare_launcher_waits_on_standby_and_exits_gracefully_with_the_job(launc
         waiting.get()
 
 
+@pytest.mark.end_to_end
 def test_spare_launcher_replaces_one_that_was_killed_by_a_signal(launchers: Launchers, fleet: Fleet) -> None:
     member = launchers.new(1, 1)
     rendezvous_all(member)
@@ -152,6 +156,7 @@ def test_spare_launcher_replaces_one_that_was_killed_by_a_signal(launchers: Laun
     assert member.num_nodes_waiting() == 0
 
 
+@pytest.mark.integration
 def test_losing_the_peer_raises_a_connection_error(launchers: Launchers, fleet: Fleet) -> None:
     launcher = launchers.new(2, 2)
     waiting = BackgroundCall(launcher.next_rendezvous)

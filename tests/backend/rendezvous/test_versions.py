@@ -67,6 +67,7 @@ def init_with_newer_rank_1(rank: int, size: int, url: str, newer: str) -> tuple[
     return try_init(rank, size, url, newer if rank == 1 else "", [1])
 
 
+@pytest.mark.integration
 def test_protocol_mismatch_between_machines_is_refused_on_both_sides(pool: Pool, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         newer = fleet.start(before=PATCH_PROTOCOL)
@@ -83,6 +84,7 @@ def test_protocol_mismatch_between_machines_is_refused_on_both_sides(pool: Pool,
         assert end - last_start < REFUSAL_LIMIT_S
 
 
+@pytest.mark.integration
 def test_protocol_mismatch_between_a_rank_and_its_peer_is_refused(pool: Pool, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         newer = fleet.start(before=PATCH_PROTOCOL)
@@ -127,6 +129,7 @@ def run_with_mixed_versions(rank: int, size: int, directory: str) -> list[str]:
     return lines
 
 
+@pytest.mark.integration
 def test_versions_are_shown_in_peek_and_logged_once(own_pool: Pool, tmp_path: Path) -> None:
     from concurrent.futures import ThreadPoolExecutor
 

@@ -99,6 +99,7 @@ def in_place(rank: int, size: int) -> None:
         assert torch.equal(gathered, torch.cat([w[:n] for w in inputs]))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("placement", [[0, 0, 0], [0, 1, 1]], ids=str)
 def test_collectives_are_correct_if_the_output_overlaps_the_input(pool: Pool, placement: list[int]):
     pool.run(in_place, placement)

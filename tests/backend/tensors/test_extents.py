@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from support.pool import Pool
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
 
 # -------------------------------------------------------------------- stacked and concatenated outputs

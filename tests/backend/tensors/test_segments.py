@@ -18,7 +18,7 @@ from support.waiting import HOUR_S, wait_until
 import frogzmq
 from frogzmq.client import group as client_group
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
 PLACEMENTS = pytest.mark.parametrize("placement", [(0, 0, 0), (0, 0, 1), (0, 1, 2)], ids=str)
 COUNT = 400_003

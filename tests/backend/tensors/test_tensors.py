@@ -9,7 +9,7 @@ from support.pool import Pool
 
 from frogzmq.backend.tensors import as_bytes
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
 R = dist.ReduceOp
 PLACEMENTS = [[0, 0, 0], [0, 1, 0], [0, 1, 2]]
 N = 6

@@ -15,6 +15,8 @@ import pytest
 from support.fleet import ROOT, Fleet
 from support.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.integration
+
 GIGABYTE = 1 << 30
 
 RANK = """

@@ -136,6 +136,7 @@ def test_slow_link_is_not_a_black_hole(steps: list[tuple[int, bool]], gap: int) 
             analyzer.record_probe(BOB, arrived=False)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("encryption", ["full", "off"])
 @needs_tcp_statistics
 def test_peer_accepts_a_full_size_probe_and_keeps_running(fleet: Fleet, encryption: str) -> None:

@@ -318,6 +318,7 @@ def test_loopback_connections_are_switched_to_cubic_if_tuning_is_enabled() -> No
             assert client.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0") == control
 
 
+@pytest.mark.integration
 @needs_tcp_statistics
 def test_slow_tcp_connection_gets_few_chunks() -> None:
     """The kernel's statistics are matched to each lane by the tag that was set on its ZeroMQ socket."""

@@ -12,6 +12,8 @@ from support.fleet import Fleet, PeerProcess
 from support.machines import check_all_reduce
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 def linked_to(name: str) -> Any:
     """Return a predicate that checks whether a snapshot has a working link to the named machine."""
@@ -54,6 +56,7 @@ def test_allow_and_deny_take_effect_on_running_peers(fleet: Fleet) -> None:
     two.wait_for(lambda status: status["peers"] and status["peers"][0]["state"] == "up")
 
 
+@pytest.mark.end_to_end
 def test_known_host_is_reconnected_after_a_restart(fleet: Fleet) -> None:
     one = fleet.start(name="alpha")
     two = fleet.start(name="beta")

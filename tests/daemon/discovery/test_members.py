@@ -10,6 +10,8 @@ import pytest
 from support.fleet import Fleet, PeerProcess
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 PLAINTEXT_CONFIG = 'encryption = "off"\nbind = "127.0.0.1"\n'
 
 

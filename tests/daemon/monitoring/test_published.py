@@ -32,6 +32,8 @@ from frogzmq.platform import files
 from frogzmq.platform.network import HAS_IPC
 from frogzmq.wire.published import TOPICS
 
+pytestmark = pytest.mark.integration
+
 Events = list[tuple[str, dict[str, Any]]]
 
 

@@ -13,6 +13,8 @@ from support.fleet import Fleet, PeerProcess
 
 from frogzmq.client.progress import TrainingProgress
 
+pytestmark = pytest.mark.integration
+
 JOB = "team train.py"
 
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from support.fleet import Fleet
 from support.local import Local
 
 from frogzmq.memory.client import ArenaMap
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import local as ranks
+
+pytestmark = pytest.mark.integration
 
 OPS = 6
 COUNT = 1 << 20

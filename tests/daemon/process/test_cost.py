@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 from support.fleet import ROOT, Fleet
 
+pytestmark = pytest.mark.integration
+
 IMPORT_SCRIPT = """
 import json, sys, time
 import torch, torch.distributed

@@ -20,6 +20,8 @@ from frogzmq.keys.keys import load_or_create
 from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.wire import local
 
+pytestmark = pytest.mark.integration
+
 
 @contextmanager
 def suspended(peer: Popen[str]) -> Iterator[None]:

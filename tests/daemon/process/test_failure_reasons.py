@@ -14,6 +14,8 @@ from frogzmq.client import Client
 from frogzmq.config import state_dir
 from frogzmq.errors import PeerUnreachable
 
+pytestmark = pytest.mark.integration
+
 
 def test_key_duplicated_by_a_cloned_disk_is_reported(user: Account) -> None:
     user.start_peer(user.login, user.login_runtime)

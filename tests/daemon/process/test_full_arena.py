@@ -6,6 +6,7 @@ import threading
 from pathlib import Path
 
 import numpy as np
+import pytest
 from blake3 import blake3
 from support.fleet import Fleet
 from support.waiting import DEADLINE_S
@@ -15,6 +16,8 @@ from frogzmq.errors import FrogError
 from frogzmq.types import Descriptor, Mode, OpKind, ReduceOp
 from frogzmq.wire import local as local_wire
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
+
+pytestmark = pytest.mark.integration
 
 SIZE = 16 << 20
 BROADCAST = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "uint8", (SIZE,), 0)

@@ -32,6 +32,7 @@ def can_mount() -> bool:
         return False
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(not can_mount(), reason="mounting a tmpfs needs root (unshare --mount)")
 def test_full_disk_is_named_in_a_one_line_error(tmp_path: Path) -> None:
     inherited_env = {name: text for name, text in os.environ.items() if not name.startswith("FROGZMQ_")}

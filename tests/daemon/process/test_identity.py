@@ -12,6 +12,8 @@ from frogzmq.config import state_dir
 from frogzmq.keys.keys import load_or_create, peer_id_of
 from frogzmq.keys.known_hosts import KnownHosts
 
+pytestmark = pytest.mark.integration
+
 
 def create_two_keys(user: Account, paired: list[str]) -> dict[str, tuple[Path, str]]:
     """Create the state that 0.2.0 left after use from both a login shell and cron."""

@@ -12,6 +12,8 @@ from support.waiting import wait_until
 from frogzmq.errors import PeerUnreachable
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("calls_again", [True, False])
 def test_the_ranks_of_a_killed_peer_remove_its_arena(fleet: Fleet, calls_again: bool) -> None:

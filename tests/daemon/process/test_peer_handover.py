@@ -20,6 +20,8 @@ from frogzmq.client import Client
 from frogzmq.wire import local as local_wire
 from frogzmq.wire.messages import PROTOCOL, Identity
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def runtime_dir() -> Iterator[Path]:

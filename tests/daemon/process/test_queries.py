@@ -5,12 +5,15 @@ from __future__ import annotations
 import os
 from contextlib import closing
 
+import pytest
 from support.accounts import LOOPBACK
 from support.fleet import Fleet
 from support.waiting import wait_until
 
 from frogzmq.client import Client
 from frogzmq.wire import local
+
+pytestmark = pytest.mark.integration
 
 
 def test_group_query_names_the_failed_rank(fleet: Fleet) -> None:

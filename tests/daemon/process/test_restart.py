@@ -16,6 +16,8 @@ from support.waiting import wait_until
 
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
+pytestmark = pytest.mark.integration
+
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (100_000,))
 
 

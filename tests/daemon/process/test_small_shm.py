@@ -12,6 +12,8 @@ from support.fleet import ROOT
 
 from frogzmq.platform import PORTABLE
 
+pytestmark = pytest.mark.integration
+
 SCRIPT = """
 import os, sys, threading
 from pathlib import Path

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+import pytest
 from support.accounts import Account, accepts
 from support.local import Local
 from support.waiting import wait_until
 
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import local
+
+pytestmark = pytest.mark.integration
 
 PEER_WITH_SMALL_OUTBOX = (
     "from frogzmq.daemon.ranks import server; server.MAX_OUTBOX_BYTES = server.OUTBOX_BYTES_PER_GROUP = 1\n"

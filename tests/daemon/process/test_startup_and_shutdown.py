@@ -15,6 +15,8 @@ from support.fleet import ROOT, Fleet
 from frogzmq.runtime.directories import PRIVATE_SUBDIR
 from frogzmq.wire import local as local_wire
 
+pytestmark = pytest.mark.integration
+
 MAX_RSS_BYTES = 80 << 20
 
 

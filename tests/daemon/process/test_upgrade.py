@@ -23,6 +23,8 @@ from frogzmq.runtime import directories, process
 from frogzmq.runtime.control import ControlConnection
 from frogzmq.wire.messages import PROTOCOL
 
+pytestmark = pytest.mark.integration
+
 RELEASES = {"0.1.0": "ea9c78a", "0.2.0": "fedf5f8"}
 USER_SERVICE = "0::/user.slice/user-1000.slice/user@1000.service/app.slice/frogzmq-peer.service\n"
 SYSTEMCTL = """#!/bin/sh

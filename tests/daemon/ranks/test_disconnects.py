@@ -17,6 +17,8 @@ from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import local as ranks
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
 
+pytestmark = pytest.mark.integration
+
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
 
 

@@ -80,6 +80,7 @@ def join_single_rank_group(client: Client) -> GroupHandle:
     )
 
 
+@pytest.mark.integration
 def test_forked_child_does_not_inherit_held_locks(fleet: Fleet) -> None:
     peer = fleet.start()
     client = Client(peer.runtime_dir)

@@ -27,7 +27,10 @@ from frogzmq.reduce.kernels import PartKernel
 from frogzmq.types import Descriptor, OpKind, Order, ReduceOp
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
 
-pytestmark = pytest.mark.skipif(not shared_buffer.supported(), reason="shared buffers require x86-64")
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.skipif(not shared_buffer.supported(), reason="shared buffers require x86-64"),
+]
 
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
 BARRIER = Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))

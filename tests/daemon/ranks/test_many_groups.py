@@ -7,12 +7,15 @@ import os
 import threading
 
 import numpy as np
+import pytest
 from support.fleet import Fleet
 
 from frogzmq.client import Client, GroupHandle
 from frogzmq.platform import PORTABLE
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
+
+pytestmark = pytest.mark.integration
 
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
 GROUPS = 150

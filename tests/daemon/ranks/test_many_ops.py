@@ -13,6 +13,8 @@ from support.fleet import ROOT, Fleet
 
 from frogzmq.core.collectives.group import MAX_DEFERRED_CLOSES
 
+pytestmark = pytest.mark.integration
+
 MEGABYTE = 1 << 20
 
 RANK = """

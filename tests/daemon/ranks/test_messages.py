@@ -13,6 +13,8 @@ from support.light import LightJob, LightRank
 
 from frogzmq.core.events import ANY_RANK
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:

@@ -22,6 +22,8 @@ from frogzmq.wire import limits
 from frogzmq.wire import local as ranks
 from frogzmq.wire.messages import PROTOCOL
 
+pytestmark = pytest.mark.integration
+
 SUM4 = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
 
 

@@ -276,6 +276,7 @@ def linked_sender(
     return sender, port
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("modes", ["clear", "sealed"])
 def test_port_is_not_used_before_it_connects_or_after_it_disconnects(
     context: zmq.Context, modes: str

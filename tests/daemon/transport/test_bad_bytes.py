@@ -22,6 +22,8 @@ from frogzmq.wire import frames, limits
 from frogzmq.wire import local as ranks
 from frogzmq.wire.messages import PROTOCOL, Hello, Identity, Refuse, Welcome
 
+pytestmark = pytest.mark.integration
+
 ME = Identity(peer="00000000000000aa", instance="1-x", name="tester", endpoints=[])
 
 FLIP_A_BIT = """
@@ -77,6 +79,7 @@ def test_corrupt_chunk_is_dropped_counted_and_fetched_from_another_peer(fleet: F
     assert f"from {bad} because it does not match its digest" in a.text()
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("mode", [Mode.FAITHFUL, Mode.SHARD])
 def test_error_names_the_machine_if_no_intact_copy_exists(fleet: Fleet, mode: Mode) -> None:
     peers = [fleet.start(name="alpha"), fleet.start(name="beta")]

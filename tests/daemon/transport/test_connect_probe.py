@@ -11,6 +11,8 @@ from support.ports import free_port
 from frogzmq.daemon.transport.connect import ConnectProbe
 from frogzmq.platform import polling
 
+pytestmark = pytest.mark.integration
+
 
 class Watcher:
     """Watches file descriptors, as the transport does."""

@@ -17,6 +17,8 @@ from frogzmq.wire import limits
 from frogzmq.wire.frames import encode
 from frogzmq.wire.messages import Bye, Control, Have
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[tuple[Node, Node]]:

@@ -12,6 +12,8 @@ from support.waiting import wait_until
 from frogzmq.daemon.transport.link import Credentials, Link
 from frogzmq.daemon.transport.sockets import ZmqContext, ZmqSocket
 
+pytestmark = pytest.mark.integration
+
 LANES = 2
 
 

@@ -35,7 +35,7 @@ def has_ipv6() -> bool:
     return True
 
 
-pytestmark = pytest.mark.skipif(not has_ipv6(), reason="IPv6 is not available")
+pytestmark = [pytest.mark.integration, pytest.mark.skipif(not has_ipv6(), reason="IPv6 is not available")]
 
 
 class FakeResolver(dict[str, list[str]]):

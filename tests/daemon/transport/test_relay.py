@@ -22,6 +22,8 @@ from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.frames import RelayAction, decode_relay_header
 
+pytestmark = pytest.mark.integration
+
 A, MIDDLE, B = (f"00000000000000{name}" for name in ("aa", "cc", "bb"))
 ROUNDS = MAX_MISSED_HEARTBEATS + 3
 """Number of heartbeats after which both ends must agree."""

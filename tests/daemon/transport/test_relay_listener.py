@@ -22,6 +22,8 @@ from frogzmq.daemon.transport.relay_listener import (
 )
 from frogzmq.platform import polling
 
+pytestmark = pytest.mark.integration
+
 ZMTP_SIGNATURE = b"\xff"
 
 

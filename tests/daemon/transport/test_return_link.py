@@ -18,6 +18,8 @@ from frogzmq.daemon.bandwidth.meter import UplinkMeter
 from frogzmq.daemon.transport.link import ReturnLink
 from frogzmq.daemon.transport.sockets import ZmqContext, ZmqSocket
 
+pytestmark = pytest.mark.integration
+
 REMOTE_ROUTE = b"caller:1:7"
 
 

@@ -17,6 +17,8 @@ from frogzmq.wire import frames, limits
 from frogzmq.wire import local as ranks
 from frogzmq.wire.messages import PROTOCOL, Hello, Identity, Ping, Refuse, Welcome
 
+pytestmark = pytest.mark.integration
+
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
 ME = Identity(peer="00000000000000aa", instance="1-x", name="tester", endpoints=[])
 OTHER_PROTOCOL = PROTOCOL + 1
@@ -103,6 +105,7 @@ def test_links_between_different_machines_are_encrypted(fleet: Fleet) -> None:
     assert [link["encrypted"] for link in links if link["up"] and link["peers"]] == [True]
 
 
+@pytest.mark.end_to_end
 def test_unknown_key_is_rejected(fleet: Fleet, clients: RawClients) -> None:
     peer = fleet.start()
     snapshot = peer.peek()

@@ -123,6 +123,7 @@ def test_the_log_keeps_its_end_and_its_offsets_across_restarts(tmp_path):
     assert (first, kept, log.size) == (700, written[700:], len(written))
 
 
+@pytest.mark.integration
 def test_the_cache_evicts_the_least_recently_used_checkout_that_is_not_in_use(tmp_path, monkeypatch):
     class LocalDownloader:
         def fetch_and_checkout(self, digest, name, dest, *, writable, make_space):

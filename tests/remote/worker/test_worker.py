@@ -16,6 +16,8 @@ from frogzmq.store.disk import Store
 from frogzmq.wire import launch
 from frogzmq.wire.launch import JobState, Share
 
+pytestmark = pytest.mark.integration
+
 # Runs until the file `done` exists. On SIGTERM it exits with 0, as some frameworks do.
 LOOP = """
 import os, pathlib, signal, subprocess, sys, time
@@ -112,6 +114,7 @@ def test_a_job_gets_its_files_and_variables_and_returns_its_output(cluster):
     assert "already running" in a.frogzmq("worker", code=2)
 
 
+@pytest.mark.end_to_end
 def test_a_paired_machine_that_is_not_allowed_can_do_nothing(cluster):
     laptop, a, b = cluster.machines
     a.start_worker("--allow", "laptop")

@@ -90,6 +90,7 @@ def check_cells(layout: dict[str, Any], labels: list[str], sizes: list[int]) -> 
         )
 
 
+@pytest.mark.integration
 @pytest.mark.torch
 @pytest.mark.timeout(120)
 def test_gloo_against_itself(tmp_path: Path) -> None:
@@ -105,6 +106,7 @@ def test_gloo_against_itself(tmp_path: Path) -> None:
         assert figures["memory_bytes"] is None or figures["memory_bytes"] < 1 << 30
 
 
+@pytest.mark.integration
 @pytest.mark.torch
 @pytest.mark.timeout(120)
 def test_frogzmq_against_gloo_on_two_peers(tmp_path: Path) -> None:
@@ -120,6 +122,7 @@ def test_frogzmq_against_gloo_on_two_peers(tmp_path: Path) -> None:
     assert layout["peer_idle_bytes"] > 1 << 20
 
 
+@pytest.mark.integration
 @pytest.mark.torch
 @pytest.mark.timeout(120)
 def test_unknown_backend_is_named_in_the_error(tmp_path: Path) -> None:

@@ -11,6 +11,8 @@ from support.waiting import wait_until
 from frogzmq.workbench.bench.launch import RankFailed, Ranks
 from frogzmq.workbench.bench.spec import RankLayout
 
+pytestmark = pytest.mark.integration
+
 PRINT_ENVIRONMENT = """
 import os
 names = "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "FROGZMQ_RUNTIME_DIR"

@@ -32,6 +32,7 @@ def test_cpu_seconds_match_the_process_time() -> None:
     assert cpu_seconds(NONEXISTENT_PID) == 0.0
 
 
+@pytest.mark.integration
 def test_cpu_seconds_of_another_process() -> None:
     with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy:
         try:
@@ -78,6 +79,7 @@ def test_arena_files_lists_the_segments_in_all_directories(tmp_path: Path) -> No
     assert found == sorted([first / "arena.0", first / "arena.2", second / "arena.1"])
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(not tcp.HAS_STATISTICS, reason="needs TCP_INFO")
 def test_sent_tcp_bytes_are_attributed_by_destination_machine() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -98,6 +100,7 @@ def test_sent_tcp_bytes_are_attributed_by_destination_machine() -> None:
                 assert probes.bytes_sent_to_other_hosts({}, 0) == 0
 
 
+@pytest.mark.integration
 def test_descendants_of_lists_running_child_processes() -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as child:
         assert child.pid in descendants_of(os.getpid())

@@ -108,6 +108,7 @@ def test_small_campaign_matches_gloo_and_records_traffic(tmp_path: Path) -> None
     assert arrivals == {((rank,), machine) for rank in range(2) for machine in range(2)}
 
 
+@pytest.mark.integration
 @pytest.mark.netns
 @pytest.mark.torch
 @pytest.mark.timeout(900)

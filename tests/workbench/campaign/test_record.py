@@ -143,6 +143,7 @@ def test_remaining_time_is_estimated_from_runs_of_the_same_system() -> None:
     assert campaign.estimate_remaining_s(campaign.pending_runs()) == 120
 
 
+@pytest.mark.integration
 def test_versions_describe_the_running_process() -> None:
     import frogzmq
 

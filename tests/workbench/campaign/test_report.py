@@ -107,6 +107,7 @@ def test_report_of_several_records_starts_with_an_overview() -> None:
     assert "| 5.00 | - | 0.50 |" in text
 
 
+@pytest.mark.integration
 def test_report_of_a_recorded_campaign_has_reproducible_plots(tmp_path: Path) -> None:
     campaign = read_record(SAMPLE)
     path = write_report([campaign], tmp_path)

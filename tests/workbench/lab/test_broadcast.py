@@ -13,6 +13,8 @@ from frogzmq.workbench.lab.lab import Lab
 from frogzmq.workbench.lab.layout import Layout
 from frogzmq.workbench.lab.run import run
 
+pytestmark = pytest.mark.integration
+
 RANK = """
 import json, subprocess, sys, time
 import torch, torch.distributed as dist

@@ -22,7 +22,7 @@ from frogzmq.workbench.lab.lab import Lab, list_labs, take_down, unavailable_rea
 from frogzmq.workbench.lab.layout import Layout
 from frogzmq.workbench.lab.main import app
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.netns, pytest.mark.timeout(120)]
 ROOT = Path(__file__).resolve().parents[3]
 NAME = f"test-{os.getpid()}"
 HEADER_BYTES = 28

@@ -16,6 +16,8 @@ from frogzmq.workbench.lab.lab import Lab, allow_congestion_control
 from frogzmq.workbench.lab.layout import Layout
 from frogzmq.workbench.lab.run import run
 
+pytestmark = pytest.mark.integration
+
 # A command prefix with which the slow machine measures its link from acknowledgments.
 PORTABLE_SLOW_MACHINE = ["sh", "-c", '[ "$RANK" != 1 ] || export FROGZMQ_PLATFORM=portable; exec "$@"', "sh"]
 RANK = """

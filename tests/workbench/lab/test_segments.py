@@ -19,7 +19,7 @@ from frogzmq.workbench.lab.emulator import LinkStats
 from frogzmq.workbench.lab.lab import Lab, unavailable_reason
 from frogzmq.workbench.lab.layout import Layout
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.integration, pytest.mark.netns, pytest.mark.timeout(120)]
 
 STREAM = """
 import hashlib, json, random, socket, sys, time

@@ -15,7 +15,7 @@ from support.waiting import wait_until
 
 from frogzmq.workbench.lab.lab import list_labs, unavailable_reason
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])

@@ -11,7 +11,12 @@ from frogzmq.workbench.lab.lab import Lab
 from frogzmq.workbench.lab.layout import Layout
 from frogzmq.workbench.lab.run import run
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(400), pytest.mark.usefixtures("exhaustive")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.netns,
+    pytest.mark.timeout(400),
+    pytest.mark.usefixtures("exhaustive"),
+]
 
 PRELUDE = """
 import os, signal, sys, threading, time
