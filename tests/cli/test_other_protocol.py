@@ -151,6 +151,7 @@ def test_a_launch_treats_the_machine_like_an_offline_one_but_says_why():
     assert stop._may_run_offline(Job({A: status(JobState.STOPPED)}), answers)
 
 
+@pytest.mark.integration
 def test_commands_name_real_peers_with_an_older_and_a_newer_protocol(tmp_path, monkeypatch):
     cluster = Cluster(tmp_path, "laptop", "old", "new")
     laptop, *others = cluster.machines
