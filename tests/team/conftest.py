@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
@@ -15,13 +16,18 @@ from support.memory_session import TIMEOUTS, MemoryNetwork, MemorySession
 from support.scripted import ScriptedTeam, scripted_team
 
 from frogzmq.team.context import TeamContext, use_context
+from frogzmq.team.data import inspection
 from frogzmq.team.gradients import replica
 
 
 @pytest.fixture
 def no_peer(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep checkpoints out of the user's own store."""
-    monkeypatch.setenv("FROGZMQ_RUNTIME_DIR", str(tmp_path_factory.mktemp("runtime")))
+    """Prepare this process for members that have no peer."""
+    monkeypatch.setenv("FROGZMQ_RUNTIME_DIR", str(tmp_path_factory.mktemp("runtime")))  # not the user's store
+    monkeypatch.setattr(inspection, "_MAX_LOADS", 2)  # of each probed sample, to save time
+    # A team searches the heap for a GradScaler that it was not given. This hides those of earlier tests.
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture
