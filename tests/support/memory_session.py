@@ -247,7 +247,7 @@ class MemorySession(TeamSession):
 
 
 class MemoryCalls:
-    """Replaces ``RemoteCalls``. Each call is answered in a thread of its own."""
+    """Replaces ``RemoteCalls``. Each call is answered in a separate thread."""
 
     def __init__(self, network: MemoryNetwork) -> None:
         self._network = network

@@ -19,7 +19,7 @@ The members run ordinary training scripts and the real loops. Only the session i
         assert b.value == c.value
 
 Scripts run only while the test waits in one of these methods, and one at a time. A script must therefore not
-block except in the team's calls and in ``hold``. Use ``support.members`` for what needs a process of its own:
+block except in the team's calls and in ``hold``. Use ``support.members`` for what needs a separate process:
 signals, ``DataLoader`` workers, simulated devices, memory use, and the peers' part of a team.
 """
 
@@ -176,7 +176,7 @@ class ScriptedMember:
             raise Killed
 
     def _block_until(self, condition: Callable[[], bool]) -> None:
-        with self._team.turns.given_up(), self._changed:
+        with self._team.turns.released(), self._changed:
             self._changed.wait_for(lambda: self.was_killed or condition())
         self._exit_if_killed()
 
@@ -204,7 +204,7 @@ class ScriptedMember:
     def _await_exchange(self, streaming: StreamingDiLoCo) -> None:
         """Make the network faster than any training, so that the load cannot reduce the number of merges."""
         state = streaming.state
-        with self._team.turns.given_up(), state.lock:
+        with self._team.turns.released(), state.lock:
             state.lock.wait_for(
                 lambda: streaming.has_ended or not any(fragment.is_due for fragment in state.fragments)
             )
@@ -329,7 +329,7 @@ class ScriptedTeam:
         """Let the members run until ``condition`` holds. It is checked while no script is running."""
 
         def let_members_run() -> None:
-            with self.turns.given_up():
+            with self.turns.released():
                 time.sleep(POLL_INTERVAL_S)
 
         wait_until(condition, lambda: f"{description}.\n{self._describe()}", pause=let_members_run)
@@ -346,7 +346,7 @@ class ScriptedTeam:
     def close(self) -> None:
         for member in self.all:
             member.kill()
-        with self.turns.given_up():
+        with self.turns.released():
             for member in self.all:
                 member.thread.join(DEADLINE_S)
                 print(f"--- {member}\n{member.log}")
@@ -390,8 +390,8 @@ def scripted_team() -> Iterator[ScriptedTeam]:
         call_first(threading.Thread, "start", inheriting_the_member)
         call_first(Team, "batches", recording_the_team)
         call_first(TrainingLoop, "_start_batch", holding_the_member)
-        patch.setattr(TeamMember, "_request", team.turns.given_up()(TeamMember._request))
-        patch.setattr(StreamingDiLoCo, "wait_until", team.turns.given_up()(StreamingDiLoCo.wait_until))
+        patch.setattr(TeamMember, "_request", team.turns.released()(TeamMember._request))
+        patch.setattr(StreamingDiLoCo, "wait_until", team.turns.released()(StreamingDiLoCo.wait_until))
         patch.setattr(Evaluation, "_evaluate", team.turns.taken()(Evaluation._evaluate))
         try:
             yield team

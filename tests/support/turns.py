@@ -1,4 +1,4 @@
-"""Lets threads take turns, each with global random number generators of its own."""
+"""Lets threads take turns, each with a separate state of the global random number generators."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class Turns:
                 self.end()
 
     @contextmanager
-    def given_up(self) -> Iterator[None]:
+    def released(self) -> Iterator[None]:
         """Let the other threads run during the block. This has no effect unless it is this thread's turn."""
         had_turn = self.is_mine
         self.end()

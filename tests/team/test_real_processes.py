@@ -1,4 +1,4 @@
-"""Members in processes of their own, which are really killed and suspended, and whose speeds are measured."""
+"""Members in separate processes, which are really killed and suspended, and whose speeds are measured."""
 
 from __future__ import annotations
 

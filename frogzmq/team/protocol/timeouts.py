@@ -21,7 +21,7 @@ class Timeouts:
             agreed, so only their peers have to connect.
         broken_link_s: How long two members must miss each other before their link counts as broken.
             Connections to a new member do not all open at the same moment.
-        outscored_s: How long a neighbor must advertise a better clique before this member stands by.
+        outscored_s: How long a neighbor must advertise a better clique before this member goes on standby.
         rank_return_s: Extra time for a required rank to return, so that it gets as long as in a fixed job.
         request_latency_s: The time for a request to reach all donors, so that they copy the state of the
             same step.
