@@ -77,6 +77,7 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.collect()
         gc.freeze()
+        gc.set_threshold(20_000)  # with the default, the tests spend a tenth of their time on collections
         gc.enable()
 
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import re
 
 import pytest
+import typer
 from rich.table import Table
 from typer.testing import CliRunner
 
@@ -15,6 +17,14 @@ from frogzmq.commands import console
 
 COMMAND_GROUPS = ("bench", "campaign", "checkpoint", "lab", "service")
 """Commands that have their own options or subcommands."""
+
+
+@pytest.fixture(autouse=True)
+def _build_the_commands_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Typer would convert the whole application again for each invocation."""
+    get_command = functools.cache(typer.main.get_command)
+    monkeypatch.setattr("typer.main.get_command", get_command)
+    monkeypatch.setattr("typer.testing._get_command", get_command)
 
 
 def output_of(*args: str) -> str:

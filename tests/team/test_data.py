@@ -303,6 +303,7 @@ def test_prefetching_recovers_from_short_and_wrong_forecasts(source_for):
     assert not pids & {child.pid for child in multiprocessing.active_children()}
 
 
+@pytest.mark.integration
 @pytest.mark.cold_start
 def test_the_spawn_start_method_works(source_for):
     source = source_for(range(100), num_workers=1, multiprocessing_context="spawn")

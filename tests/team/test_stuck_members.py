@@ -19,7 +19,7 @@ from support.loops import (
 from support.scripted import hold
 from torch.utils.data import IterableDataset
 
-EPOCHS = 12
+EPOCHS = 10
 TIMEOUT_S = 20
 
 

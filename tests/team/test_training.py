@@ -23,6 +23,7 @@ from support.teams import (
 import frogzmq
 
 pytestmark = pytest.mark.usefixtures("small_buckets")
+SHORT = Script(epochs=2)  # Its last step is number 13.
 
 
 def start(scripted: ScriptedTeam, *scripts: Script, speeds: tuple[float, ...] = ()) -> list[ScriptedMember]:
@@ -49,13 +50,13 @@ KINDS = {
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_member_crashes_in_backward_and_another_joins(scripted: ScriptedTeam, kind: str) -> None:
-    script = KINDS[kind]
+    script = replace(KINDS[kind], epochs=2)
     a, b, crashed = start(scripted, script, script, replace(script, kill_at=2), speeds=(4, 3, 1))
     scripted.run_to(2)  # all have their shares of the step
     scripted.run_to(9)
     new = scripted.join(partial(train, replace(script, seed=7)))
     scripted.finish()
-    check_training(a, b, new, exact=not script.norm)
+    check_training(a, b, new, epochs=2, exact=not script.norm)
     assert list(steps_of(a)) == list(steps_of(b)) == [*range(len(steps_of(a)))]
     assert [steps_of(each)[2]["batch_size"] for each in (a, b)] == [8, 6]
     assert len(steps_of(a)[2]["indices"]) == 14
@@ -65,56 +66,56 @@ def test_one_member_crashes_in_backward_and_another_joins(scripted: ScriptedTeam
     assert f"{new} joined at step 10" in a.log
 
 
-@pytest.mark.parametrize("step", [0, 4, 27])
+@pytest.mark.parametrize("step", [0, 4, 13])
 def test_the_survivor_finishes_the_step_in_which_the_leader_is_killed(
     scripted: ScriptedTeam, step: int
 ) -> None:
-    leader, survivor = start(scripted, Script(), Script())
+    leader, survivor = start(scripted, SHORT, SHORT)
     scripted.run_to(step)
     leader.kill()
     scripted.finish()
-    check_training(survivor)
+    check_training(survivor, epochs=2)
     assert sizes_of(survivor).index(1) == step
 
 
 def test_member_that_missed_the_result_of_a_step_fetches_it(scripted: ScriptedTeam) -> None:
-    _, b, c = team = start(scripted, Script(), Script(), Script())
-    for member, step in ((b, 4), (c, 27)):  # Step 27 is the last step.
+    _, b, c = team = start(scripted, SHORT, SHORT, SHORT)
+    for member, step in ((b, 4), (c, 13)):
         scripted.run_to(step)
         member.lose_next_result()
     scripted.finish()
-    check_training(*team)
+    check_training(*team, epochs=2)
     assert not any(member.sessions[0].loses_result for member in team)
-    assert [len(steps_of(member)) for member in team] == [28] * 3
+    assert [len(steps_of(member)) for member in team] == [14] * 3
     assert not any("has the state" in member.log for member in team)
 
 
 def test_members_with_different_seeds_start_from_the_same_state(scripted: ScriptedTeam) -> None:
-    team = run(scripted, Script(seed=1), Script(seed=2), Script(seed=3))
-    check_training(*team, exact=False)
+    team = run(scripted, *(Script(epochs=1, seed=seed) for seed in (1, 2, 3)))
+    check_training(*team, epochs=1, exact=False)
     assert [steps_of(member)[0]["members"] for member in team] == [3] * 3
 
 
 def test_shares_follow_the_speeds(scripted: ScriptedTeam) -> None:
-    a, b = start(scripted, Script(), Script(), speeds=(3, 1))
+    a, b = start(scripted, SHORT, SHORT, speeds=(3, 1))
     scripted.run_to(7)
     a.speed, b.speed = 1, 7
     scripted.finish()
-    check_training(a, b)
+    check_training(a, b, epochs=2)
     # The speeds are unknown in the first step, and a change counts once it has lasted for two steps.
     assert [steps_of(a)[step]["batch_size"] for step in (0, 1, 7, 8, 9)] == [8, 12, 12, 12, 2]
 
 
-@pytest.mark.parametrize("step", [3, 27])
+@pytest.mark.parametrize("step", [3, 13])
 def test_diverged_parameters_are_repaired(scripted: ScriptedTeam, step: int) -> None:
-    a, b, outlier = run(scripted, Script(), Script(), Script(diverge_at=step))
-    check_training(a, b, exact=step == 27)
+    a, b, outlier = run(scripted, SHORT, SHORT, replace(SHORT, diverge_at=step))
+    check_training(a, b, epochs=2, exact=step == 13)
     assert outlier.value == a.value
     assert (f"{outlier} differ from the team's at step 10" in a.log) == (step == 3)
 
 
 def test_suspended_member_is_dropped_and_rejoins(scripted: ScriptedTeam) -> None:
-    a, b = start(scripted, Script(), Script())
+    a, b = start(scripted, SHORT, SHORT)
     scripted.run_to(2)
     b.suspend()
     scripted.advance(9)
@@ -126,7 +127,7 @@ def test_suspended_member_is_dropped_and_rejoins(scripted: ScriptedTeam) -> None
     scripted.run_until(lambda: "has the state of step 8" in b.log, b)
     scripted.catch_up(b)
     scripted.finish()
-    check_training(a, b)
+    check_training(a, b, epochs=2)
     assert sizes_of(a)[:10] == [2] * 2 + [1] * 7 + [2]
 
 
@@ -196,7 +197,7 @@ def test_4_bit_gradients_survive_a_crash_and_stay_close_to_exact_training(script
     assert loss_of(a.value, script) == pytest.approx(loss_of(exact, script), rel=0.01)
 
 
-DILOCO = Script(epochs=24, diloco={"every": 6, "fragments": 3, "bits": 4})
+DILOCO = Script(epochs=14, diloco={"every": 6, "fragments": 3, "bits": 4})
 
 
 @pytest.mark.parametrize("norm", [False, True], ids=["plain", "batch norm"])

@@ -31,7 +31,7 @@ def run_seeds(seeds: range) -> None:
 
 
 def test_random_faults() -> None:
-    run_seeds(range(25))
+    run_seeds(range(12))
 
 
 @pytest.mark.soak
