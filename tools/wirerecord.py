@@ -67,7 +67,7 @@ FIELD_SETTINGS = ("alias", "validation_alias", "serialization_alias", "discrimin
 ADVICE = """\
 Processes with the old and the new format cannot work together. Either undo the change, or:
 1. Raise PROTOCOL in frogzmq/wire/messages.py.
-2. Run tools/wirerecord.py, tools/wirevectors.py and tools/wiredoc.py.
+2. Run these with python: tools/wirerecord.py, tools/wirevectors.py and tools/wiredoc.py.
 3. Add the new protocol to CHANGELOG.md and to the compatibility table in DESIGN.md.
 If nothing that is sent has changed, as after renaming a class, edit tests/wire/record.txt by hand instead."""
 

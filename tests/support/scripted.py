@@ -3,6 +3,8 @@
 The members run ordinary training scripts and the real loops. Only the session is replaced, by
 ``support.memory_session``. Speeds are given, and a timeout expires only if the test advances the clock. ::
 
+    from support.members import note
+
     def train(lr):
         ...
         for batch in team.batches(...):
@@ -14,9 +16,12 @@ The members run ordinary training scripts and the real loops. Only the session i
         scripted.run_to(4)  # both are held at the start of step 4
         a.kill()
         scripted.run_to(9)
-        c = scripted.join(partial(train, 0.1))  # b is held until c has loaded the state
+        c = scripted.join(partial(train, 0.1), speed=2)  # c loads the state, and takes part from step 10
         scripted.finish()
         assert b.value == c.value
+
+``support.teams`` and ``support.loops`` have such scripts, and compare their results with a single process's.
+A test fails if a script raises an exception and the test does not read that member's ``error``.
 
 Scripts run only while the test waits in one of these methods, and one at a time. A script must therefore not
 block except in the team's calls and in ``hold``. Use ``support.members`` for what needs a separate process:
@@ -73,7 +78,6 @@ class ScriptedMember:
     Attributes:
         notes: The values that the script has passed to ``note``.
         value: What the script returned.
-        error: The type and text of what it raised.
         log: The messages that frogzmq has logged for this member.
         step: The step at whose start it is held, or None. With DiLoCo, this counts its own batches.
         is_held: Whether its script is blocked in ``hold``.
@@ -95,7 +99,8 @@ class ScriptedMember:
         self.thread.member = self
         self.notes: list[Any] = []
         self.value: Any = None
-        self.error: str | None = None
+        self._error: str | None = None
+        self.unread_error: str | None = None
         self.log = ""
         self.step: int | None = None
         self.is_held = False
@@ -107,6 +112,12 @@ class ScriptedMember:
         return f"{self.machine} (pid {self.pid})"
 
     # ------------------------------------------------------------------------------------ for the test
+    @property
+    def error(self) -> str | None:
+        """The type and text of what the script raised."""
+        self.unread_error = None
+        return self._error
+
     def kill(self) -> None:
         """End the member as SIGKILL would. Checkpoints that it had begun to write are still completed."""
         self.was_killed = True
@@ -151,7 +162,7 @@ class ScriptedMember:
         except (Exception, pytest.fail.Exception) as error:
             if not self.was_killed:
                 self.log += traceback.format_exc()
-                self.error = f"{type(error).__name__}: {error}"
+                self._error = self.unread_error = f"{type(error).__name__}: {error}"
         try:
             for team in self.teams:  # as the exit of its process would
                 team.leave()
@@ -227,6 +238,7 @@ class ScriptedTeam:
         until ``connect`` is called.
         """
         started = []
+        assert len(speeds) in (0, len(scripts)), "Give one speed for each script, or none."
         for script, speed in zip(scripts, speeds or [DEFAULT_SPEED] * len(scripts), strict=True):
             member = ScriptedMember(self, string.ascii_lowercase[len(self.all)], speed, deepcopy(script))
             member.started_with = started
@@ -337,7 +349,7 @@ class ScriptedTeam:
     def _describe(self) -> str:
         frames = sys._current_frames()
         return "\n".join(
-            f"{each} has exited: {each.error}"
+            f"{each} has exited: {each._error}"
             if each.has_exited
             else f"{each} is at\n{''.join(traceback.format_stack(frames.get(each.thread.ident), 12))}"
             for each in self.all
@@ -351,6 +363,8 @@ class ScriptedTeam:
                 member.thread.join(DEADLINE_S)
                 print(f"--- {member}\n{member.log}")
         assert all(member.has_exited for member in self.all), self._describe()
+        errors = [f"{each}: {each.unread_error}" for each in self.all if each.unread_error]
+        assert not errors, f"The test did not expect these errors of its members: {errors}"
 
 
 class _MemberLogs(logging.Handler):

@@ -65,7 +65,7 @@ def test_the_peer_reports_the_samples_of_a_process_or_worker_that_crashed(member
 
 
 def check_skipped(team, exchange, fault, workers):
-    survivors = [member for member in team if member.value]
+    survivors = [member for member in team if not member.error and member.value]
     # Without workers, testing the sample is the second crash, unless it only raises an exception.
     assert len(survivors) == len(team) - (2 if (fault, workers) == ("exit", 0) else 1)
     assert all(REPORT in member.log for member in survivors)
@@ -80,7 +80,7 @@ def check_skipped(team, exchange, fault, workers):
 def test_diloco_skips_the_sample(scripted, fault, size):
     # A member that has not yet heard of the first crash can run into the sample in another epoch.
     team = scripted.run(*[partial(train, "diloco", fault, epochs=1)] * size)
-    (survivor,) = [member for member in team if member.value]
+    (survivor,) = [member for member in team if not member.error and member.value]
     assert REPORT in survivor.log
     assert {index for step in steps_of(*team) for index in step.counted} == set(range(SAMPLES)) - {POISON}
 
@@ -88,7 +88,8 @@ def test_diloco_skips_the_sample(scripted, fault, size):
 @pytest.mark.parametrize("exchange", ["exact", "diloco"])
 def test_the_checkpoint_remembers_the_sample(scripted, tmp_path, exchange):
     script = partial(train, exchange, "raise", checkpoint=tmp_path / "run")
-    scripted.run(*[partial(script, epochs=1)] * 2)
+    first = scripted.run(*[partial(script, epochs=1)] * 2)
+    assert [member.error for member in first].count("OSError: The image is truncated.") == 1
     (resumed,) = scripted.run(partial(script, epochs=2))
     check_finished(resumed)
     assert [index for step in steps_of(resumed) for index in step.skipped] == [POISON]
