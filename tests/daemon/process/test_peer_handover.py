@@ -91,7 +91,7 @@ def test_group_fails_if_a_rank_was_connected_to_the_previous_peer(fleet: Fleet) 
 def test_redundant_ephemeral_peer_exits_without_waiting_for_the_lock(fleet: Fleet) -> None:
     """This happens if a rank starts a peer just before another peer begins to listen."""
     first = fleet.start()
-    patient = f"from frogzmq.daemon import main\nmain.HANDOVER_TIMEOUT_S += {HOUR_S}"
-    second = fleet.start(runtime_dir=first.runtime_dir, ephemeral=True, ready=False, before=patient)
+    long_timeout = f"from frogzmq.daemon import main\nmain.HANDOVER_TIMEOUT_S += {HOUR_S}"
+    second = fleet.start(runtime_dir=first.runtime_dir, ephemeral=True, ready=False, before=long_timeout)
     assert second.wait() == 1
     assert str(first.pid) in second.text()
