@@ -135,7 +135,7 @@ def _check_content(content: object) -> None:
 def _put_state(
     store: Store, state: Mapping[Any, Any], name: str, pin: bool, progress: Callable[[int, int], None] | None
 ) -> ContentManifest:
-    from frogzmq.backend.state_content import Content
+    from frogzmq.team.state.content import Content
 
     snapshot = Content(Position(), state)
     manifest, metadata = states.to_content(snapshot.manifest)
@@ -154,7 +154,7 @@ def _put_state(
 def _load_state(store: Store, manifest: ContentManifest) -> Any:
     import numpy as np
 
-    from frogzmq.backend.state_content import Assembly
+    from frogzmq.team.state.content import Assembly
 
     assembly = Assembly([read_state(store, manifest)])
     for digest, targets in list(assembly.missing.items()):

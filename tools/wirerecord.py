@@ -46,7 +46,7 @@ TUNING = re.compile(r"wire\.floats\.(?!BYTE_PLANES)|types\.(?!DTYPES)")
 UNTYPED = {
     "the peer's status": ("core.*", "daemon.*", "memory.*"),
     "rendezvous records": ("backend.rendezvous.*", "backend.reconfigure"),
-    "the tree of a state": ("backend.state_content",),
+    "the tree of a state": ("team.state.content",),
     "a team's state": ("team.state.shared", "algorithms.diloco.state"),
     "DiLoCo's outcome": ("team.diloco.exchange",),
 }

@@ -19,9 +19,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from frogzmq.algorithms.quantize import BLOCK, block_count, block_slices, decode, encode, row_bytes
-from frogzmq.backend.tensors import as_bytes
 from frogzmq.backend.torch_version import all_gather_single
 from frogzmq.client.group import GroupHandle
+from frogzmq.tensors.conversion import as_bytes
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 
 SHARD_TAG = 1

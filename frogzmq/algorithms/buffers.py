@@ -7,8 +7,8 @@ from collections.abc import Callable
 import numpy as np
 from torch import Tensor
 
-from frogzmq.backend.tensors import Bytes, as_bytes, host_copy
 from frogzmq.client.group import GroupHandle
+from frogzmq.tensors.conversion import Bytes, as_bytes, host_copy
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 
 

@@ -28,7 +28,7 @@ from torch._C._distributed_c10d import (
 )
 
 from frogzmq.backend import NAME
-from frogzmq.backend.accelerator import available_accelerator
+from frogzmq.backend.buffers import concat_bytes, dtype_name, output_buffers, premultiplied, read_unaliased
 from frogzmq.backend.errors import (
     BadTensor,
     GroupBroken,
@@ -40,19 +40,6 @@ from frogzmq.backend.errors import (
     untraced,
 )
 from frogzmq.backend.reconfigure import GroupParticipant, parse_handles, update_rank_maps
-from frogzmq.backend.staging import overwrite, wait_for_queued_work
-from frogzmq.backend.tensors import (
-    Bytes,
-    as_bytes,
-    as_carrier_dtype,
-    concat_bytes,
-    dtype_name,
-    is_plain,
-    output_buffers,
-    premultiplied,
-    read_bytes,
-    read_unaliased,
-)
 from frogzmq.backend.timeouts import Duration, to_seconds
 from frogzmq.backend.work import CompositeWork, FrogWork, GroupWork, count_step
 from frogzmq.client.group import GroupHandle
@@ -60,6 +47,9 @@ from frogzmq.client.lifecycle import summarize_error
 from frogzmq.core.events import ANY_RANK
 from frogzmq.errors import DeadlineExceeded, Mismatch
 from frogzmq.errors import FrogError as PlainError
+from frogzmq.tensors.accelerator import available_accelerator
+from frogzmq.tensors.conversion import Bytes, as_bytes, as_carrier_dtype, is_plain, read_bytes
+from frogzmq.tensors.staging import overwrite, wait_for_queued_work
 from frogzmq.types import DTYPES, Descriptor, OpKind, ReduceOp, unsupported_reason
 
 Tensor: TypeAlias = torch.Tensor

@@ -19,13 +19,14 @@ import torch
 import torch.distributed as dist
 from blake3 import blake3
 
+from frogzmq.backend.buffers import dtype_name
 from frogzmq.backend.errors import UnsupportedType, as_torch_errors, untraced
 from frogzmq.backend.process_group import FrogProcessGroup
-from frogzmq.backend.tensors import dtype_name, read_bytes
 from frogzmq.client.group import GroupHandle
 from frogzmq.core.collectives.receipts import Difference, first_difference
 from frogzmq.digests import root_of, tensor_root
 from frogzmq.errors import ConfigError, IntegrityError
+from frogzmq.tensors.conversion import read_bytes
 from frogzmq.types import Descriptor, Digest, OpKind, ReduceOp
 
 RECEIPT_TIMEOUT_S = 5.0

@@ -135,8 +135,8 @@ def _create(options: Any, pg_options: object) -> ProcessGroup:
     torch_version.require_supported()  # before the imports, which would fail
     import torch
 
-    from frogzmq.backend.accelerator import available_accelerator
     from frogzmq.backend.create import create_group
+    from frogzmq.tensors.accelerator import available_accelerator
 
     # Probe for a GPU only now, because a process that forks after the probe cannot use CUDA in the child.
     # ShardedTensor and others place tensors on the registered devices, so those must exist.

@@ -33,14 +33,7 @@ from torch.autograd.graph import _engine_run_backward
 from torch.distributed import Work
 from torch.utils._pytree import tree_leaves
 
-from frogzmq.backend.accelerator import accelerator_of
-from frogzmq.backend.errors import (
-    FrogError,
-    in_nested_backward,
-    profiled_wait,
-    to_torch_error,
-    untraced,
-)
+from frogzmq.backend.errors import FrogError, in_nested_backward, profiled_wait, to_torch_error, untraced
 from frogzmq.backend.timeouts import Duration, to_seconds
 from frogzmq.client.group import GroupHandle, OpHandle, Series
 from frogzmq.client.messages import MessageHandle
@@ -48,6 +41,7 @@ from frogzmq.client.progress import progress
 from frogzmq.core.events import ANY_RANK
 from frogzmq.errors import FrogError as PlainError
 from frogzmq.platform import forks
+from frogzmq.tensors.accelerator import accelerator_of
 
 IDLE_TIMEOUT_S = 30.0  # A thread that completes futures exits after it has been idle this long.
 MAX_THREADS = 32

@@ -1,7 +1,7 @@
 """Training states and state dicts as store content, and their export as safetensors. Does not need torch.
 
 The content of a state has the kind ``"state"``. Its index is the JSON of the ``StateManifest``, and its data
-is the chunks of the tensors. ``backend.state_content`` converts between tensors and a ``StateManifest``.
+is the chunks of the tensors. ``team.state.content`` converts between tensors and a ``StateManifest``.
 """
 
 from __future__ import annotations

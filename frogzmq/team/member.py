@@ -10,7 +10,6 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, cast
 
-from frogzmq.backend.state_content import Content
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.progress import progress
 from frogzmq.errors import DeadlineExceeded, FrogError, InternalError, Mismatch
@@ -25,6 +24,7 @@ from frogzmq.team.protocol.states import State
 from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.team.session import TeamSession, is_recoverable
 from frogzmq.team.state.checkpoint import Checkpoint
+from frogzmq.team.state.content import Content
 from frogzmq.team.state.donor import Donor
 from frogzmq.team.state.fetcher import Fetcher
 from frogzmq.team.state.resume import ReplicatedState, find_start, seal

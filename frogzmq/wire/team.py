@@ -104,7 +104,7 @@ class TensorEntry(WireModel):
 class StateManifest(WireModel):
     """Describes the training state at ``position``, or the result of the step that led to ``position``.
 
-    ``tree`` is the structure of the state, in the format defined by ``backend.state_content``.
+    ``tree`` is the structure of the state, in the format defined by ``team.state.content``.
     """
 
     format: Literal[1, 2] = 2

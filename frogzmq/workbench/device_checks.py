@@ -26,12 +26,12 @@ from torch._C._distributed_c10d import FileStore
 from torch.nn.parallel import DistributedDataParallel
 
 import frogzmq
-from frogzmq.backend.accelerator import accelerator_of, available_accelerator, is_accelerator
 from frogzmq.client.client import Client
 from frogzmq.errors import ConfigError
 from frogzmq.platform import processes
 from frogzmq.team.gradients import replica
 from frogzmq.team.team import Team
+from frogzmq.tensors.accelerator import accelerator_of, available_accelerator, is_accelerator
 
 CPU = torch.device("cpu")
 TIMEOUT_S = 40.0

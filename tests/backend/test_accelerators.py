@@ -22,10 +22,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 import frogzmq
 from frogzmq import hooks
-from frogzmq.backend import staging
-from frogzmq.backend.accelerator import accelerator_of
-from frogzmq.backend.tensors import output_buffers, read_bytes
+from frogzmq.backend.buffers import output_buffers
 from frogzmq.diloco import DiLoCo
+from frogzmq.tensors import staging
+from frogzmq.tensors.accelerator import accelerator_of
+from frogzmq.tensors.conversion import read_bytes
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch, device.required]
 CPU = torch.device("cpu")

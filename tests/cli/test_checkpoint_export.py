@@ -22,12 +22,12 @@ from torch import nn
 from typer.testing import CliRunner
 
 import frogzmq
-from frogzmq.backend.state_content import Content
 from frogzmq.cli import checkpoint_catalog, checkpoint_export
 from frogzmq.cli.main import app
 from frogzmq.diloco import DiLoCo
 from frogzmq.store.disk import Store
 from frogzmq.team.context import use_context
+from frogzmq.team.state.content import Content
 from frogzmq.wire.team import Position, Setup
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]

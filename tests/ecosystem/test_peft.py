@@ -11,7 +11,7 @@ from support.members import Members, note
 from support.teams import ENDLESS, make_exchange, stop_once_joined
 
 from frogzmq import Checkpoint, ConfigError, Team
-from frogzmq.backend.state_content import Content
+from frogzmq.team.state.content import Content
 from frogzmq.team.state.shared import SharedState
 from frogzmq.wire.team import Position
 

@@ -7,10 +7,10 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import load_file
 
-from frogzmq.backend.state_content import Content
-from frogzmq.backend.tensors import read_bytes
 from frogzmq.errors import ConfigError, IntegrityError, WireError
 from frogzmq.store import states
+from frogzmq.team.state.content import Content
+from frogzmq.tensors.conversion import read_bytes
 from frogzmq.wire.content import build_manifest, parse_manifest
 from frogzmq.wire.team import Position
 

@@ -24,7 +24,7 @@ from torch import Tensor
 from torch.utils import backend_registration
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from frogzmq.backend import accelerator
+from frogzmq.tensors import accelerator
 
 NAME = "testdevice"
 required = pytest.mark.skipif(

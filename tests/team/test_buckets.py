@@ -6,10 +6,10 @@ import pytest
 import torch
 from torch import nn
 
-from frogzmq.backend.tensors import as_bytes
 from frogzmq.team.gradients import replica
 from frogzmq.team.gradients.buckets import BucketMemory
 from frogzmq.team.state.shared import SharedState
+from frogzmq.tensors.conversion import as_bytes
 
 
 @pytest.mark.parametrize(("width", "quantized", "count"), [(64, False, 1), (640, False, 8), (640, True, 1)])

@@ -26,8 +26,8 @@ from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
 from frogzmq import Checkpoint, ConfigError, DeadlineExceeded, IntegrityError
-from frogzmq.backend.state_content import Assembly, Content
 from frogzmq.platform import files as platform_files
+from frogzmq.team.state.content import Assembly, Content
 from frogzmq.team.state.dcp import restore_keys
 from frogzmq.team.state.resume import seal
 from frogzmq.wire.team import METADATA_KEY, Position, StateManifest

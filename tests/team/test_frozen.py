@@ -16,10 +16,11 @@ from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict
 
 from frogzmq import Checkpoint, ConfigError, Team
-from frogzmq.backend.state_content import Content
 from frogzmq.team.protocol.setups import differences, frozen_fields, make_setup
-from frogzmq.team.state import frozen, tensor_digests
+from frogzmq.team.state import frozen
+from frogzmq.team.state.content import Content
 from frogzmq.team.state.shared import SharedState
+from frogzmq.tensors import digests
 from frogzmq.wire.team import Position
 
 ROWS = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
@@ -168,16 +169,16 @@ def test_differences_are_named_in_a_large_model() -> None:
 
 
 def test_digests_ignore_strides_and_copy_only_pieces(monkeypatch) -> None:
-    monkeypatch.setattr(tensor_digests, "PIECE_BYTES", 64)
+    monkeypatch.setattr(digests, "PIECE_BYTES", 64)
     copied = []
-    copy = tensor_digests.host_copy
-    monkeypatch.setattr(tensor_digests, "host_copy", lambda each: copied.append(each.nbytes) or copy(each))
+    copy = digests.host_copy
+    monkeypatch.setattr(digests, "host_copy", lambda each: copied.append(each.nbytes) or copy(each))
     tensor = torch.randn(30, 5, 3).permute(2, 1, 0)
-    digest = tensor_digests.tensor_digest(tensor.contiguous())
+    digest = digests.tensor_digest(tensor.contiguous())
     assert not copied
-    assert tensor_digests.tensor_digest(tensor) == digest != tensor_digests.tensor_digest(tensor.flatten())
+    assert digests.tensor_digest(tensor) == digest != digests.tensor_digest(tensor.flatten())
     assert max(copied) <= 64
-    assert tensor_digests.sample_values(tensor, 8).equal(tensor_digests.sample_values(tensor.contiguous(), 8))
+    assert digests.sample_values(tensor, 8).equal(digests.sample_values(tensor.contiguous(), 8))
 
 
 @pytest.mark.usefixtures("in_process")

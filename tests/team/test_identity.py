@@ -17,7 +17,7 @@ from support.teams import make_exchange
 from torch import nn
 
 from frogzmq import Checkpoint, Team
-from frogzmq.backend.state_content import Content
+from frogzmq.team.state.content import Content
 
 STEPS = 24
 ROWS = torch.randn(32, 3, generator=torch.Generator().manual_seed(0))

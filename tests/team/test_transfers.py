@@ -24,7 +24,7 @@ from torch import nn
 
 import frogzmq
 from frogzmq.client.store import StoreClient
-from frogzmq.team.state.tensor_digests import tensor_digest
+from frogzmq.tensors.digests import tensor_digest
 
 pytestmark = pytest.mark.integration
 

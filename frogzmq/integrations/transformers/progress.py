@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from transformers.trainer_callback import ExportableState
 
-from frogzmq.backend.tensors import host_copy
+from frogzmq.tensors.conversion import host_copy
 
 _STATE_FIELDS = (
     "epoch",

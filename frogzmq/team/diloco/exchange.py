@@ -27,11 +27,11 @@ from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.algorithms.diloco.streaming import StreamingDiLoCo
 from frogzmq.algorithms.report import Report
 from frogzmq.algorithms.speed import SpeedSource, measured_speed
-from frogzmq.backend.state_content import Content
 from frogzmq.client.group import GroupHandle
 from frogzmq.team import schedule
 from frogzmq.team.diloco import rules
 from frogzmq.team.diloco.leases import BatchLeases
+from frogzmq.team.state.content import Content
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire.team import LEASE_SPANS, REPORT_BYTES, UNBOUNDED_END, OuterReport, Position, Readiness
 

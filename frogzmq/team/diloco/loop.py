@@ -14,7 +14,6 @@ from frogzmq.algorithms.diloco.non_finite import clear_non_finite_state
 from frogzmq.algorithms.diloco.settings import OuterSettings
 from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.algorithms.report import Report
-from frogzmq.backend.tensors import as_bytes, host_copy
 from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError
 from frogzmq.team import schedule
@@ -28,6 +27,7 @@ from frogzmq.team.member import TeamMember
 from frogzmq.team.metrics import heartbeat_means, weigh
 from frogzmq.team.protocol import events
 from frogzmq.team.schedule import Spans
+from frogzmq.tensors.conversion import as_bytes, host_copy
 from frogzmq.wire.team import MetricTotals
 
 

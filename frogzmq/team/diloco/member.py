@@ -8,7 +8,6 @@ import threading
 from typing import Any
 
 from frogzmq.algorithms.diloco.state import OuterState
-from frogzmq.backend.state_content import Content
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.lifecycle import summarize_error
 from frogzmq.team.context import TeamContext
@@ -16,6 +15,7 @@ from frogzmq.team.diloco.exchange import DiLoCoExchange
 from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import View
+from frogzmq.team.state.content import Content
 from frogzmq.team.state.frozen import FrozenBase
 from frogzmq.team.state.settings import plain_name
 from frogzmq.wire.team import Position

@@ -22,12 +22,13 @@ from frogzmq.algorithms.all_reduce import GroupTransport, QuantizedAllReduce
 from frogzmq.algorithms.buffers import share_buffers
 from frogzmq.algorithms.diloco.non_finite import became_non_finite
 from frogzmq.algorithms.quantize import decode_into
-from frogzmq.backend.staging import HostTransfer, mark_queued_work
-from frogzmq.backend.tensors import Bytes, as_bytes, dtype_name, host_copy
+from frogzmq.backend.buffers import dtype_name
 from frogzmq.client.group import GroupHandle, OpHandle, Series
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.team.gather import ReportGatherer
 from frogzmq.team.gradients.replica import Replica
+from frogzmq.tensors.conversion import Bytes, as_bytes, host_copy
+from frogzmq.tensors.staging import HostTransfer, mark_queued_work
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire.team import StepReport
 

@@ -15,7 +15,6 @@ from contextlib import ExitStack, closing
 from statistics import median_high
 from typing import Any, cast
 
-from frogzmq.backend.state_content import Content
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError, Mismatch
@@ -35,6 +34,7 @@ from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import View
 from frogzmq.team.scaler import script_uses_a_scaler
 from frogzmq.team.schedule import Spans, count
+from frogzmq.team.state.content import Content
 from frogzmq.wire.messages import StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, MetricTotals, Position, StepReport
 

@@ -8,14 +8,14 @@ import torch
 from torch import Tensor
 
 from frogzmq.algorithms.quantized_layers import is_quantized
-from frogzmq.backend.accelerator import accelerator_of
 from frogzmq.backend.errors import untraced
-from frogzmq.backend.staging import overwrite
 from frogzmq.errors import ConfigError
 from frogzmq.team.gradients.buckets import BucketMemory
 from frogzmq.team.gradients.drift import Probe
 from frogzmq.team.state.shared import SharedState
-from frogzmq.team.state.tensor_digests import sample_values
+from frogzmq.tensors.accelerator import accelerator_of
+from frogzmq.tensors.digests import sample_values
+from frogzmq.tensors.staging import overwrite
 
 BUCKET_BYTES = 25 << 20  # as in DDP
 # A small model gets smaller buckets, so that most of its gradients are still sent during the backward pass.

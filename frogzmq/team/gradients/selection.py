@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 
-from frogzmq.backend.state_content import Content
 from frogzmq.errors import ConfigError
 from frogzmq.team import schedule
 from frogzmq.team.data.base import Source
 from frogzmq.team.data.screening import Batch, ScreenedLoader
 from frogzmq.team.gradients.view import ViewSteps
 from frogzmq.team.schedule import Spans
+from frogzmq.team.state.content import Content
 from frogzmq.wire.team import UNBOUNDED_END, Position
 
 

@@ -13,8 +13,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from frogzmq.backend.state_content import Assembly, Content
-from frogzmq.backend.tensors import Bytes
 from frogzmq.client.store import StoreClient
 from frogzmq.config import environment, locate_runtime_dir
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
@@ -24,7 +22,9 @@ from frogzmq.store import checkpoint_entries
 from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
 from frogzmq.store.disk import Store
 from frogzmq.team.state.checkpoint_thread import BackgroundWriter
+from frogzmq.team.state.content import Assembly, Content
 from frogzmq.team.state.finite import FiniteCheck
+from frogzmq.tensors.conversion import Bytes
 from frogzmq.wire.team import StateManifest
 
 if TYPE_CHECKING:

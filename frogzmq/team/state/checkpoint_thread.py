@@ -12,8 +12,8 @@ from collections import deque
 from collections.abc import Callable
 from multiprocessing.util import Finalize
 
-from frogzmq.backend.state_content import Content
 from frogzmq.platform import forks
+from frogzmq.team.state.content import Content
 
 logger = logging.getLogger("frogzmq")
 

@@ -15,9 +15,8 @@ from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPla
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, WriteResult
 from torch.futures import Future
 
-from frogzmq.backend.state_content import Content
-from frogzmq.backend.tensors import host_copy
 from frogzmq.errors import ConfigError
+from frogzmq.team.state.content import Content
 from frogzmq.team.state.frozen import omitted_tensors
 from frogzmq.team.state.optimizer_names import (
     NO_STATE,
@@ -25,7 +24,8 @@ from frogzmq.team.state.optimizer_names import (
     index_by_position,
     is_optimizer_state,
 )
-from frogzmq.team.state.tensor_digests import tensor_digest
+from frogzmq.tensors.conversion import host_copy
+from frogzmq.tensors.digests import tensor_digest
 from frogzmq.wire.team import METADATA_KEY, Position
 
 T = TypeVar("T")

@@ -21,7 +21,6 @@ from typing import Any, NamedTuple
 import torch
 from pydantic import ValidationError
 
-from frogzmq.backend.state_content import Content
 from frogzmq.client.calls import RemoteCalls
 from frogzmq.client.store import Offer
 from frogzmq.digests import Buffer
@@ -31,6 +30,7 @@ from frogzmq.store import states
 from frogzmq.team.driver import MachineDriver
 from frogzmq.team.protocol.events import Member
 from frogzmq.team.session import is_recoverable
+from frogzmq.team.state.content import Content
 from frogzmq.types import PeerId
 from frogzmq.wire.content import ChunkRef, build_manifest
 from frogzmq.wire.messages import TeamPhase

@@ -17,13 +17,13 @@ from typing import Literal, TypeVar
 import numpy as np
 from pydantic import BaseModel, ValidationError
 
-from frogzmq.backend.state_content import Assembly, Content
-from frogzmq.backend.tensors import Bytes
 from frogzmq.errors import FrogError, GroupBroken, IntegrityError, WireError
 from frogzmq.store import states
 from frogzmq.team.driver import MachineDriver
 from frogzmq.team.protocol.events import Member, Transfer
 from frogzmq.team.session import is_recoverable, service_of
+from frogzmq.team.state.content import Assembly, Content
+from frogzmq.tensors.conversion import Bytes
 from frogzmq.types import PeerId
 from frogzmq.wire.content import ChunkRef
 from frogzmq.wire.team import Position, StateManifest, StateOffer, StateRequest

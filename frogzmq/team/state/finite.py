@@ -14,10 +14,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from frogzmq.backend.state_content import Content, encode
-from frogzmq.backend.tensors import Bytes, dtype_name, read_bytes
+from frogzmq.backend.buffers import dtype_name
 from frogzmq.digests import digest_chunk
 from frogzmq.errors import IntegrityError
+from frogzmq.team.state.content import Content, encode
+from frogzmq.tensors.conversion import Bytes, read_bytes
 from frogzmq.wire.team import METADATA_KEY, STATE_CHUNK_BYTES, StateManifest, TensorEntry
 
 TensorPath = tuple[str, ...]  # the keys that lead to a tensor in a state

@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from frogzmq.backend.state_content import decode, encode
 from frogzmq.errors import ConfigError
+from frogzmq.team.state.content import decode, encode
 from frogzmq.team.state.frozen import name_some
 from frogzmq.team.state.settings import plain_name
 

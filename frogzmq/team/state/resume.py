@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from frogzmq.backend.state_content import describe
 from frogzmq.errors import ConfigError, IntegrityError
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
+from frogzmq.team.state.content import describe
 from frogzmq.team.state.fields import config_changes
 from frogzmq.wire.team import Position, Setup
 

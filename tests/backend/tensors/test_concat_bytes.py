@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from support.pool import Pool
 
-from frogzmq.backend.tensors import concat_bytes
+from frogzmq.backend.buffers import concat_bytes
 
 pytestmark = pytest.mark.torch
 

@@ -10,7 +10,8 @@ import torch
 from support.fleet import ROOT
 from torch.utils._device import _device_constructors
 
-from frogzmq.backend.tensors import output_buffers, premultiplied, read_bytes
+from frogzmq.backend.buffers import output_buffers, premultiplied
+from frogzmq.tensors.conversion import read_bytes
 
 pytestmark = pytest.mark.torch
 

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from support.pool import Pool
 
-from frogzmq.backend.tensors import as_bytes
+from frogzmq.tensors.conversion import as_bytes
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 R = dist.ReduceOp

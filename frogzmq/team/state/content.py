@@ -16,9 +16,10 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from frogzmq.backend.tensors import Bytes, as_bytes, dtype_name, host_copy, is_plain
+from frogzmq.backend.buffers import dtype_name
 from frogzmq.digests import digest_chunk
 from frogzmq.errors import ConfigError, WireError
+from frogzmq.tensors.conversion import Bytes, as_bytes, host_copy, is_plain
 from frogzmq.wire.team import METADATA_KEY, STATE_CHUNK_BYTES, Position, StateManifest, TensorEntry
 
 

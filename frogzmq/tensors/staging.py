@@ -11,7 +11,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from frogzmq.backend.accelerator import accelerator_of
+from frogzmq.tensors.accelerator import accelerator_of
 
 
 def overwrite(target: Tensor, source: Tensor, *, non_blocking: bool = False) -> None:

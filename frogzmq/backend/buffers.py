@@ -1,42 +1,21 @@
-"""Converts between tensors and byte arrays, staging device and non-contiguous tensors in host memory.
-
-A tensor is *plain* if its memory can be used directly as its bytes (see ``is_plain``).
-"""
+"""Checks the tensors of a collective, and provides their input and output buffers."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import torch
+from torch import Tensor
 
-from frogzmq.backend.accelerator import is_accelerator
 from frogzmq.backend.errors import BadTensor, UnsupportedType
-from frogzmq.backend.staging import HostTransfer, OutputStaging
-from frogzmq.types import DTYPES, DType
-
-Tensor = torch.Tensor
-Bytes: TypeAlias = npt.NDArray[np.uint8]
-"""A tensor's elements in logical (row-major) order. Strides are ignored, since they may differ by rank."""
-
-_DTYPES: dict[torch.dtype, DType] = {
-    getattr(torch, name): row for name, row in DTYPES.items() if hasattr(torch, name)
-}
-_CARRIER_DTYPES: dict[torch.dtype, torch.dtype] = {
-    dtype: {1: torch.uint8, 2: torch.int16, 4: torch.int32}[row.itemsize]
-    for dtype, row in _DTYPES.items()
-    if row.kind == "opaque"
-}
-"""Maps each opaque dtype to the integer dtype of the same size that carries its bits.
-
-An *opaque* dtype, such as ``bits8`` or ``uint4``, is one that torch can store but not compute with. For some
-of them, torch cannot even copy between tensors with different strides.
-"""
+from frogzmq.tensors.accelerator import is_accelerator
+from frogzmq.tensors.conversion import TORCH_DTYPES, Bytes, as_bytes, as_carrier_dtype, is_plain, read_bytes
+from frogzmq.tensors.staging import OutputStaging
+from frogzmq.types import DTYPES
 
 
-# --------------------------------------------------------------------------- from tensor to bytes
 def dtype_name(tensor: Tensor) -> str:
     """Return frogzmq's name for the tensor's dtype.
 
@@ -51,7 +30,7 @@ def dtype_name(tensor: Tensor) -> str:
         raise UnsupportedType(
             f"Tensors with layout {tensor.layout} are not supported. Call .to_dense() before the collective."
         )
-    dtype = _DTYPES.get(tensor.dtype)
+    dtype = TORCH_DTYPES.get(tensor.dtype)
     if tensor.is_quantized:
         raise UnsupportedType(
             f"Quantized tensors ({tensor.dtype}) are not supported, because their scale is not part of "
@@ -66,42 +45,6 @@ def dtype_name(tensor: Tensor) -> str:
             f"Tensors on {tensor.device} are not supported. Use a tensor on the CPU or on an accelerator."
         )
     return dtype.name
-
-
-def is_plain(tensor: Tensor) -> bool:
-    """Return whether the tensor is in host memory that holds exactly its elements, in logical order."""
-    return tensor.is_cpu and tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg()
-
-
-class _TensorMemory:
-    """Exposes a tensor's memory to numpy through the array interface, and keeps the tensor alive."""
-
-    __slots__ = ("__array_interface__", "tensor")
-
-    def __init__(self, tensor: Tensor, size: int) -> None:
-        self.tensor = tensor
-        data = tensor.data_ptr(), False  # (address, read-only)
-        self.__array_interface__ = {"shape": (size,), "typestr": "|u1", "data": data, "version": 3}
-
-
-def as_bytes(plain: Tensor) -> Bytes:
-    """Return a zero-copy, one-dimensional byte view of a plain tensor. The view keeps the tensor alive."""
-    size = plain.nbytes
-    if not size:
-        return np.empty(0, np.uint8)
-    # `.numpy()` would take three times as long and supports fewer dtypes. It also permanently prevents the
-    # storage from being resized, which FSDP does to its parameters.
-    return np.asarray(_TensorMemory(plain, size))
-
-
-def read_bytes(tensor: Tensor) -> Bytes:
-    """Return the tensor's elements as bytes: a view if the tensor is plain, and a copy otherwise."""
-    if is_plain(tensor):
-        return as_bytes(tensor)
-    tensor = as_carrier_dtype(tensor.detach())
-    if not tensor.is_cpu:
-        return as_bytes(HostTransfer(tensor).wait())
-    return as_bytes(tensor.resolve_conj().resolve_neg().contiguous())
 
 
 def may_overlap(output: Tensor, start: int, end: int) -> bool:
@@ -191,13 +134,6 @@ def premultiplied(tensor: Tensor, opts: Any) -> Tensor:
     return torch.view_as_complex(product) if tensor.is_complex() else product
 
 
-# --------------------------------------------------------------------------- from bytes to tensor
-def as_carrier_dtype(tensor: Tensor) -> Tensor:
-    """View a tensor with an opaque dtype as integers of the same size. Other tensors are returned as is."""
-    carrier = _CARRIER_DTYPES.get(tensor.dtype)
-    return tensor if carrier is None else tensor.view(carrier)
-
-
 def check_output(tensor: Tensor) -> None:
     """Raise ``BadTensor`` if the tensor's elements may share memory, as those of an expanded tensor do.
 
@@ -240,8 +176,3 @@ def output_buffers(tensors: Sequence[Tensor]) -> tuple[list[Bytes], Callable[[],
             write_back()
 
     return sinks, finish
-
-
-def host_copy(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a contiguous copy of ``tensor`` in host memory. The copy follows the current stream."""
-    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor.detach())

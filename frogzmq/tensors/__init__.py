@@ -1,0 +1,1 @@
+"""Tensor and accelerator helpers that do not depend on ``torch.distributed``."""
