@@ -24,10 +24,10 @@ from frogzmq.team.protocol.states import State
 from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.team.session import TeamSession, is_recoverable
 from frogzmq.team.state.checkpoint import Checkpoint
+from frogzmq.team.state.checkpoint.resume import ReplicatedState, find_start, seal
 from frogzmq.team.state.content import Content
-from frogzmq.team.state.donor import Donor
-from frogzmq.team.state.fetcher import Fetcher
-from frogzmq.team.state.resume import ReplicatedState, find_start, seal
+from frogzmq.team.state.transfer.donor import Donor
+from frogzmq.team.state.transfer.fetcher import Fetcher
 from frogzmq.wire.local import LoadingSamples
 from frogzmq.wire.messages import StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, Position, Setup

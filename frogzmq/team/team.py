@@ -28,8 +28,8 @@ from frogzmq.team.loop import NOT_JOINED, LoopPlan, TrainingLoop
 from frogzmq.team.member import MemberOptions
 from frogzmq.team.metrics import as_weight
 from frogzmq.team.protocol.agreement import Quorum
+from frogzmq.team.setup.fields import config_settings
 from frogzmq.team.state.checkpoint import Checkpoint
-from frogzmq.team.state.fields import config_settings
 from frogzmq.team.state.shared import SharedState
 from frogzmq.wire.messages import StopRequest
 

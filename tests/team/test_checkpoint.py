@@ -27,9 +27,9 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 
 from frogzmq import Checkpoint, ConfigError, DeadlineExceeded, IntegrityError
 from frogzmq.platform import files as platform_files
+from frogzmq.team.state.checkpoint.dcp import restore_keys
+from frogzmq.team.state.checkpoint.resume import seal
 from frogzmq.team.state.content import Assembly, Content
-from frogzmq.team.state.dcp import restore_keys
-from frogzmq.team.state.resume import seal
 from frogzmq.wire.team import METADATA_KEY, Position, StateManifest
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("ignore:torch.distributed is")]

@@ -13,9 +13,9 @@ from torch.optim import lr_scheduler as lrs
 
 from frogzmq.errors import ConfigError
 from frogzmq.team.protocol import setups
+from frogzmq.team.setup.fields import config_changes
+from frogzmq.team.state.checkpoint.resume import seal
 from frogzmq.team.state.content import Content
-from frogzmq.team.state.fields import config_changes
-from frogzmq.team.state.resume import seal
 from frogzmq.team.state.shared import METADATA_KEY, SharedState, config_settings, optimizer_settings
 from frogzmq.wire.team import Position
 

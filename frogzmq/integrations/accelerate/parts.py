@@ -15,7 +15,7 @@ from torch.utils._pytree import tree_leaves
 
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.options import TeamOptions
-from frogzmq.team.state.settings import nested_schedulers
+from frogzmq.team.setup.settings import nested_schedulers
 from frogzmq.team.team import Team
 
 MAX_RESET_BYTES = 1 << 20  # a larger state, such as averaged weights, is not copied for `Registered.reset`

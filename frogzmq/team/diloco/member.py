@@ -15,9 +15,9 @@ from frogzmq.team.diloco.exchange import DiLoCoExchange
 from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import View
+from frogzmq.team.setup.settings import plain_name
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.frozen import FrozenBase
-from frogzmq.team.state.settings import plain_name
 from frogzmq.wire.team import Position
 
 logger = logging.getLogger("frogzmq")

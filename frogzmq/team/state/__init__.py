@@ -1,1 +1,1 @@
-"""A team's replicated training state: its encoding, its transfer to joining members, and its checkpoints."""
+"""A team's replicated training state: what belongs to it, and how it is encoded and loaded."""

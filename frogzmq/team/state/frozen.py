@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from frogzmq.algorithms.quantized_layers import is_quantized, quantization_keys
 from frogzmq.errors import ConfigError
 from frogzmq.team.protocol.setups import FROZEN_MODE, frozen_fields
-from frogzmq.team.state.settings import plain_name
+from frogzmq.team.setup.settings import plain_name
 from frogzmq.tensors.digests import sample_values, tensor_digest
 from frogzmq.wire.team import METADATA_KEY, OMITTED_KEY
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from frogzmq.team.state.settings import PER_DEVICE_OPTIONS, function_fields
+from frogzmq.team.setup.settings import PER_DEVICE_OPTIONS, function_fields
 
 # The scheduler attributes that have one entry for each parameter group.
 PER_GROUP_LISTS = ("base_lrs", "lr_lambdas", "min_lrs", "max_lrs", "base_momentums", "max_momentums")

@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from frogzmq.algorithms.quantized_layers import has_variable_shape, load_quantization
-from frogzmq.team.state.settings import plain_name
+from frogzmq.team.setup.settings import plain_name
 
 
 def _without(state: Mapping[str, Any], names: Set[str]) -> Mapping[str, Any]:

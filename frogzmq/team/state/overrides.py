@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.optim import lr_scheduler
 
-from frogzmq.team.state import settings
+from frogzmq.team.setup import settings
 from frogzmq.team.state.groups import PER_GROUP_LISTS
 
 # These compute the learning rate from the position alone, not from the previous learning rate.

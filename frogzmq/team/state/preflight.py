@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 from frogzmq.errors import ConfigError
+from frogzmq.team.setup.settings import plain_name
 from frogzmq.team.state.content import decode, encode
 from frogzmq.team.state.frozen import name_some
-from frogzmq.team.state.settings import plain_name
 
 logger = logging.getLogger("frogzmq")
 

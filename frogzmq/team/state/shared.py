@@ -14,14 +14,14 @@ from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
 from frogzmq.errors import ConfigError
 from frogzmq.team.protocol.setups import field_label, part_label
-from frogzmq.team.state import settings
-from frogzmq.team.state.fields import config_settings, shorten
+from frogzmq.team.setup import settings
+from frogzmq.team.setup.fields import config_settings, shorten
+from frogzmq.team.setup.settings import optimizer_settings, plain_name
 from frogzmq.team.state.frozen import FrozenBase
 from frogzmq.team.state.groups import RepeatedGroupGuard, function_sources, load_optimizer
 from frogzmq.team.state.model_state import fit_model_state, load_model_state
 from frogzmq.team.state.overrides import OptimizerSetup
 from frogzmq.team.state.preflight import check_round_trip, warn_about_unsaved_parameters
-from frogzmq.team.state.settings import optimizer_settings, plain_name
 from frogzmq.wire.team import METADATA_KEY
 
 __all__ = ["METADATA_KEY", "REQUIRES_GRAD_KEY", "SharedState", "config_settings", "optimizer_settings"]

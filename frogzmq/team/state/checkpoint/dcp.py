@@ -16,14 +16,14 @@ from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, W
 from torch.futures import Future
 
 from frogzmq.errors import ConfigError
-from frogzmq.team.state.content import Content
-from frogzmq.team.state.frozen import omitted_tensors
-from frogzmq.team.state.optimizer_names import (
+from frogzmq.team.state.checkpoint.optimizer_names import (
     NO_STATE,
     NamedOptimizerState,
     index_by_position,
     is_optimizer_state,
 )
+from frogzmq.team.state.content import Content
+from frogzmq.team.state.frozen import omitted_tensors
 from frogzmq.tensors.conversion import host_copy
 from frogzmq.tensors.digests import tensor_digest
 from frogzmq.wire.team import METADATA_KEY, Position

@@ -22,7 +22,7 @@ from torch.optim import lr_scheduler
 
 from frogzmq.algorithms.quantized_layers import has_variable_shape
 from frogzmq.errors import ConfigError
-from frogzmq.team.state.fields import limit_fields, value_text
+from frogzmq.team.setup.fields import limit_fields, value_text
 
 PER_DEVICE_OPTIONS = ("fused", "foreach", "capturable")  # optimizer options that may differ between members
 SCALER_OPTIONS = ("growth_factor", "backoff_factor", "growth_interval")

@@ -7,9 +7,9 @@ from typing import Any, Protocol
 
 from frogzmq.errors import ConfigError, IntegrityError
 from frogzmq.team.schedule import name_of
+from frogzmq.team.setup.fields import config_changes
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.content import describe
-from frogzmq.team.state.fields import config_changes
 from frogzmq.wire.team import Position, Setup
 
 
@@ -99,7 +99,7 @@ def find_start(
         return Start(_initial_position(state, data))
     source = f"the checkpoint in {checkpoint.folder}"
     if not content.position.data:
-        from frogzmq.team.state.dcp import restore_keys
+        from frogzmq.team.state.checkpoint.dcp import restore_keys
 
         messages = state.resume(restore_keys(content.value, state.read()), source)
         return Start(_initial_position(state, data), imported=True, messages=messages)

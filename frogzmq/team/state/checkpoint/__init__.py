@@ -21,14 +21,14 @@ from frogzmq.runtime.directories import is_listening
 from frogzmq.store import checkpoint_entries
 from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
 from frogzmq.store.disk import Store
-from frogzmq.team.state.checkpoint_thread import BackgroundWriter
+from frogzmq.team.state.checkpoint.background import BackgroundWriter
+from frogzmq.team.state.checkpoint.finite import FiniteCheck
 from frogzmq.team.state.content import Assembly, Content
-from frogzmq.team.state.finite import FiniteCheck
 from frogzmq.tensors.conversion import Bytes
 from frogzmq.wire.team import StateManifest
 
 if TYPE_CHECKING:
-    from frogzmq.team.state.dcp import CheckpointReader, CheckpointWriter
+    from frogzmq.team.state.checkpoint.dcp import CheckpointReader, CheckpointWriter
 
 logger = logging.getLogger("frogzmq")
 
@@ -145,7 +145,7 @@ class Checkpoint:
             set_state_dict(model, optimizer, model_state_dict=model_state, optim_state_dict=optimizer_state)
             ```
         """
-        from frogzmq.team.state.dcp import CheckpointReader
+        from frogzmq.team.state.checkpoint.dcp import CheckpointReader
 
         self.wait()
         content = _load_newest(CheckpointFiles(self.folder)) if self.folder.is_dir() else None
@@ -175,14 +175,14 @@ class Checkpoint:
             dcp.save(state, storage_writer=frogzmq.Checkpoint("~/runs/next").writer())
             ```
         """
-        from frogzmq.team.state.dcp import CheckpointWriter
+        from frogzmq.team.state.checkpoint.dcp import CheckpointWriter
 
         if self.folder.is_dir() and self._files.manifest_paths():
             raise ConfigError(f"{self.folder} already contains a checkpoint. Write to a new directory.")
         return CheckpointWriter(self.save)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Pickle only the settings. Everything else belongs to one process."""
+        """Pickle only the settings. Pickles name this module, so the class must stay in it."""
         return {"folder": self.folder, "steps": self.steps, "seconds": self.seconds}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
