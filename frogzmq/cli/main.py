@@ -14,7 +14,8 @@ from typing import Annotated
 import typer
 
 from frogzmq import platform
-from frogzmq.cli import jobs, options
+from frogzmq.cli import options
+from frogzmq.cli.jobs.commands import jobs, logs
 from frogzmq.cli.options import RuntimeDir
 from frogzmq.commands import EXIT_CHECK_FAILED, new_app, show_version
 from frogzmq.config import as_range, locate_runtime_dir, unknown_variables
@@ -170,7 +171,7 @@ def run(  # noqa: PLR0913  one parameter per option
     if on is not None:
         if node_rank >= 0:
             raise ConfigError("--node-rank cannot be combined with --on, which assigns the ranks by itself.")
-        from frogzmq.cli.launch import LaunchOptions, launch
+        from frogzmq.cli.jobs.launch import LaunchOptions, launch
         from frogzmq.remote.launcher.contents import CommandLine
 
         line = CommandLine(script, arguments or (), module, share or (), output, env or ())
@@ -231,14 +232,14 @@ def stop_job(
     The exit code is 0 if all members have left, 1 if a member failed or its machine was lost, and 2 if the
     job was not found or did not stop in time.
     """
-    from frogzmq.cli.stop import stop
+    from frogzmq.cli.jobs.stop import stop
 
     _warn_about_unknown_variables()
     raise typer.Exit(stop(runtime, job, timeout, force=force))
 
 
-app.command()(jobs.jobs)
-app.command()(jobs.logs)
+app.command()(jobs)
+app.command()(logs)
 
 
 @app.command()
@@ -303,7 +304,7 @@ def peek(  # noqa: PLR0913  one parameter per option
     With --receipts, show digests of the inputs and the result of each operation instead. The job must run
     with FROGZMQ_RECEIPTS=1. The exit code is 1 if the receipts differ between machines or ranks.
     """
-    from frogzmq.cli.peek import peek as show
+    from frogzmq.cli.monitor.peek import peek as show
 
     _warn_about_unknown_variables()
     if web and (once or as_json or receipts):
@@ -311,7 +312,7 @@ def peek(  # noqa: PLR0913  one parameter per option
     if not web and (host or bind or port is not None):
         raise ConfigError("--port, --host and --bind require --web.")
     if receipts:
-        from frogzmq.cli.peek import show_receipts
+        from frogzmq.cli.monitor.peek import show_receipts
 
         difference = show_receipts(directories or [locate_runtime_dir(explicit=runtime)[0]], as_json=as_json)
         raise typer.Exit(EXIT_CHECK_FAILED if difference else 0)
@@ -395,7 +396,7 @@ def keygen(runtime: RuntimeDir = None) -> None:
 
     Pass the key to 'frogzmq allow' on another machine to pair the two without an invite token.
     """
-    from frogzmq.cli.hosts import print_public_key
+    from frogzmq.cli.pairing import print_public_key
 
     print_public_key(runtime)
 
@@ -431,7 +432,7 @@ def allow(
     The other machine must authorize this one as well. 'frogzmq invite' and 'frogzmq join' set up both
     directions at once. This command also undoes 'frogzmq deny'.
     """
-    from frogzmq.cli.hosts import allow as authorize
+    from frogzmq.cli.pairing import allow as authorize
 
     authorize(runtime, target, addresses or [], name, everywhere=everywhere)
 
@@ -450,7 +451,7 @@ def deny(
     The machine is refused even if another machine introduces it or it is part of a job. 'frogzmq allow'
     undoes this.
     """
-    from frogzmq.cli.hosts import deny as refuse
+    from frogzmq.cli.pairing import deny as refuse
 
     refuse(runtime, target, everywhere=everywhere)
 
@@ -461,7 +462,7 @@ def forget(target: OtherMachine, runtime: RuntimeDir = None) -> None:
 
     Stop its peer first. Unlike a denied machine, it can join again with a new invite token.
     """
-    from frogzmq.cli.hosts import forget as remove
+    from frogzmq.cli.pairing import forget as remove
 
     remove(runtime, target)
 
@@ -478,7 +479,7 @@ def invite(
     Run 'frogzmq join TOKEN' on the other machine. Anyone who has the token can join, so share it privately.
     If no peer is running on this machine, one is started and keeps running in the background.
     """
-    from frogzmq.cli.hosts import invite as create_invite
+    from frogzmq.cli.pairing import invite as create_invite
 
     create_invite(runtime, valid_for)
 
@@ -499,7 +500,7 @@ def join(
 
     If no peer is running on this machine, one is started and keeps running in the background.
     """
-    from frogzmq.cli.hosts import join as join_cluster
+    from frogzmq.cli.pairing import join as join_cluster
 
     join_cluster(runtime, token)
 
@@ -531,10 +532,10 @@ def doctor(
     Each result is marked ok, note or BAD. The exit code is 1 if any result is BAD or the device is missing.
     """
     if device:
-        from frogzmq.cli.device_report import report_device
+        from frogzmq.cli.doctor.device_report import report_device
 
         raise typer.Exit(EXIT_CHECK_FAILED if report_device(other) else 0)
-    from frogzmq.cli.doctor import doctor as diagnose
+    from frogzmq.cli.doctor.checks import doctor as diagnose
 
     raise typer.Exit(EXIT_CHECK_FAILED if diagnose(runtime, other) else 0)
 
@@ -548,7 +549,7 @@ def peers(
 
     If no peer is running on this machine, the machines are listed with the state 'unknown'.
     """
-    from frogzmq.cli.hosts import show_peers
+    from frogzmq.cli.pairing import show_peers
 
     show_peers(runtime, as_json=as_json)
 
@@ -572,7 +573,7 @@ def worker(ctx: typer.Context) -> None:
 @app.command(context_settings=DELEGATED_COMMAND)
 def checkpoint(ctx: typer.Context) -> None:
     """List the checkpoints of all machines, or export a model's weights from one."""
-    from frogzmq.cli.checkpoint import app as command
+    from frogzmq.cli.checkpoint.commands import app as command
 
     command(args=ctx.args, prog_name="frogzmq checkpoint")
 
@@ -585,7 +586,7 @@ def service(ctx: typer.Context) -> None:
             "`frogzmq service` needs Linux with systemd. On this system, have Task Scheduler (Windows) or "
             "launchd (macOS) run `frogzmq peer` at login."
         )
-    from frogzmq.cli.service import app as command
+    from frogzmq.cli.service.commands import app as command
 
     command(args=ctx.args, prog_name="frogzmq service")
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from frogzmq.cli.view import Columns, format_duration, table
+from frogzmq.cli.formatting import Columns, format_duration, table
 from frogzmq.commands import console
 from frogzmq.config import as_bytes, as_rate, as_seconds
 from frogzmq.daemon.bandwidth.compression import is_slow_link

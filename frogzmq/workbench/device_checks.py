@@ -1,7 +1,8 @@
 """The checks of ``frogzmq doctor --device``. Its arguments are a parent pid, directory, rank and device.
 
 Rank 0 uses the device and rank 1 the CPU. Rank 0 compares each result with one that the CPU computes, and
-appends its findings to the file ``results`` as lines of JSON. ``frogzmq.cli.device_report`` prints them.
+appends its findings to the file ``results`` as lines of JSON. ``frogzmq.cli.doctor.device_report`` prints
+them.
 """
 
 from __future__ import annotations

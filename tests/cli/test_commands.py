@@ -19,7 +19,7 @@ from support.peek_samples import full_snapshot
 from support.waiting import DEADLINE_S
 
 import frogzmq
-from frogzmq.cli import hosts, query
+from frogzmq.cli import pairing, query
 from frogzmq.config import SOCKET_NAME
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable, VersionMismatch
 from frogzmq.platform import PORTABLE, local_socket, polling
@@ -287,7 +287,7 @@ def test_cli_runs_as_a_module() -> None:
 @pytest.mark.integration
 def test_peer_commands_import_neither_torch_nor_zmq() -> None:
     code = (
-        "import sys, frogzmq.cli.main, frogzmq.cli.peek, frogzmq.cli.peek, frogzmq.cli.query;"
+        "import sys, frogzmq.cli.main, frogzmq.cli.monitor.peek, frogzmq.cli.query;"
         "print([m for m in ('torch', 'zmq', 'numpy', 'asyncio') if m in sys.modules])"
     )
     result = subprocess.run(
@@ -299,9 +299,9 @@ def test_peer_commands_import_neither_torch_nor_zmq() -> None:
 def test_token_can_be_read_from_a_file_or_stdin(tmp_path: Path, monkeypatch) -> None:
     for encoding in ("utf-8", "utf-16"):  # Windows PowerShell redirects output as UTF-16
         (tmp_path / "token.txt").write_bytes("frog-abc\r\n".encode(encoding))
-        assert hosts._read_token_argument(str(tmp_path / "token.txt")) == "frog-abc\n"
+        assert pairing._read_token_argument(str(tmp_path / "token.txt")) == "frog-abc\n"
         with open(tmp_path / "token.txt") as file:
             monkeypatch.setattr(sys, "stdin", file)
-            assert hosts._read_token_argument("-") == "frog-abc\n"
+            assert pairing._read_token_argument("-") == "frog-abc\n"
     for text in ("frog-abc", "abc" * 100):  # the second lacks the prefix and is too long for a file name
-        assert hosts._read_token_argument(text) == text
+        assert pairing._read_token_argument(text) == text

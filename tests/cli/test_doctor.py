@@ -8,14 +8,14 @@ import pytest
 from support.peek_samples import full_snapshot
 
 from frogzmq import files
-from frogzmq.cli import doctor
+from frogzmq.cli.doctor import checks
 
 
 def test_internal_errors_are_reported_with_the_log_path() -> None:
     snapshot = full_snapshot()
-    assert not list(doctor._check_internal_errors(snapshot, Path("/run/frogzmq")))
+    assert not list(checks._check_internal_errors(snapshot, Path("/run/frogzmq")))
     snapshot["counters"]["internal_errors"] = 2
-    (finding,) = doctor._check_internal_errors(snapshot, Path("/run/frogzmq"))
+    (finding,) = checks._check_internal_errors(snapshot, Path("/run/frogzmq"))
     assert finding.state == "bad"
     assert "2 internal error(s)" in finding.message
     assert "/run/frogzmq/peer.log" in finding.fix
@@ -23,9 +23,9 @@ def test_internal_errors_are_reported_with_the_log_path() -> None:
 
 def test_route_is_reported_with_its_reason_if_there_is_one() -> None:
     snapshot = full_snapshot()
-    assert next(doctor._check_links(snapshot)).message == "beta is up (RTT 31ms): tcp://192.0.2.2:29650"
+    assert next(checks._check_links(snapshot)).message == "beta is up (RTT 31ms): tcp://192.0.2.2:29650"
     snapshot["peers"][0] |= {"way": "direct", "why": "RTT 1.3 ms instead of 48 ms via 10.77.1.2"}
-    message = next(doctor._check_links(snapshot)).message
+    message = next(checks._check_links(snapshot)).message
     assert message.endswith("tcp://192.0.2.2:29650 (RTT 1.3 ms instead of 48 ms via 10.77.1.2)")
 
 
@@ -42,9 +42,9 @@ def test_each_disk_is_reported_once_with_a_warning_before_it_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free: int, has_free_inodes: bool, state: str, text: str
 ) -> None:
     monkeypatch.setattr(
-        doctor, "disk_of", lambda _: files.Disk(Path("/home"), free, 256 << 30, has_free_inodes)
+        checks, "disk_of", lambda _: files.Disk(Path("/home"), free, 256 << 30, has_free_inodes)
     )
-    (finding,) = doctor._check_disks(tmp_path)
+    (finding,) = checks._check_disks(tmp_path)
     assert finding.state == state
     assert text in finding.message
 
@@ -53,8 +53,8 @@ def test_doctor_suggests_forgetting_the_old_entry_of_a_reinstalled_machine() -> 
     snapshot = full_snapshot()
     new = snapshot["peers"][0]
     old = new | {"peer": "ab" * 8, "state": "down", "reason": "gone"}
-    assert "forget" not in next(doctor._check_links(snapshot, [old | {"name": "gamma"}])).fix
+    assert "forget" not in next(checks._check_links(snapshot, [old | {"name": "gamma"}])).fix
     new["name"] = f"beta-{new['peer'][:4]}"
-    assert next(doctor._check_links(snapshot, [old])).fix.endswith(
+    assert next(checks._check_links(snapshot, [old])).fix.endswith(
         f"is now {new['name']}, run `frogzmq forget beta`."
     )

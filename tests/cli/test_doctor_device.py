@@ -15,7 +15,7 @@ from support import device
 from support.commands import frogzmq
 from support.fleet import ROOT
 
-from frogzmq.cli import device_report
+from frogzmq.cli.doctor import device_report
 from frogzmq.errors import ConfigError
 from frogzmq.workbench.device_checks import find_device
 

@@ -10,7 +10,7 @@ import pytest
 from support.commands import frogzmq
 from support.fleet import Fleet
 
-from frogzmq.cli import doctor_system
+from frogzmq.cli.doctor import system_checks
 from frogzmq.compat import tomllib
 from frogzmq.config import PeerConfig
 from frogzmq.platform import NAME, wsl
@@ -41,7 +41,7 @@ def fake(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeWsl:
     monkeypatch.setattr(wsl, "ROOT", tmp_path / "root")
     monkeypatch.setenv("PATH", str(wsl.ROOT / "bin"))
     monkeypatch.delenv("WSL_DISTRO_NAME", raising=False)
-    monkeypatch.setattr(doctor_system, "candidate_addresses", lambda: ["fd00::2", "172.20.0.2"])
+    monkeypatch.setattr(system_checks, "candidate_addresses", lambda: ["fd00::2", "172.20.0.2"])
     return FakeWsl(wsl.ROOT)
 
 
@@ -85,7 +85,7 @@ def test_without_a_peer_the_ports_come_from_the_settings(fake: FakeWsl, tmp_path
 @pytest.mark.integration
 def test_mirrored_mode_needs_only_the_firewall_rule(fake: FakeWsl) -> None:
     fake.install("wslinfo", "echo mirrored")
-    (finding,) = doctor_system.check_inbound_connections([7000])
+    (finding,) = system_checks.check_inbound_connections([7000])
     assert finding.fix.endswith("-LocalPorts 7000")
     assert "netsh" not in finding.fix
 
@@ -115,5 +115,5 @@ def test_wsl_1_and_docker_desktop_are_not_wsl_2(fake: FakeWsl) -> None:
 def test_firewall_advice_fits_the_system(monkeypatch, name: str, expected: str | None) -> None:
     monkeypatch.setattr(wsl, "networking_mode", lambda: None)
     monkeypatch.setattr(platform, "system", lambda: name)
-    findings = list(doctor_system.check_inbound_connections([7000, 7001]))
+    findings = list(system_checks.check_inbound_connections([7000, 7001]))
     assert [expected in finding.fix for finding in findings] == ([True] if expected else [])

@@ -12,7 +12,9 @@ from support.peernet import identity
 from support.waiting import wait_until
 from support.workers import Cluster
 
-from frogzmq.cli import doctor, hosts, stop
+from frogzmq.cli import pairing
+from frogzmq.cli.doctor import checks
+from frogzmq.cli.jobs import stop
 from frogzmq.cli.machines import NamedMachine
 from frogzmq.core.calls import CallRouter, ToProcess
 from frogzmq.core.connections.contact import other_protocol_text
@@ -82,11 +84,11 @@ def test_the_text_says_which_side_to_upgrade():
 def test_doctor_peers_and_a_waiting_job_name_the_machine(tmp_path, source, protocol):
     alice = Peer()
     alice.on_version_mismatch(source, protocol, 0.0)
-    (finding,) = doctor._check_links(alice.status())
+    (finding,) = checks._check_links(alice.status())
     assert (finding.state, finding.message) == ("bad", other_protocol_text(protocol, "bob"))
     assert _describe_disconnected(alice, []) == [other_protocol_text(protocol, "bob")]
     host = KnownHostsData().entry(load_or_create(tmp_path).public, "by hand")
-    row = hosts._listing(NamedMachine(BOB.peer, "bob", status=alice.snapshot(0.0)[0]), host)
+    row = pairing._listing(NamedMachine(BOB.peer, "bob", status=alice.snapshot(0.0)[0]), host)
     assert (row["state"], row["other_protocol"]) == ("down", protocol)
     assert row["reason"] == other_protocol_text(protocol)
 
@@ -95,7 +97,7 @@ def test_doctor_names_a_configured_address():
     alice = PeerTable(ALICE, CoreSettings(), Random(1))
     alice.add_seed(ENDPOINT, 0.0)
     alice.on_version_mismatch(ENDPOINT, OLDER, 0.0)
-    (finding,) = doctor._check_links({"peers": alice.snapshot(0.0)})
+    (finding,) = checks._check_links({"peers": alice.snapshot(0.0)})
     assert finding.message == other_protocol_text(OLDER, ENDPOINT)
 
 

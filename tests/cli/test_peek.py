@@ -13,7 +13,7 @@ from support.fleet import Fleet
 from support.light import LightJob, LightRank
 from support.waiting import wait_until
 
-from frogzmq.cli.peek import LiveSnapshot
+from frogzmq.cli.monitor.peek import LiveSnapshot
 from frogzmq.cli.query import PeerQuery
 
 pytestmark = pytest.mark.integration

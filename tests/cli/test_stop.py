@@ -13,7 +13,7 @@ from support.fake_members import FakeMember, connected_peers
 from support.fleet import Fleet, PeerProcess
 from support.waiting import wait_until
 
-from frogzmq.cli import stop
+from frogzmq.cli.jobs import stop
 
 pytestmark = pytest.mark.integration
 

@@ -11,12 +11,13 @@ from hypothesis import strategies as st
 from rich.console import Console
 from support.peek_samples import full_snapshot
 
-from frogzmq.cli import view
+from frogzmq.cli.formatting import format_duration
+from frogzmq.cli.monitor import details
 
 
 def rendered(snapshot: dict[str, Any], width: int = 200) -> str:
     out = io.StringIO()
-    Console(file=out, width=width).print(view.render(snapshot))
+    Console(file=out, width=width).print(details.render(snapshot))
     return out.getvalue()
 
 
@@ -104,13 +105,13 @@ def test_empty_sections_show_a_notice() -> None:
 def test_long_lists_are_truncated_with_a_count() -> None:
     snapshot = full_snapshot()
     group = snapshot["groups"][0]
-    snapshot["peers"] = [snapshot["peers"][0]] * (view.MAX_PEERS + 5)
+    snapshot["peers"] = [snapshot["peers"][0]] * (details.MAX_PEERS + 5)
     group["ops"] = [group["ops"][0]] * 30
     group["ops_in_flight"] = 64
-    snapshot["groups"] = [group] * (view.MAX_GROUPS + 2)
+    snapshot["groups"] = [group] * (details.MAX_GROUPS + 2)
     text = rendered(snapshot)
     assert "and 5 more" in text
-    assert f"and {64 - view.MAX_OPS} more in flight" in text
+    assert f"and {64 - details.MAX_OPS} more in flight" in text
     assert "and 2 more groups" in text
 
 
@@ -149,14 +150,14 @@ def test_view_renders_at_any_width(width: int) -> None:
     [(None, "-"), (0.00035, "0.35ms"), (0.031, "31ms"), (2.44, "2.4s"), (192, "3m 12s"), (18180, "5h 03m")],
 )
 def test_durations(value: float | None, text: str) -> None:
-    assert view.format_duration(value) == text
+    assert format_duration(value) == text
 
 
 @pytest.mark.parametrize(
     ("value", "text"), [(None, "-"), (0, "0 B"), (1023, "1023 B"), (1536, "1.5 KiB"), (3 << 40, "3.0 TiB")]
 )
 def test_sizes(value: int | None, text: str) -> None:
-    assert view.format_bytes(value) == text
+    assert details.format_bytes(value) == text
 
 
 def test_internal_errors_and_route_reasons_are_shown_if_present() -> None:
@@ -171,4 +172,4 @@ def test_internal_errors_and_route_reasons_are_shown_if_present() -> None:
 def test_rank_count_ignores_duplicate_connections_and_launchers() -> None:
     versions = {"rank": True, "torch": "2.13.0", "python": "3.11.7", "version": "0.2.0", "groups": 0}
     rows = [{**versions, "pid": pid} for pid in (1, 1, 2, 2)] + [{**versions, "pid": 3, "torch": ""}]
-    assert view.rank_lines(rows) == ["2 rank processes: torch 2.13.0 · python 3.11.7 · frogzmq 0.2.0"]
+    assert details.rank_lines(rows) == ["2 rank processes: torch 2.13.0 · python 3.11.7 · frogzmq 0.2.0"]

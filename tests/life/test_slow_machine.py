@@ -13,7 +13,7 @@ import pytest
 from support.fleet import ROOT, Fleet
 from support.ports import free_port
 
-from frogzmq.cli.view import stragglers
+from frogzmq.cli.monitor.details import stragglers
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 

@@ -13,7 +13,7 @@ from support.members import Members
 from support.teams import Script, check_diloco_training, check_training, start_processes, steps_of
 
 import frogzmq
-from frogzmq.cli.view import Lenient, _jobs
+from frogzmq.cli.monitor.details import Lenient, _jobs
 
 pytestmark = pytest.mark.integration
 

@@ -11,10 +11,10 @@ from textual.binding import Binding, BindingType
 from textual.containers import VerticalScroll
 from textual.widgets import Footer, Static
 
+from frogzmq.cli.monitor.details import render
 from frogzmq.cli.monitor.feed import FabricFeed
 from frogzmq.cli.monitor.text import SORT_KEYS, ViewChoice, draw, draw_details
 from frogzmq.cli.query import PeerQuery
-from frogzmq.cli.view import render
 from frogzmq.errors import FrogError
 
 HELP = """\

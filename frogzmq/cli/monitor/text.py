@@ -15,7 +15,8 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from frogzmq.cli.view import INTERNAL_ERRORS, Columns, Row, format_duration, ranks_text, state_text
+from frogzmq.cli.formatting import Columns, Row, format_duration, ranks_text, state_text
+from frogzmq.cli.monitor.details import INTERNAL_ERRORS
 
 BARS = "▁▂▃▄▅▆"
 MAX_OPS = 6

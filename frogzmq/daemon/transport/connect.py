@@ -33,7 +33,7 @@ MAX_CONCURRENT_LOOKUPS = 128  # Each lookup runs in its own thread and can take 
 def failure_text(code: int) -> str:
     """Describe a connection attempt that failed with errno ``code``, or for an unknown reason if it is 0."""
     if code == errno.ECONNREFUSED:
-        # ``cli.doctor`` and the core's peer table match on "connection refused" and "refused".
+        # ``cli.doctor.checks`` and the core's peer table match on "connection refused" and "refused".
         return "cannot connect: connection refused, nothing is listening on that port"
     return f"cannot connect: {tcp.error_text(code)}" if code else "cannot connect"
 

@@ -37,7 +37,7 @@ _MONITORED_EVENTS = (
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 )
-# Other code matches on parts of these reasons: ``cli.doctor``, ``discovery.join`` and ``Transport``.
+# Other code matches on parts of these reasons: ``cli.doctor.checks``, ``discovery.join`` and ``Transport``.
 NOT_ALLOWED = "this machine's key is not allowed there"
 INVITE_EXPIRED = "the invite token was already used or has expired"
 _FAILURE_REASONS: dict[int, str] = {

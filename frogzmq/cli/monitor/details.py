@@ -1,4 +1,4 @@
-"""Renders a peer's snapshot in full detail, and formats sizes, durations and rank lists.
+"""Renders a peer's snapshot in full detail, for ``frogzmq peek --once``.
 
 A snapshot is the peer's status as JSON values (``PeerQuery.snapshot``). The functions here do no I/O: they
 turn a dict into Rich renderables. A snapshot may come from another release, so a missing key is shown as
@@ -18,23 +18,28 @@ Some keys of the snapshot need an explanation:
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Any
 
-from rich import box
 from rich.console import Group, RenderableType
 from rich.panel import Panel
-from rich.table import Table
 from rich.text import Text
 
+from frogzmq.cli.formatting import (
+    Columns,
+    Names,
+    Row,
+    describe_problem,
+    describe_route_with_reason,
+    format_duration,
+    ranks_text,
+    spell_out_routes,
+    state_text,
+    table,
+)
 from frogzmq.files import format_bytes
 from frogzmq.wire.reports import printable
-
-Row = Mapping[str, Any]
-Names = Mapping[str, str]  # display names by peer id
-Columns = Mapping[str, Callable[[Row], object]]  # column heading -> function that returns a row's cell
 
 # Limits on the number of rows shown.
 MAX_PEERS = 40
@@ -44,31 +49,8 @@ MAX_RECENT = 3
 MAX_STRAGGLERS = 3
 # a straggler is listed only if the other ranks waited for it during at least this fraction of the time
 MIN_STRAGGLER_SHARE = 0.05
-MAX_SKEW_S = 5.0  # a larger clock difference is reported, because it distorts logs and breaks certificates
 # name of the counter of bugs that the peer hit; each bug ended a group, job or process and was logged
 INTERNAL_ERRORS = "internal_errors"
-_INBOUND_ADDRESS = re.compile(r"from://\w+(?:#\d+)?")
-_RELAYED_ADDRESS = re.compile(r"via://(\w+)/\w+(?:#\d+)?")
-_STYLES = {
-    "up": "green",
-    "running": "green",
-    "self": "dim",
-    "known": "dim",
-    "slow": "yellow",
-    "lost": "yellow",
-    "forming": "yellow",
-    "dialling": "yellow",
-    "down": "red",
-    "broken": "red",
-    "alive": "green",
-    "suspect": "yellow",
-    "dead": "red",
-    "left": "dim",
-    "training": "green",
-    "silent": "yellow",
-    "stalled": "yellow",
-    "stopped": "red",
-}
 
 
 class _Missing:
@@ -107,7 +89,6 @@ class Lenient(dict[str, Any]):
         return _Missing() if value is None or value == "" else value
 
 
-# --------------------------------------------------------------------- snapshot
 def render(snapshot: Row) -> RenderableType:
     """Render the details view of ``frogzmq peek``: the peer, its groups, jobs, connections and counters."""
     snapshot = Lenient.of(snapshot)
@@ -397,110 +378,6 @@ def _counters(snapshot: Row) -> Text:
                 Text(f"{name.replace('_', ' ')} {shown}", "red" if name == INTERNAL_ERRORS else "")
             )
     return Text("Counters: ").append_text(Text(" · ").join(entries) if entries else Text("all zero"))
-
-
-# ------------------------------------------------------- routes to other machines
-def describe_skew(row: Row) -> str:
-    """Describe the clock skew, as in ``its clock is 26h 00m behind``. Empty if within ``MAX_SKEW_S``."""
-    value = row.get("skew_s") or 0
-    if abs(value) <= MAX_SKEW_S:
-        return ""
-    return f"its clock is {format_duration(round(abs(value)))} {'ahead' if value > 0 else 'behind'}"
-
-
-def spell_out_routes(text: str, names: Names) -> str:
-    """Replace the internal ``from://PEER`` and ``via://RELAY/PEER`` addresses in a message with words."""
-    text = _INBOUND_ADDRESS.sub("inbound connection", text)
-    return _RELAYED_ADDRESS.sub(lambda match: f"relayed through {names.get(match[1], match[1])}", text)
-
-
-def describe_route(row: Row, names: Names) -> str:
-    """Describe how a machine is reached: its address, ``inbound connection`` or ``relayed through NAME``."""
-    endpoint = str(row.get("endpoint") or "-")
-    bulk = row.get("bulk") or {}
-    if endpoint.startswith("via://"):
-        relay = endpoint.removeprefix("via://").partition("/")[0]
-        return f"relayed through {names.get(relay, relay)}"
-    if endpoint.startswith("from://"):
-        return "inbound connection, relayed" if row.get("way") == "relayed" else "inbound connection"
-    return f"{endpoint} (tensors in plaintext)" if bulk.get("clear") and not bulk.get("why") else endpoint
-
-
-def describe_route_with_reason(row: Row, names: Names) -> str:
-    """Describe the route, followed by the reason that it was chosen if the peer gives one."""
-    return describe_route(row, names) + (
-        f" ({spell_out_routes(row['why'], names)})" if row.get("why") else ""
-    )
-
-
-def describe_problem(row: Row) -> str:
-    """Describe a machine's problem: its clock skew if it is up, and its connection errors if it is not.
-
-    Returns an empty string if there is no problem.
-    """
-    if row.get("state") in ("up", "self"):
-        return describe_skew(row)
-    reasons = [str(row["reason"])] if row.get("reason") else []
-    return "; ".join(
-        reasons + [f"{endpoint}: {error}" for endpoint, error in (row.get("tried") or {}).items() if error]
-    )
-
-
-# ------------------------------------------------------------------- formatting
-def table(
-    columns: Columns,
-    rows: Sequence[Row],
-    max_rows: int,
-    *,
-    title: str = "",
-    total: int = 0,
-    caption_suffix: str = "",
-) -> Table:
-    """Build a table of at most ``max_rows`` rows, with a caption that counts the omitted rows.
-
-    ``total`` is the real number of rows if ``rows`` has already been cut, and ``caption_suffix`` is appended
-    to the caption.
-    """
-    heading = Text(title) if title else None
-    result = Table(box=box.SIMPLE_HEAD, title=heading, title_justify="left", pad_edge=False)
-    for column in columns:
-        result.add_column(column, overflow="fold")
-    for row in rows[:max_rows]:
-        cells = [cell(row) for cell in columns.values()]
-        result.add_row(*(cell if isinstance(cell, Text) else Text(str(cell)) for cell in cells))
-    omitted = (total or len(rows)) - max_rows
-    result.caption = f"... and {omitted} more{caption_suffix}" if omitted > 0 else None
-    return result
-
-
-def format_duration(value: object) -> str:
-    """Format a duration in seconds: ``0.35ms``, ``31ms``, ``2.4s``, ``3m 12s`` or ``5h 03m``."""
-    if not isinstance(value, (int, float)):
-        return "-"
-    if value < 1:
-        return f"{value * 1e3:.2f}ms" if value < 0.01 else f"{value * 1e3:.0f}ms"
-    if value < 60:
-        return f"{value:.1f}s"
-    minutes = int(value) // 60
-    return f"{minutes}m {int(value) % 60:02d}s" if minutes < 60 else f"{minutes // 60}h {minutes % 60:02d}m"
-
-
-def state_text(row: Row) -> Text:
-    state = str(row["state"])
-    return Text(state, style=_STYLES.get(state, ""))
-
-
-def ranks_text(ranks: object) -> str:
-    """Format ranks in ascending order with consecutive ranks as ranges, as in ``0-3,7``."""
-    if not isinstance(ranks, Iterable) or isinstance(ranks, str):
-        return "-"
-    runs: list[list[int]] = []
-    for rank in sorted(int(rank) for rank in ranks):
-        if runs and rank == runs[-1][1] + 1:
-            runs[-1][1] = rank
-        else:
-            runs.append([rank, rank])
-    return ",".join(str(a) if a == b else f"{a}-{b}" for a, b in runs) or "-"
 
 
 def _name(row: Row) -> str:

@@ -11,8 +11,8 @@ from pathlib import Path
 from rich.table import Table
 from rich.text import Text
 
+from frogzmq.cli.jobs.stop import DISCOVERY_S, MAX_LISTED
 from frogzmq.cli.query import PeerQuery
-from frogzmq.cli.stop import DISCOVERY_S, MAX_LISTED
 from frogzmq.client.jobs import derive_job_name
 from frogzmq.client.store import StoreClient
 from frogzmq.commands import console

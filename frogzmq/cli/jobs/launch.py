@@ -11,9 +11,9 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from frogzmq.cli.job_display import JobDisplay
-from frogzmq.cli.job_session import JobSession
-from frogzmq.cli.workers import find_machines, open_cluster
+from frogzmq.cli.jobs.connect import find_machines, open_cluster
+from frogzmq.cli.jobs.display import JobDisplay
+from frogzmq.cli.jobs.session import JobSession
 from frogzmq.client.store import StoreClient
 from frogzmq.config import as_range, environment, state_dir
 from frogzmq.errors import ConfigError

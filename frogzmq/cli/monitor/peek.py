@@ -14,9 +14,10 @@ from typing import Any
 
 from rich.text import Text
 
+from frogzmq.cli.formatting import Columns, Row, table
+from frogzmq.cli.monitor.details import render
 from frogzmq.cli.monitor.text import ViewChoice, draw, draw_details
 from frogzmq.cli.query import PeerQuery
-from frogzmq.cli.view import Columns, Row, render, table
 from frogzmq.commands import console
 from frogzmq.core.collectives.receipts import Difference, first_difference
 

@@ -8,7 +8,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from frogzmq.cli.workers import open_cluster
+from frogzmq.cli.jobs.connect import open_cluster
 from frogzmq.client.client import Client
 from frogzmq.client.handles import PendingReply
 from frogzmq.client.jobs import derive_job_name
@@ -66,7 +66,7 @@ def stop(directory: Path | None, name: str, timeout_s: float, *, force: bool = F
         if not job.is_active and not _may_run_offline(job, answers):
             _print(f"Job {job.full_name} has already ended ({job.state}).")
             return 0
-        from frogzmq.cli.job_commands import stop_job
+        from frogzmq.cli.jobs.manage import stop_job
 
         return stop_job(cluster, job, survey.of_connected(), force=force, timeout_s=timeout_s)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from frogzmq import platform
 from frogzmq.addresses import candidate_addresses
-from frogzmq.cli.findings import Finding
+from frogzmq.cli.doctor.findings import Finding
 from frogzmq.files import disk_of, format_bytes
 from frogzmq.memory.arena import arena_directories, remove_stale_arena, remove_stale_arenas
 from frogzmq.platform import files, processes, shared_memory, system, wsl

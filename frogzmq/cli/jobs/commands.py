@@ -23,7 +23,7 @@ def jobs(
     Run it on any machine that the workers allow. Jobs that were started without --on are shown by 'frogzmq
     peek'. The exit code is 2 if every worker refuses this machine.
     """
-    from frogzmq.cli.job_commands import show_jobs
+    from frogzmq.cli.jobs.manage import show_jobs
 
     show_jobs(runtime, as_json=as_json)
 
@@ -55,6 +55,6 @@ def logs(
 
     Run it on any machine that the job's workers allow. With -f, the exit code is that of the job.
     """
-    from frogzmq.cli.job_commands import show_logs
+    from frogzmq.cli.jobs.manage import show_logs
 
     raise typer.Exit(show_logs(runtime, job, follow=follow, output=output))

@@ -16,20 +16,19 @@ from typing import Any
 
 import frogzmq
 from frogzmq.addresses import BULK_PORT, DEFAULT_PORT
-from frogzmq.cli import doctor_system
-from frogzmq.cli.findings import Finding, print_findings
-from frogzmq.cli.hosts import locate_peer_files
-from frogzmq.cli.machines import NamedMachine, find_machine, list_machines
-from frogzmq.cli.monitor.feed import read_state_once
-from frogzmq.cli.query import PeerQuery
-from frogzmq.cli.view import (
-    INTERNAL_ERRORS,
+from frogzmq.cli.doctor import system_checks
+from frogzmq.cli.doctor.findings import Finding, print_findings
+from frogzmq.cli.formatting import (
     describe_route_with_reason,
     describe_skew,
     format_duration,
-    peer_names,
     spell_out_routes,
 )
+from frogzmq.cli.machines import NamedMachine, find_machine, list_machines
+from frogzmq.cli.monitor.details import INTERNAL_ERRORS, peer_names
+from frogzmq.cli.monitor.feed import read_state_once
+from frogzmq.cli.pairing import locate_peer_files
+from frogzmq.cli.query import PeerQuery
 from frogzmq.config import environment, load_config, runtime_dir, state_dir, unknown_variables
 from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.names import base_name
@@ -66,14 +65,14 @@ def doctor(runtime: Path | None, other: str) -> bool:
 def check_local_machine(runtime: Path | None) -> Iterator[Finding]:
     """Check this machine's software, limits, keys and disks, and its peer if one is running."""
     yield _check_software()
-    yield doctor_system.describe_system()
+    yield system_checks.describe_system()
     for text in unknown_variables():
         yield Finding("note", text)
-    yield doctor_system.check_open_file_limit()
+    yield system_checks.check_open_file_limit()
     yield from _check_permissions(runtime)
     yield from _check_disks(runtime)
     directory = locate_peer_files(runtime)[0]
-    yield doctor_system.check_shared_memory(directory)
+    yield system_checks.check_shared_memory(directory)
     yield from _check_duplicate_keys(directory)
     if has_worker_with_other_protocol(state_dir(directory)):
         yield Finding("bad", OTHER_PROTOCOL_TEXT)
@@ -92,7 +91,7 @@ def check_local_machine(runtime: Path | None) -> Iterator[Finding]:
         yield Finding("note", f"An earlier peer {failure}")
     yield from _check_running_peer(snapshot)
     ports = [snapshot["fabric"]["port"], snapshot["fabric"].get("bulk_port")]
-    yield from doctor_system.check_inbound_connections([port for port in ports if port])
+    yield from system_checks.check_inbound_connections([port for port in ports if port])
     yield from _check_internal_errors(snapshot, directory)
     yield from _check_links(snapshot)
 
@@ -114,7 +113,7 @@ def _check_configured_ports() -> Iterator[Finding]:
         yield Finding("bad", str(error))
         return
     ports = [config.port or DEFAULT_PORT, config.bulk_port or BULK_PORT]
-    yield from doctor_system.check_inbound_connections(ports)
+    yield from system_checks.check_inbound_connections(ports)
 
 
 def _check_permissions(runtime: Path | None) -> Iterator[Finding]:

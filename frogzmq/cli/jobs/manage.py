@@ -10,10 +10,10 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from frogzmq.cli.job_display import JobDisplay
-from frogzmq.cli.job_session import JobSession, fetch_results, release, show_log
-from frogzmq.cli.view import Columns, format_duration, table
-from frogzmq.cli.workers import open_cluster
+from frogzmq.cli.formatting import Columns, format_duration, table
+from frogzmq.cli.jobs.connect import open_cluster
+from frogzmq.cli.jobs.display import JobDisplay
+from frogzmq.cli.jobs.session import JobSession, fetch_results, release, show_log
 from frogzmq.commands import EXIT_CHECK_FAILED, EXIT_ERROR, console
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey

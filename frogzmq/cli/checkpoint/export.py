@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from frogzmq.cli.checkpoint_catalog import CheckpointCatalog, Listing
+from frogzmq.cli.checkpoint.catalog import CheckpointCatalog, Listing
 from frogzmq.cli.progress import progress_bar
 from frogzmq.client.store import StoreClient
 from frogzmq.config import environment

@@ -39,7 +39,7 @@ def export(
     from all machines that have the checkpoint and a running peer. A checkpoint directory is read directly,
     without a peer.
     """
-    from frogzmq.cli.checkpoint_export import export_weights
+    from frogzmq.cli.checkpoint.export import export_weights
 
     export_weights(job, file, run, runtime)
 
@@ -47,6 +47,6 @@ def export(
 @app.command("list")
 def list_runs(runtime: RuntimeDir = None) -> None:
     """List the newest checkpoint of each training run on the reachable machines, newest first."""
-    from frogzmq.cli.checkpoint_catalog import show_checkpoints
+    from frogzmq.cli.checkpoint.catalog import show_checkpoints
 
     show_checkpoints(runtime)

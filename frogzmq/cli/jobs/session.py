@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
-from frogzmq.cli.job_display import JobDisplay
+from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.client.downloads import download
 from frogzmq.client.store import StoreClient
 from frogzmq.commands import EXIT_ERROR

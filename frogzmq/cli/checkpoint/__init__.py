@@ -1,0 +1,1 @@
+"""``frogzmq checkpoint``: lists checkpoints and exports their weights."""

@@ -1,0 +1,1 @@
+"""``frogzmq doctor``: checks of this machine, its connections and its accelerator."""

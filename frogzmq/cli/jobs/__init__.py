@@ -1,0 +1,1 @@
+"""The commands for jobs on other machines: ``frogzmq run --on``, ``jobs``, ``logs`` and ``stop``."""

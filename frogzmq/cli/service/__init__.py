@@ -1,0 +1,1 @@
+"""``frogzmq service``: runs the peer and the worker under systemd."""
