@@ -52,7 +52,7 @@ UNTYPED = {
 }
 # Single layouts and type aliases in other modules.
 OTHER_FORMATS = (
-    "cli.run.RankOutcome",
+    "local_launcher.launcher.RankOutcome",
     "keys.keys.TOKEN_PREFIX",
     "platform.portable.local_socket_handshake._GREETING",
     "platform.portable.local_socket_stream._LENGTH",

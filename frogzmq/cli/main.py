@@ -184,7 +184,7 @@ def run(  # noqa: PLR0913  one parameter per option
                 f"{option} requires --on, as in `frogzmq run --on all`. If the option is meant for the "
                 "script, put it after the script's name."
             )
-    from frogzmq.cli.run import Launcher, LaunchSpec, run_members
+    from frogzmq.local_launcher.launcher import Launcher, LaunchSpec, run_members
 
     nnodes = "1" if nnodes is None else nnodes
     command = [sys.executable, *(["-m"] if module else []), script, *(arguments or [])]

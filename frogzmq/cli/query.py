@@ -29,7 +29,7 @@ class PeerQuery(ControlConnection):
     def snapshot(self) -> dict[str, Any]:
         """Return a snapshot: the peer's full status as JSON values (see ``daemon.monitoring.status``)."""
         self._require_same_protocol()
-        return dict(self._request(local.Peek(), local.PeekReply).snapshot)
+        return self.peek()
 
     def receipts(self) -> dict[str, Any]:
         """Return the peer's stored receipts.

@@ -246,7 +246,7 @@ class JobCalls:
         return message.req, reply
 
     def _wait(self, reply: PendingReply, timeout_s: float) -> None:
-        # The launcher (`cli/run.py`) recognizes this error by the word "timeout".
+        # The launcher (`local_launcher/launcher.py`) recognizes this error by the word "timeout".
         timeout_error = DeadlineExceeded("This machine's peer did not answer before the timeout.")
         self._client.connection.wait_for_reply(reply, timeout_s + REPLY_GRACE_S, timeout_error)
 

@@ -82,9 +82,13 @@ class ControlConnection:
     def close(self) -> None:
         self._socket.close()
 
+    def peek(self) -> dict[str, Any]:
+        """Return the peer's status (see ``daemon.monitoring.status``). Its keys depend on the protocol."""
+        return dict(self._request(local.Peek(), local.PeekReply).snapshot)
+
     def usage(self) -> PeerUsage:
         """Ask the peer which processes and jobs are using it."""
-        snapshot: dict[str, Any] = self._request(local.Peek(), local.PeekReply).snapshot
+        snapshot = self.peek()
         pids = sorted({row["pid"] for row in snapshot["processes"] if row["rank"]})
         return PeerUsage(pids, bool(snapshot["groups"] or snapshot.get("stores")))
 

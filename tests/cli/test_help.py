@@ -11,9 +11,9 @@ from rich.table import Table
 from typer.testing import CliRunner
 
 import frogzmq
-from frogzmq.cli import run
 from frogzmq.cli.main import app
 from frogzmq.commands import console
+from frogzmq.local_launcher import launcher
 
 COMMAND_GROUPS = ("bench", "campaign", "checkpoint", "lab", "service")
 """Commands that have their own options or subcommands."""
@@ -56,13 +56,13 @@ def test_arguments_after_the_script_are_passed_to_the_script(monkeypatch: pytest
     specs = []
 
     class Launcher:
-        def __init__(self, spec: run.LaunchSpec, runtime: object) -> None:
+        def __init__(self, spec: launcher.LaunchSpec, runtime: object) -> None:
             specs.append(spec)
 
         def run(self) -> int:
             return 0
 
-    monkeypatch.setattr(run, "Launcher", Launcher)
+    monkeypatch.setattr(launcher, "Launcher", Launcher)
     assert (
         output_of("run", "--nproc-per-node", "2", "train.py", "--version", "-h", "--", "--nnodes", "3") == ""
     )

@@ -18,9 +18,9 @@ from support.leftovers import running_pids, wait_until_exited
 from support.ports import free_port
 from support.waiting import wait_until
 
-from frogzmq.cli.run import Launcher
 from frogzmq.client.script import command_digest
 from frogzmq.compat import module_command
+from frogzmq.local_launcher.launcher import Launcher
 
 pytestmark = pytest.mark.timeout(400)
 

@@ -17,8 +17,8 @@ from support.fleet import ROOT
 from support.screens import set_window_size
 from support.waiting import wait_until
 
-from frogzmq.cli import rank_output
-from frogzmq.cli.rank_screen import HOLD_S, MAX_ROW_CHARS, RankScreen
+from frogzmq.local_launcher import output
+from frogzmq.local_launcher.screen import HOLD_S, MAX_ROW_CHARS, RankScreen
 
 # pause(NAME) returns when the test has created the file NAME.
 PRELUDE = """
@@ -237,8 +237,8 @@ def test_log_is_not_flooded(tmp_path):
 
 def test_log_gets_a_running_bar_at_intervals(capfd, monkeypatch):
     clock = [0.0]
-    monkeypatch.setattr(rank_output.time, "monotonic", lambda: clock[0])
-    log = rank_output.Log(sys.stdout)
+    monkeypatch.setattr(output.time, "monotonic", lambda: clock[0])
+    log = output.Log(sys.stdout)
     screen = RankScreen("[0] ")
     for second in range(100):
         clock[0] = second

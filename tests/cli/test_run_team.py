@@ -13,8 +13,8 @@ from support.fleet import ROOT, Fleet
 from support.waiting import wait_until
 
 import frogzmq
-from frogzmq.cli import run
 from frogzmq.cli.query import PeerQuery
+from frogzmq.commands import EXIT_INTERRUPTED
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
@@ -55,18 +55,19 @@ for x in batches:
 """
 # This launcher would kill any other job's ranks after 0.2 s. It creates "detected" when it finds the Team.
 LAUNCHER = """
-from frogzmq.cli import main, run
+from frogzmq.cli import main
+from frogzmq.local_launcher import launcher, processes
 
-def has_team_member(*arguments, query=run._has_team_member):
+def has_team_member(*arguments, query=launcher._has_team_member):
     found = query(*arguments)
     if found:
         open("detected", "w").close()
     return found
 
-run._has_team_member = has_team_member
-run.EXIT_GRACE_S = run.TERMINATE_GRACE_S = 0.1
-run.MEMBER_QUERY_TIMEOUT_S = 60.0
-run.CHECKPOINT_GRACE_S = {grace_s}
+launcher._has_team_member = has_team_member
+processes.EXIT_GRACE_S = processes.TERMINATE_GRACE_S = 0.1
+launcher.MEMBER_QUERY_TIMEOUT_S = 60.0
+processes.CHECKPOINT_GRACE_S = {grace_s}
 main.app()
 """
 
@@ -96,8 +97,8 @@ def launch(runtime, directory, *options, grace_s=600.0):
 @pytest.mark.parametrize(
     ("options", "signum", "code"),
     [
-        (["--nnodes", "1"], signal.SIGINT, run.INTERRUPTED),
-        (["--nnodes", "1:4"], signal.SIGTERM, run.INTERRUPTED),
+        (["--nnodes", "1"], signal.SIGINT, EXIT_INTERRUPTED),
+        (["--nnodes", "1:4"], signal.SIGTERM, EXIT_INTERRUPTED),
         (["--nproc-per-node", "2"], None, 3),
     ],
     ids=["Ctrl-C", "SIGTERM", "another rank fails"],
@@ -125,7 +126,7 @@ def test_a_member_that_has_already_left_its_team_completes_its_checkpoint(runtim
         with pytest.raises(subprocess.TimeoutExpired):
             launcher.wait(1)
         (tmp_path / "written").touch()
-        assert launcher.wait(60) == run.INTERRUPTED
+        assert launcher.wait(60) == EXIT_INTERRUPTED
     assert frogzmq.Checkpoint(tmp_path / "run").load().position.step == 3
 
 
@@ -136,4 +137,4 @@ def test_a_checkpoint_that_never_ends_does_not_block_the_launcher(runtime, tmp_p
         if ending == "second Ctrl-C":
             wait_until((tmp_path / "writing").exists)
             launcher.send_signal(signal.SIGINT)
-        assert launcher.wait(60) == run.INTERRUPTED
+        assert launcher.wait(60) == EXIT_INTERRUPTED

@@ -36,7 +36,12 @@ from pathlib import Path
 from support import forked
 
 PRELOAD = {
-    "peer": ("frogzmq.daemon.main", "frogzmq.client.client", "frogzmq.cli.main", "frogzmq.cli.run"),
+    "peer": (
+        "frogzmq.daemon.main",
+        "frogzmq.client.client",
+        "frogzmq.cli.main",
+        "frogzmq.local_launcher.launcher",
+    ),
     "torch": (
         "torch",
         "torch._dynamo",

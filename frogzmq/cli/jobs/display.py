@@ -8,10 +8,10 @@ import time
 from collections.abc import Iterable, Sequence
 from typing import TextIO
 
-from frogzmq.cli.rank_output import Log, Terminal, open_display
-from frogzmq.cli.rank_screen import RankScreen, Row
 from frogzmq.compat import Self
 from frogzmq.files import format_bytes
+from frogzmq.local_launcher.output import Log, Terminal, open_display
+from frogzmq.local_launcher.screen import RankScreen, Row
 from frogzmq.wire.reports import printable
 
 PROGRESS_INTERVAL_S = 0.1

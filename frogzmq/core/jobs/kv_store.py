@@ -235,7 +235,7 @@ class OwnedKeys:
 
 def _timeout_outcome(call: StoreCall) -> StoreOutcome:
     kind = "queue" if call.op == StoreOp.READY else "key"
-    # The launcher (`cli/run.py`) recognizes this error by the word "timeout".
+    # The launcher (`local_launcher/launcher.py`) recognizes this error by the word "timeout".
     text = f"The {kind} {call.key!r} did not appear in the store within the timeout of {call.wait_s:g} s."
     return StoreOutcome(code="DeadlineExceeded", text=text)
 
@@ -458,7 +458,7 @@ class RoundStore:
         for n, pending in list(self._pending_requests.items()):
             if now >= pending.deadline:
                 caveat = " The write may have been applied." if pending.request.once else ""
-                # The launcher (`cli/run.py`) recognizes this error by the word "timeout".
+                # The launcher (`local_launcher/launcher.py`) recognizes this error by the word "timeout".
                 text = (
                     f"Store operation {pending.request.call.op} on key {pending.request.call.key!r} reached "
                     f"its timeout: machine {self._name_of(pending.owner)}, which owns the key, did not "

@@ -1,11 +1,12 @@
-"""``frogzmq run``: a launcher that needs no master address.
+"""Runs this machine's part of a job. The same command is run on every machine, in any order.
 
-The same command is run on every machine, in any order. The job starts when all machines have joined.
+The launchers of a job rendezvous through their peers and communicate through the job's key-value store. The
+key ``failed`` holds the first failure on any machine, and ``end/N/...`` holds the outcomes (how each rank
+ended) from the launcher with node rank N.
 """
 
 from __future__ import annotations
 
-import functools
 import itertools
 import json
 import math
@@ -15,183 +16,31 @@ import socket
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any
 
-from frogzmq.cli.query import PeerQuery
-from frogzmq.cli.rank_output import RankFiles, RankOutput, print_status
 from frogzmq.client.client import Client
 from frogzmq.client.jobs import validate_job_name
 from frogzmq.client.script import command_digest, describe_difference
-from frogzmq.config import WORKER_JOB_VARIABLE, environment, locate_runtime_dir, store_variable
+from frogzmq.commands import EXIT_INTERRUPTED
+from frogzmq.config import environment, locate_runtime_dir, store_variable
 from frogzmq.core.connections.contact import host_of
 from frogzmq.core.jobs.kv_store import owner_of
 from frogzmq.errors import FrogError
-from frogzmq.platform import children, signals, terminal
+from frogzmq.local_launcher.output import print_status
+from frogzmq.local_launcher.processes import TERMINATING_SIGNALS, RankProcesses, Shutdown, handle_signals
+from frogzmq.local_launcher.stragglers import Straggler, describe_stragglers, local_wait_shares
+from frogzmq.platform import signals, terminal
+from frogzmq.runtime.control import ANSWER_TIMEOUT_S, ControlConnection
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import VALUE_BYTES
 from frogzmq.wire.local import JobFormed, JobJoin, ParticipantGone
 from frogzmq.wire.messages import StoreCall, StoreOp
 
-# ----------------------------------------------------------------------------------------------------
-# Straggler report: one line at the end of a job that names the ranks that slowed it down.
-# A rank's *wait share* is the fraction of the time that the other ranks waited for it. It comes from the peer
-# on that rank's machine, because only that peer knows when the rank called an operation. Other machines
-# cannot tell a slow rank from a slow uplink (``core.collectives.stragglers``).
-
-STRAGGLER_MARGIN = 0.2  # a rank is a straggler if its wait share exceeds the median by at least this much
-MIN_STRAGGLER_WAIT_S = 1.0  # a rank that delayed the others by less than this in total is ignored
-MAX_NAMED_STRAGGLERS = 4  # further stragglers are only counted
-
-
-class Straggler(NamedTuple):
-    """A rank on ``machine``. ``share`` is the fraction of the time that the other ranks waited for it."""
-
-    rank: int
-    machine: str
-    share: float
-
-
-def local_wait_shares(
-    snapshot: Mapping[str, Any], job: str, ranks: Collection[int], world_size: int, since: float
-) -> dict[int, float]:
-    """Return the fraction of the time that the others waited for each of the local ``ranks``.
-
-    The figures come from the job's process group with the most completed operations. Only groups that
-    started after ``since`` (monotonic clock) and contain all ``world_size`` ranks are considered, so that
-    their rank numbers are the global ones.
-    """
-    groups = [
-        group
-        for group in [*snapshot["past_groups"], *snapshot["groups"]]
-        if group["job"] == job
-        and group["size"] == world_size
-        and (group["waits"]["began_at"] or 0.0) >= since
-    ]
-    return {
-        rank: round(row["share"], 3)
-        for busiest in sorted(groups, key=lambda group: -group["ops_done"])[:1]
-        for row in busiest["waits"]["for"]
-        for rank in row["ranks"]
-        if row["local"] and row["waited_s"] >= MIN_STRAGGLER_WAIT_S and rank in ranks
-    }
-
-
-def describe_stragglers(rows: Sequence[Straggler]) -> str:
-    """Describe the stragglers in one sentence, or return an empty string if no rank stands out.
-
-    For example: ``The other ranks waited for rank 1 on b during 71 % of the time.``
-    """
-    ordered = sorted(rows, key=lambda row: (-row.share, row.rank))
-    stragglers = [row for row in ordered if row.share >= ordered[len(ordered) // 2].share + STRAGGLER_MARGIN]
-    if not stragglers:
-        return ""
-    named = [
-        f"rank {row.rank} on {row.machine} during {100 * row.share:.0f} %"
-        for row in stragglers[:MAX_NAMED_STRAGGLERS]
-    ]
-    remainder = (
-        f", and for {len(stragglers) - MAX_NAMED_STRAGGLERS} more ranks"
-        if len(stragglers) > MAX_NAMED_STRAGGLERS
-        else ""
-    )
-    return f"The other ranks waited for {', '.join([f'{named[0]} of the time', *named[1:]])}{remainder}."
-
-
-# ----------------------------------------------------------------------------------------------------
-# The local rank processes: starting and stopping them.
-
-
-class RankProcess:
-    """A rank's process. It has its own group of processes, so that signals also reach its children."""
-
-    def __init__(self, rank: int, command: Sequence[str], files: RankFiles) -> None:
-        self.rank = rank
-        self.group = children.start_group(command, files.env, stdout=files.stdout, stderr=files.stderr)
-        self.process = self.group.process
-        self.stopped_by_launcher = self._exit_seen = False
-
-    def exit_code(self) -> int | None:
-        """Return the exit code, the negated signal number if it was killed, or None if it is still running.
-
-        The first call that sees a failure also kills the processes that the rank had started.
-        """
-        code = self.process.poll()
-        if code is not None and not self._exit_seen:
-            self._exit_seen = True
-            if code:
-                self.group.send_signal(signals.KILL)  # immediately, before the group's id can be reused
-            self.group.close()
-        return code
-
-    def describe(self) -> str:
-        """Describe how the process ended, as a fragment such as ``exited with code 1``."""
-        code = self.process.returncode
-        if not code:
-            return "still running" if code is None else "done"
-        text = signals.describe_exit(code)
-        return f"{text} (stopped by the launcher)" if self.stopped_by_launcher else text
-
-
-class RankProcesses:
-    """All rank processes on this machine. Their output is forwarded with the rank as a prefix."""
-
-    def __init__(self, prefix_width: int) -> None:
-        self.all: list[RankProcess] = []
-        self.output = RankOutput()
-        self._prefix_width = prefix_width
-
-    def start(self, rank: int, command: Sequence[str], env: Mapping[str, str]) -> None:
-        with self.output.connect(f"[{rank:>{self._prefix_width}}] ", env) as files:
-            self.all.append(RankProcess(rank, command, files))
-
-    @property
-    def running(self) -> list[RankProcess]:
-        return [rank_process for rank_process in self.all if rank_process.exit_code() is None]
-
-    def drain(self, timeout_s: float) -> None:
-        """Print the remaining output of the exited ranks.
-
-        The timeout is needed because a rank's child process may keep a pipe open.
-        """
-        deadline = time.monotonic() + timeout_s
-        while self.output.is_open and time.monotonic() < deadline:
-            self.output.forward(0.05)
-
-    def signal(self, signum: int, *, by_launcher: bool = False) -> None:
-        """Signal all running ranks.
-
-        ``by_launcher`` means that the launcher itself is stopping them, instead of forwarding a signal.
-        """
-        for rank_process in self.running:
-            rank_process.stopped_by_launcher |= by_launcher
-            rank_process.group.send_signal(signum)
-
-    def close(self) -> None:
-        self.signal(signals.KILL, by_launcher=True)
-        for rank_process in self.all:
-            rank_process.process.wait()
-            rank_process.group.close()
-        self.output.close()
-
-
-# ----------------------------------------------------------------------------------------------------
-# The launcher. The launchers of a job rendezvous through their peers and communicate through the job's
-# key-value store. The key ``failed`` holds the first failure on any machine, and ``end/N/...`` holds the
-# outcomes (how each rank ended) from the launcher with node rank N.
-#
-# In the result of the rendezvous (``JobFormed``), ``seats`` lists the launchers by node rank, ``here`` is the
-# node rank of this launcher, and a launcher's ``slots`` is its number of ranks.
-
-# after a failure or interrupt, ranks get this long to report their own error before SIGTERM
-EXIT_GRACE_S = 2.0
-TERMINATE_GRACE_S = 2.0  # between SIGTERM and SIGKILL
-# A Team's members get this long to finish their step and write a checkpoint, before SIGKILL.
-CHECKPOINT_GRACE_S = 120.0
 MEMBER_QUERY_TIMEOUT_S = 2.0
 MEMBER_QUERY_INTERVAL_S = 5.0  # between checks whether the ranks have created a Team
 POLL_INTERVAL_S = 0.1
@@ -203,11 +52,8 @@ OUTCOME_STORE_TIMEOUT_S = 10.0
 OUTCOME_WAIT_TIMEOUT_S = 15.0
 # how long to wait for the other launchers' script digests before starting the job without comparing them
 SCRIPT_TIMEOUT_S = 10.0
-INTERRUPTED = 130  # exit code
 FAILURE_KEY = "failed"
 RankOutcome = tuple[int, str, float]  # rank, how it ended, fraction of the time that the others waited for it
-_TERMINATING_SIGNALS = (*signals.STOP_REQUESTS, *signals.HANGUP)
-_FORWARDED_SIGNALS = (*_TERMINATING_SIGNALS, *signals.USER_DEFINED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,75 +82,15 @@ def _rank_environment(spec: LaunchSpec, runtime: Path | None) -> dict[str, str]:
     return env
 
 
-@contextmanager
-def _handle_signals(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
-    """Install ``handler`` for the forwarded signals, except ignored ones such as SIGHUP under nohup."""
-    handled = [signum for signum in _FORWARDED_SIGNALS if signal.getsignal(signum) != signal.SIG_IGN]
-    previous_handlers = {signum: signal.signal(signum, handler) for signum in handled}
-    signals.accept_from_other_processes()
-    try:
-        yield
-    finally:
-        for signum, previous in previous_handlers.items():
-            signal.signal(signum, previous)
-
-
-class Shutdown:
-    """Escalates to SIGTERM and SIGKILL if the ranks do not exit by themselves after a signal or a failure.
-
-    Args:
-        is_team: Returns whether the ranks are members of a Team, which need time for a checkpoint.
-
-    Attributes:
-        was_signaled: Whether a terminating signal has been forwarded.
-    """
-
-    def __init__(self, ranks: RankProcesses, is_team: Callable[[], bool]) -> None:
-        self._ranks = ranks
-        self._is_team = functools.cache(is_team)
-        self._terminate_at = math.inf
-        self._kill_at = math.inf
-        self.was_signaled = False
-
-    def forward(self, signum: int) -> None:
-        """Send the ranks a signal that the launcher has received."""
-        if signum in _TERMINATING_SIGNALS:
-            self.begin()  # first, because members leave their team before their checkpoint is complete
-            if self._is_team():
-                self._terminate_at = math.inf  # after Ctrl-C, SIGTERM could cut off the checkpoint
-                if self.was_signaled and signum == signal.SIGINT:
-                    self._kill_at = min(self._kill_at, time.monotonic() + EXIT_GRACE_S)
-                elif not self.was_signaled and WORKER_JOB_VARIABLE not in environment():
-                    print_status(
-                        f"Waiting up to {CHECKPOINT_GRACE_S:g} s for the team's members to save a checkpoint "
-                        "and exit. Press Ctrl-C to end them now."
-                    )
-            self.was_signaled = True
-        self._ranks.signal(signum)
-
-    def begin(self) -> None:
-        """Set the deadlines. Only the first call has an effect."""
-        if self._kill_at == math.inf:
-            grace_s = CHECKPOINT_GRACE_S if self._is_team() else EXIT_GRACE_S + TERMINATE_GRACE_S
-            self._terminate_at = time.monotonic() + EXIT_GRACE_S
-            self._kill_at = time.monotonic() + grace_s
-
-    def escalate(self) -> None:
-        """Send the signal whose deadline has passed, if any."""
-        now = time.monotonic()
-        if now >= self._terminate_at:
-            self._ranks.signal(signal.SIGTERM, by_launcher=True)
-            self._terminate_at = math.inf
-            self._kill_at = max(self._kill_at, now + TERMINATE_GRACE_S)  # the launcher may have been paused
-        elif now >= self._kill_at:
-            self._ranks.signal(signals.KILL, by_launcher=True)
+def _snapshot(runtime: Path | None, timeout_s: float = ANSWER_TIMEOUT_S) -> dict[str, Any]:
+    with ControlConnection(locate_runtime_dir(explicit=runtime)[0], environment(), timeout_s) as peer:
+        return peer.peek()
 
 
 def _has_team_member(ranks: RankProcesses, runtime: Path | None) -> bool:
     """Ask this machine's peer whether a rank, or a process that it has started, is a member of a Team."""
     try:
-        with PeerQuery(locate_runtime_dir(explicit=runtime)[0], MEMBER_QUERY_TIMEOUT_S) as peer:
-            snapshot = peer.snapshot()
+        snapshot = _snapshot(runtime, MEMBER_QUERY_TIMEOUT_S)
     except FrogError:
         return False
     return any(
@@ -325,7 +111,7 @@ def run_members(spec: LaunchSpec, max_nodes: int, runtime: Path | None) -> int:
     ranks = RankProcesses(prefix_width=len(str(spec.nproc - 1)))
     shutdown = Shutdown(ranks, lambda: True)
     received: deque[int] = deque()
-    with _handle_signals(lambda signum, _: received.append(signum)), closing(ranks):
+    with handle_signals(lambda signum, _: received.append(signum)), closing(ranks):
         for local_rank in range(spec.nproc):
             ranks.start(local_rank, spec.command, env | {"LOCAL_RANK": str(local_rank)})
         while ranks.running:
@@ -339,7 +125,7 @@ def run_members(spec: LaunchSpec, max_nodes: int, runtime: Path | None) -> int:
     code = next(
         (rank_process.process.returncode for rank_process in ranks.all if rank_process.process.returncode), 0
     )
-    return INTERRUPTED if shutdown.was_signaled else signals.exit_status(code)
+    return EXIT_INTERRUPTED if shutdown.was_signaled else signals.exit_status(code)
 
 
 class Interrupted(BaseException):
@@ -371,7 +157,7 @@ class Launcher:
     # ---------------------------------------------------------------------- lifecycle
     def run(self) -> int:
         """Run the job and return the exit code for the command."""
-        with _handle_signals(self._on_signal):
+        with handle_signals(self._on_signal):
             return self._run()
 
     def _run(self) -> int:
@@ -388,7 +174,7 @@ class Launcher:
             self._report(ranks, started_at)
         except Interrupted:
             print_status("Interrupted while waiting for the job to start.")
-            self._exit_code = INTERRUPTED
+            self._exit_code = EXIT_INTERRUPTED
         finally:
             for cleanup in (self.client.jobs.leave, self.client.close):
                 cleanup(not self._cause, self._cause or "done")
@@ -397,7 +183,7 @@ class Launcher:
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
         if not self._waiting:
             self._signals.append(signum)
-        elif signum in _TERMINATING_SIGNALS:
+        elif signum in TERMINATING_SIGNALS:
             raise Interrupted
 
     def _join(self) -> None:
@@ -506,11 +292,11 @@ class Launcher:
         while self._signals:
             signum = self._signals.popleft()
             shutdown.forward(signum)
-            if signum in _TERMINATING_SIGNALS:
+            if signum in TERMINATING_SIGNALS:
                 self._on_interrupt(signum)
 
     def _on_interrupt(self, signum: int) -> None:
-        self._exit_code = INTERRUPTED
+        self._exit_code = EXIT_INTERRUPTED
         self._fail(f"the launcher on {self._machine_name} received {signal.Signals(signum).name}")
 
     def _check_local_failure(self, ranks: RankProcesses) -> bool:
@@ -591,8 +377,7 @@ class Launcher:
         """Ask the local peer for the fraction of the time that the others waited for each local rank."""
         ranks = range(self._first_rank, self._first_rank + self.spec.nproc)
         try:
-            with PeerQuery(locate_runtime_dir(explicit=self.runtime)[0]) as peer:
-                return local_wait_shares(peer.snapshot(), self.spec.job, ranks, self._world_size, since)
+            return local_wait_shares(_snapshot(self.runtime), self.spec.job, ranks, self._world_size, since)
         except (FrogError, KeyError):  # a peer of another release may not track waiting times
             return {}
 
@@ -634,9 +419,9 @@ class Launcher:
         """
         while self._signals:
             signum = self._signals.popleft()
-            if signum in _TERMINATING_SIGNALS and self._cause:
+            if signum in TERMINATING_SIGNALS and self._cause:
                 self._outcome_deadline = 0.0
-            elif signum in _TERMINATING_SIGNALS:
+            elif signum in TERMINATING_SIGNALS:
                 self._on_interrupt(signum)
 
     def _outcome_key(self, node_rank: int) -> str:

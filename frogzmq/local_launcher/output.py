@@ -18,8 +18,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from typing import NamedTuple, TextIO
 
-from frogzmq.cli.rank_screen import MAX_LIVE_ROWS, RankScreen, Row, visible_width
 from frogzmq.config import environment
+from frogzmq.local_launcher.screen import MAX_LIVE_ROWS, RankScreen, Row, visible_width
 from frogzmq.platform import terminal
 
 LOG_INTERVAL_S = 30.0  # between the lines that a log gets for a progress bar

@@ -1,0 +1,161 @@
+"""Starts the rank processes, forwards signals to them, and stops them."""
+
+from __future__ import annotations
+
+import functools
+import math
+import signal
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from types import FrameType
+
+from frogzmq.config import WORKER_JOB_VARIABLE, environment
+from frogzmq.local_launcher.output import RankFiles, RankOutput, print_status
+from frogzmq.platform import children, signals
+
+
+class RankProcess:
+    """A rank's process. It has its own group of processes, so that signals also reach its children."""
+
+    def __init__(self, rank: int, command: Sequence[str], files: RankFiles) -> None:
+        self.rank = rank
+        self.group = children.start_group(command, files.env, stdout=files.stdout, stderr=files.stderr)
+        self.process = self.group.process
+        self.stopped_by_launcher = self._exit_seen = False
+
+    def exit_code(self) -> int | None:
+        """Return the exit code, the negated signal number if it was killed, or None if it is still running.
+
+        The first call that sees a failure also kills the processes that the rank had started.
+        """
+        code = self.process.poll()
+        if code is not None and not self._exit_seen:
+            self._exit_seen = True
+            if code:
+                self.group.send_signal(signals.KILL)  # immediately, before the group's id can be reused
+            self.group.close()
+        return code
+
+    def describe(self) -> str:
+        """Describe how the process ended, as a fragment such as ``exited with code 1``."""
+        code = self.process.returncode
+        if not code:
+            return "still running" if code is None else "done"
+        text = signals.describe_exit(code)
+        return f"{text} (stopped by the launcher)" if self.stopped_by_launcher else text
+
+
+class RankProcesses:
+    """All rank processes on this machine. Their output is forwarded with the rank as a prefix."""
+
+    def __init__(self, prefix_width: int) -> None:
+        self.all: list[RankProcess] = []
+        self.output = RankOutput()
+        self._prefix_width = prefix_width
+
+    def start(self, rank: int, command: Sequence[str], env: Mapping[str, str]) -> None:
+        with self.output.connect(f"[{rank:>{self._prefix_width}}] ", env) as files:
+            self.all.append(RankProcess(rank, command, files))
+
+    @property
+    def running(self) -> list[RankProcess]:
+        return [rank_process for rank_process in self.all if rank_process.exit_code() is None]
+
+    def drain(self, timeout_s: float) -> None:
+        """Print the remaining output of the exited ranks.
+
+        The timeout is needed because a rank's child process may keep a pipe open.
+        """
+        deadline = time.monotonic() + timeout_s
+        while self.output.is_open and time.monotonic() < deadline:
+            self.output.forward(0.05)
+
+    def signal(self, signum: int, *, by_launcher: bool = False) -> None:
+        """Signal all running ranks.
+
+        ``by_launcher`` means that the launcher itself is stopping them, instead of forwarding a signal.
+        """
+        for rank_process in self.running:
+            rank_process.stopped_by_launcher |= by_launcher
+            rank_process.group.send_signal(signum)
+
+    def close(self) -> None:
+        self.signal(signals.KILL, by_launcher=True)
+        for rank_process in self.all:
+            rank_process.process.wait()
+            rank_process.group.close()
+        self.output.close()
+
+
+# after a failure or interrupt, ranks get this long to report their own error before SIGTERM
+EXIT_GRACE_S = 2.0
+TERMINATE_GRACE_S = 2.0  # between SIGTERM and SIGKILL
+# A Team's members get this long to finish their step and write a checkpoint, before SIGKILL.
+CHECKPOINT_GRACE_S = 120.0
+TERMINATING_SIGNALS = (*signals.STOP_REQUESTS, *signals.HANGUP)
+_FORWARDED_SIGNALS = (*TERMINATING_SIGNALS, *signals.USER_DEFINED)
+
+
+@contextmanager
+def handle_signals(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
+    """Install ``handler`` for the forwarded signals, except ignored ones such as SIGHUP under nohup."""
+    handled = [signum for signum in _FORWARDED_SIGNALS if signal.getsignal(signum) != signal.SIG_IGN]
+    previous_handlers = {signum: signal.signal(signum, handler) for signum in handled}
+    signals.accept_from_other_processes()
+    try:
+        yield
+    finally:
+        for signum, previous in previous_handlers.items():
+            signal.signal(signum, previous)
+
+
+class Shutdown:
+    """Escalates to SIGTERM and SIGKILL if the ranks do not exit by themselves after a signal or a failure.
+
+    Args:
+        is_team: Returns whether the ranks are members of a Team, which need time for a checkpoint.
+
+    Attributes:
+        was_signaled: Whether a terminating signal has been forwarded.
+    """
+
+    def __init__(self, ranks: RankProcesses, is_team: Callable[[], bool]) -> None:
+        self._ranks = ranks
+        self._is_team = functools.cache(is_team)
+        self._terminate_at = math.inf
+        self._kill_at = math.inf
+        self.was_signaled = False
+
+    def forward(self, signum: int) -> None:
+        """Send the ranks a signal that the launcher has received."""
+        if signum in TERMINATING_SIGNALS:
+            self.begin()  # first, because members leave their team before their checkpoint is complete
+            if self._is_team():
+                self._terminate_at = math.inf  # after Ctrl-C, SIGTERM could cut off the checkpoint
+                if self.was_signaled and signum == signal.SIGINT:
+                    self._kill_at = min(self._kill_at, time.monotonic() + EXIT_GRACE_S)
+                elif not self.was_signaled and WORKER_JOB_VARIABLE not in environment():
+                    print_status(
+                        f"Waiting up to {CHECKPOINT_GRACE_S:g} s for the team's members to save a checkpoint "
+                        "and exit. Press Ctrl-C to end them now."
+                    )
+            self.was_signaled = True
+        self._ranks.signal(signum)
+
+    def begin(self) -> None:
+        """Set the deadlines. Only the first call has an effect."""
+        if self._kill_at == math.inf:
+            grace_s = CHECKPOINT_GRACE_S if self._is_team() else EXIT_GRACE_S + TERMINATE_GRACE_S
+            self._terminate_at = time.monotonic() + EXIT_GRACE_S
+            self._kill_at = time.monotonic() + grace_s
+
+    def escalate(self) -> None:
+        """Send the signal whose deadline has passed, if any."""
+        now = time.monotonic()
+        if now >= self._terminate_at:
+            self._ranks.signal(signal.SIGTERM, by_launcher=True)
+            self._terminate_at = math.inf
+            self._kill_at = max(self._kill_at, now + TERMINATE_GRACE_S)  # the launcher may have been paused
+        elif now >= self._kill_at:
+            self._ranks.signal(signals.KILL, by_launcher=True)
