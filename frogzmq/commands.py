@@ -7,6 +7,8 @@ on stderr gives the reason), and 130 after Ctrl-C.
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -14,6 +16,7 @@ import typer
 from typer.core import TyperGroup
 
 import frogzmq
+from frogzmq.config import unknown_variables
 from frogzmq.errors import FrogError
 from frogzmq.files import translate_disk_full_errors
 from frogzmq.platform import check_selection, terminal
@@ -28,6 +31,29 @@ CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"]}
 _UNLIMITED_WIDTH = 100_000  # console width for files and pipes, so that lines are never wrapped
 
 
+@contextmanager
+def exit_on_error() -> Iterator[None]:
+    """Turn a ``FrogError``, Ctrl-C or a closed pipe into an exit code instead of a traceback."""
+    try:
+        check_selection()
+        with translate_disk_full_errors(Path()):
+            yield
+    except FrogError as error:
+        print(f"frogzmq: {error}", file=sys.stderr)
+        sys.exit(EXIT_ERROR)
+    except KeyboardInterrupt:
+        sys.exit(EXIT_INTERRUPTED)
+    except BrokenPipeError:
+        # The reader exited, as in `frogzmq peek | head`. Prevent a failing flush at interpreter exit.
+        sys.stdout = None
+        sys.exit(0)
+
+
+def report_unknown_variables() -> None:
+    for text in unknown_variables():
+        print(f"frogzmq: warning: {text}", file=sys.stderr)
+
+
 class Commands(TyperGroup):
     """A command group that prints a ``FrogError`` as one line instead of a traceback."""
 
@@ -36,19 +62,8 @@ class Commands(TyperGroup):
         return super().main(*args, **kwargs)
 
     def invoke(self, ctx: Any) -> Any:
-        try:
-            check_selection()
-            with translate_disk_full_errors(Path()):
-                return super().invoke(ctx)
-        except FrogError as error:
-            print(f"frogzmq: {error}", file=sys.stderr)
-            raise typer.Exit(EXIT_ERROR) from None
-        except KeyboardInterrupt:
-            raise typer.Exit(EXIT_INTERRUPTED) from None
-        except BrokenPipeError:
-            # The reader exited, as in `frogzmq peek | head`. Prevent a failing flush at interpreter exit.
-            sys.stdout = None
-            raise typer.Exit(0) from None
+        with exit_on_error():
+            return super().invoke(ctx)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         """Look up a subcommand and add the top-level ``--version`` option to it."""

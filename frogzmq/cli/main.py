@@ -17,8 +17,8 @@ from frogzmq import platform
 from frogzmq.cli import options
 from frogzmq.cli.jobs.commands import jobs, logs
 from frogzmq.cli.options import RuntimeDir
-from frogzmq.commands import EXIT_CHECK_FAILED, new_app, show_version
-from frogzmq.config import as_range, locate_runtime_dir, unknown_variables
+from frogzmq.commands import EXIT_CHECK_FAILED, new_app, report_unknown_variables, show_version
+from frogzmq.config import as_range, locate_runtime_dir
 from frogzmq.errors import ConfigError
 
 app = new_app("A fault-tolerant torch.distributed backend for heterogeneous machines and slow links.")
@@ -86,7 +86,7 @@ def peer(
     if stop:
         if config is not None or ephemeral:
             raise ConfigError("--stop can only be combined with --runtime-dir.")
-        _warn_about_unknown_variables()
+        report_unknown_variables()
         _stop(locate_runtime_dir(explicit=runtime)[0])
         return
     from frogzmq.daemon.main import run
@@ -167,7 +167,7 @@ def run(  # noqa: PLR0913  one parameter per option
     With --on, run the command on one machine only. It starts the job on the workers, shows their output, and
     exits with 0 if the job has finished. Ctrl-C stops the job, but a closed terminal does not.
     """
-    _warn_about_unknown_variables()
+    report_unknown_variables()
     if on is not None:
         if node_rank >= 0:
             raise ConfigError("--node-rank cannot be combined with --on, which assigns the ranks by itself.")
@@ -184,20 +184,22 @@ def run(  # noqa: PLR0913  one parameter per option
                 f"{option} requires --on, as in `frogzmq run --on all`. If the option is meant for the "
                 "script, put it after the script's name."
             )
-    from frogzmq.local_launcher.launcher import Launcher, LaunchSpec, run_members
+    from frogzmq.local_launcher import launcher
 
     nnodes = "1" if nnodes is None else nnodes
     command = [sys.executable, *(["-m"] if module else []), script, *(arguments or [])]
     name = job or Path(script).name
     min_nodes, max_nodes = as_range(nnodes, "--nnodes")
-    spec = LaunchSpec(command, name[:64], min_nodes, nproc_per_node or 1, node_rank, timeout)
-    if ":" in nnodes:
-        if node_rank >= 0:
-            raise ConfigError(
-                f"--node-rank cannot be combined with --nnodes {nnodes}, because a Team has no fixed ranks."
-            )
-        raise typer.Exit(run_members(spec, max_nodes, runtime))
-    raise typer.Exit(Launcher(spec, runtime).run())
+    is_elastic = ":" in nnodes
+    if is_elastic and node_rank >= 0:
+        raise ConfigError(
+            f"--node-rank cannot be combined with --nnodes {nnodes}, because a Team has no fixed ranks."
+        )
+    maximum = max_nodes if is_elastic else None
+    spec = launcher.LaunchSpec(
+        command, name[:64], min_nodes, nproc_per_node or 1, node_rank, timeout, maximum
+    )
+    raise typer.Exit(launcher.launch(spec, runtime))
 
 
 @app.command("stop")
@@ -234,7 +236,7 @@ def stop_job(
     """
     from frogzmq.cli.jobs.stop import stop
 
-    _warn_about_unknown_variables()
+    report_unknown_variables()
     raise typer.Exit(stop(runtime, job, timeout, force=force))
 
 
@@ -306,7 +308,7 @@ def peek(  # noqa: PLR0913  one parameter per option
     """
     from frogzmq.cli.monitor.peek import peek as show
 
-    _warn_about_unknown_variables()
+    report_unknown_variables()
     if web and (once or as_json or receipts):
         raise ConfigError("--web cannot be combined with --once, --json or --receipts.")
     if not web and (host or bind or port is not None):
@@ -664,11 +666,6 @@ def sim(
 
 
 app.command("version")(show_version)
-
-
-def _warn_about_unknown_variables() -> None:
-    for text in unknown_variables():
-        print(f"frogzmq: warning: {text}", file=sys.stderr)
 
 
 def _stop(directory: Path) -> None:

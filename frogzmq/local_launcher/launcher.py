@@ -61,7 +61,7 @@ class LaunchSpec:
     """The job to launch: ``command`` on ``nproc`` ranks on each of ``nnodes`` machines.
 
     ``node_rank`` is -1 if the machine's position is assigned automatically. ``timeout_s`` bounds the
-    rendezvous.
+    rendezvous. ``max_nodes`` is None unless the job is elastic. ``nnodes`` is then the minimum.
     """
 
     command: Sequence[str]
@@ -70,6 +70,12 @@ class LaunchSpec:
     nproc: int
     node_rank: int
     timeout_s: float
+    max_nodes: int | None = None
+
+
+def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
+    """Run this machine's part of the job, and return the exit code."""
+    return Launcher(spec, runtime).run() if spec.max_nodes is None else _run_members(spec, runtime)
 
 
 def _rank_environment(spec: LaunchSpec, runtime: Path | None) -> dict[str, str]:
@@ -102,12 +108,12 @@ def _has_team_member(ranks: RankProcesses, runtime: Path | None) -> bool:
     )
 
 
-def run_members(spec: LaunchSpec, max_nodes: int, runtime: Path | None) -> int:
+def _run_members(spec: LaunchSpec, runtime: Path | None) -> int:
     """Run this machine's members of a Team, and return the exit code.
 
     The members rendezvous on their own. If one fails, the others keep running.
     """
-    env = _rank_environment(spec, runtime) | {"FROGZMQ_NNODES": f"{spec.nnodes}:{max_nodes}"}
+    env = _rank_environment(spec, runtime) | {"FROGZMQ_NNODES": f"{spec.nnodes}:{spec.max_nodes}"}
     ranks = RankProcesses(prefix_width=len(str(spec.nproc - 1)))
     shutdown = Shutdown(ranks, lambda: True)
     received: deque[int] = deque()

@@ -1,7 +1,8 @@
-"""The processes of a job: ``frogzmq run`` (see ``cli.worker_job``) and everything that it starts."""
+"""The processes of a job: the local launcher (see ``job_main``) and everything that it starts."""
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import threading
@@ -38,18 +39,11 @@ def working_dir(directory: Path) -> Path:
 
 
 def launcher_arguments(spec: JobSpec, nproc: int) -> list[str]:
-    """Return the arguments of ``frogzmq run``."""
-    nnodes = f"{spec.min_nodes}:{spec.max_nodes}" if spec.elastic else str(spec.min_nodes)
+    """Return the arguments of ``job_main`` that follow the worker's pid."""
+    fields = {"job": spec.full_name, "nproc": nproc, "node_rank": -1, "timeout_s": max(spec.timeout_s, 1)}
+    fields |= {"nnodes": spec.min_nodes, "max_nodes": spec.max_nodes if spec.elastic else None}
     script = f"./{spec.script}" if spec.script.startswith("-") else spec.script
-    return [
-        f"--nnodes={nnodes}",
-        f"--nproc-per-node={nproc}",
-        f"--job={spec.full_name}",
-        f"--timeout={max(spec.timeout_s, 1)}",
-        *["--module"] * spec.module,
-        script,
-        *spec.arguments,
-    ]
+    return [json.dumps(fields), *["-m"] * spec.module, script, *spec.arguments]
 
 
 def kill_job_processes(directory: Path) -> None:
@@ -104,7 +98,7 @@ class JobProcesses:
         on_exit: Callable[[int], None],
     ) -> None:
         self._directory = directory
-        command = [os.fspath(installation.python), *module_command("frogzmq.cli.worker_job")[1:]]
+        command = [os.fspath(installation.python), *module_command("frogzmq.remote.worker.job_main")[1:]]
         command += [str(os.getpid()), *launcher_arguments(spec, installation.nproc)]
         env = {**terminal.UTF8_ENVIRONMENT, **installation.env, WORKER_JOB_VARIABLE: os.fspath(directory)}
         env |= {"PYTHONUNBUFFERED": "1", RESTARTED_VARIABLE: str(int(is_restart))}

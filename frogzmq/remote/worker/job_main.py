@@ -1,0 +1,39 @@
+"""The first process of a worker's job: the local launcher in the job's directory, tied to the worker's life.
+
+Its arguments are the worker's pid, the other fields of a ``LaunchSpec`` as JSON, and Python's arguments.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+
+from frogzmq.commands import exit_on_error, report_unknown_variables
+from frogzmq.config import WORKER_JOB_VARIABLE, environment
+from frogzmq.local_launcher.launcher import LaunchSpec, launch
+from frogzmq.platform import children, terminal
+from frogzmq.remote.worker.processes import kill_job_processes, working_dir
+
+
+def main(worker_pid: str, fields: str, *arguments: str) -> None:
+    directory = Path(environment()[WORKER_JOB_VARIABLE])
+
+    def abort() -> None:
+        kill_job_processes(directory)
+        os._exit(1)
+
+    children.ExitWatch(int(worker_pid), abort, "frogzmq-worker")
+    os.chdir(working_dir(directory))
+    terminal.use_utf8_output()
+    try:
+        with exit_on_error():
+            report_unknown_variables()
+            sys.exit(launch(LaunchSpec([sys.executable, *arguments], **json.loads(fields))))
+    finally:
+        kill_job_processes(directory)  # the worker may have died, which also breaks the output pipe
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
