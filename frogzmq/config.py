@@ -35,7 +35,7 @@ from frogzmq.files import expand_path, read_toml
 from frogzmq.runtime import directories
 from frogzmq.types import Mode, Order
 from frogzmq.wire.limits import GROUP_RANKS
-from frogzmq.wire.messages import GroupOptions
+from frogzmq.wire.messages.groups import GroupOptions
 
 VARIABLES: dict[str, tuple[str, str]] = {
     "FROGZMQ_MODE": (

@@ -31,6 +31,7 @@ RELEASED = {
     "frogzmq.integrations.lightning": "TeamStrategy",
     "frogzmq.integrations.transformers": "prepare_trainer",
     "frogzmq.store": "get put",
+    "frogzmq.wire.messages": "GroupOptions Identity JoinGroup Member",
 }
 
 

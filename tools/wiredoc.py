@@ -21,6 +21,16 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
 from frogzmq.wire import frames, limits, local, messages
+from frogzmq.wire.frames import CHUNK_KIND, ChunkHeader
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.groups import GroupOptions, Member
+from frogzmq.wire.messages.heartbeats import Heartbeat
+from frogzmq.wire.messages.jobs import Participant, RoundParticipant
+from frogzmq.wire.messages.key_value import StoreCall, StoreOutcome
+from frogzmq.wire.messages.monitoring import MetricUpdate
+from frogzmq.wire.messages.pairing import HostRecord
+from frogzmq.wire.messages.stopping import StoppingMember
+from frogzmq.wire.messages.store import Holding
 
 TARGET = Path(__file__).resolve().parents[1] / "docs" / "reference" / "protocol.md"
 CODES = {"B": "u8", "H": "u16", "I": "u32", "Q": "u64"}
@@ -132,8 +142,11 @@ def docs_of(source: str) -> dict[str, str]:
 
 
 DOCS: dict[str, str] = {}
-for _module in (messages, local, frames, limits):
-    DOCS |= docs_of(inspect.getsource(_module))
+for _path in [
+    *Path(messages.__file__).parent.glob("*.py"),
+    *(Path(each.__file__) for each in (frames, limits)),
+]:
+    DOCS |= docs_of(_path.read_text("utf-8"))
 
 
 def table(*rows: tuple[str, ...]) -> Iterator[str]:
@@ -225,7 +238,7 @@ def peer_part() -> Iterator[str]:
     for control in frames.CONTROL:
         yield from section(f"{control.KIND} {control.__name__}", control)
         yield from model_rows(control)
-    yield from section(f"{messages.CHUNK_KIND} Chunk", messages.ChunkHeader)
+    yield from section(f"{CHUNK_KIND} Chunk", ChunkHeader)
     yield (
         f"Frame 1 is the {frames.CHUNK_HEADER_BYTES}-byte header below, and frame 2 is the payload.\n"
         f"A payload of up to {limits.SINGLE_FRAME_BYTES} bytes may instead follow the header in frame 1.\n\n"
@@ -244,18 +257,18 @@ def peer_part() -> Iterator[str]:
         f"{frames.ANNOUNCE_ENCRYPTED_KIND} Encrypted chunk announcement", frames.announce_encrypted
     )
     shared_objects = (
-        messages.Identity,
-        messages.Member,
-        messages.GroupOptions,
-        messages.Participant,
-        messages.StoreCall,
-        messages.StoreOutcome,
-        local.RoundParticipant,
-        local.MetricUpdate,
-        local.StoppingMember,
-        messages.HostRecord,
-        messages.Holding,
-        messages.Heartbeat,
+        Identity,
+        Member,
+        GroupOptions,
+        Participant,
+        StoreCall,
+        StoreOutcome,
+        RoundParticipant,
+        MetricUpdate,
+        StoppingMember,
+        HostRecord,
+        Holding,
+        Heartbeat,
     )
     for shared in shared_objects:
         yield from section(f"Object {shared.__name__}", shared)

@@ -66,7 +66,7 @@ FIELD_SETTINGS = ("alias", "validation_alias", "serialization_alias", "discrimin
 
 ADVICE = """\
 Processes with the old and the new format cannot work together. Either undo the change, or:
-1. Raise PROTOCOL in frogzmq/wire/messages.py.
+1. Raise PROTOCOL in frogzmq/wire/messages/__init__.py.
 2. Run these with python: tools/wirerecord.py, tools/wirevectors.py and tools/wiredoc.py.
 3. Add the new protocol to CHANGELOG.md and to the compatibility table in DESIGN.md.
 If nothing that is sent has changed, as after renaming a class, edit tests/wire/record.txt by hand instead."""
@@ -85,7 +85,9 @@ def read_sources() -> dict[str, str]:
     """Return the source of each module. Some modules cannot be imported on every system."""
     package = ROOT / "frogzmq"
     return {
-        ".".join(path.relative_to(package).with_suffix("").parts): path.read_text("utf-8")
+        ".".join(path.relative_to(package).with_suffix("").parts).removesuffix(".__init__"): path.read_text(
+            "utf-8"
+        )
         for path in sorted(package.rglob("*.py"))
     }
 
@@ -129,7 +131,7 @@ def _constants(module: str, source: str) -> Iterator[tuple[str, object]]:
                 is_type = get_origin(value) or isinstance(value, typing.TypeVar | typing.ParamSpec)
                 is_table = name.startswith("_") and not isinstance(value, int | bytes | struct.Struct)
                 if not (is_type or is_table or TUNING.match(f"{module}.{name}")):
-                    yield f"{module}.{name}", value
+                    yield ".".join([*module.split(".")[:2], name]), value
 
 
 @functools.cache
@@ -163,11 +165,11 @@ class Description:
         self._classes: set[type] = set()
 
     def add_class(self, cls: type) -> str:
-        """Return the name of ``cls`` in the record. Outside ``wire``, it may move within its package."""
+        """Return the name of ``cls`` in the record. It may move between the modules of a package."""
         package, *path = cls.__module__.split(".")
         if package != "frogzmq":
             return cls.__name__
-        name = ".".join([*(path if path[0] == "wire" else path[:1]), cls.__name__])
+        name = ".".join([*path[: 2 if path[0] == "wire" else 1], cls.__name__])
         if cls not in self._classes and _is_data(cls):
             self._classes.add(cls)
             self.lines.update([name + line for line in self._members(cls)])

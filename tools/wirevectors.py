@@ -25,7 +25,8 @@ def main() -> None:
     if changed and stored_protocol >= PROTOCOL:
         sys.exit(
             f"These vectors would change, but PROTOCOL is not above {stored_protocol}: {', '.join(changed)}. "
-            "Raise it in frogzmq/wire/messages.py. If only a sample has changed, delete its vector first."
+            "Raise it in frogzmq/wire/messages/__init__.py. "
+            "If only a sample has changed, delete its vector first."
         )
     for path in VECTORS.glob("*.bin"):
         if path.name not in expected:

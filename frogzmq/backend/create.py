@@ -23,7 +23,8 @@ from frogzmq.config import environment, warn_unknown_variables
 from frogzmq.core.connections.contact import host_of
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.platform import forks
-from frogzmq.wire.messages import Identity, JoinGroup
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.groups import JoinGroup
 
 # While a new group forms, a rank asks its peer this often which ranks have left the default group.
 PEER_QUERY_INTERVAL_S = 5.0

@@ -29,7 +29,9 @@ from frogzmq.client.client import Client
 from frogzmq.client.group import GroupHandle
 from frogzmq.errors import ConfigError, FrogError, GroupBroken, Mismatch, VersionMismatch
 from frogzmq.wire.limits import GROUP_RANKS
-from frogzmq.wire.messages import PROTOCOL, Identity, JoinGroup, Member
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.groups import JoinGroup, Member
 
 logger = logging.getLogger("frogzmq")
 

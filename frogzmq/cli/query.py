@@ -10,8 +10,9 @@ from frogzmq.platform import polling
 from frogzmq.runtime import upgrade
 from frogzmq.runtime.control import ANSWER_TIMEOUT_S, STOP_TIMEOUT_S, ControlConnection
 from frogzmq.types import PeerId
-from frogzmq.wire import local
 from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.connections import PathCheckReply, PathCheckRequest
+from frogzmq.wire.messages.monitoring import Peek, PeekReply
 
 STOP_S = STOP_TIMEOUT_S  # default timeout of ``PeerQuery.stop``
 
@@ -38,7 +39,7 @@ class PeerQuery(ControlConnection):
         older receipts that did not fit into the reply).
         """
         self._require_same_protocol()
-        return dict(self._request(local.Peek(receipts=True), local.PeekReply).snapshot)
+        return dict(self._request(Peek(receipts=True), PeekReply).snapshot)
 
     def examine(self, peer: str, size: int) -> dict[str, Any]:
         """Test the link to another peer by sending ``size`` bytes in each direction.
@@ -47,9 +48,7 @@ class PeerQuery(ControlConnection):
         there is no link.
         """
         self._require_same_protocol()
-        return dict(
-            self._request(local.PathCheckRequest(peer=PeerId(peer), size=size), local.PathCheckReply).report
-        )
+        return dict(self._request(PathCheckRequest(peer=PeerId(peer), size=size), PathCheckReply).report)
 
     def wait_for_exit(self, seconds: float) -> bool:
         """Sleep for ``seconds`` and return False, or return True as soon as the peer has exited.

@@ -18,6 +18,8 @@ from frogzmq.errors import FrogError, PeerUnreachable, WireError, from_code
 from frogzmq.platform import forks
 from frogzmq.types import PeerId
 from frogzmq.wire import limits, local
+from frogzmq.wire.messages.calls import CallResult, FinishCall, IncomingCall, Serve, StartCall
+from frogzmq.wire.messages.monitoring import WriteEvent
 
 logger = logging.getLogger("frogzmq")
 
@@ -74,7 +76,7 @@ class RemoteCalls:
             ConfigError: Another process on this machine provides the service.
         """
         self._handlers[service] = handler
-        self._request(lambda req: local.Serve(req=req, service=service), REGISTRATION_TIMEOUT_S).result()
+        self._request(lambda req: Serve(req=req, service=service), REGISTRATION_TIMEOUT_S).result()
 
     def submit(self, peer: PeerId, service: str, body: bytes, timeout_s: float) -> Future[bytes]:
         """Start a call. The future always completes, and can be canceled.
@@ -86,7 +88,7 @@ class RemoteCalls:
         _check_size(body)
         timeout_s = min(max(timeout_s, 0.0), limits.CALL_TIMEOUT_S)
         return self._request(
-            lambda req: local.StartCall(req=req, peer=peer, service=service, body=body, timeout_s=timeout_s),
+            lambda req: StartCall(req=req, peer=peer, service=service, body=body, timeout_s=timeout_s),
             timeout_s,
         )
 
@@ -96,7 +98,7 @@ class RemoteCalls:
 
     def log_event(self, kind: str, text: str) -> None:
         """Add an entry to this machine's event log."""
-        self._connection.send(local.WriteEvent(kind=kind, text=limits.clip(text, limits.EVENT_CHARS)))
+        self._connection.send(WriteEvent(kind=kind, text=limits.clip(text, limits.EVENT_CHARS)))
 
     def close(self) -> None:
         """Fail the pending calls, and wait a few seconds for running handlers."""
@@ -139,10 +141,10 @@ class RemoteCalls:
         try:
             while True:
                 message = self._connection.receive(1.0)
-                if isinstance(message, local.CallResult):
+                if isinstance(message, CallResult):
                     outcome = from_code(message.code, message.text) if message.code else message.body
                     self._complete(message.req, outcome)
-                elif isinstance(message, local.IncomingCall):
+                elif isinstance(message, IncomingCall):
                     self._start_handler(message)
                 self._expire(time.monotonic())
         except FrogError as error:
@@ -158,27 +160,27 @@ class RemoteCalls:
             text = "This machine's peer did not answer. It may be suspended or overloaded."
             self._complete(req, PeerUnreachable(text))
 
-    def _start_handler(self, call: local.IncomingCall) -> None:
+    def _start_handler(self, call: IncomingCall) -> None:
         running = [thread for thread in self._handler_threads if thread.is_alive()]
         if len(running) >= MAX_HANDLER_THREADS:
             text = f"The process on {self.me.name} is already handling {len(running)} calls."
-            self._connection.send(local.FinishCall(req=call.req, code="PeerUnreachable", text=text))
+            self._connection.send(FinishCall(req=call.req, code="PeerUnreachable", text=text))
             return
         thread = threading.Thread(target=self._handle, args=[call], name="frogzmq-call", daemon=True)
         thread.start()
         self._handler_threads = [*running, thread]
 
-    def _handle(self, call: local.IncomingCall) -> None:
+    def _handle(self, call: IncomingCall) -> None:
         try:
             body = self._handlers[call.service](call.peer, call.body)
             _check_size(body)
-            reply = local.FinishCall(req=call.req, body=body)
+            reply = FinishCall(req=call.req, body=body)
         except FrogError as error:
-            reply = local.FinishCall(req=call.req, code=type(error).__name__, text=limits.clip(str(error)))
+            reply = FinishCall(req=call.req, code=type(error).__name__, text=limits.clip(str(error)))
         except Exception as error:
             logger.exception("An internal error occurred while handling a call to %r.", call.service)
             text = limits.clip(f"Internal error on {self.me.name}: {error!r}")
-            reply = local.FinishCall(req=call.req, code="InternalError", text=text)
+            reply = FinishCall(req=call.req, code="InternalError", text=text)
         with suppress(FrogError):  # the reader reports a lost connection
             self._connection.send(reply)
 

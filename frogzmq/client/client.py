@@ -34,7 +34,9 @@ from frogzmq.memory.client import ArenaMap, BlocksInUse, LeasePool
 from frogzmq.runtime.upgrade import is_older_release
 from frogzmq.wire import local
 from frogzmq.wire.limits import clip
-from frogzmq.wire.messages import PROTOCOL, JoinGroup
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.groups import Failed, JoinGroup, LocalJoin, LocalJoined, LocalNote
+from frogzmq.wire.messages.session import Error, LocalBye, LocalHello, LocalWelcome, PeerStopping
 
 logger = logging.getLogger("frogzmq")
 
@@ -101,13 +103,13 @@ class Client(PeerSession):
         self._pending_joins: dict[int, PendingReply] = {}
         self._next_handle = 1
         self._handlers |= {
-            local.LocalJoined: self._on_joined,
-            local.Failed: self._on_joined,
-            local.LocalNote: self._on_note,
-            local.Error: self._on_error,
+            LocalJoined: self._on_joined,
+            Failed: self._on_joined,
+            LocalNote: self._on_note,
+            Error: self._on_error,
             **self.jobs.handlers,
             **self.queries.handlers,
-            local.PeerStopping: self._on_stopping,
+            PeerStopping: self._on_stopping,
         }
         retry_until = time.monotonic() + RECONNECT_TIMEOUT_S
         while not self._try_connect(find_runtime_dir(env, explicit_dir), env, retry_until):
@@ -121,7 +123,7 @@ class Client(PeerSession):
         outdated.
         """
         self._handshake_reply = PendingReply()
-        self._handlers[local.LocalWelcome] = self._handshake_reply.resolve
+        self._handlers[LocalWelcome] = self._handshake_reply.resolve
         self.connection = PeerConnection(
             lifecycle.connect(directory, env), self._dispatch, self._tick, self._on_lost, self._on_due
         )
@@ -140,18 +142,18 @@ class Client(PeerSession):
         else:
             if self._upgrade_tried or not is_older_release(self.welcome.who.version):
                 return True
-            self.say(local.LocalBye(clean=True, reason="its peer is outdated"))
+            self.say(LocalBye(clean=True, reason="its peer is outdated"))
             self.connection.close(PeerUnreachable("This machine's peer runs an older release."))
         self._upgrade_tried = True
         lifecycle.replace_outdated(directory, env)
         return False
 
-    def _handshake(self, directory: Path) -> local.LocalWelcome:
+    def _handshake(self, directory: Path) -> LocalWelcome:
         # Never empty, because an empty torch version identifies a command-line tool rather than a rank.
         torch_version = str(getattr(sys.modules.get("torch"), "__version__", "none"))
         python_version = ".".join(map(str, sys.version_info[:3]))
         self.connection.send_json(
-            local.LocalHello(
+            LocalHello(
                 protocol=PROTOCOL,
                 pid=os.getpid(),
                 version=frogzmq.__version__,
@@ -165,7 +167,7 @@ class Client(PeerSession):
             )
         if self._handshake_reply.error is not None:
             raise self._handshake_reply.error
-        assert isinstance(self._handshake_reply.value, local.LocalWelcome)
+        assert isinstance(self._handshake_reply.value, LocalWelcome)
         return self._handshake_reply.value
 
     # ------------------------------------------------------------------- groups
@@ -192,7 +194,7 @@ class Client(PeerSession):
             self._pending_joins[handle] = PendingReply()
         fields = {name: getattr(request, name) for name in JoinGroup.model_fields}
         try:
-            self.connection.send_json(local.LocalJoin.model_construct(handle=handle, **fields))
+            self.connection.send_json(LocalJoin.model_construct(handle=handle, **fields))
         except BaseException as error:
             group.leave(False, lifecycle.summarize_error(error))
             raise
@@ -304,25 +306,25 @@ class Client(PeerSession):
             for group in self.groups():
                 # Other ranks may be waiting for ops that this rank has held back for the intranode fast path.
                 group.release(group.seq)
-            self.say(local.LocalBye(clean=clean, reason=clip(reason)))
+            self.say(LocalBye(clean=clean, reason=clip(reason)))
             self.departed = True
 
     # -------------------------------- message handlers (run in the thread that is reading the socket)
 
-    def _on_joined(self, message: local.LocalJoined | local.Failed) -> None:
+    def _on_joined(self, message: LocalJoined | Failed) -> None:
         reply = self._pending_joins.get(message.handle)
         if reply is not None:
-            error = from_code(message.code, message.text) if isinstance(message, local.Failed) else None
+            error = from_code(message.code, message.text) if isinstance(message, Failed) else None
             reply.resolve(error=error)
 
-    def _on_note(self, message: local.LocalNote) -> None:
+    def _on_note(self, message: LocalNote) -> None:
         group = self._groups.get(message.handle)
         logger.warning("Group %r: %s", group.name if group else "?", message.text)
 
-    def _on_stopping(self, message: local.PeerStopping) -> None:
+    def _on_stopping(self, message: PeerStopping) -> None:
         self.connection.peer_stopped(message.reason)
 
-    def _on_error(self, message: local.Error) -> None:
+    def _on_error(self, message: Error) -> None:
         error = from_code(message.code, message.text)
         if not self._handshake_reply.done:
             self._handshake_reply.resolve(error=error)

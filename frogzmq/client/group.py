@@ -33,8 +33,9 @@ from frogzmq.platform import forks, processes
 from frogzmq.types import SEGMENTED, Descriptor, OpKind, Order
 from frogzmq.wire import limits, local
 from frogzmq.wire.frames import MESSAGE_SEQ
-from frogzmq.wire.local import FINAL, INLINE, MAPPED, NODATA
-from frogzmq.wire.messages import JoinGroup
+from frogzmq.wire.messages.base import FINAL, INLINE, MAPPED, NODATA
+from frogzmq.wire.messages.collectives import ExplainReply, Freed, LocalVerified, Result
+from frogzmq.wire.messages.groups import Failed, JoinGroup
 
 logger = logging.getLogger("frogzmq")
 
@@ -758,20 +759,20 @@ class GroupHandle:
     def heard(self, message: local.Datagram) -> None:
         """Handle a message from the peer about this group."""
         match message:
-            case local.Result():
+            case Result():
                 self.on_result(message)
-            case local.Freed():  # this ends a segment for which the rank has an input but no output
+            case Freed():  # this ends a segment for which the rank has an input but no output
                 self._segments_in_flight.pop(message.seq, None)
-            case local.LocalVerified():
+            case LocalVerified():
                 self.on_verified(message.seq)
-            case local.ExplainReply():
+            case ExplainReply():
                 self.on_explained(message)
-            case local.Failed():
+            case Failed():
                 self.fail(message.seq, from_code(message.code, message.text))
             case _:
                 self.messages.on_message(message)
 
-    def on_result(self, message: local.Result) -> None:
+    def on_result(self, message: Result) -> None:
         """Copy the newly available bytes of a result, and complete the operation after the last ones."""
         op = self._submitted.get(message.seq)
         if op is None:  # the op has already failed here, together with a later segment of its collective
@@ -892,7 +893,7 @@ class GroupHandle:
         elif request is None or now - request[1] >= EXPLAIN_TIMEOUT_S:
             self._expire(op, "")
 
-    def on_explained(self, message: local.ExplainReply) -> None:
+    def on_explained(self, message: ExplainReply) -> None:
         """Fail a timed-out operation with the explanation that the peer has sent."""
         request = self._explain_requests.get(message.seq)
         if request is not None and not request[0].done:

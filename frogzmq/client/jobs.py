@@ -22,7 +22,22 @@ from frogzmq.client.session import PeerSession
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, GroupBroken, PeerUnreachable, from_code
 from frogzmq.wire import local
 from frogzmq.wire.limits import MAX_JOB_ADDRESSES, MAX_PENDING_STORE_CALLS, clip
-from frogzmq.wire.messages import StoreCall, StoreOutcome
+from frogzmq.wire.messages.heartbeats import HeartbeatReceived
+from frogzmq.wire.messages.jobs import (
+    JobClose,
+    JobCloseNotice,
+    JobFailed,
+    JobFormed,
+    JobJoin,
+    JobJson,
+    JobLeave,
+    JobNote,
+    JobStatusReply,
+    JobStatusRequest,
+    ParticipantGone,
+)
+from frogzmq.wire.messages.key_value import StoreCall, StoreOutcome, StoreReply, StoreRequest
+from frogzmq.wire.messages.stopping import MemberLeftNotice, TeamStopNotice, TeamStopReply, TeamStopRequest
 
 DNS_TIMEOUT_S = 8.0  # the system resolver can take half a minute if no name server responds
 # Added to a call's own timeout, so that the peer's more specific error can arrive first. That error says
@@ -116,19 +131,19 @@ class JobCalls:
         self._join_reply = PendingReply()
         self._replies: dict[int, PendingReply] = {}
         self._next_req = 1
-        self.closed_jobs: dict[str, local.JobCloseNotice] = {}
+        self.closed_jobs: dict[str, JobCloseNotice] = {}
         self._last_note_at = 0.0
         self.on_note: Callable[[str], None] = lambda text: None
-        self.on_participant_left: Callable[[local.ParticipantGone], None] = lambda event: None
-        self.on_heartbeat: Callable[[local.HeartbeatReceived], None] = lambda heartbeat: None
+        self.on_participant_left: Callable[[ParticipantGone], None] = lambda event: None
+        self.on_heartbeat: Callable[[HeartbeatReceived], None] = lambda heartbeat: None
         self.on_stop: Callable[[str], None] = lambda requester_name: None
-        self.on_member_left: Callable[[local.MemberLeftNotice], None] = lambda notice: None
+        self.on_member_left: Callable[[MemberLeftNotice], None] = lambda notice: None
         self.has_team = False
-        kinds = [kind for kind in local.KINDS if issubclass(kind, local.JobJson)]
+        kinds = [kind for kind in local.KINDS if issubclass(kind, JobJson)]
         self.handlers: dict[type, Callable[[Any], None]] = dict.fromkeys(kinds, self._on_message)
 
     # -------------------------------------------------------------------------- jobs
-    def join(self, request: local.JobJoin) -> local.JobFormed:
+    def join(self, request: JobJoin) -> JobFormed:
         """Join a job and wait until its rendezvous round starts.
 
         Raises:
@@ -158,42 +173,42 @@ class JobCalls:
         except BaseException:
             self.leave(False, "interrupted while waiting for the job to start")
             raise
-        assert isinstance(reply.value, local.JobFormed)
+        assert isinstance(reply.value, JobFormed)
         return reply.value
 
     def leave(self, clean: bool, reason: str) -> None:
         """Leave the job. This uses ``say``, which unlike ``send_json`` does not raise if the peer is gone."""
-        self._client.say(local.JobLeave(clean=clean, reason=clip(reason)))
+        self._client.say(JobLeave(clean=clean, reason=clip(reason)))
 
     def close(self, job: str, reason: str) -> None:
         """Close a job, so that none of its current participants starts another round.
 
         Raises ``PeerUnreachable`` if the request cannot be sent.
         """
-        self._client.connection.send_json(local.JobClose(job=job, reason=clip(reason)))
+        self._client.connection.send_json(JobClose(job=job, reason=clip(reason)))
 
     def num_waiting(self) -> int:
         """Return how many participants are waiting to join this process's job."""
-        req, reply = self._send(local.JobStatusRequest(req=self._allocate_req()))
+        req, reply = self._send(JobStatusRequest(req=self._allocate_req()))
         try:
             self._wait(reply, QUERY_TIMEOUT_S)
         finally:
             self._replies.pop(req, None)
-        assert isinstance(reply.value, local.JobStatusReply)
+        assert isinstance(reply.value, JobStatusReply)
         self.has_team |= reply.value.team
         return reply.value.waiting
 
-    def stop_team(self, job: str) -> local.TeamStopReply:
+    def stop_team(self, job: str) -> TeamStopReply:
         """Ask the members of a team to write a checkpoint and stop, and return the members that remain.
 
         Delivery is not guaranteed, so repeat the call until they have left.
         """
-        req, reply = self._send(local.TeamStopRequest(req=self._allocate_req(), job=job))
+        req, reply = self._send(TeamStopRequest(req=self._allocate_req(), job=job))
         try:
             self._wait(reply, QUERY_TIMEOUT_S)
         finally:
             self._replies.pop(req, None)
-        assert isinstance(reply.value, local.TeamStopReply)
+        assert isinstance(reply.value, TeamStopReply)
         return reply.value
 
     # ------------------------------------------------------------------------- store
@@ -212,7 +227,7 @@ class JobCalls:
             try:
                 for call, (_, reply) in zip(batch, sent, strict=True):
                     self._wait(reply, call.wait_s)
-                    assert isinstance(reply.value, local.StoreReply)
+                    assert isinstance(reply.value, StoreReply)
                     outcomes.append(reply.value.outcome)
                     if outcomes[-1].code:
                         raise from_code(outcomes[-1].code, outcomes[-1].text)
@@ -227,10 +242,10 @@ class JobCalls:
         That function returns None until the reply has arrived.
         """
         _, reply = self._send_store_call(round_id, call)
-        return lambda: reply.value.outcome.value if isinstance(reply.value, local.StoreReply) else None
+        return lambda: reply.value.outcome.value if isinstance(reply.value, StoreReply) else None
 
     def _send_store_call(self, round_id: str, call: StoreCall) -> tuple[int, PendingReply]:
-        return self._send(local.StoreRequest(req=self._allocate_req(), round=round_id, call=call))
+        return self._send(StoreRequest(req=self._allocate_req(), round=round_id, call=call))
 
     def _allocate_req(self) -> int:
         with self._client.lock:
@@ -238,9 +253,7 @@ class JobCalls:
             self._next_req = req % 0xFFFFFFFF + 1
         return req
 
-    def _send(
-        self, message: local.JobStatusRequest | local.StoreRequest | local.TeamStopRequest
-    ) -> tuple[int, PendingReply]:
+    def _send(self, message: JobStatusRequest | StoreRequest | TeamStopRequest) -> tuple[int, PendingReply]:
         reply = self._replies[message.req] = PendingReply()
         self._client.connection.send_json(message)
         return message.req, reply
@@ -251,27 +264,27 @@ class JobCalls:
         self._client.connection.wait_for_reply(reply, timeout_s + REPLY_GRACE_S, timeout_error)
 
     # -------------------------------- message handlers (run in the thread that is reading the socket)
-    def _on_message(self, message: local.JobJson) -> None:
+    def _on_message(self, message: JobJson) -> None:
         match message:
-            case local.JobFormed():
+            case JobFormed():
                 self._join_reply.resolve(message)
-            case local.JobFailed():
+            case JobFailed():
                 self._join_reply.resolve(error=from_code(message.code, message.text))
-            case local.JobCloseNotice():
+            case JobCloseNotice():
                 self.closed_jobs[message.job] = message
                 self._join_reply.resolve(error=GroupBroken(message.text))
-            case local.JobNote():
+            case JobNote():
                 self._last_note_at = time.monotonic()
                 self.on_note(message.text)
-            case local.ParticipantGone():
+            case ParticipantGone():
                 self.on_participant_left(message)
-            case local.HeartbeatReceived():
+            case HeartbeatReceived():
                 self.on_heartbeat(message)
-            case local.TeamStopNotice():
+            case TeamStopNotice():
                 self.on_stop(message.requester)
-            case local.MemberLeftNotice():
+            case MemberLeftNotice():
                 self.on_member_left(message)
-            case local.JobStatusReply() | local.StoreReply() | local.TeamStopReply():
+            case JobStatusReply() | StoreReply() | TeamStopReply():
                 self._replies.get(message.req, PendingReply()).resolve(message)  # absent after a timeout
 
     def fail_pending(self, error: FrogError) -> None:

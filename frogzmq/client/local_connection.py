@@ -17,6 +17,7 @@ from frogzmq.errors import PeerUnreachable, VersionMismatch, from_code
 from frogzmq.platform import forks, local_socket
 from frogzmq.wire import limits, local
 from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.session import Error, KeepRunning, LocalHello, LocalWelcome, PeerStopping
 
 HANDSHAKE_TIMEOUT_S = 30.0
 RECONNECT_INTERVAL_S = 0.05
@@ -65,10 +66,10 @@ class LocalConnection:
                     raise
             time.sleep(RECONNECT_INTERVAL_S)  # the peer was exiting
 
-    def _handshake(self, persistent: bool, deadline: float) -> local.LocalWelcome:
+    def _handshake(self, persistent: bool, deadline: float) -> LocalWelcome:
         self._assembler = local.Assembler(local.FROM_PEER)
         local_socket.set_timeouts(self._socket, RECEIVE_SLICE_S, SEND_TIMEOUT_S)
-        hello = local.LocalHello(
+        hello = LocalHello(
             protocol=PROTOCOL,
             pid=os.getpid(),
             version=frogzmq.__version__,
@@ -77,10 +78,10 @@ class LocalConnection:
         )
         self.send(hello)
         welcome = self.receive(deadline - time.monotonic())
-        if isinstance(welcome, local.LocalWelcome):
+        if isinstance(welcome, LocalWelcome):
             if not welcome.ephemeral:
                 return welcome
-            self.send(local.KeepRunning(permanently=persistent))
+            self.send(KeepRunning(permanently=persistent))
             if self.receive(deadline - time.monotonic()) is not None:
                 return welcome
         raise PeerUnreachable(
@@ -116,9 +117,9 @@ class LocalConnection:
             if not datagram:
                 raise self._lost("it closed the connection")
             message = self._assembler.feed(datagram)
-            if isinstance(message, local.PeerStopping):
+            if isinstance(message, PeerStopping):
                 raise self._lost(f"it stopped ({message.reason})")
-            if isinstance(message, local.Error) and not message.req:
+            if isinstance(message, Error) and not message.req:
                 raise from_code(message.code, message.text)
             if message is not None:
                 return message

@@ -16,6 +16,14 @@ from frogzmq.memory.client import Bytes, LeasedBlock
 from frogzmq.platform import forks
 from frogzmq.wire import limits, local
 from frogzmq.wire.frames import message_seq
+from frogzmq.wire.messages.base import FINAL, INLINE
+from frogzmq.wire.messages.point_to_point import (
+    ANY_SOURCE,
+    MessageArrived,
+    MessageBytesRequest,
+    MessageDone,
+    MessageFailed,
+)
 
 # A message is sent eagerly if its payload is submitted before the receiver has posted a matching recv.
 MAX_EAGER_BYTES = 256 << 20  # per group, for large messages in the arena
@@ -143,7 +151,7 @@ class RankMessages:
                 else:
                     message.src = data
                     self._announced[dst, n] = message
-            flags, payload = (local.INLINE, data.tobytes()) if inline else (0, b"")
+            flags, payload = (INLINE, data.tobytes()) if inline else (0, b"")
             self._send(local.encode_send_message(self.handle, n, flags, dst, tag, size, dtype, payload))
         if inline:
             message.done = True  # no other thread has this handle yet
@@ -183,7 +191,7 @@ class RankMessages:
                 n = message.n = self._last_receive_number = self._last_receive_number + 1
                 message.seq = message_seq(self.group.rank, n)
                 self._receiving[n] = message
-            source = local.ANY_SOURCE if src == ANY_RANK else src
+            source = ANY_SOURCE if src == ANY_RANK else src
             self._send(local.encode_receive_message(self.handle, n, source, tag, size, dtype))
         return message
 
@@ -251,7 +259,7 @@ class RankMessages:
         else:
             self._send(
                 local.encode_message_bytes(
-                    self.handle, message.n, local.INLINE, message.rank, 0, 0, message.size, data.tobytes()
+                    self.handle, message.n, INLINE, message.rank, 0, 0, message.size, data.tobytes()
                 )
             )
             self.group.complete(message, None)
@@ -300,16 +308,16 @@ class RankMessages:
     # ---------------------- notifications from the peer (run in the thread that is reading the socket)
     def on_message(self, notice: local.Datagram) -> None:
         match notice:
-            case local.MessageArrived():
+            case MessageArrived():
                 self.on_arrived(notice)
-            case local.MessageDone():
+            case MessageDone():
                 self.on_done(notice)
-            case local.MessageBytesRequest():
+            case MessageBytesRequest():
                 self.on_requested(notice)
-            case local.MessageFailed():
+            case MessageFailed():
                 self.on_failed(notice)
 
-    def on_requested(self, notice: local.MessageBytesRequest) -> None:
+    def on_requested(self, notice: MessageBytesRequest) -> None:
         """Prioritize a send, because its receiver has posted a matching receive."""
         with self._lock:
             message = self._announced.get((notice.dst, notice.n))
@@ -319,7 +327,7 @@ class RankMessages:
         if message is not None:
             self.start_queued()
 
-    def on_done(self, notice: local.MessageDone) -> None:
+    def on_done(self, notice: MessageDone) -> None:
         """Handle a ``MessageDone``, which has two meanings.
 
         If ``dst`` is ``ANY_SOURCE``, ``n`` is the cumulative number of inline sends that have finished. With
@@ -328,7 +336,7 @@ class RankMessages:
         """
         message = None
         with self._lock:
-            if notice.dst == local.ANY_SOURCE:
+            if notice.dst == ANY_SOURCE:
                 self._inline_finished = max(self._inline_finished, notice.n)
             else:
                 message = self._pop_announced((notice.dst, notice.n))
@@ -336,7 +344,7 @@ class RankMessages:
             self.group.complete(message, None)
         self.start_queued()
 
-    def on_arrived(self, notice: local.MessageArrived) -> None:
+    def on_arrived(self, notice: MessageArrived) -> None:
         """Copy the newly available bytes of a received message, and acknowledge them to the peer."""
         message = self._receiving.get(notice.n)
         flags = notice.flags
@@ -345,22 +353,22 @@ class RankMessages:
             message.source = notice.src
             if notice.total != message.size:
                 error = WireError(f"Received {notice.total} bytes for {message.describe()}.")
-            elif flags & local.INLINE:
+            elif flags & INLINE:
                 message.copy(np.frombuffer(notice.payload, np.uint8))
             else:
                 view = self._client.arena.view(notice.seg, notice.off, notice.total)
                 message.copy(view[message.taken : notice.ready])
-        if flags & local.INLINE:
+        if flags & INLINE:
             self._inline_received += 1
             if self._inline_received - self._inline_acked >= ACK_BATCH_SIZE:
                 self._inline_acked = self._inline_received
                 self._send(local.encode_inline_messages_read(self.handle, self._inline_received))
-        elif flags & local.FINAL:
+        elif flags & FINAL:
             self._send(local.encode_message_consumed(self.handle, notice.n))
-        if message is not None and (error is not None or flags & local.FINAL):
+        if message is not None and (error is not None or flags & FINAL):
             self._complete_receive(message, error)
 
-    def on_failed(self, notice: local.MessageFailed) -> None:
+    def on_failed(self, notice: MessageFailed) -> None:
         """Fail one send, or one receive if ``dst`` is negative."""
         error = from_code(notice.code, notice.text)
         if notice.dst < 0:

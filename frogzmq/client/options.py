@@ -12,7 +12,7 @@ from collections.abc import Mapping
 
 from frogzmq.config import group_options
 from frogzmq.errors import ConfigError
-from frogzmq.wire.messages import GroupOptions
+from frogzmq.wire.messages.groups import GroupOptions
 
 OPTION_NAMES = ("mode", "order", "receipts", "verify")
 

@@ -15,7 +15,8 @@ from frogzmq.client.handles import PendingReply
 from frogzmq.client.session import PeerSession
 from frogzmq.errors import FrogError
 from frogzmq.platform import forks
-from frogzmq.wire import limits, local
+from frogzmq.wire import limits
+from frogzmq.wire.messages.monitoring import MetricUpdate, Peek, ProgressReport
 from frogzmq.wire.metrics import LOSS, MAX_METRICS, Curve, encode_value
 from frogzmq.wire.reports import printable
 
@@ -45,14 +46,14 @@ class _Metric:
     unsent: Curve = field(default_factory=lambda: Curve(limits.PROGRESS_POINTS))
     sent_at: float = -math.inf  # when a report last carried a new value
 
-    def take_update(self, name: str, now: float) -> local.MetricUpdate:
+    def take_update(self, name: str, now: float) -> MetricUpdate:
         """Return this metric's entry in a report, and mark its history as sent."""
         points = self.unsent.points
         if points:
             self.unsent = Curve(limits.PROGRESS_POINTS)
             self.sent_at = now
         name = printable(name)[: limits.METRIC_NAME_CHARS]
-        return local.MetricUpdate(name=name, step=self.step, value=encode_value(self.value), points=points)
+        return MetricUpdate(name=name, step=self.step, value=encode_value(self.value), points=points)
 
 
 class TrainingProgress:
@@ -192,7 +193,7 @@ class TrainingProgress:
             return
         now = time.monotonic()
         self._serial += 1
-        report = local.ProgressReport(
+        report = ProgressReport(
             steps=self._steps,
             run=self._run_id,
             serial=self._serial,
@@ -247,7 +248,7 @@ class TrainingProgress:
             self._collect_reply()
         if now >= self._next_request_at and not (is_pending and self._pending_request):
             self._next_request_at = now + REPORT_INTERVAL_S
-            self._pending_request = (client, client.request(local.Peek()))
+            self._pending_request = (client, client.request(Peek()))
             client.connection.wait_for(self._pending_request[1], now + SNAPSHOT_WAIT_S)
             self._collect_reply()
 

@@ -8,9 +8,12 @@ from typing import Any, TypeVar
 from frogzmq.client.handles import PendingReply
 from frogzmq.client.session import PeerSession
 from frogzmq.errors import DeadlineExceeded, WireError
-from frogzmq.wire import local
+from frogzmq.wire.messages.base import Query, QueryAnswer
+from frogzmq.wire.messages.groups import GroupAnswer, GroupQuery
+from frogzmq.wire.messages.jobs import RoundAnswer, RoundQuery
+from frogzmq.wire.messages.session import ProcessAnswer, ProcessQuery
 
-AnswerT = TypeVar("AnswerT", bound=local.QueryAnswer)
+AnswerT = TypeVar("AnswerT", bound=QueryAnswer)
 
 QUERY_TIMEOUT_S = 5.0
 
@@ -23,27 +26,27 @@ class PeerQueries:
         self._replies: dict[int, PendingReply] = {}
         self._last_req = 0
         self.handlers: dict[type, Callable[[Any], None]] = dict.fromkeys(
-            local.QueryAnswer.__subclasses__(), self._on_answer
+            QueryAnswer.__subclasses__(), self._on_answer
         )
 
-    def group(self, gid: str) -> local.GroupAnswer:
+    def group(self, gid: str) -> GroupAnswer:
         """Ask which ranks have left a group, and why its operations fail."""
-        return self._ask(local.GroupQuery(req=self._next_req(), gid=gid), local.GroupAnswer)
+        return self._ask(GroupQuery(req=self._next_req(), gid=gid), GroupAnswer)
 
-    def process(self, pid: int) -> local.ProcessAnswer:
+    def process(self, pid: int) -> ProcessAnswer:
         """Ask how many groups a process on this machine is in."""
-        return self._ask(local.ProcessQuery(req=self._next_req(), pid=pid), local.ProcessAnswer)
+        return self._ask(ProcessQuery(req=self._next_req(), pid=pid), ProcessAnswer)
 
-    def round(self, round_id: str) -> local.RoundAnswer:
+    def round(self, round_id: str) -> RoundAnswer:
         """Ask how many participants are waiting to join the job that a round belongs to."""
-        return self._ask(local.RoundQuery(req=self._next_req(), round=round_id), local.RoundAnswer)
+        return self._ask(RoundQuery(req=self._next_req(), round=round_id), RoundAnswer)
 
     def _next_req(self) -> int:
         with self._client.lock:
             self._last_req = self._last_req % 0xFFFFFFFF + 1
             return self._last_req
 
-    def _ask(self, query: local.Query, answer_type: type[AnswerT]) -> AnswerT:
+    def _ask(self, query: Query, answer_type: type[AnswerT]) -> AnswerT:
         self._client.check_usable()
         connection = self._client.connection
         reply = self._replies[query.req] = PendingReply()
@@ -59,7 +62,7 @@ class PeerQueries:
             raise WireError(f"The peer answered {type(query).__name__} with {type(answer).__name__}.")
         return answer
 
-    def _on_answer(self, answer: local.QueryAnswer) -> None:
+    def _on_answer(self, answer: QueryAnswer) -> None:
         reply = self._replies.get(answer.req)
         if reply is not None:  # None if the query has timed out
             reply.resolve(answer)

@@ -18,6 +18,11 @@ from frogzmq.errors import DeadlineExceeded, FrogError
 from frogzmq.memory.client import ArenaMap, BlocksInUse, LeasePool
 from frogzmq.platform import forks
 from frogzmq.wire import limits, local
+from frogzmq.wire.messages.collectives import ExplainReply, Freed
+from frogzmq.wire.messages.groups import Leave
+from frogzmq.wire.messages.monitoring import Peek, PeekReply
+from frogzmq.wire.messages.point_to_point import MessageDone
+from frogzmq.wire.messages.session import LeaseReply
 
 
 class SessionGroup(Protocol):
@@ -48,13 +53,11 @@ class PeerSession:
         self._pending_explains: dict[tuple[int, int], list[PendingReply]] = {}
         self._pending_peeks: deque[PendingReply] = deque()
         self._handlers: dict[type, Callable[[Any], None]] = {
-            local.LeaseReply: self._on_leased,
-            local.ExplainReply: self._on_explained,
-            local.PeekReply: self._on_peeked,
-            local.Freed: lambda message: self.posted.mark_consumed(message.handle, message.seq),
-            local.MessageDone: lambda message: self.given.mark_consumed(
-                message.handle, (message.dst, message.n)
-            ),
+            LeaseReply: self._on_leased,
+            ExplainReply: self._on_explained,
+            PeekReply: self._on_peeked,
+            Freed: lambda message: self.posted.mark_consumed(message.handle, message.seq),
+            MessageDone: lambda message: self.given.mark_consumed(message.handle, (message.dst, message.n)),
         }
 
     @property
@@ -90,7 +93,7 @@ class PeerSession:
 
     def leave(self, handle: int, clean: bool, reason: str) -> None:
         """Notify the peer that this rank has left a group. `GroupHandle.leave()` does the local cleanup."""
-        self.say(local.Leave(handle=handle, clean=clean, reason=limits.clip(reason)))
+        self.say(Leave(handle=handle, clean=clean, reason=limits.clip(reason)))
 
     # ---------------------------------------------------------------- queries
     def explain(self, handle: int, seq: int, timeout_s: float = 1.0) -> str:
@@ -121,13 +124,13 @@ class PeerSession:
         answer = self._request_explanation(handle, seq, timeout_s)
         return answer is None or answer.past
 
-    def _request_explanation(self, handle: int, seq: int, timeout_s: float) -> local.ExplainReply | None:
+    def _request_explanation(self, handle: int, seq: int, timeout_s: float) -> ExplainReply | None:
         reply = PendingReply()
         with self.lock:
             self._pending_explains.setdefault((handle, seq), []).append(reply)
         self.connection.send(local.encode_explain(handle, seq))
         self.connection.wait_for(reply, time.monotonic() + timeout_s)
-        return reply.value if isinstance(reply.value, local.ExplainReply) else None
+        return reply.value if isinstance(reply.value, ExplainReply) else None
 
     def peek(self, timeout_s: float = 5.0) -> dict[str, Any]:
         """Return a snapshot of the peer's state, including its connections, groups and counters.
@@ -142,7 +145,7 @@ class PeerSession:
             DeadlineExceeded: The peer did not reply in time.
             PeerUnreachable: The connection is closed or was lost.
         """
-        return self._request_snapshot(local.Peek(), timeout_s)
+        return self._request_snapshot(Peek(), timeout_s)
 
     def receipts(self, gid: str = "", timeout_s: float = 5.0) -> list[dict[str, Any]]:
         """Return the receipts that the peer has recorded.
@@ -158,11 +161,11 @@ class PeerSession:
             DeadlineExceeded: The peer did not reply in time.
             PeerUnreachable: The connection is closed or was lost.
         """
-        rows = self._request_snapshot(local.Peek(receipts=True, gid=gid), timeout_s)["receipts"]
+        rows = self._request_snapshot(Peek(receipts=True, gid=gid), timeout_s)["receipts"]
         assert isinstance(rows, list)
         return rows
 
-    def request(self, question: local.Peek) -> PendingReply:
+    def request(self, question: Peek) -> PendingReply:
         """Send a snapshot request without waiting, and return the pending reply."""
         self.check_usable()
         reply = PendingReply()
@@ -171,7 +174,7 @@ class PeerSession:
             self.connection.send_json(question)
         return reply
 
-    def _request_snapshot(self, request: local.Peek, timeout_s: float) -> dict[str, Any]:
+    def _request_snapshot(self, request: Peek, timeout_s: float) -> dict[str, Any]:
         timeout_error = DeadlineExceeded(
             f"This machine's peer did not send a snapshot within {timeout_s:g} s."
         )
@@ -194,17 +197,17 @@ class PeerSession:
         for group in list(self._groups.values()):
             group.resume()
 
-    def _on_leased(self, message: local.LeaseReply) -> None:
+    def _on_leased(self, message: LeaseReply) -> None:
         self.leases.on_leased(message)
         self._resume()
 
-    def _on_explained(self, message: local.ExplainReply) -> None:
+    def _on_explained(self, message: ExplainReply) -> None:
         with self.lock:
             replies = self._pending_explains.pop((message.handle, message.seq), [])
         for reply in replies:
             reply.resolve(message)
 
-    def _on_peeked(self, message: local.PeekReply) -> None:
+    def _on_peeked(self, message: PeekReply) -> None:
         with self.lock:
             reply = self._pending_peeks.popleft() if self._pending_peeks else None
         if reply is not None:

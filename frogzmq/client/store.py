@@ -29,6 +29,20 @@ from frogzmq.store.disk import MissingChunks, Store
 from frogzmq.types import PeerId
 from frogzmq.wire import limits, local
 from frogzmq.wire.content import ChunkRef, ContentKind, ContentManifest, page_refs, parse_manifest
+from frogzmq.wire.messages.store import (
+    CatalogPage,
+    CatalogRequest,
+    FetchChunks,
+    FetchContent,
+    FetchDone,
+    FetchedFragment,
+    FetchProgress,
+    OfferAccepted,
+    OfferChunks,
+    OfferedChunkRequest,
+    RefreshStore,
+    StoreRefreshed,
+)
 
 logger = logging.getLogger("frogzmq.store")
 
@@ -94,7 +108,7 @@ class Offer:
         with closing(self._connection), suppress(FrogError):
             while True:
                 request = self._connection.receive(REPLY_TIMEOUT_S)
-                if isinstance(request, local.OfferedChunkRequest):
+                if isinstance(request, OfferedChunkRequest):
                     self._answer(request.digest)
 
     def _answer(self, digest: bytes) -> None:
@@ -161,16 +175,16 @@ class StoreClient:
     def refresh(self) -> None:
         """Make the peer read the store's entries now and gossip them, instead of at its next poll."""
         with closing(self._connect()) as connection:
-            connection.send(local.RefreshStore())
-            _expect(connection, local.StoreRefreshed)
+            connection.send(RefreshStore())
+            _expect(connection, StoreRefreshed)
 
     def catalog(self) -> list[CatalogRow]:
         """Return the gossiped content of all running machines, including this one."""
         rows = []
         with closing(self._connect()) as connection:
-            connection.send(local.CatalogRequest())
+            connection.send(CatalogRequest())
             while True:
-                page = _expect(connection, local.CatalogPage)
+                page = _expect(connection, CatalogPage)
                 rows += [
                     CatalogRow(h.digest, h.kind, h.size, h.label, page.peer, page.name) for h in page.holdings
                 ]
@@ -230,7 +244,7 @@ class StoreClient:
     def _fetch_and_commit(
         self, search: _Search, store: Store, manifest: ContentManifest, name: str, progress: Progress | None
     ) -> None:
-        request = local.FetchContent(
+        request = FetchContent(
             content=search.content, sources=search.hints, stall_timeout_s=search.stall_timeout_s
         )
         # The peer serves the chunks to other receivers while this connection is open, and as an entry later.
@@ -238,13 +252,13 @@ class StoreClient:
             if store.missing(manifest.chunks):
                 connection.send(request)
                 for message in self._messages(connection, search.stall_timeout_s, search.cancel):
-                    if isinstance(message, local.FetchProgress) and progress is not None:
+                    if isinstance(message, FetchProgress) and progress is not None:
                         progress(message.done_bytes * manifest.size // message.total_bytes, manifest.size)
-                    elif isinstance(message, local.FetchDone) and message.code:
+                    elif isinstance(message, FetchDone) and message.code:
                         raise from_code(message.code, message.text)
             store.commit(manifest, name=name)
-            connection.send(local.RefreshStore())
-            _expect(connection, local.StoreRefreshed)
+            connection.send(RefreshStore())
+            _expect(connection, StoreRefreshed)
         if progress is not None:
             progress(manifest.size, manifest.size)
 
@@ -254,7 +268,7 @@ class StoreClient:
         """Yield the messages of a fetch, up to and including ``FetchDone``."""
         message = None
         silent_s = 0.0
-        while not isinstance(message, local.FetchDone):
+        while not isinstance(message, FetchDone):
             if self._closed or (cancel is not None and cancel.is_set()):
                 raise FetchCanceled("The fetch was canceled.")
             started_at = time.monotonic()
@@ -281,8 +295,8 @@ class StoreClient:
                 stop = start + limits.LISTED_CHUNKS
                 digests = [ref.digest for ref in manifest.chunks[start:stop]]
                 last = stop >= len(manifest.chunks)
-                connection.send(local.OfferChunks(content=manifest.digest, digests=digests, last=last))
-            _expect(connection, local.OfferAccepted)
+                connection.send(OfferChunks(content=manifest.digest, digests=digests, last=last))
+            _expect(connection, OfferAccepted)
         except BaseException:
             connection.close()
             raise
@@ -323,7 +337,7 @@ class StoreClient:
         with suppress(FetchCanceled):
             for batch in _batches(list(missing.values())):
                 bitmaps = [(peer, _bitmap(batch, digests)) for peer, digests in held.items()]
-                request = local.FetchChunks(
+                request = FetchChunks(
                     chunks=batch, holders=bitmaps, urgent=urgent, stall_timeout_s=float(stall_timeout_s)
                 )
                 done = self._receive_chunks(request, receive, cancel)
@@ -358,7 +372,7 @@ class StoreClient:
         """Download chunks of a manifest into memory, from any machines that hold it."""
         found: dict[str, bytes] = {}
         for batch in _batches(chunks):
-            request = local.FetchChunks(
+            request = FetchChunks(
                 chunks=batch,
                 content=search.content,
                 sources=search.hints,
@@ -373,18 +387,18 @@ class StoreClient:
 
     def _receive_chunks(
         self,
-        request: local.FetchChunks,
+        request: FetchChunks,
         on_chunk: Callable[[str, bytes], None],
         cancel: threading.Event | None,
-    ) -> local.FetchDone:
+    ) -> FetchDone:
         assembler = local.ChunkAssembler()
         with closing(self._connect()) as connection:
             connection.send(request)
             for message in self._messages(connection, request.stall_timeout_s, cancel):
-                if isinstance(message, local.FetchedFragment) and (data := assembler.feed(message)):
+                if isinstance(message, FetchedFragment) and (data := assembler.feed(message)):
                     on_chunk(message.digest.hex(), data)
                     connection.send(local.encode_chunk_consumed(len(data)))
-        assert isinstance(message, local.FetchDone)
+        assert isinstance(message, FetchDone)
         return message
 
 

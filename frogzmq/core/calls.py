@@ -14,8 +14,16 @@ from typing import NamedTuple, Protocol, TypeAlias
 
 from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.types import ConnId, PeerId
-from frogzmq.wire import limits, local
-from frogzmq.wire.messages import CallReply, CallRequest
+from frogzmq.wire import limits
+from frogzmq.wire.messages.calls import (
+    CallReply,
+    CallRequest,
+    CallResult,
+    FinishCall,
+    IncomingCall,
+    Serve,
+    StartCall,
+)
 
 CONNECT_TIMEOUT_S = 5.0  # A call fails if its machine has no link for this long.
 FIRST_RETRANSMIT_S = 1.0
@@ -37,7 +45,7 @@ class ToProcess(NamedTuple):
     """Effect: send a message to a local process."""
 
     conn: ConnId
-    message: local.IncomingCall | local.CallResult
+    message: IncomingCall | CallResult
 
 
 class OpenLink(NamedTuple):
@@ -100,7 +108,7 @@ class CallRouter:
         return min(times, default=math.inf)
 
     # ---------------------------------------------------------------- local processes
-    def serve(self, conn: ConnId, message: local.Serve, out: list[CallEffect]) -> None:
+    def serve(self, conn: ConnId, message: Serve, out: list[CallEffect]) -> None:
         """Register a service, unless another process has it."""
         if self._services.get(message.service, conn) != conn:
             text = f"Another process on this machine already provides {message.service!r}."
@@ -109,10 +117,10 @@ class CallRouter:
         else:
             self._services[message.service] = conn
             text = ""
-        result = local.CallResult(req=message.req, code="ConfigError" if text else "", text=text)
+        result = CallResult(req=message.req, code="ConfigError" if text else "", text=text)
         out.append(ToProcess(conn, result))
 
-    def start(self, conn: ConnId, message: local.StartCall, now: float, out: list[CallEffect]) -> None:
+    def start(self, conn: ConnId, message: StartCall, now: float, out: list[CallEffect]) -> None:
         number = next(self._numbers)
         request = CallRequest(
             number=number, service=message.service, body=message.body, timeout_s=message.timeout_s
@@ -129,7 +137,7 @@ class CallRouter:
         else:
             self._transmit(call, now, out)
 
-    def finish(self, conn: ConnId, message: local.FinishCall, now: float, out: list[CallEffect]) -> None:
+    def finish(self, conn: ConnId, message: FinishCall, now: float, out: list[CallEffect]) -> None:
         """Pass a service's reply on. A reply to a call that has expired is dropped."""
         call = self._incoming.get(message.req)
         if call is not None and call.conn == conn:
@@ -166,14 +174,14 @@ class CallRouter:
         else:
             number = next(self._numbers)
             self._incoming[number] = _Incoming(key, conn, now + request.timeout_s)
-            message = local.IncomingCall(req=number, peer=peer, service=request.service, body=request.body)
+            message = IncomingCall(req=number, peer=peer, service=request.service, body=request.body)
             out.append(ToProcess(conn, message))
 
     def on_reply(self, peer: PeerId, reply: CallReply, out: list[CallEffect]) -> None:
         call = self._outgoing.get(reply.number)
         if call is not None and call.peer == peer and reply.instance == self._instance:
             del self._outgoing[reply.number]
-            result = local.CallResult(req=call.req, body=reply.body, code=reply.code, text=reply.text)
+            result = CallResult(req=call.req, body=reply.body, code=reply.code, text=reply.text)
             out.append(ToProcess(call.conn, result))
 
     def on_peer_up(self, peer: PeerId, now: float, out: list[CallEffect]) -> None:
@@ -221,7 +229,7 @@ class CallRouter:
 
     def _fail(self, call: _Outgoing, code: str, text: str, out: list[CallEffect]) -> None:
         del self._outgoing[call.request.number]
-        out.append(ToProcess(call.conn, local.CallResult(req=call.req, code=code, text=limits.clip(text))))
+        out.append(ToProcess(call.conn, CallResult(req=call.req, code=code, text=limits.clip(text))))
 
     def _reply(
         self, key: _CallKey, body: bytes, code: str, text: str, now: float, out: list[CallEffect]

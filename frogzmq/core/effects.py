@@ -12,8 +12,12 @@ from typing import TypeAlias
 from frogzmq.core.events import MessageKey, PeerDown, PeerUp
 from frogzmq.core.plan import LocalPlan
 from frogzmq.types import ConnId, GroupId, PeerId
-from frogzmq.wire.local import FetchDone, FetchProgress, JobJson
-from frogzmq.wire.messages import ChunkHeader, Heartbeat, HostRecord, Message
+from frogzmq.wire.frames import ChunkHeader
+from frogzmq.wire.messages.base import Message
+from frogzmq.wire.messages.heartbeats import Heartbeat
+from frogzmq.wire.messages.jobs import JobJson
+from frogzmq.wire.messages.pairing import HostRecord
+from frogzmq.wire.messages.store import FetchDone, FetchProgress
 
 
 @dataclass(slots=True)

@@ -14,8 +14,10 @@ from typing import NamedTuple, TypeAlias
 
 from frogzmq.types import ConnId, Descriptor, Digest, GroupId, PeerId
 from frogzmq.wire.content import ChunkRef
-from frogzmq.wire.local import JobJson
-from frogzmq.wire.messages import ChunkHeader, JoinGroup, Message
+from frogzmq.wire.frames import ChunkHeader
+from frogzmq.wire.messages.base import Message
+from frogzmq.wire.messages.groups import JoinGroup
+from frogzmq.wire.messages.jobs import JobJson
 
 ANY_RANK = -1  # The source of a receive that accepts a message from any rank.
 AUTH_FAILED = "authentication failed"

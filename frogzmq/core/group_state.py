@@ -10,7 +10,7 @@ from frogzmq.core.names import with_distinct_names
 from frogzmq.core.plan import make_hosts
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import GroupId, PeerId
-from frogzmq.wire.messages import JoinGroup
+from frogzmq.wire.messages.groups import JoinGroup
 
 FINAL_WATERMARK = 1 << 62
 """The watermark of a machine that has failed or needs nothing more from the group."""

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from frogzmq.types import PeerId
-from frogzmq.wire.messages import Member
+from frogzmq.wire.messages.groups import Member
 
 SUFFIX_CHARS = 4
 

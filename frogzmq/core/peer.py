@@ -25,8 +25,24 @@ from frogzmq.core.store.holdings import HoldingsTable
 from frogzmq.core.store.links import PeerLinks
 from frogzmq.errors import WireError
 from frogzmq.types import ConnId, GroupId, PeerId
-from frogzmq.wire import messages
-from frogzmq.wire.messages import ChunkHeader, Control, Identity
+from frogzmq.wire.frames import ChunkHeader
+from frogzmq.wire.messages.base import Control, Identity
+from frogzmq.wire.messages.collectives import (
+    ChunksInFlight,
+    Have,
+    Manifest,
+    OpDescriptor,
+    OpDone,
+    OpReceipt,
+    RanksLate,
+    Want,
+)
+from frogzmq.wire.messages.connections import Bye, Credit
+from frogzmq.wire.messages.groups import GroupFailed, GroupReady, RankGone
+from frogzmq.wire.messages.membership import GossipControl
+from frogzmq.wire.messages.pairing import HostRecords
+from frogzmq.wire.messages.point_to_point import MessageWant
+from frogzmq.wire.messages.store import HoldingsRecord
 
 ERROR_BACKOFF_S = 0.5
 """Minimum delay of the next tick after an internal error outside any group, since the error may recur."""
@@ -46,15 +62,15 @@ LOCAL_EVENT_HANDLERS: dict[type, Callable[[Group, Any, float, list[Effect]], Non
 """The `Group` method that handles each event from a local rank or from the driver."""
 
 REMOTE_MESSAGE_HANDLERS: dict[type[Control], Callable[[Group, int, Any, float, list[Effect]], None]] = {
-    messages.OpDone: Group.on_done,
-    messages.Manifest: Group.on_manifest,
-    messages.Have: Group.on_have,
-    messages.Want: Group.on_want,
-    messages.ChunksInFlight: Group.on_chunks_in_flight,
-    messages.RanksLate: Group.on_late,
-    messages.GroupFailed: Group.on_failed,
-    messages.RankGone: Group.on_rank_gone,
-    messages.OpDescriptor: Group.on_descriptor,
+    OpDone: Group.on_done,
+    Manifest: Group.on_manifest,
+    Have: Group.on_have,
+    Want: Group.on_want,
+    ChunksInFlight: Group.on_chunks_in_flight,
+    RanksLate: Group.on_late,
+    GroupFailed: Group.on_failed,
+    RankGone: Group.on_rank_gone,
+    OpDescriptor: Group.on_descriptor,
     **dict.fromkeys(get_args(BandwidthMessage), Group.on_bandwidth),
     **dict.fromkeys(get_args(PointToPointControl), Group.on_message),
 }
@@ -123,11 +139,11 @@ class PeerCore:
             **dict.fromkeys(REMOTE_MESSAGE_HANDLERS, self._on_group_message),
             **self.jobs.messages,
             **self.exchange.messages,
-            messages.Credit: self._on_credit,
-            messages.GroupReady: self._groups.on_ready,
-            messages.OpReceipt: self._groups.on_receipt,
-            messages.HostRecords: self.hosts.on_rows,
-            messages.HoldingsRecord: self.holdings.on_record,
+            Credit: self._on_credit,
+            GroupReady: self._groups.on_ready,
+            OpReceipt: self._groups.on_receipt,
+            HostRecords: self.hosts.on_rows,
+            HoldingsRecord: self.holdings.on_record,
         }
 
     # -------------------------------------------------------------- state machine
@@ -279,8 +295,8 @@ class PeerCore:
             REMOTE_MESSAGE_HANDLERS[type(message)](group, group.host_of[peer], message, now, out)
             if group.all_ranks_left:
                 self._groups.release(group, now, out)
-        elif isinstance(message, messages.OpDone) and message.ask:
-            out.append(Send(peer, messages.OpDone(gid=message.gid, upto=FINAL_WATERMARK)))
+        elif isinstance(message, OpDone) and message.ask:
+            out.append(Send(peer, OpDone(gid=message.gid, upto=FINAL_WATERMARK)))
 
     def accepts(self, peer: PeerId, header: ChunkHeader) -> bool:
         """Return whether the driver should store a chunk. Duplicates and unexpected chunks are declined."""
@@ -317,7 +333,7 @@ class PeerCore:
         if group is not None and event.peer in group.host_of:
             group.on_chunk_rejected(event.peer, event.header, now, out)
 
-    def _on_credit(self, peer: PeerId, message: messages.Credit, now: float, out: list[Effect]) -> None:
+    def _on_credit(self, peer: PeerId, message: Credit, now: float, out: list[Effect]) -> None:
         self.store_links.last_training_at = now
         self.flow_control.on_credit(peer, message.cost, out)
 
@@ -347,16 +363,16 @@ class PeerCore:
         message = event.message
         if isinstance(event, events.Received) and type(message) in self._message_handlers:
             self.peers.on_traffic(event.peer, now)
-            if isinstance(message, (messages.Want, messages.MessageWant)):
+            if isinstance(message, (Want, MessageWant)):
                 self.flow_control.on_want(event.peer, now, out)
             self._message_handlers[type(message)](event.peer, message, now, out)
             return
-        if isinstance(event, events.Received) and isinstance(message, (messages.Bye, messages.GossipControl)):
+        if isinstance(event, events.Received) and isinstance(message, (Bye, GossipControl)):
             self.peers.on_traffic(event.peer, now)
-        if isinstance(message, messages.GossipControl):
+        if isinstance(message, GossipControl):
             self.membership.received(event, now, out)
             return
-        if isinstance(event, events.Received) and isinstance(message, messages.Bye):
+        if isinstance(event, events.Received) and isinstance(message, Bye):
             self.membership.on_bye(event.peer, message.reason, now, out)
         self._dispatch_peer_effects(self.peers.handle(event, now), now, out)
 

@@ -50,9 +50,11 @@ from frogzmq.platform.network import has_aes_instructions, netns_id
 from frogzmq.runtime import last_failure
 from frogzmq.store.settings import StoreSettings
 from frogzmq.types import PeerId
-from frogzmq.wire import local
 from frogzmq.wire.limits import clip
-from frogzmq.wire.messages import Bye, Identity
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.connections import Bye
+from frogzmq.wire.messages.monitoring import Peek, PeekReply, WriteEvent
+from frogzmq.wire.messages.session import Stop, StopAnswer, StopIfIdle
 
 log = logging.getLogger("frogzmq.peer")
 
@@ -155,9 +157,9 @@ class Peer:
         MessageServer(driver, ranks)
         QueryServer(ranks)
         ranks.requests |= {
-            local.Peek: self._on_peek,
-            local.Stop: self._on_stop,
-            local.StopIfIdle: self._on_stop_if_idle,
+            Peek: self._on_peek,
+            Stop: self._on_stop,
+            StopIfIdle: self._on_stop_if_idle,
         }
         return ranks
 
@@ -203,9 +205,7 @@ class Peer:
         self._names.on_rename = self._event_file.rename
         self._event_file.write("began", f"peer process {os.getpid()} (frogzmq {__version__})")
         event_log = EventLog(self.driver, self._event_file)
-        self.ranks.requests[local.WriteEvent] = lambda _, event: self._event_file.write(
-            event.kind, event.text
-        )
+        self.ranks.requests[WriteEvent] = lambda _, event: self._event_file.write(event.kind, event.text)
         self.ranks.on_lost = event_log.process_lost
         self.ranks.on_checkpoint_error = event_log.checkpoint_failed
         reporter = Reporter(self.network, self.ranks, event_log, self._snapshot)
@@ -213,20 +213,20 @@ class Peer:
         self._cleanups.append(publisher.close)
         return [event_log, publisher]
 
-    def _on_peek(self, conn: RankConnection, message: local.Peek) -> None:
+    def _on_peek(self, conn: RankConnection, message: Peek) -> None:
         core = self.driver.core
         result = receipts_snapshot(core, message.gid) if message.receipts else self._snapshot()
-        conn.send_json(local.PeekReply(snapshot=result))
+        conn.send_json(PeekReply(snapshot=result))
 
     def _snapshot(self) -> dict[str, Any]:
         return self._names.annotate(snapshot(self.network, self.ranks, self._traffic, self._started_at))
 
-    def _on_stop(self, conn: RankConnection, message: local.Stop) -> None:
+    def _on_stop(self, conn: RankConnection, message: Stop) -> None:
         self.loop.stop(f"requested by process {conn.pid}")
 
-    def _on_stop_if_idle(self, conn: RankConnection, message: local.StopIfIdle) -> None:
+    def _on_stop_if_idle(self, conn: RankConnection, message: StopIfIdle) -> None:
         idle = self.ranks.is_idle
-        conn.send_json(local.StopAnswer(req=message.req, stopping=idle))
+        conn.send_json(StopAnswer(req=message.req, stopping=idle))
         if idle:
             self.loop.stop(f"process {conn.pid} is replacing it with a newer release")
 

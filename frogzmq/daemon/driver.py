@@ -31,7 +31,8 @@ from frogzmq.errors import FrogError, StoreFull, WireError
 from frogzmq.memory.arena import Arena
 from frogzmq.platform import polling
 from frogzmq.types import Digest, GroupId, PeerId, Role
-from frogzmq.wire.messages import ChunkHeader, Control
+from frogzmq.wire.frames import ChunkHeader
+from frogzmq.wire.messages.base import Control
 
 if TYPE_CHECKING:  # both need numpy
     from frogzmq.memory.message_buffers import MessageBuffers

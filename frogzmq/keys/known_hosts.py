@@ -30,7 +30,8 @@ from frogzmq.keys.keys import check_private, is_key, peer_id_of, read_private
 from frogzmq.platform.files import lock, make_private_dir, open_directory_lock
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.messages import U63, HostRecord, Name
+from frogzmq.wire.messages.base import U63, Name
+from frogzmq.wire.messages.pairing import HostRecord
 
 MAX_MACHINES = limits.HOSTS
 MAX_ADDRESSES = 16

@@ -38,8 +38,8 @@ from frogzmq.platform import signals, terminal
 from frogzmq.runtime.control import ANSWER_TIMEOUT_S, ControlConnection
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import VALUE_BYTES
-from frogzmq.wire.local import JobFormed, JobJoin, ParticipantGone
-from frogzmq.wire.messages import StoreCall, StoreOp
+from frogzmq.wire.messages.jobs import JobFormed, JobJoin, ParticipantGone
+from frogzmq.wire.messages.key_value import StoreCall, StoreOp
 
 MEMBER_QUERY_TIMEOUT_S = 2.0
 MEMBER_QUERY_INTERVAL_S = 5.0  # between checks whether the ranks have created a Team

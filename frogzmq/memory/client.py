@@ -19,7 +19,8 @@ import numpy.typing as npt
 from frogzmq.errors import FrogError, PeerUnreachable, WireError
 from frogzmq.memory.arena import PREFIX
 from frogzmq.platform import files, forks
-from frogzmq.wire.local import LeaseReply, encode_lease, encode_release_lease
+from frogzmq.wire.local import encode_lease, encode_release_lease
+from frogzmq.wire.messages.session import LeaseReply
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]  # One-dimensional and contiguous.
 BYTE = np.dtype(np.uint8)  # numpy accepts a dtype instance faster than the scalar type.

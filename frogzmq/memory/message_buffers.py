@@ -24,9 +24,8 @@ from frogzmq.memory.arena import Arena
 from frogzmq.memory.client import Bytes
 from frogzmq.memory.op_buffers import Buffer, as_bytes
 from frogzmq.types import Digest
-from frogzmq.wire.frames import split_seq
+from frogzmq.wire.frames import ChunkHeader, split_seq
 from frogzmq.wire.limits import INLINE_BYTES
-from frogzmq.wire.messages import ChunkHeader
 
 OWNER = "messages"  # The arena owner name under which message buffers are leased.
 

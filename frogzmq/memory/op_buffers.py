@@ -24,8 +24,8 @@ from frogzmq.platform.shared_memory import available_memory
 from frogzmq.reduce.gloo import reduce_ring
 from frogzmq.reduce.kernels import reduce_into, small_kernel
 from frogzmq.types import REDUCING, Digest, GroupId, ReduceOp, Role, dtype_of
+from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.limits import INLINE_BYTES, RESULT_EXTENTS
-from frogzmq.wire.messages import ChunkHeader
 
 Buffer: TypeAlias = bytes | bytearray | memoryview | Bytes
 ChunkKey: TypeAlias = tuple[int, int, int]

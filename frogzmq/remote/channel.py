@@ -24,7 +24,7 @@ from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.frames import parse_json
 from frogzmq.wire.launch import WorkerRequest
-from frogzmq.wire.messages import Name, Text, WireModel
+from frogzmq.wire.messages.base import Name, Text, WireModel
 
 ReplyT = TypeVar("ReplyT", bound=WireModel)
 RequestHandler: TypeAlias = Callable[[str, WorkerRequest], WireModel]

@@ -22,9 +22,21 @@ from frogzmq.errors import DeadlineExceeded, PeerUnreachable, VersionMismatch, W
 from frogzmq.platform import local_socket, processes
 from frogzmq.runtime import directories, last_failure
 from frogzmq.wire import limits, local
-from frogzmq.wire.messages import PROTOCOL, Identity
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.connections import PathCheckReply
+from frogzmq.wire.messages.monitoring import Peek, PeekReply
+from frogzmq.wire.messages.session import (
+    Error,
+    LocalHello,
+    LocalWelcome,
+    PeerStopping,
+    Stop,
+    StopAnswer,
+    StopIfIdle,
+)
 
-ReplyT = TypeVar("ReplyT", local.LocalWelcome, local.PeekReply, local.PathCheckReply, local.StopAnswer)
+ReplyT = TypeVar("ReplyT", LocalWelcome, PeekReply, PathCheckReply, StopAnswer)
 
 ANSWER_TIMEOUT_S = 5.0  # a peer answers within milliseconds, but an overloaded machine may need seconds
 STOP_TIMEOUT_S = 10.0
@@ -84,7 +96,7 @@ class ControlConnection:
 
     def peek(self) -> dict[str, Any]:
         """Return the peer's status (see ``daemon.monitoring.status``). Its keys depend on the protocol."""
-        return dict(self._request(local.Peek(), local.PeekReply).snapshot)
+        return dict(self._request(Peek(), PeekReply).snapshot)
 
     def usage(self) -> PeerUsage:
         """Ask the peer which processes and jobs are using it."""
@@ -94,7 +106,7 @@ class ControlConnection:
 
     def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
         """Ask the peer to stop, and wait until its process has exited."""
-        self._send(local.Stop())
+        self._send(Stop())
         self._await_exit(timeout_s)
 
     def stop_if_idle(self) -> bool:
@@ -104,8 +116,8 @@ class ControlConnection:
         rank of this release can start using that peer in between, because the peer refuses such ranks.
         """
         if self.protocol != PROTOCOL:
-            self._send(local.Stop())
-        elif not self._request(local.StopIfIdle(req=1), local.StopAnswer).stopping:
+            self._send(Stop())
+        elif not self._request(StopIfIdle(req=1), StopAnswer).stopping:
             return False
         self._await_exit(STOP_TIMEOUT_S)
         return True
@@ -121,10 +133,10 @@ class ControlConnection:
                 )
             time.sleep(0.02)
 
-    def _open(self) -> local.LocalWelcome:
+    def _open(self) -> LocalWelcome:
         self._assembler = local.Assembler(local.FROM_PEER)
         self._socket = self._connect()
-        hello = local.LocalHello.model_construct(
+        hello = LocalHello.model_construct(
             protocol=self.protocol,
             pid=os.getpid(),
             version=frogzmq.__version__,
@@ -133,7 +145,7 @@ class ControlConnection:
         )
         try:
             self.pid = local_socket.credentials(self._socket).pid
-            return self._request(hello, local.LocalWelcome)
+            return self._request(hello, LocalWelcome)
         except BaseException:
             self._socket.close()
             raise
@@ -182,9 +194,9 @@ class ControlConnection:
             answer = self._decode(datagram)
             if isinstance(answer, reply_type):
                 return answer
-            if isinstance(answer, local.Error):
+            if isinstance(answer, Error):
                 raise from_code(answer.code, answer.text)
-            if isinstance(answer, local.PeerStopping):
+            if isinstance(answer, PeerStopping):
                 raise self._exit_error(answer.reason)
         raise self._timeout_error()
 
@@ -195,7 +207,7 @@ class ControlConnection:
         )
 
     def _decode(self, datagram: bytes) -> local.Datagram | None:
-        if self.protocol == PROTOCOL or datagram[0] != local.KINDS[local.LocalWelcome]:
+        if self.protocol == PROTOCOL or datagram[0] != local.KINDS[LocalWelcome]:
             return self._assembler.feed(datagram)
         # This is the `LocalWelcome` of another protocol. Read only the fields that every release has.
         try:
@@ -203,7 +215,7 @@ class ControlConnection:
             identity = {
                 name: fields["who"][name] for name in ("peer", "instance", "name", "endpoints", "version")
             }
-            return local.LocalWelcome.model_construct(
+            return LocalWelcome.model_construct(
                 protocol=self.protocol,
                 who=Identity(**identity),
                 pid=int(fields["pid"]),

@@ -15,8 +15,9 @@ from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import Effect, Event, Member
 from frogzmq.team.protocol.machine import MemberMachine
 from frogzmq.team.session import TeamSession, service_of
-from frogzmq.wire import local, messages
-from frogzmq.wire.messages import GroupOptions, Heartbeat, JoinGroup, StopRequest
+from frogzmq.wire.messages import groups
+from frogzmq.wire.messages.groups import GroupOptions, JoinGroup
+from frogzmq.wire.messages.heartbeats import Heartbeat, HeartbeatReceived, SendHeartbeat, StopRequest
 
 
 class MachineDriver:
@@ -77,14 +78,14 @@ class MachineDriver:
             effects = self.machine.handle(event, self.session.now())
             for effect in effects:
                 if isinstance(effect, events.SendHeartbeat):
-                    self.session.send(local.SendHeartbeat(beat=effect.beat))
+                    self.session.send(SendHeartbeat(beat=effect.beat))
         for effect in effects:
             if isinstance(effect, events.Log):
                 self.session.log(effect.text)
         return [effect for effect in effects if not isinstance(effect, events.SendHeartbeat | events.Log)]
 
     # --------------------------------------------------------------------------- the heartbeat thread
-    def _on_heartbeat(self, message: local.HeartbeatReceived) -> None:
+    def _on_heartbeat(self, message: HeartbeatReceived) -> None:
         if message.beat.id == self.id:
             self._uplink = message.who.uplink
             return
@@ -99,7 +100,7 @@ class MachineDriver:
             )
             self.dispatch(events.StopRequested(StopRequest.PAUSE, at_once=False))
 
-    def _compare_scripts(self, message: local.HeartbeatReceived) -> None:
+    def _compare_scripts(self, message: HeartbeatReceived) -> None:
         """Warn about a member with a different script, once for each machine and version."""
         version = message.who.peer, message.beat.script
         if version not in self._reported_scripts:
@@ -144,7 +145,7 @@ class MachineDriver:
         uplinks = [member.beat.uplink if len(members) > 2 else 0.0 for member in members]
         slowest = min(filter(None, uplinks), default=0.0)
         ranks = [
-            messages.Member(
+            groups.Member(
                 rank=rank,
                 pid=beat.pid,
                 host=who.name,

@@ -11,7 +11,7 @@ from frogzmq.client.group import GroupHandle
 from frogzmq.errors import WireError
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire.limits import JSON_BYTES
-from frogzmq.wire.messages import WireModel
+from frogzmq.wire.messages.base import WireModel
 
 Report = TypeVar("Report", bound=WireModel)
 

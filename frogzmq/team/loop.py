@@ -34,7 +34,7 @@ from frogzmq.team.scaler import LossScaling, find_enabled_scaler
 from frogzmq.team.schedule import Spans
 from frogzmq.team.signals import SignalGuard
 from frogzmq.team.state.shared import SharedState
-from frogzmq.wire.messages import StopRequest
+from frogzmq.wire.messages.heartbeats import StopRequest
 from frogzmq.wire.team import RUN_ID_BYTES, UNBOUNDED_END, MetricTotals, Position
 
 NOT_JOINED = "This process has not joined the team yet. Use this inside or after the `team.batches()` loop."

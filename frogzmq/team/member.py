@@ -28,8 +28,7 @@ from frogzmq.team.state.checkpoint.resume import ReplicatedState, find_start, se
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.transfer.donor import Donor
 from frogzmq.team.state.transfer.fetcher import Fetcher
-from frogzmq.wire.local import LoadingSamples
-from frogzmq.wire.messages import StopRequest
+from frogzmq.wire.messages.heartbeats import LoadingSamples, StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, Position, Setup
 
 ExchangeFunction = Callable[[View, GroupHandle], Content | None]

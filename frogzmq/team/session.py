@@ -16,8 +16,10 @@ from frogzmq.client.store import StoreClient
 from frogzmq.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.errors import FrogError, GroupBroken, PeerUnreachable, RankLost, ServiceUnavailable
 from frogzmq.team.progress_bars import above_progress_bars
-from frogzmq.wire import local
-from frogzmq.wire.messages import Identity, JoinGroup
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.groups import JoinGroup
+from frogzmq.wire.messages.heartbeats import HeartbeatReceived, LoadingSamples, SendHeartbeat
+from frogzmq.wire.messages.jobs import JobJoin
 
 logger = logging.getLogger("frogzmq")
 
@@ -59,9 +61,7 @@ class TeamSession:
         self._wakeup = PendingReply()
         self._is_leaving = False
 
-    def open(
-        self, on_heartbeat: Callable[[local.HeartbeatReceived], None], on_stop: Callable[[str], None]
-    ) -> None:
+    def open(self, on_heartbeat: Callable[[HeartbeatReceived], None], on_stop: Callable[[str], None]) -> None:
         """Join the job. ``receive`` passes all heartbeats, and the requester of a stop, to the callbacks."""
         self._on_heartbeat = on_heartbeat
         self._on_stop = on_stop
@@ -78,7 +78,7 @@ class TeamSession:
         self._control.jobs.on_note = self.log
         self._control.jobs.on_stop = self._on_stop
         self._control.say(
-            local.JobJoin(
+            JobJoin(
                 job=self.job,
                 slots=1,
                 place=-1,
@@ -105,7 +105,7 @@ class TeamSession:
         self.calls.serve(service, handler)
 
     # ------------------------------------------------------------------------------------- heartbeats
-    def send(self, message: local.SendHeartbeat | local.LoadingSamples) -> None:
+    def send(self, message: SendHeartbeat | LoadingSamples) -> None:
         self._control.say(message)
 
     def receive(self, timeout_s: float) -> None:
@@ -117,7 +117,7 @@ class TeamSession:
         if lost and not (self._is_leaving or control.departed or steps.departed):
             self._reconnect(lost)
 
-    def _deliver(self, message: local.HeartbeatReceived) -> None:
+    def _deliver(self, message: HeartbeatReceived) -> None:
         self._on_heartbeat(message)
         self._wakeup.resolve()
 

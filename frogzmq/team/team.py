@@ -31,7 +31,7 @@ from frogzmq.team.protocol.agreement import Quorum
 from frogzmq.team.setup.fields import config_settings
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.shared import SharedState
-from frogzmq.wire.messages import StopRequest
+from frogzmq.wire.messages.heartbeats import StopRequest
 
 # The (thread, job) of every iterator that is still referenced. A notebook can keep an abandoned one alive.
 _iterators: WeakKeyDictionary[Batches, tuple[int, str]] = WeakKeyDictionary()

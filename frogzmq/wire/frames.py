@@ -20,13 +20,30 @@ from blake3 import blake3
 from pydantic import BaseModel, ValidationError
 
 from frogzmq.errors import VersionMismatch, WireError
-from frogzmq.types import DTYPES, Role
+from frogzmq.types import DTYPES, Digest, GroupId, Role
 from frogzmq.wire import limits
 from frogzmq.wire.floats import decompress_floats
 from frogzmq.wire.limits import HEAD_BYTES, MESSAGE_NUMBER
-from frogzmq.wire.messages import CHUNK_KIND, CONTROL, PROTOCOL, ChunkHeader, Message
+from frogzmq.wire.messages import (  # noqa: F401  importing a module adds its messages to CONTROL
+    PROTOCOL,
+    calls,
+    collectives,
+    connections,
+    groups,
+    heartbeats,
+    jobs,
+    key_value,
+    membership,
+    monitoring,
+    pairing,
+    point_to_point,
+    stopping,
+    store,
+)
+from frogzmq.wire.messages.base import CONTROL, Message
 
 MAGIC = b"FZ"
+CHUNK_KIND = 32
 Buffer: TypeAlias = bytes | memoryview
 
 CHUNK_LAYOUT: tuple[tuple[str, str], ...] = (
@@ -60,6 +77,32 @@ _MODELS: dict[int, type[BaseModel]] = {cls.KIND: cls for cls in CONTROL}
 _ROLES = (Role.PART, Role.RESULT, Role.MESSAGE, Role.STORE)
 _SEQ_END = 1 << 63
 _new = tuple.__new__  #: Bypasses the named tuple constructor, which costs as much as the rest of the decoder.
+
+
+class ChunkHeader(NamedTuple):
+    """Identifies a chunk and holds the digest that its payload must match."""
+
+    gid: GroupId  #: ID of the process group.
+    seq: int
+    """Operation number. For a point-to-point message: ``2**62 + 2**40 * receiving rank + message number``."""
+    role: Role
+    """What the chunk belongs to. 0: a contribution. 1: a result. 2: a point-to-point message. 3: the store
+    (see ``RequestChunks``).
+    """
+    part: int  #: Index of the contribution; 0 for a result; the sending rank for a point-to-point message.
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is not used
+    """Index of the chunk within its contribution, result or point-to-point message."""
+    size: int  #: Size of the uncompressed payload in bytes.
+    digest: Digest
+    """BLAKE3 digest of the uncompressed payload. It may be all zeros if the chunk is encrypted for the bulk
+    port and its receiver will not forward it. The AES-GCM tag then verifies the payload.
+    """
+    descriptor: bytes
+    """The first 8 bytes of the descriptor's digest, so that mismatched operations are detected at the first
+    chunk. For a point-to-point message: the tag (u32) and the first 4 bytes of the BLAKE3 digest of the
+    dtype's name.
+    """
+    done: int  #: All operations of the group below this number are complete on the sender's machine.
 
 
 class ChunkFrame(NamedTuple):

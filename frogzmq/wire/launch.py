@@ -13,7 +13,7 @@ from pydantic import Field
 
 from frogzmq.compat import StrEnum
 from frogzmq.wire import limits
-from frogzmq.wire.messages import U63, HexDigest, HexId, MaybeDigest, Name, Text, WireModel
+from frogzmq.wire.messages.base import U63, HexDigest, HexId, MaybeDigest, Name, Text, WireModel
 
 JobId = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]  #: Random. Users see its first six digits.
 LaunchName = Annotated[str, Field(pattern=r"^[ -~]{1,48}$")]

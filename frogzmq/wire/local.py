@@ -18,893 +18,107 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import starmap
-from typing import Annotated, Any, NamedTuple, ParamSpec, TypeAlias, TypeVar, cast, get_type_hints
+from typing import Any, ParamSpec, TypeAlias, TypeVar, cast, get_type_hints
 
-from pydantic import BaseModel, ConfigDict, Field, JsonValue, field_validator
+from pydantic import BaseModel
 from pydantic_core import PydanticSerializationError
 
-from frogzmq.errors import VersionMismatch, WireError
+from frogzmq.errors import WireError
 from frogzmq.wire import limits
-from frogzmq.wire.content import MAX_CHUNK_BYTES
 from frogzmq.wire.frames import parse_json
-from frogzmq.wire.limits import DESCRIPTOR_BYTES, INLINE_BYTES, RANKS, RESULT_EXTENTS, TENSOR_BYTES
-from frogzmq.wire.messages import (
-    PROTOCOL,
-    U32,
-    U63,
-    CallBody,
-    CallTimeout,
-    Count,
-    Endpoint,
-    Heartbeat,
-    HexDigest,
-    HexGroup,
-    HexId,
-    Holding,
-    Identity,
-    JobName,
-    JoinGroup,
-    MaybeDigest,
-    Name,
-    PerSecond,
-    SampleIndex,
-    SampleRanges,
-    Seconds,
-    StoreCall,
-    StoreOutcome,
-    Text,
-    WireModel,
+from frogzmq.wire.limits import DESCRIPTOR_BYTES, INLINE_BYTES, RESULT_EXTENTS, TENSOR_BYTES
+from frogzmq.wire.messages.base import FINAL, INLINE, MAPPED, NODATA, Buffer, PackedField, RankJson
+from frogzmq.wire.messages.calls import CallResult, FinishCall, IncomingCall, Serve, StartCall
+from frogzmq.wire.messages.collectives import (
+    Consumed,
+    ConsumedWithDigest,
+    Explain,
+    ExplainReply,
+    Freed,
+    IntranodeDone,
+    LocalVerified,
+    Post,
+    Ready,
+    Result,
 )
-from frogzmq.wire.metrics import MAX_METRICS, CurvePoint, MetricName, MetricValue
-
-Buffer: TypeAlias = bytes | bytearray | memoryview
-LongText = Annotated[str, Field(max_length=limits.EXPLAIN_CHARS)]
-FilePath = Annotated[str, Field(max_length=limits.PATH_CHARS)]
-
-INLINE = 1  #: Flag: the entire payload follows in the datagram.
-NODATA = 2  #: Flag of ``Post``: the rank contributes no data. Flag of ``Result``: the rank receives none.
-FINAL = 4  #: Flag of ``Result`` and ``MessageArrived``: the data is complete.
-MAPPED = 8
-"""Flag of ``Result``: the data is in several extents (byte ranges of the arena), which the payload lists (see
-``encode_extents``).
-"""
-ANY_SOURCE = RANKS - 1  #: Source rank of a receive that accepts a message from any rank.
-
-
-class PackedField(NamedTuple):
-    """Describes a field of a packed datagram: its ``struct`` code, its valid range and its error text."""
-
-    code: str
-    minimum: int = 0
-    maximum: int = 0  #: 0 disables the range check.
-    error_format: str = ""  #: Format string that shows the field's value in an error message.
-
-
-Flags = Annotated[int, PackedField("B")]
-GroupNumber = Annotated[int, PackedField("I")]  #: The handle that the rank chose when it joined the group.
-RequestNumber = Annotated[int, PackedField("I")]
-OpNumber = Annotated[int, PackedField("Q", 1, (1 << 63) - 1, " of op {}")]
-MessageNumber = Annotated[int, PackedField("Q", 1, limits.MESSAGE_NUMBER - 1, " {}")]
-RankNumber = Annotated[int, PackedField("H")]
-SegmentNumber = Annotated[int, PackedField("H")]
-Offset = Annotated[int, PackedField("Q", 0, (1 << 63) - 1, " at {}")]
-Size = Annotated[int, PackedField("Q", 0, TENSOR_BYTES, " of {} bytes")]
-#: Length of the readable prefix.
-ReadyBytes = Annotated[int, PackedField("Q", 0, TENSOR_BYTES, " with {} bytes")]
-TagNumber = Annotated[int, PackedField("I")]
-DtypeText = Annotated[str, PackedField(f"{limits.DTYPE_CHARS}s")]
-Root = Annotated[bytes, PackedField("32s")]
-DescriptorBytes = Annotated[bytes, PackedField("H")]
-"""The struct holds the descriptor's length, and its bytes follow the struct."""
-
-
-class RankJson(BaseModel):
-    """Base class of the JSON datagrams."""
-
-    model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False, defer_build=True)
-
-
-class _Versioned(RankJson):
-    # Unknown fields are ignored, so that another version is reported as a version mismatch.
-    model_config = ConfigDict(extra="ignore")
-
-    protocol: U32  #: The sender's protocol version. A different version raises ``VersionMismatch``.
-
-    @field_validator("protocol")
-    @classmethod
-    def _check_protocol(cls, version: int) -> int:
-        if version != PROTOCOL:
-            sender = "this machine's peer" if issubclass(cls, LocalWelcome) else "the rank or command"
-            raise VersionMismatch(PROTOCOL, version, sender)
-        return version
-
-
-class LocalHello(_Versioned):
-    """The first datagram from a rank or a command-line tool."""
-
-    pid: U32
-    version: Name  #: frogzmq version.
-    torch: Name  #: PyTorch version; empty for a command-line tool.
-    python: Name  #: Python version.
-
-
-class LocalWelcome(_Versioned):
-    """Accepts a ``LocalHello`` and describes the peer."""
-
-    who: Identity
-    pid: U32
-    arena: Annotated[list[FilePath], Field(max_length=limits.SEGMENTS)]
-    """Paths of the arena's files, and of the directories in which more of them may appear."""
-    ephemeral: bool  #: Whether the peer was started by a rank and exits with the last rank.
-
-
-class LocalBye(RankJson):
-    """The rank is closing the connection deliberately."""
-
-    clean: bool  #: False if the rank is exiting because of an error.
-    reason: Text
-
-
-class LocalNote(RankJson):
-    """A message that the rank should show to the user."""
-
-    handle: U32
-    text: LongText
-
-
-class Error(RankJson):
-    """The peer has rejected a request from the rank."""
-
-    code: Name
-    text: LongText
-    req: U32  #: Number of the rejected ``Lease``; 0 for any other request.
-
-
-class Peek(RankJson):
-    """Requests a snapshot of the peer's state, or the receipts that it keeps."""
-
-    receipts: bool = False  #: Request the receipts instead of a snapshot.
-    gid: Name = ""  #: Restricts the receipts to one group; empty for all groups.
-
-
-class PeekReply(RankJson):
-    """Reply to ``Peek``."""
-
-    snapshot: dict[str, JsonValue]
-
-
-class Query(RankJson):
-    """Base class of the queries that the peer answers immediately, echoing ``req``."""
-
-    req: U32
-
-
-class QueryAnswer(RankJson):
-    """Base class of the replies to a ``Query``."""
-
-    req: U32
-
-
-class GroupQuery(Query):
-    """Asks which ranks have left a group."""
-
-    gid: HexGroup
-
-
-class GroupAnswer(QueryAnswer):
-    """Reply to ``GroupQuery``. ``gone`` and ``error`` are empty if the peer does not know the group."""
-
-    gone: Annotated[list[Count], Field(max_length=RANKS)]  #: Ranks that have left or failed.
-    error: LongText  #: Why the group's operations fail; empty if they do not.
-
-
-class ProcessQuery(Query):
-    """Asks about a process on this machine."""
-
-    pid: U32
-
-
-class ProcessAnswer(QueryAnswer):
-    """Reply to ``ProcessQuery``."""
-
-    groups: U32  #: How many groups the process is in.
-
-
-class RoundQuery(Query):
-    """Asks about the job that a round belongs to. Ranks started by a launcher know only the round."""
-
-    round: HexGroup
-
-
-class RoundAnswer(QueryAnswer):
-    """Reply to ``RoundQuery``."""
-
-    waiting: U32  #: Participants waiting for the job's next round; 0 if the peer does not know the round.
-
-
-class StopIfIdle(Query):
-    """Asks the peer to stop unless a job is using it. No rank can connect between the check and the stop."""
-
-
-class StopAnswer(QueryAnswer):
-    """Reply to ``StopIfIdle``."""
-
-    stopping: bool
-
-
-class MetricUpdate(WireModel):
-    """The latest value of a training metric, and its history since the previous report."""
-
-    name: MetricName
-    step: U63  #: The step at which ``value`` was recorded.
-    value: MetricValue  #: A value that is not finite is sent as a string.
-    points: Annotated[list[CurvePoint], Field(max_length=limits.PROGRESS_POINTS)]
-    """``(last step, mean, count)`` of the finite values in each range of steps."""
-
-
-class ProgressReport(RankJson):
-    """The training progress of a process, for monitoring. Sent about once per second."""
-
-    steps: U63
-    steps_per_s: PerSecond
-    elapsed_s: Seconds
-    left_s: Seconds  #: Estimated time remaining; 0 if unknown.
-    waiting_share: Seconds  #: Fraction of recent time spent waiting for other ranks.
-    run: Name = ""  #: Random ID of this process's training run. A new ID discards the metrics' history.
-    serial: U63 = 0  #: Sequence number of the report in its run. The highest one wins.
-    epoch: Annotated[int, Field(ge=-1, lt=1 << 63)] = -1  #: The current epoch, from 0; -1 if unknown.
-    total_steps: U63 = 0  #: Length of the run; 0 if unknown.
-    metrics: Annotated[list[MetricUpdate], Field(max_length=MAX_METRICS)] = Field(default=[])
-    """Every metric of the run, including ``loss``."""
-    checkpoint_error: Text = ""  #: Why the latest checkpoint could not be written; empty if it was.
-
-
-class PathCheckRequest(RankJson):
-    """Asks the peer to send ``size`` bytes of test data to another peer and back."""
-
-    peer: HexId
-    size: Annotated[int, Field(ge=1, le=limits.FILLER_BYTES)]
-
-
-class PathCheckReply(RankJson):
-    """Reply to ``PathCheckRequest``."""
-
-    report: dict[str, JsonValue]
-    """The measurements for the outbound (``there``) and return (``back``) directions; empty if there is no
-    link.
-    """
-
-
-class KeepRunning(RankJson):
-    """Keeps a temporary peer running while this connection is open. The reply is a ``CallResult``."""
-
-    permanently: bool  #: Whether the peer also keeps running afterward.
-
-
-class WriteEvent(RankJson):
-    """Adds an entry to this machine's event log."""
-
-    kind: Name
-    text: Text
-
-
-class _CallJson(RankJson):
-    model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
-
-    req: U63
-
-
-class Serve(_CallJson):
-    """Registers the sender as the provider of a service. The reply is a ``CallResult``."""
-
-    service: Name
-
-
-class StartCall(_CallJson):
-    """Calls a service on this or another machine. The reply is a ``CallResult``."""
-
-    peer: HexId
-    service: Name
-    body: CallBody
-    timeout_s: CallTimeout
-
-
-class IncomingCall(_CallJson):
-    """A call to a service that the receiver provides. The reply is a ``FinishCall``."""
-
-    peer: HexId  #: The caller's machine.
-    service: Name
-    body: CallBody
-
-
-class FinishCall(_CallJson):
-    """A service's reply to an ``IncomingCall``. ``code`` is empty unless the call failed."""
-
-    body: CallBody = b""
-    code: Name = ""
-    text: Text = ""
-
-
-class CallResult(_CallJson):
-    """The outcome of a request. ``code`` is empty unless it failed."""
-
-    body: CallBody = b""
-    code: Name = ""
-    text: Text = ""
-
-
-class Stop(RankJson):
-    """Asks the peer to stop."""
-
-
-class PeerStopping(RankJson):
-    """The peer's last datagram on a connection. It gives the reason for stopping."""
-
-    reason: Text
-
-
-class LocalJoin(JoinGroup):
-    """Joins a group."""
-
-    handle: U32  #: Number that identifies the group on this connection from now on.
-
-    def group(self) -> JoinGroup:
-        """Return this request without its handle."""
-        return JoinGroup.model_construct(**{name: getattr(self, name) for name in JoinGroup.model_fields})
-
-
-class LocalJoined(RankJson):
-    """All ranks have joined the group."""
-
-    handle: U32
-
-
-class Leave(RankJson):
-    """The rank leaves a group."""
-
-    handle: U32
-    clean: bool  #: Whether the program destroyed the group deliberately.
-    reason: Text
-
-
-class Failed(RankJson):
-    """All operations of the group fail, starting with ``seq``."""
-
-    handle: U32
-    seq: U63  #: The first failed operation; 0 if joining the group failed.
-    code: Name
-    text: LongText
-
-
-class Explain(NamedTuple):
-    """Asks what operation ``seq`` is waiting for."""
-
-    handle: GroupNumber
-    seq: OpNumber
-
-
-class ExplainReply(RankJson):
-    """Reply to ``Explain``."""
-
-    handle: U32
-    seq: U63
-    text: LongText  #: What the operation is waiting for.
-    past: bool = False  #: Whether every rank has either left or called and finished the same operation.
-
-
-class Lease(NamedTuple):
-    """Requests ``size`` bytes of the arena."""
-
-    req: RequestNumber
-    size: Size
-
-
-class LeaseReply(NamedTuple):
-    """Reply to ``Lease`` with the allocated extent."""
-
-    req: RequestNumber
-    seg: SegmentNumber
-    off: Offset
-    size: Size
-
-
-class ReleaseLease(NamedTuple):
-    """Returns the extent at (``seg``, ``off``) to the arena."""
-
-    seg: SegmentNumber
-    off: Offset
-
-
-class Post(NamedTuple):
-    """The rank calls operation ``seq`` with a contribution of ``nbytes`` bytes.
-
-    The contribution is either inline or in the arena at (``seg``, ``off``). Its first ``ready`` bytes can be
-    read now. After decoding, ``payload`` is a view of the datagram.
-    """
-
-    handle: GroupNumber
-    seq: OpNumber
-    flags: Flags
-    seg: SegmentNumber
-    off: Offset
-    nbytes: Size
-    ready: ReadyBytes
-    descriptor: DescriptorBytes
-    payload: Buffer = b""
-
-
-class Ready(NamedTuple):
-    """The first ``ready`` bytes of the contribution to operation ``seq`` can be read."""
-
-    handle: GroupNumber
-    seq: OpNumber
-    ready: ReadyBytes
-
-
-class Freed(NamedTuple):
-    """The rank's contribution to operation ``seq`` is no longer needed, so its extent can be reused."""
-
-    handle: GroupNumber
-    seq: OpNumber
-
-
-class Result(NamedTuple):
-    """The first ``ready`` of the ``total`` bytes of the result of operation ``seq`` can be read.
-
-    The result is either inline or in the arena at (``seg``, ``off``). Inline and no-data results are always
-    final. After decoding, ``payload`` is a view of the datagram that holds the inline data or, with
-    ``MAPPED``, the list of extents.
-    """
-
-    handle: GroupNumber
-    seq: OpNumber
-    flags: Flags
-    seg: SegmentNumber
-    off: Offset
-    ready: ReadyBytes
-    total: Size
-    payload: Buffer = b""
-
-
-class Consumed(NamedTuple):
-    """The rank has copied the result of operation ``seq`` out of the arena."""
-
-    handle: GroupNumber
-    seq: OpNumber
-
-
-class ConsumedWithDigest(NamedTuple):
-    """Like ``Consumed``, but includes the root digest of the rank's result for the receipt."""
-
-    handle: GroupNumber
-    seq: OpNumber
-    root: Root
-
-
-class LocalVerified(NamedTuple):
-    """All receipts of operation ``seq`` match, so the rank may use its result."""
-
-    handle: GroupNumber
-    seq: OpNumber
-
-
-class IntranodeDone(NamedTuple):
-    """The sending rank completed operation ``seq`` without the peer, but another local rank has posted it."""
-
-    handle: GroupNumber
-    seq: OpNumber
-
-
-# ------------------------------------------------------ point-to-point messages
-# A message is identified by its destination rank and its number, which starts at 1 for each destination. A
-# receive is identified by its number, which starts at 1 for each rank.
-
-
-class SendMessage(NamedTuple):
-    """The rank sends message ``n`` to ``dst``. The payload is inline or follows in ``MessageBytes``."""
-
-    handle: GroupNumber
-    n: MessageNumber
-    flags: Flags
-    dst: RankNumber
-    tag: TagNumber
-    size: Size
-    dtype: DtypeText
-    payload: Buffer = b""
-
-
-class MessageBytes(NamedTuple):
-    """The first ``ready`` bytes of message ``n`` to ``dst`` can be read.
-
-    They are in the arena at (``seg``, ``off``), or the entire message is inline.
-    """
-
-    handle: GroupNumber
-    n: MessageNumber
-    flags: Flags
-    dst: RankNumber
-    seg: SegmentNumber
-    off: Offset
-    ready: ReadyBytes
-    payload: Buffer = b""
-
-
-class MessageBytesRequest(NamedTuple):
-    """A receive has matched message ``n`` to ``dst``, so the rank should provide the payload."""
-
-    handle: GroupNumber
-    n: MessageNumber
-    dst: RankNumber
-
-
-class MessageDone(NamedTuple):
-    """The payload of message ``n`` to ``dst`` is no longer needed.
-
-    If ``dst`` is 65535, ``n`` is instead the total number of this rank's inline messages that have finished.
-    """
-
-    handle: GroupNumber
-    n: MessageNumber
-    dst: RankNumber
-
-
-class ReceiveMessage(NamedTuple):
-    """The rank posts receive ``n`` for a message of ``size`` bytes with this tag."""
-
-    handle: GroupNumber
-    n: MessageNumber
-    src: RankNumber  #: The sending rank; 65535 for any rank.
-    tag: TagNumber
-    size: Size
-    dtype: DtypeText
-
-
-class MessageArrived(NamedTuple):
-    """The first ``ready`` of the ``total`` bytes of receive ``n`` can be read.
-
-    They are either inline or in the arena at (``seg``, ``off``).
-    """
-
-    handle: GroupNumber
-    n: MessageNumber
-    flags: Flags
-    src: RankNumber
-    seg: SegmentNumber
-    off: Offset
-    ready: ReadyBytes
-    total: Size
-    payload: Buffer = b""
-
-
-class MessageConsumed(NamedTuple):
-    """The rank has copied the data of receive ``n`` out of the arena."""
-
-    handle: GroupNumber
-    n: MessageNumber
-
-
-class InlineMessagesRead(NamedTuple):
-    """Flow control: the rank has read a total of ``n`` inline messages."""
-
-    handle: GroupNumber
-    n: MessageNumber
-
-
-class MessageFailed(RankJson):
-    """A point-to-point send or receive has failed."""
-
-    handle: U32
-    n: U63  #: Number of the message or of the receive.
-    dst: Annotated[int, Field(ge=-1, lt=RANKS)]  #: Destination of the failed message; -1 if a receive failed.
-    code: Name
-    text: LongText
-
-
-class JobJson(RankJson):
-    """Base class of the datagrams about jobs and their stores."""
-
-
-class JobJoin(JobJson):
-    """Joins a job as a ``Participant``. A connection can take part in only one job at a time."""
-
-    job: JobName
-    slots: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]
-    """Number of ranks that the participant provides."""
-    place: Annotated[int, Field(ge=-1, lt=limits.GROUP_RANKS)]
-    """The position that the participant requires in the list of participants; -1 for any."""
-    low: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]  #: Minimum number of participants.
-    high: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]  #: Maximum number of participants.
-    last_call_s: Seconds
-    """How long to wait for another participant once ``low`` have joined and more are allowed."""
-    timeout_s: Seconds
-    at: Annotated[list[Endpoint], Field(max_length=limits.MAX_JOB_ADDRESSES)] = Field(default=[])
-    """Additional ``tcp://address:port`` addresses at which machines of the job may be found."""
-    stays: bool = False
-    """Whether to wait on standby, without a timeout, while the job is full (``high`` participants are
-    running)."""
-    member: bool = False
-    """Whether this is a team member. A member receives the team's heartbeats and does not wait for a
-    round."""
-    protected: bool = False  #: Whether a worker started this member. A ``TeamStop`` is then refused.
-    team: Name = ""
-    """Set by a launcher. While a team with this name is running, the launcher starts its workers without
-    waiting for other participants, and the other participants are not restarted.
-    """
-
-
-class RoundParticipant(WireModel):
-    """One participant of a rendezvous round."""
-
-    peer: HexId
-    name: Name  #: Name of its machine.
-    address: Endpoint  #: Address of that machine; empty if it cannot be reached from outside.
-    slots: Count  #: Number of ranks that it provides.
-    pid: U32
-
-
-class JobFormed(JobJson):
-    """A rendezvous round has started."""
-
-    round: HexGroup
-    here: Count  #: Index of this participant in ``seats``.
-    seats: Annotated[list[RoundParticipant], Field(max_length=limits.GROUP_RANKS)]
-    """All participants, in rank order."""
-
-
-class JobNote(JobJson):
-    """A human-readable note about which participants are still missing."""
-
-    text: LongText
-
-
-class JobFailed(JobJson):
-    """This participant cannot take part in the job."""
-
-    code: Name
-    text: LongText
-
-
-class ParticipantGone(JobJson):
-    """Another participant of the round has left or failed."""
-
-    seat: Count  #: Index of that participant in the ``seats`` of ``JobFormed``.
-    clean: bool  #: Whether it finished normally.
-    text: LongText
-
-
-class JobCloseNotice(JobJson):
-    """The job was closed."""
-
-    job: JobName
-    spare: bool  #: Whether this participant was waiting for a free slot in a full job.
-    text: LongText
-
-
-class JobLeave(JobJson):
-    """Leaves the job."""
-
-    clean: bool  #: Whether the participant finished normally.
-    reason: Text
-
-
-class JobClose(JobJson):
-    """Closes the job for all current participants. None of them starts another round."""
-
-    job: JobName
-    reason: Text
-
-
-class JobStatusRequest(JobJson):
-    """Asks how many participants are waiting to join the job."""
-
-    req: U32
-
-
-class JobStatusReply(JobJson):
-    """Reply to ``JobStatusRequest``."""
-
-    req: U32
-    waiting: Count  #: Number of waiting participants.
-    team: bool = False  #: Whether the team named in this participant's ``JobJoin`` is running.
-
-
-class SendHeartbeat(JobJson):
-    """A member sends its heartbeat to its team."""
-
-    beat: Heartbeat
-
-
-class LoadingSamples(JobJson):
-    """A member tells its peer which samples it is loading, so that the team learns of them if it crashes."""
-
-    ranges: SampleRanges = []  #: Empty once the samples are loaded.
-    testing: SampleIndex = -1  #: A suspect sample that the member is loading by itself.
-
-
-class HeartbeatReceived(JobJson):
-    """Delivers a member's heartbeat. Members also receive their own heartbeats."""
-
-    who: Identity  #: Identity of the peer on that member's machine.
-    beat: Heartbeat
-
-
-class TeamStopRequest(JobJson):
-    """A command asks all members of a team to write a checkpoint and stop. Repeated until they leave."""
-
-    req: U32
-    job: JobName
-
-
-class WorkerStopRequest(JobJson):
-    """A worker stops the team of the members that it has started. The reply is a ``TeamStopReply``."""
-
-    req: U32
-    requester: Name  #: Name of the machine that ordered the stop.
-
-
-class StoppingMember(WireModel):
-    """A member that a ``TeamStopRequest`` is addressed to."""
-
-    peer: HexId
-    name: Name  #: Name of its machine.
-    id: U32  #: Its number as a ``Participant`` on that machine.
-    pid: U32
-    reachable: bool  #: Whether the request was sent. If not, the peer is connecting to that machine.
-
-
-class TeamStopReply(JobJson):
-    """Reply to ``TeamStopRequest``."""
-
-    req: U32
-    members: Annotated[list[StoppingMember], Field(max_length=limits.GROUP_RANKS)]
-    machines: Annotated[list[HexId], Field(max_length=limits.JOB_ROWS)]
-    """The machines whose job records the peer has, including records that list no member."""
-    refusal: LongText  #: Why this machine may stop only its own members; empty if it may stop all.
-
-
-class TeamStopNotice(JobJson):
-    """Asks a member to write a checkpoint and stop. It may be delivered repeatedly."""
-
-    requester: Name  #: Name of the machine on which the command runs.
-
-
-class MemberLeftNotice(JobJson):
-    """Notifies a command that a member that it asked to stop has left its job or failed."""
-
-    peer: HexId
-    id: U32  #: As in ``StoppingMember``.
-    clean: bool  #: Whether the member finished normally.
-    text: Text
-
-
-class StoreRequest(JobJson):
-    """Requests an operation on the key-value store of ``round``."""
-
-    req: U32
-    round: HexGroup
-    call: StoreCall
-
-
-class StoreReply(JobJson):
-    """Reply to ``StoreRequest``."""
-
-    req: U32
-    outcome: StoreOutcome
-
-
-# ------------------------------------------------------------------------------ the store
-# A connection carries at most one fetch or one offer, which ends when the connection closes.
-
-ChunkSize = Annotated[int, PackedField("I", 0, MAX_CHUNK_BYTES, " of {} bytes")]
-ChunkOffset = Annotated[int, PackedField("I", 0, MAX_CHUNK_BYTES, " at {}")]
-Sources = Annotated[list[HexId], Field(max_length=limits.FETCH_SOURCES)]
-StallTimeout = Annotated[float, Field(ge=0)]
-
-
-class RefreshStore(RankJson):
-    """Asks the peer to read its store's entries now, and to gossip them."""
-
-
-class StoreRefreshed(RankJson):
-    """Reply to ``RefreshStore``."""
-
-
-class CatalogRequest(RankJson):
-    """Asks for the gossiped holdings of all machines."""
-
-
-class CatalogPage(RankJson):
-    """Reply to ``CatalogRequest``, one per machine. The peer's own machine is the last."""
-
-    peer: HexId
-    name: Name  #: Name of the machine.
-    holdings: Annotated[list[Holding], Field(max_length=limits.HOLDINGS)]
-
-
-class FetchContent(RankJson):
-    """Fetches the missing chunks of content into the disk store, which must already have its manifest."""
-
-    content: HexDigest
-    sources: Sources  #: Machines to ask in addition to those that the peer finds.
-    stall_timeout_s: StallTimeout
-
-
-class FetchChunks(RankJson):
-    """Fetches chunks into the process, which receives them as ``FetchedFragment``."""
-
-    model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
-
-    chunks: Annotated[list[tuple[HexDigest, U32]], Field(max_length=limits.LISTED_CHUNKS)]
-    """``(digest, size)`` of each chunk. The size is 0 if it is unknown."""
-    content: MaybeDigest = ""  #: If set, the peer finds the machines that hold this content.
-    sources: Sources = []  #: As in ``FetchContent``.
-    holders: Annotated[
-        list[tuple[HexId, Annotated[bytes, Field(max_length=limits.LISTED_CHUNKS // 8)]]],
-        Field(max_length=limits.FETCH_SOURCES),
-    ] = []
-    """``(machine, bitmap)``. Bit ``i % 8`` of byte ``i // 8`` is set if the machine has ``chunks[i]``."""
-    urgent: bool  #: Whether the fetch has the priority of training traffic.
-    stall_timeout_s: StallTimeout
-
-
-class FetchedFragment(NamedTuple):
-    """Part of a verified chunk. A chunk's fragments are sent in order, with no other chunk in between."""
-
-    digest: Root
-    size: ChunkSize  #: Size of the whole chunk.
-    offset: ChunkOffset
-    payload: Buffer
-
-
-class ChunkConsumed(NamedTuple):
-    """Flow control: the process has handled a fetched chunk."""
-
-    size: ChunkSize
-
-
-class FetchProgress(RankJson):
-    """The progress of a fetch into the disk store."""
-
-    done_bytes: U63
-    total_bytes: U63
-
-
-class FetchDone(RankJson):
-    """The outcome of a fetch."""
-
-    code: Name  #: Name of an error class; empty if all chunks have arrived.
-    text: Text
-    senders: list[tuple[HexId, U63]]  #: ``(machine, bytes received from it)``
-    corrupt: list[HexId] = Field(default=[])  #: The machines that sent chunks with wrong digests.
-
-
-class OfferChunks(RankJson):
-    """Offers chunks in the process's memory. A long list is sent in several messages."""
-
-    content: HexDigest
-    digests: Annotated[list[HexDigest], Field(max_length=limits.LISTED_CHUNKS)]
-    last: bool  #: The list is complete, and the peer replies with ``OfferAccepted``.
-
-
-class OfferAccepted(RankJson):
-    """The peer now serves the offered chunks."""
-
-
-class OfferedChunkRequest(NamedTuple):
-    """Asks the process for a chunk that it has offered."""
-
-    digest: Root
-
-
-class OfferedFragment(NamedTuple):
-    """Reply to ``OfferedChunkRequest``, fragmented like ``FetchedFragment``."""
-
-    digest: Root
-    size: ChunkSize  #: Size of the whole chunk; 0 if the process no longer has it.
-    offset: ChunkOffset
-    dtype: DtypeText  #: The element type, for compression; empty if there is none.
-    payload: Buffer
-
+from frogzmq.wire.messages.connections import PathCheckReply, PathCheckRequest
+from frogzmq.wire.messages.groups import (
+    Failed,
+    GroupAnswer,
+    GroupQuery,
+    Leave,
+    LocalJoin,
+    LocalJoined,
+    LocalNote,
+)
+from frogzmq.wire.messages.heartbeats import HeartbeatReceived, LoadingSamples, SendHeartbeat
+from frogzmq.wire.messages.jobs import (
+    JobClose,
+    JobCloseNotice,
+    JobFailed,
+    JobFormed,
+    JobJoin,
+    JobLeave,
+    JobNote,
+    JobStatusReply,
+    JobStatusRequest,
+    ParticipantGone,
+    RoundAnswer,
+    RoundQuery,
+)
+from frogzmq.wire.messages.key_value import StoreReply, StoreRequest
+from frogzmq.wire.messages.monitoring import Peek, PeekReply, ProgressReport, WriteEvent
+from frogzmq.wire.messages.point_to_point import (
+    ANY_SOURCE,
+    InlineMessagesRead,
+    MessageArrived,
+    MessageBytes,
+    MessageBytesRequest,
+    MessageConsumed,
+    MessageDone,
+    MessageFailed,
+    ReceiveMessage,
+    SendMessage,
+)
+from frogzmq.wire.messages.session import (
+    Error,
+    KeepRunning,
+    Lease,
+    LeaseReply,
+    LocalBye,
+    LocalHello,
+    LocalWelcome,
+    PeerStopping,
+    ProcessAnswer,
+    ProcessQuery,
+    ReleaseLease,
+    Stop,
+    StopAnswer,
+    StopIfIdle,
+)
+from frogzmq.wire.messages.stopping import (
+    MemberLeftNotice,
+    TeamStopNotice,
+    TeamStopReply,
+    TeamStopRequest,
+    WorkerStopRequest,
+)
+from frogzmq.wire.messages.store import (
+    CatalogPage,
+    CatalogRequest,
+    ChunkConsumed,
+    FetchChunks,
+    FetchContent,
+    FetchDone,
+    FetchedFragment,
+    FetchProgress,
+    OfferAccepted,
+    OfferChunks,
+    OfferedChunkRequest,
+    OfferedFragment,
+    RefreshStore,
+    StoreRefreshed,
+)
 
 DATAGRAMS: dict[int, type] = {
     1: LocalHello,

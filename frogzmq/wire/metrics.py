@@ -8,7 +8,7 @@ from typing import Annotated, Literal, TypeAlias
 from pydantic import Field
 
 from frogzmq.wire import limits
-from frogzmq.wire.messages import U63
+from frogzmq.wire.messages.base import U63
 
 LOSS = "loss"  # the name of the one metric that every team reports
 MAX_METRICS = limits.TEAM_METRICS + 1  # the logged metrics and the loss

@@ -12,7 +12,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 
 from frogzmq.errors import WireError
 from frogzmq.wire import limits
-from frogzmq.wire.messages import U63, Rank
+from frogzmq.wire.messages.base import U63, Rank
 from frogzmq.wire.metrics import MAX_METRICS, MetricValue
 
 
@@ -90,7 +90,7 @@ class CurveReport(ReportModel):
 
 
 class ProcessReport(ReportModel):
-    """The training progress of one local process. See ``local.ProgressReport`` for the rate fields."""
+    """The training progress of one local process. See ``ProgressReport`` for the rate fields."""
 
     pid: U63
     job: PrintableText

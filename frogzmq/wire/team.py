@@ -15,19 +15,8 @@ from pydantic import ConfigDict, Field, model_validator
 from frogzmq.compat import Self
 from frogzmq.types import DTYPES
 from frogzmq.wire import limits
-from frogzmq.wire.messages import (
-    U63,
-    BadSamples,
-    Count,
-    HexDigest,
-    HexGroup,
-    MaybeRound,
-    Name,
-    PerSecond,
-    SampleSpans,
-    StopRequest,
-    WireModel,
-)
+from frogzmq.wire.messages.base import U63, Count, HexDigest, HexGroup, MaybeRound, Name, PerSecond, WireModel
+from frogzmq.wire.messages.heartbeats import BadSamples, SampleSpans, StopRequest
 
 STATE_CHUNK_BYTES = 512 << 10
 """Chunk size for state transfer. A chunk takes about 0.2 s on a slow link, so all donors finish at nearly the

@@ -13,7 +13,7 @@ from support.pool import Pool
 import frogzmq
 from frogzmq.backend.rendezvous.store import FrogStore
 from frogzmq.client import Client
-from frogzmq.wire.local import JobJoin
+from frogzmq.wire.messages.jobs import JobJoin
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 

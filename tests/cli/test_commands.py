@@ -24,6 +24,9 @@ from frogzmq.config import SOCKET_NAME
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable, VersionMismatch
 from frogzmq.platform import PORTABLE, local_socket, polling
 from frogzmq.wire import local, messages
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.monitoring import Peek, PeekReply
+from frogzmq.wire.messages.session import Error, LocalHello, LocalWelcome, Stop
 
 ROOT = Path(__file__).parents[2]
 NO_REPORTS = {"overview": {"jobs": [], "waiting": [], "machines": [], "ops": [], "events": []}}
@@ -36,7 +39,7 @@ class FakePeer:
         self.directory = directory
         self.pid = pid
         self.mute = False
-        self.error_reply: local.Error | None = None
+        self.error_reply: Error | None = None
         self.protocol = messages.PROTOCOL
         self.received: list[str] = []
         self._listener = local_socket.listen(directory / SOCKET_NAME)
@@ -64,17 +67,17 @@ class FakePeer:
                 continue
             if self.error_reply is not None:
                 self._send(connection, self.error_reply)
-            elif isinstance(message, local.LocalHello):
+            elif isinstance(message, LocalHello):
                 self._send(connection, self._welcome())
-            elif isinstance(message, local.Peek):
-                self._send(connection, local.PeekReply(snapshot=full_snapshot()))
-            elif isinstance(message, local.Stop):
+            elif isinstance(message, Peek):
+                self._send(connection, PeekReply(snapshot=full_snapshot()))
+            elif isinstance(message, Stop):
                 os.kill(self.pid, signal.SIGTERM)
 
-    def _welcome(self) -> local.LocalWelcome:
-        identity = messages.Identity(peer="a" * 16, instance="i", name="alpha", endpoints=[])
+    def _welcome(self) -> LocalWelcome:
+        identity = Identity(peer="a" * 16, instance="i", name="alpha", endpoints=[])
         fields: dict[str, Any] = {"who": identity, "pid": self.pid, "arena": [], "ephemeral": False}
-        return local.LocalWelcome.model_construct(protocol=self.protocol, **fields)
+        return LocalWelcome.model_construct(protocol=self.protocol, **fields)
 
     @staticmethod
     def _send(connection: local_socket.Connection, message: local.Json) -> None:
@@ -159,7 +162,7 @@ def test_protocol_mismatch_names_both_versions(peer: FakePeer, directory: Path) 
 
 @pytest.mark.integration
 def test_error_reply_is_raised_with_its_class_and_message(peer: FakePeer, directory: Path) -> None:
-    peer.error_reply = local.Error(code="ConfigError", text="not for you", req=0)
+    peer.error_reply = Error(code="ConfigError", text="not for you", req=0)
     with pytest.raises(ConfigError, match="not for you"):
         query.PeerQuery(directory)
 

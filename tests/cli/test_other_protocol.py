@@ -28,9 +28,10 @@ from frogzmq.keys.known_hosts import KnownHostsData
 from frogzmq.remote.launcher.listing import Job, explain_missing
 from frogzmq.remote.launcher.machines import Absence, Cause
 from frogzmq.remote.launcher.placement import Demand, place
-from frogzmq.wire import local
 from frogzmq.wire.launch import JobState, WorkerStatus
-from frogzmq.wire.messages import PROTOCOL, Hello, Welcome
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.calls import StartCall
+from frogzmq.wire.messages.connections import Hello, Welcome
 
 OLDER, NEWER = PROTOCOL - 1, PROTOCOL + 1
 ALICE, BOB = identity(1, "alice"), identity(2, "bob")
@@ -55,9 +56,7 @@ class Peer(PeerTable):
             self.check()
 
     def call_bob(self, out):
-        self.router.start(
-            1, local.StartCall(req=1, peer=BOB.peer, service="s", body=b"", timeout_s=60), 0, out
-        )
+        self.router.start(1, StartCall(req=1, peer=BOB.peer, service="s", body=b"", timeout_s=60), 0, out)
 
     def status(self):
         return {"me": ALICE.model_dump(), "peers": self.snapshot(0.0), "swarm": {}}

@@ -34,7 +34,8 @@ from frogzmq.errors import PeerUnreachable
 from frogzmq.keys.keys import format_key, load_or_create
 from frogzmq.remote.worker.main import EXIT_TIMEOUT_S
 from frogzmq.wire.launch import JobState
-from frogzmq.wire.local import JobJoin, LocalWelcome
+from frogzmq.wire.messages.jobs import JobJoin
+from frogzmq.wire.messages.session import LocalWelcome
 
 pytestmark = pytest.mark.integration
 

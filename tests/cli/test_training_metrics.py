@@ -28,7 +28,7 @@ from support.waiting import wait_until
 from frogzmq.cli.monitor.feed import FabricFeed
 from frogzmq.client.progress import TrainingProgress
 from frogzmq.wire import limits
-from frogzmq.wire.messages import TeamPhase
+from frogzmq.wire.messages.heartbeats import TeamPhase
 
 pytestmark = pytest.mark.integration
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from frogzmq.memory.client import BlocksInUse, LeasedBlock, LeasePool
-from frogzmq.wire.local import LeaseReply
+from frogzmq.wire.messages.session import LeaseReply
 
 
 def pool_with_blocks(count: int) -> tuple[LeasePool, list[LeasedBlock]]:

@@ -39,6 +39,9 @@ from frogzmq.platform import polling
 from frogzmq.types import Descriptor, OpKind, Order, ReduceOp
 from frogzmq.wire import local as w
 from frogzmq.wire.limits import OPS_IN_FLIGHT
+from frogzmq.wire.messages.collectives import Consumed, Post, Ready
+from frogzmq.wire.messages.groups import Leave
+from frogzmq.wire.messages.session import LocalBye
 
 
 @pytest.fixture
@@ -100,11 +103,11 @@ def test_large_contribution_reports_progress_while_it_is_copied(runtime_dir: Pat
     groups = join_all(runtime_dir, 1)
     op, _ = post_all_reduce(groups[0], 5_000_000, 1.0)
     op.wait(DEADLINE_S)
-    post = peer.received(w.Post)[0]
+    post = peer.received(Post)[0]
     assert (post.nbytes, post.ready) == (20_000_000, COPY_STEP_BYTES)
     steps = [*range(2 * COPY_STEP_BYTES, 20_000_000, COPY_STEP_BYTES), 20_000_000]
-    assert [m.ready for m in peer.received(w.Ready, len(steps))] == steps
-    assert peer.received(w.Consumed) == [w.Consumed(1, 1)]
+    assert [m.ready for m in peer.received(Ready, len(steps))] == steps
+    assert peer.received(Consumed) == [Consumed(1, 1)]
     close_all(groups)
 
 
@@ -124,12 +127,12 @@ def test_ops_beyond_the_window_queue_and_complete(runtime_dir: Path, peer: FakeP
     groups = join_all(runtime_dir, 1)
     ops = [post_all_reduce(groups[0], 10, float(i)) for i in range(3 * OPS_IN_FLIGHT)]
     wait_until(lambda: len(peer.held) >= OPS_IN_FLIGHT)
-    assert len(peer.received(w.Post)) == OPS_IN_FLIGHT
+    assert len(peer.received(Post)) == OPS_IN_FLIGHT
     peer.release()
     for i, (op, out) in enumerate(ops):
         op.wait(DEADLINE_S)
         assert out[0] == i
-    assert [m.seq for m in peer.received(w.Post)] == list(range(1, 3 * OPS_IN_FLIGHT + 1))
+    assert [m.seq for m in peer.received(Post)] == list(range(1, 3 * OPS_IN_FLIGHT + 1))
     close_all(groups)
 
 
@@ -154,7 +157,7 @@ def test_fence_waits_for_earlier_ops(runtime_dir: Path, peer: FakePeer) -> None:
     first, _ = post_all_reduce(groups[0], 10, 1.0)
     barrier = groups[0].post(Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,)), fence=True)
     time.sleep(0.3)
-    assert [m.seq for m in peer.received(w.Post)] == [1]
+    assert [m.seq for m in peer.received(Post)] == [1]
     assert not barrier.is_done()
     peer.release()
     barrier.wait(DEADLINE_S)
@@ -234,7 +237,7 @@ def test_op_timeout_names_the_missing_rank_and_breaks_the_group(runtime_dir: Pat
         op.wait()
     with pytest.raises(DeadlineExceeded):
         post_all_reduce(groups[0], 10, 1.0)
-    leave = peer.received(w.Leave)[0]
+    leave = peer.received(Leave)[0]
     assert not leave.clean
     assert "DeadlineExceeded" in leave.reason
     close_all(groups)
@@ -313,7 +316,7 @@ def test_full_arena_fails_the_op_and_reports_the_reason_to_the_peer(runtime_dir:
         with pytest.raises(StoreFull, match="the arena is full"):
             op.wait(DEADLINE_S)
         close_all(groups)
-        assert "StoreFull" in peer.received(w.Leave)[0].reason
+        assert "StoreFull" in peer.received(Leave)[0].reason
 
 
 def test_queued_ops_complete_if_the_arena_fits_only_one_at_a_time(runtime_dir: Path) -> None:
@@ -364,8 +367,8 @@ def test_close_stops_all_threads_and_disconnects_cleanly(runtime_dir: Path, peer
     groups[0].client.close()
     threads = {t.name for t in threading.enumerate() if t.name.startswith("frogzmq")}
     assert not threads - {"frogzmq-accept"}  # that one belongs to the fake peer
-    assert peer.received(w.Leave)[0].clean
-    assert peer.received(w.LocalBye)[0].clean
+    assert peer.received(Leave)[0].clean
+    assert peer.received(LocalBye)[0].clean
 
 
 @pytest.mark.integration
@@ -430,7 +433,7 @@ def test_uncaught_exception_is_reported_before_exit_handlers_run(runtime_dir: Pa
     _, stderr = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 1
     assert "bad batch" in stderr
-    assert [(m.clean, m.reason) for m in peer.received(w.LocalBye)] == [(False, "ValueError: bad batch")]
+    assert [(m.clean, m.reason) for m in peer.received(LocalBye)] == [(False, "ValueError: bad batch")]
 
 
 @pytest.mark.integration
@@ -440,7 +443,7 @@ def test_keyboard_interrupt_is_reported_to_the_peer(runtime_dir: Path, peer: Fak
     process.send_signal(signal.SIGINT)
     process.communicate(timeout=DEADLINE_S)
     assert process.returncode != 0
-    assert [(m.clean, m.reason) for m in peer.received(w.LocalBye)] == [(False, "interrupted")]
+    assert [(m.clean, m.reason) for m in peer.received(LocalBye)] == [(False, "interrupted")]
 
 
 @pytest.mark.integration
@@ -448,7 +451,7 @@ def test_normal_exit_without_close_is_reported_as_clean(runtime_dir: Path, peer:
     process = start_script(runtime_dir, "pass")
     process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 0
-    assert [(m.clean, m.reason) for m in peer.received(w.LocalBye)] == [(True, "exited")]
+    assert [(m.clean, m.reason) for m in peer.received(LocalBye)] == [(True, "exited")]
 
 
 @pytest.mark.integration
@@ -483,8 +486,8 @@ time.sleep(600)
     process.wait()
     wait_until(lambda: not Path(f"/proc/{pid}/exe").exists(), "the rank to exit")
     process.stdout.close()
-    assert [m.clean for m in peer.received(w.LocalBye)] == [False]
-    assert "launcher" in peer.received(w.LocalBye)[0].reason
+    assert [m.clean for m in peer.received(LocalBye)] == [False]
+    assert "launcher" in peer.received(LocalBye)[0].reason
 
 
 @pytest.mark.integration

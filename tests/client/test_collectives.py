@@ -17,7 +17,8 @@ from frogzmq.client import Client
 from frogzmq.errors import Mismatch, WireError
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import limits
-from frogzmq.wire import local as w
+from frogzmq.wire.messages.base import INLINE
+from frogzmq.wire.messages.collectives import Post
 
 
 @pytest.fixture(scope="module")
@@ -106,9 +107,9 @@ def test_input_uses_the_arena_if_it_does_not_fit_in_a_datagram_with_its_descript
         for size in (10_000, 30_000):
             group.post(LARGE_DESCRIPTOR, np.zeros(size, np.uint8), [])
         # The second operation has to wait for its lease.
-        wait_until(lambda: len(peer.received(w.Post)) == 2, pause=group.pump)
-        small, large = peer.received(w.Post)
-        assert (small.flags, small.nbytes) == (w.INLINE, 10_000)
+        wait_until(lambda: len(peer.received(Post)) == 2, pause=group.pump)
+        small, large = peer.received(Post)
+        assert (small.flags, small.nbytes) == (INLINE, 10_000)
         assert (large.flags, large.nbytes) == (0, 30_000)
         client.close()
 

@@ -14,7 +14,8 @@ from frogzmq.memory.client import (
     LeasePool,
     block_size,
 )
-from frogzmq.wire.local import Lease, LeaseReply, ReleaseLease, decode
+from frogzmq.wire.local import decode
+from frogzmq.wire.messages.session import Lease, LeaseReply, ReleaseLease
 
 
 class StubPeer:

@@ -21,7 +21,7 @@ WORKER = """
 import json, os, random, sys, time
 from frogzmq.client import Client
 from frogzmq.errors import FrogError
-from frogzmq.wire.messages import StoreCall, StoreOp
+from frogzmq.wire.messages.key_value import StoreCall, StoreOp
 from frogzmq.wire.local import JobJoin
 
 out, number = sys.argv[1], int(sys.argv[2])

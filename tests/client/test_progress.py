@@ -12,6 +12,7 @@ from frogzmq.client import progress as module
 from frogzmq.client.progress import TrainingProgress
 from frogzmq.daemon.ranks.progress import RunProgress
 from frogzmq.wire import limits, local
+from frogzmq.wire.messages.monitoring import ProgressReport
 from frogzmq.wire.metrics import Curve
 
 
@@ -22,9 +23,9 @@ class RecordingClient:
 
     def __init__(self) -> None:
         self.connection = SimpleNamespace(lost=None)
-        self.reports: list[local.ProgressReport] = []
+        self.reports: list[ProgressReport] = []
 
-    def say(self, report: local.ProgressReport) -> None:
+    def say(self, report: ProgressReport) -> None:
         assembler = local.Assembler(local.FROM_RANK)
         self.reports.append([assembler.feed(datagram) for datagram in local.encode_json(report)][-1])
 

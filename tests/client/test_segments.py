@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from frogzmq.client import group
 from frogzmq.errors import WireError
 from frogzmq.types import Descriptor, OpKind, Order, ReduceOp, dtype_of
-from frogzmq.wire.messages import decode_descriptor
+from frogzmq.wire.descriptors import decode_descriptor
 
 MIB = 1 << 20
 LIMIT = group.SEGMENT_BYTES

@@ -5,8 +5,8 @@ import random
 import pytest
 
 from frogzmq.core import calls
-from frogzmq.wire import limits, local
-from frogzmq.wire.messages import CallRequest
+from frogzmq.wire import limits
+from frogzmq.wire.messages.calls import CallRequest, FinishCall, IncomingCall, Serve, StartCall
 
 A, B = "a" * 16, "b" * 16
 CALLER, PROVIDER = 1, 2
@@ -22,7 +22,7 @@ class Pair:
         self.in_flight = []
         self.handled = []
         self.results = {}
-        self.step(B, lambda router, out: router.serve(PROVIDER, local.Serve(req=0, service="echo"), out))
+        self.step(B, lambda router, out: router.serve(PROVIDER, Serve(req=0, service="echo"), out))
         self.results.clear()
 
     def is_up(self, peer):
@@ -40,18 +40,18 @@ class Pair:
         for effect in out:
             if isinstance(effect, calls.ToPeer):
                 self.in_flight += [(peer, effect) for _ in range(2) if self.rng.random() >= self.loss]
-            elif isinstance(effect, calls.ToProcess) and isinstance(effect.message, local.IncomingCall):
+            elif isinstance(effect, calls.ToProcess) and isinstance(effect.message, IncomingCall):
                 self.handled.append(effect.message)
             elif isinstance(effect, calls.ToProcess):
                 assert effect.message.req not in self.results
                 self.results[effect.message.req] = effect.message
 
     def start(self, req, timeout_s=120.0):
-        call = local.StartCall(req=req, peer=B, service="echo", body=bytes([req]), timeout_s=timeout_s)
+        call = StartCall(req=req, peer=B, service="echo", body=bytes([req]), timeout_s=timeout_s)
         self.step(A, lambda router, out: router.start(CALLER, call, self.now, out))
 
     def finish(self, call):
-        reply = local.FinishCall(req=call.req, body=call.body)
+        reply = FinishCall(req=call.req, body=call.body)
         self.step(B, lambda router, out: router.finish(PROVIDER, reply, self.now, out))
 
     def deliver(self, sender, message):

@@ -22,8 +22,10 @@ from frogzmq.core.events import (
 from frogzmq.core.peer import ERROR_BACKOFF_S, PeerCore
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import ConnId, GroupId, PeerId
-from frogzmq.wire.local import JobJoin
-from frogzmq.wire.messages import Digests, GroupOptions, JoinGroup, Member, OpDescriptor
+from frogzmq.wire.messages.collectives import OpDescriptor
+from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.wire.messages.jobs import JobJoin
+from frogzmq.wire.messages.membership import Digests
 
 
 @pytest.fixture

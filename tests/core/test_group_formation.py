@@ -13,7 +13,9 @@ from frogzmq.core.peer import PeerCore
 from frogzmq.core.plan import PLAN_VERSION
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import ConnId, PeerId
-from frogzmq.wire.messages import GroupOptions, GroupReady, Hello, Identity, JoinGroup, Member, Welcome
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.connections import Hello, Welcome
+from frogzmq.wire.messages.groups import GroupOptions, GroupReady, JoinGroup, Member
 
 
 def two_machine_setup() -> tuple[Identity, PeerCore, JoinGroup, GroupReady]:

@@ -39,9 +39,17 @@ from frogzmq.core.messages.matching import MatchingQueue, PostedReceive, RankMes
 from frogzmq.core.messages.transfer import EAGER_BUFFER_BYTES, MAX_PAIR_EAGER_BYTES, eager_limit
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.types import Digest, GroupId, PeerId, Role
-from frogzmq.wire.frames import decode_tag_and_dtype, dtype_hash, encode_tag_and_dtype, message_seq, split_seq
+from frogzmq.wire.frames import (
+    ChunkHeader,
+    decode_tag_and_dtype,
+    dtype_hash,
+    encode_tag_and_dtype,
+    message_seq,
+    split_seq,
+)
 from frogzmq.wire.limits import DTYPE_CHARS, INLINE_BYTES
-from frogzmq.wire.messages import ChunkHeader, GroupFailed, GroupOptions, Identity, JoinGroup, Member
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.groups import GroupFailed, GroupOptions, JoinGroup, Member
 
 GID = GroupId(bytes(range(16)))
 CHUNK = 1000

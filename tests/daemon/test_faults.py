@@ -17,6 +17,9 @@ from support.local import Local
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import local as ranks
 from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.collectives import Result
+from frogzmq.wire.messages.groups import Failed, LocalJoined
+from frogzmq.wire.messages.session import Error, LeaseReply, LocalHello, LocalWelcome
 
 pytestmark = pytest.mark.integration
 
@@ -68,7 +71,7 @@ def form_group(peers: list[PeerProcess], gid: str) -> list[Local]:
     for rank, local in enumerate(both):
         local.join(rank, identities, gid=gid)
     for local in both:
-        local.expect(ranks.LocalJoined)
+        local.expect(LocalJoined)
     return both
 
 
@@ -78,7 +81,7 @@ def post(local: Local, seq: int, count: int) -> None:
         local.post(seq, sum_descriptor(count), data)
         return
     local.send(ranks.encode_lease(seq, len(data)))
-    lease = local.expect(ranks.LeaseReply)
+    lease = local.expect(LeaseReply)
     local.send(
         ranks.encode_post(
             1, seq, 0, lease.seg, lease.off, len(data), len(data), sum_descriptor(count).encoded
@@ -90,7 +93,7 @@ def check_all_reduce(both: list[Local], seq: int) -> None:
     for local in both:
         post(local, seq, 4)
     for local in both:
-        result = local.expect(ranks.Result)
+        result = local.expect(Result)
         assert bytes(result.payload) == np.full(4, 2, np.float32).tobytes()
 
 
@@ -109,7 +112,7 @@ def test_bug_fails_only_the_affected_group_and_is_named_in_the_error(fleet: Flee
         for local in both:
             post(local, 2, count)
         for local in both:
-            failed = local.expect(ranks.Failed)
+            failed = local.expect(Failed)
             assert failed.code == "InternalError", failed.text
             assert "a bug in" in failed.text
             assert "peer.log" in failed.text
@@ -131,7 +134,7 @@ def test_bug_on_every_tick_fails_one_group_without_busy_looping(fleet: Fleet, bu
     for seq in range(1, 7):  # The watermark passes 6, and the timer that sends it triggers the bug.
         check_all_reduce(both, seq)
     for local in both:
-        failed = local.expect(ranks.Failed)
+        failed = local.expect(Failed)
         assert failed.code == "InternalError"
         assert "a bug in tick" in failed.text or "ZeroDivisionError" in failed.text
     check_all_reduce(healthy, 1)
@@ -145,13 +148,13 @@ def test_client_whose_request_triggers_a_bug_is_disconnected_with_the_reason(fle
     a, b = form_group([peer, peer], "bb" * 16)
     bystanders = form_group([peer, peer], "aa" * 16)
     a.send(ranks.encode_explain(1, 1))
-    assert a.expect(ranks.Failed).code == "InternalError"
-    assert a.expect(ranks.Error).code == "InternalError"
+    assert a.expect(Failed).code == "InternalError"
+    assert a.expect(Error).code == "InternalError"
     assert a.read_until_closed()
     assert peer.peek()["counters"]["internal_errors"] >= 1
     check_all_reduce(bystanders, 1)
     post(b, 1, 4)
-    failed = b.expect(ranks.Failed)
+    failed = b.expect(Failed)
     assert failed.code == "RankLost"
     assert "a bug in _on_explain" in failed.text
 
@@ -170,15 +173,13 @@ def test_peer_out_of_file_descriptors_refuses_new_clients_and_keeps_running(flee
     accepted: list[Local] = []
     while True:
         local = Local(peer.socket_path, hello=False)
-        local.send_json(
-            ranks.LocalHello(protocol=PROTOCOL, pid=os.getpid(), version="t", torch="", python="")
-        )
+        local.send_json(LocalHello(protocol=PROTOCOL, pid=os.getpid(), version="t", torch="", python=""))
         answer = local.receive()
-        if not isinstance(answer, ranks.LocalWelcome):
+        if not isinstance(answer, LocalWelcome):
             break
         accepted.append(local)
         assert len(accepted) < 200
-    assert isinstance(answer, ranks.Error)
+    assert isinstance(answer, Error)
     assert answer.code == "PeerUnreachable"
     assert "200 open files" in answer.text
     assert "ulimit -n" in answer.text

@@ -21,7 +21,7 @@ from support.local import Local
 from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.client import Client
-from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
+from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 pytestmark = pytest.mark.integration
 
@@ -127,7 +127,7 @@ import os, sys, time
 import numpy as np
 from support.light import BARRIER
 from frogzmq.client import Client
-from frogzmq.wire.messages import JoinGroup, GroupOptions, Member
+from frogzmq.wire.messages.groups import JoinGroup, GroupOptions, Member
 rank, size, out = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
 client = Client()
 members = []

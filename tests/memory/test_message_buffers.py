@@ -14,8 +14,7 @@ from frogzmq.errors import StoreFull
 from frogzmq.memory.arena import Arena
 from frogzmq.memory.message_buffers import OWNER, MessageBuffers, key_of
 from frogzmq.types import Digest, GroupId, Role
-from frogzmq.wire.frames import encode_tag_and_dtype, message_seq
-from frogzmq.wire.messages import ChunkHeader
+from frogzmq.wire.frames import ChunkHeader, encode_tag_and_dtype, message_seq
 
 KEY = MessageKey(GroupId(bytes(16)), 3, 1, 7)
 CHUNK_BYTES = 64 << 10

@@ -14,7 +14,7 @@ from frogzmq.memory import op_buffers
 from frogzmq.memory.arena import Arena
 from frogzmq.memory.op_buffers import DataPlane
 from frogzmq.types import Descriptor, Digest, GroupId, Mode, OpKind, Order, PeerId, ReduceOp, Role
-from frogzmq.wire.messages import ChunkHeader
+from frogzmq.wire.frames import ChunkHeader
 
 GID = GroupId(b"g" * 16)
 OTHER_GID = GroupId(b"h" * 16)

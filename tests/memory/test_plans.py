@@ -29,8 +29,8 @@ from frogzmq.types import (
     Role,
     dtype_of,
 )
+from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.limits import INLINE_BYTES
-from frogzmq.wire.messages import ChunkHeader
 
 GID = GroupId(b"g" * 16)
 CHUNK = 4096

@@ -13,7 +13,7 @@ from support.fleet import Fleet, PeerProcess
 from support.machines import start_peers
 from support.nets import Net, nets_unavailable_reason
 
-from frogzmq.wire.local import JobJoin
+from frogzmq.wire.messages.jobs import JobJoin
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 

@@ -18,7 +18,7 @@ from support.reference import reference
 from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
-from frogzmq.wire import local as ranks
+from frogzmq.wire.messages.groups import Failed
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
@@ -181,7 +181,8 @@ def test_collectives_with_one_two_and_three_ranks_per_machine(
 UNKNOWN_PEER = """
 import sys, time, zmq
 from frogzmq.wire import frames
-from frogzmq.wire.messages import Hello, Identity
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.connections import Hello
 address, port, local_port, pub, server_key = sys.argv[1:]
 identity = Identity(peer="00000000000000aa", instance="1-x", name="unknown", endpoints=[])
 context = zmq.Context()
@@ -292,7 +293,7 @@ def test_error_names_the_unreachable_machine_and_its_address(lan: Lan, tmp_path:
         connections[0].join(
             0, identities
         )  # The other machine never joins, so it does not connect to this one.
-        failed = connections[0].expect(ranks.Failed)
+        failed = connections[0].expect(Failed)
         assert "beta" in failed.text
         assert f"tcp://{unused_address}:" in failed.text
         assert identities[1].endpoints[0].startswith(f"tcp://{unused_address}:")

@@ -51,8 +51,9 @@ ATTACK = """
 import os, pickle, socket, sys, time, zmq
 from frogzmq.keys.keys import read_token
 from frogzmq.wire import frames
-from frogzmq.wire.messages import TokenJoin
-from frogzmq.wire.messages import Hello, Identity
+from frogzmq.wire.messages.pairing import TokenJoin
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.connections import Hello
 address, token, marker = sys.argv[1], read_token(sys.argv[2]), sys.argv[3]
 
 class TouchOnUnpickle:

@@ -20,17 +20,8 @@ from itertools import combinations
 from frogzmq.core.effects import SendToProcess, Warn
 from frogzmq.core.events import JobClosed, JobRequestReceived
 from frogzmq.types import ConnId
-from frogzmq.wire.local import (
-    HeartbeatReceived,
-    JobFailed,
-    JobFormed,
-    JobJoin,
-    JobJson,
-    JobNote,
-    ParticipantGone,
-    SendHeartbeat,
-)
-from frogzmq.wire.messages import Heartbeat
+from frogzmq.wire.messages.heartbeats import Heartbeat, HeartbeatReceived, SendHeartbeat
+from frogzmq.wire.messages.jobs import JobFailed, JobFormed, JobJoin, JobJson, JobNote, ParticipantGone
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 from frogzmq.workbench.simulator.network import LinkModel
 

@@ -18,7 +18,8 @@ from frogzmq.core import effects, events
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import ConnId, Descriptor, GroupId, PeerId
 from frogzmq.wire.limits import INLINE_BYTES
-from frogzmq.wire.messages import GroupOptions, JoinGroup, Member, Message
+from frogzmq.wire.messages.base import Message
+from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
 from frogzmq.workbench.simulator.cluster import SimMessages, SimPeer
 from frogzmq.workbench.simulator.network import LinkModel, SimNetwork
 from frogzmq.workbench.simulator.world import World

@@ -19,7 +19,9 @@ from frogzmq.daemon.transport.transport import Transport
 from frogzmq.keys.keys import peer_id_of
 from frogzmq.platform import polling
 from frogzmq.types import PeerId
-from frogzmq.wire.messages import ChunkHeader, Hello, Identity, Message, Welcome
+from frogzmq.wire.frames import ChunkHeader
+from frogzmq.wire.messages.base import Identity, Message
+from frogzmq.wire.messages.connections import Hello, Welcome
 
 
 class Node:

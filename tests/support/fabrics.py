@@ -18,7 +18,7 @@ from support.fleet import PeerProcess
 from frogzmq.client import Client
 from frogzmq.errors import FrogError
 from frogzmq.types import Descriptor, Mode, Order
-from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
+from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
 from frogzmq.workbench.simulator.cluster import Cluster
 
 WAIT_S = 30.0

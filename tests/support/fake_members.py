@@ -12,8 +12,8 @@ from support.waiting import DEADLINE_S
 
 from frogzmq.client.client import Client
 from frogzmq.client.handles import PendingReply
-from frogzmq.wire import local
-from frogzmq.wire.messages import Heartbeat, TeamPhase
+from frogzmq.wire.messages.heartbeats import Heartbeat, SendHeartbeat, TeamPhase
+from frogzmq.wire.messages.jobs import JobJoin
 
 
 def connected_peers(fleet: Fleet, *names: str) -> list[PeerProcess]:
@@ -36,7 +36,7 @@ class FakeMember:
         self.client = Client(peer.runtime_dir)
         self._heartbeat = Heartbeat(id=secrets.token_hex(8), pid=os.getpid(), setup="")
         self.client.say(
-            local.JobJoin(
+            JobJoin(
                 job=job, slots=1, place=-1, low=9, high=9, last_call_s=0.0, timeout_s=600.0, member=member
             )
         )
@@ -44,7 +44,7 @@ class FakeMember:
 
     def announce(self, **changes: Any) -> None:
         self._heartbeat = self._heartbeat.model_copy(update=changes)
-        self.client.say(local.SendHeartbeat(beat=self._heartbeat))
+        self.client.say(SendHeartbeat(beat=self._heartbeat))
 
     def wait_for_stop(self) -> str:
         """Wait for a stop request, and return the name of the machine that sent it."""

@@ -19,7 +19,13 @@ from frogzmq.platform import local_socket
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import limits
 from frogzmq.wire import local as w
-from frogzmq.wire.messages import PROTOCOL, Identity, JoinGroup, Member, decode_descriptor
+from frogzmq.wire.descriptors import decode_descriptor
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import FINAL, INLINE, NODATA, Identity
+from frogzmq.wire.messages.collectives import Explain, ExplainReply, Post, Ready
+from frogzmq.wire.messages.groups import Failed, JoinGroup, Leave, LocalJoin, LocalJoined, LocalNote, Member
+from frogzmq.wire.messages.monitoring import Peek, PeekReply
+from frogzmq.wire.messages.session import Error, Lease, LocalHello, LocalWelcome, ReleaseLease
 
 ARENA_BYTES = 1 << 30
 REDUCE_FUNCTIONS = {
@@ -45,7 +51,7 @@ def join_request(rank: int, size: int, gid: str = "0" * 32, timeout_s: float = 2
 class _Op:
     def __init__(self, descriptor: Descriptor) -> None:
         self.descriptor = descriptor
-        self.posts: dict[int, w.Post] = {}
+        self.posts: dict[int, Post] = {}
         self.data: dict[int, np.ndarray | None] = {}
         self.ready: dict[int, int] = {}
 
@@ -70,7 +76,7 @@ class FakePeer:
         self.free: dict[int, list[int]] = {}
         self.conns: dict[local_socket.Connection, w.Assembler] = {}
         self.groups: dict[str, dict[int, tuple[local_socket.Connection, int]]] = {}
-        self.joins: dict[tuple[local_socket.Connection, int], w.LocalJoin] = {}
+        self.joins: dict[tuple[local_socket.Connection, int], LocalJoin] = {}
         self.ops: dict[tuple[str, int], _Op] = {}
         self.held: list[tuple[str, int]] = []
         self.selector = selectors.DefaultSelector()
@@ -113,7 +119,7 @@ class FakePeer:
     def fail(self, seq: int, code: str, text: str) -> None:
         """Fail every group, starting at operation ``seq``."""
         for (conn, handle), _ in list(self.joins.items()):
-            self._send_json(conn, w.Failed(handle=handle, seq=seq, code=code, text=text))
+            self._send_json(conn, Failed(handle=handle, seq=seq, code=code, text=text))
 
     def _run(self) -> None:
         while self.running:
@@ -149,38 +155,36 @@ class FakePeer:
         for piece in w.encode_json(message):
             conn.send(piece)
 
-    def _on_hello(self, conn: local_socket.Connection, message: w.LocalHello) -> None:
+    def _on_hello(self, conn: local_socket.Connection, message: LocalHello) -> None:
         arena = [os.fspath(self.path)]
         self._send_json(
             conn,
-            w.LocalWelcome(who=IDENTITY, pid=os.getpid(), arena=arena, protocol=PROTOCOL, ephemeral=False),
+            LocalWelcome(who=IDENTITY, pid=os.getpid(), arena=arena, protocol=PROTOCOL, ephemeral=False),
         )
 
-    def _on_join(self, conn: local_socket.Connection, message: w.LocalJoin) -> None:
+    def _on_join(self, conn: local_socket.Connection, message: LocalJoin) -> None:
         group = self.groups.setdefault(message.gid, {})
         group[message.rank] = (conn, message.handle)
         self.joins[conn, message.handle] = message
-        self._send_json(conn, w.LocalNote(handle=message.handle, text=f"rank {message.rank} is here"))
+        self._send_json(conn, LocalNote(handle=message.handle, text=f"rank {message.rank} is here"))
         if len(group) == message.size:
             for rank_conn, handle in group.values():
-                self._send_json(rank_conn, w.LocalJoined(handle=handle))
+                self._send_json(rank_conn, LocalJoined(handle=handle))
 
-    def _on_leave(self, conn: local_socket.Connection, message: w.Leave) -> None:
+    def _on_leave(self, conn: local_socket.Connection, message: Leave) -> None:
         self.joins.pop((conn, message.handle), None)
 
-    def _on_peek(self, conn: local_socket.Connection, message: w.Peek) -> None:
-        self._send_json(conn, w.PeekReply(snapshot={"groups": len(self.groups), "filler": "x" * 100_000}))
+    def _on_peek(self, conn: local_socket.Connection, message: Peek) -> None:
+        self._send_json(conn, PeekReply(snapshot={"groups": len(self.groups), "filler": "x" * 100_000}))
 
-    def _on_explain(self, conn: local_socket.Connection, message: w.Explain) -> None:
+    def _on_explain(self, conn: local_socket.Connection, message: Explain) -> None:
         if self.explanation:
-            self._send_json(
-                conn, w.ExplainReply(handle=message.handle, seq=message.seq, text=self.explanation)
-            )
+            self._send_json(conn, ExplainReply(handle=message.handle, seq=message.seq, text=self.explanation))
 
-    def _on_lease(self, conn: local_socket.Connection, message: w.Lease) -> None:
+    def _on_lease(self, conn: local_socket.Connection, message: Lease) -> None:
         pool = self.free.setdefault(message.size, [])
         if not pool and self.leased + message.size > self.max_lease:
-            self._send_json(conn, w.Error(code="StoreFull", text="the arena is full", req=message.req))
+            self._send_json(conn, Error(code="StoreFull", text="the arena is full", req=message.req))
             return
         if pool:
             off = pool.pop()
@@ -190,32 +194,32 @@ class FakePeer:
         self.sizes[off] = message.size
         conn.send(w.encode_lease_reply(message.req, 0, off, message.size))
 
-    def _on_unlease(self, conn: local_socket.Connection, message: w.ReleaseLease) -> None:
+    def _on_unlease(self, conn: local_socket.Connection, message: ReleaseLease) -> None:
         size = self.sizes[message.off]
         self.leased -= size
         self.free.setdefault(size, []).append(message.off)
 
-    def _on_post(self, conn: local_socket.Connection, message: w.Post) -> None:
+    def _on_post(self, conn: local_socket.Connection, message: Post) -> None:
         join = self.joins.get((conn, message.handle))
         if join is None:
             return
         op = self.ops.setdefault((join.gid, message.seq), _Op(decode_descriptor(message.descriptor)))
         op.posts[join.rank] = message
         op.ready[join.rank] = message.ready
-        if message.flags & w.INLINE:
+        if message.flags & INLINE:
             op.data[join.rank] = np.frombuffer(bytes(message.payload), np.uint8)
-        elif message.flags & w.NODATA:
+        elif message.flags & NODATA:
             op.data[join.rank] = None
         else:
             op.data[join.rank] = self.arena[message.off : message.off + message.nbytes]
         self._finish_if_complete(join, message.seq)
 
-    def _on_ready(self, conn: local_socket.Connection, message: w.Ready) -> None:
+    def _on_ready(self, conn: local_socket.Connection, message: Ready) -> None:
         join = self.joins[conn, message.handle]
         self.ops[join.gid, message.seq].ready[join.rank] = message.ready
         self._finish_if_complete(join, message.seq)
 
-    def _finish_if_complete(self, join: w.LocalJoin, seq: int) -> None:
+    def _finish_if_complete(self, join: LocalJoin, seq: int) -> None:
         op = self.ops[join.gid, seq]
         complete = len(op.posts) == join.size
         if not complete or any(op.ready[r] < post.nbytes for r, post in op.posts.items()):
@@ -235,19 +239,17 @@ class FakePeer:
             gets_result |= d.kind == OpKind.BROADCAST and rank != d.root
             gets_result |= d.kind == OpKind.REDUCE and rank == d.root
             if not gets_result:
-                conn.send(w.encode_result(handle, seq, w.NODATA | w.FINAL, 0, 0, 0, 0))
+                conn.send(w.encode_result(handle, seq, NODATA | FINAL, 0, 0, 0, 0))
             elif len(result) <= limits.INLINE_BYTES:
                 size = len(result)
-                conn.send(
-                    w.encode_result(handle, seq, w.INLINE | w.FINAL, 0, 0, size, size, result.tobytes())
-                )
+                conn.send(w.encode_result(handle, seq, INLINE | FINAL, 0, 0, size, size, result.tobytes()))
             else:
                 if off < 0:
                     off, self.next_offset = self.next_offset, self.next_offset + len(result)
                     self.arena[off : off + len(result)] = result
                 half = len(result) // 2
                 conn.send(w.encode_result(handle, seq, 0, 0, off, half, len(result)))
-                conn.send(w.encode_result(handle, seq, w.FINAL, 0, off, len(result), len(result)))
+                conn.send(w.encode_result(handle, seq, FINAL, 0, off, len(result), len(result)))
             if op.posts[rank].flags == 0:
                 conn.send(w.encode_freed(handle, seq))
 

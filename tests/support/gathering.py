@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from frogzmq.core.effects import SendToProcess
 from frogzmq.core.events import JobClosed, JobRequestReceived
 from frogzmq.types import ConnId
-from frogzmq.wire.local import JobClose, JobCloseNotice, JobFormed, JobJoin, JobJson, StoreReply, StoreRequest
-from frogzmq.wire.messages import StoreCall, StoreOp, StoreOutcome
+from frogzmq.wire.messages.jobs import JobClose, JobCloseNotice, JobFormed, JobJoin, JobJson
+from frogzmq.wire.messages.key_value import StoreCall, StoreOp, StoreOutcome, StoreReply, StoreRequest
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 
 

@@ -30,7 +30,8 @@ from support.waiting import DEADLINE_S
 from frogzmq.client import Client, GroupHandle, OpHandle
 from frogzmq.errors import FrogError
 from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire.messages import GroupOptions, Identity, JoinGroup, Member
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 ROOT = Path(__file__).resolve().parents[2]
 TESTS = ROOT / "tests"

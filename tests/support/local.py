@@ -12,7 +12,11 @@ from support.waiting import DEADLINE_S, HOUR_S
 from frogzmq.platform import local_socket, polling
 from frogzmq.types import Descriptor
 from frogzmq.wire import limits, local
-from frogzmq.wire.messages import PROTOCOL, GroupOptions, Identity, Member
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import INLINE, Identity
+from frogzmq.wire.messages.groups import GroupOptions, LocalJoin, Member
+from frogzmq.wire.messages.monitoring import Peek, PeekReply
+from frogzmq.wire.messages.session import LocalHello, LocalWelcome
 
 
 class Local:
@@ -27,11 +31,9 @@ class Local:
         self.seen: list[local.Datagram] = []
         if hello:
             self.send_json(
-                local.LocalHello(
-                    protocol=PROTOCOL, pid=os.getpid(), version="test", torch=torch, python="3.11"
-                )
+                LocalHello(protocol=PROTOCOL, pid=os.getpid(), version="test", torch=torch, python="3.11")
             )
-            self.welcome = self.expect(local.LocalWelcome)
+            self.welcome = self.expect(LocalWelcome)
 
     def send_json(self, message: Any) -> None:
         """Send a JSON message."""
@@ -74,8 +76,8 @@ class Local:
 
     def peek(self) -> dict[str, Any]:
         """Return the peer's status snapshot."""
-        self.send_json(local.Peek())
-        snapshot: dict[str, Any] = self.expect(local.PeekReply).snapshot
+        self.send_json(Peek())
+        snapshot: dict[str, Any] = self.expect(PeekReply).snapshot
         return snapshot
 
     def join(
@@ -86,7 +88,7 @@ class Local:
             Member(rank=i, pid=pid or os.getpid(), host=w.name, who=w) for i, w in enumerate(identities)
         ]
         self.send_json(
-            local.LocalJoin(
+            LocalJoin(
                 handle=handle,
                 gid=gid,
                 job="test",
@@ -102,7 +104,7 @@ class Local:
     def post(self, seq: int, descriptor: Descriptor, data: bytes, *, handle: int = 1) -> None:
         """Post an operation with an inline contribution."""
         self.send(
-            local.encode_post(handle, seq, local.INLINE, 0, 0, len(data), len(data), descriptor.encoded, data)
+            local.encode_post(handle, seq, INLINE, 0, 0, len(data), len(data), descriptor.encoded, data)
         )
 
     def close(self) -> None:

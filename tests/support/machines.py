@@ -13,8 +13,8 @@ from support.reference import reference
 from support.waiting import DEADLINE_S, HOUR_S
 
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
-from frogzmq.wire import local as ranks
-from frogzmq.wire.messages import Identity
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.groups import Failed
 
 SHORT_REACH_TIMEOUT = """
 import functools, frogzmq.daemon.build as build
@@ -72,7 +72,7 @@ def join_errors(peers: list[PeerProcess], identities: list[Identity] | None = No
 
     def join_and_record_error(rank: int) -> None:
         connections[rank].join(rank, identities)
-        errors[rank] = connections[rank].expect(ranks.Failed).text
+        errors[rank] = connections[rank].expect(Failed).text
 
     threads = [
         threading.Thread(target=join_and_record_error, args=(rank,), daemon=True)

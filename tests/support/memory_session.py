@@ -24,8 +24,16 @@ from frogzmq.errors import FrogError, PeerUnreachable, ServiceUnavailable
 from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.team.session import TeamSession
 from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire import limits, local
-from frogzmq.wire.messages import Heartbeat, Identity, JoinGroup, TeamPhase
+from frogzmq.wire import limits
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.groups import JoinGroup
+from frogzmq.wire.messages.heartbeats import (
+    Heartbeat,
+    HeartbeatReceived,
+    LoadingSamples,
+    SendHeartbeat,
+    TeamPhase,
+)
 
 CLOCK_RATE = 1e-4
 TIMEOUTS = Timeouts(
@@ -100,7 +108,7 @@ class MemorySession(TeamSession):
         self._calls_pending: list[threading.Event] = []
         self._ranks: list[MemoryRank] = []
         self._sent: Heartbeat | None = None
-        self._loading = local.LoadingSamples()
+        self._loading = LoadingSamples()
         self._discovery_s = 0.0
         self._is_killed = False
         self.calls = MemoryCalls(network)
@@ -134,11 +142,11 @@ class MemorySession(TeamSession):
         return handler(caller, body)
 
     # ------------------------------------------------------------------------------------- heartbeats
-    def send(self, message: local.SendHeartbeat | local.LoadingSamples) -> None:
+    def send(self, message: SendHeartbeat | LoadingSamples) -> None:
         with self._network.lock:
             if self.departure:
                 return
-            if isinstance(message, local.LoadingSamples):
+            if isinstance(message, LoadingSamples):
                 self._loading = message
             else:
                 self._broadcast(message.beat)
@@ -146,10 +154,10 @@ class MemorySession(TeamSession):
     def _broadcast(self, beat: Heartbeat) -> None:
         self._sent = Heartbeat.model_validate_json(beat.model_dump_json())  # checks the limits, as peers do
         for other in self._network.reached_by(self):
-            message = local.HeartbeatReceived(who=self.who, beat=self._sent)
+            message = HeartbeatReceived(who=self.who, beat=self._sent)
             other._inbox.put(partial(other._deliver, message))
 
-    def _deliver(self, message: local.HeartbeatReceived) -> None:
+    def _deliver(self, message: HeartbeatReceived) -> None:
         self._on_heartbeat(message)
         self.heartbeats[message.beat.pid] = message.beat
 

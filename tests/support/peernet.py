@@ -17,7 +17,7 @@ from frogzmq.core.effects import Dial, Effect, Hangup, ReplyOn, SendOnLink
 from frogzmq.core.events import Event, LinkDown, LinkReceived, LinkUp, PeerDown, PeerUp, Received, Tick
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import PeerId
-from frogzmq.wire.messages import Identity, Message
+from frogzmq.wire.messages.base import Identity, Message
 
 
 def identity(number: int, name: str, instance: str = "1", endpoints: list[str] | None = None) -> Identity:

@@ -48,18 +48,12 @@ from frogzmq.core.connections.contact import INBOUND_SCHEME, RELAY_SCHEME, addre
 from frogzmq.core.peer import PeerCore
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import ConnId, Descriptor, Digest, GroupId, OpKind, PeerId, ReduceOp, Role
-from frogzmq.wire.frames import split_seq
+from frogzmq.wire.frames import ChunkHeader, split_seq
 from frogzmq.wire.limits import INLINE_BYTES
-from frogzmq.wire.messages import (
-    ChunkHeader,
-    Credit,
-    GossipControl,
-    GroupOptions,
-    Identity,
-    JoinGroup,
-    Member,
-    Message,
-)
+from frogzmq.wire.messages.base import Identity, Message
+from frogzmq.wire.messages.connections import Credit
+from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.wire.messages.membership import GossipControl
 
 MAX_STEPS = 100_000
 EFFECT_TEMPLATES: dict[type, str] = {

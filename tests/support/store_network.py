@@ -16,8 +16,9 @@ from frogzmq.core import effects, events
 from frogzmq.core.settings import Counters
 from frogzmq.core.store.exchange import ChunkExchange
 from frogzmq.core.store.links import TRAINING_HOLD_S
-from frogzmq.wire import frames, local
+from frogzmq.wire import frames
 from frogzmq.wire.content import CUT_BYTES, ChunkRef
+from frogzmq.wire.messages.store import FetchDone
 
 CONTENT = "c" * 64
 DISK_S = 0.001
@@ -46,7 +47,7 @@ class Machine:
         self.trains = False
         self.sent_bytes = 0
         self.delivered: Counter[tuple[int, str]] = Counter()
-        self.results: dict[int, tuple[float, local.FetchDone]] = {}
+        self.results: dict[int, tuple[float, FetchDone]] = {}
         self.stats = Counters()
         self._conns = count(1)
         self._boot(frozenset())
@@ -133,7 +134,7 @@ class Machine:
                 self.delivered[conn, digest] += 1
                 if self.process_reads:
                     self._later(DISK_S, events.FetchAcknowledged(conn, self.network.sizes[digest]))
-            case effects.NotifyFetch(conn, local.FetchDone() as done):
+            case effects.NotifyFetch(conn, FetchDone() as done):
                 assert conn not in self.results
                 self.results[conn] = (self.network.now, done)
 

@@ -17,7 +17,32 @@ from pydantic.fields import FieldInfo
 
 from frogzmq.types import Digest, GroupId, Role
 from frogzmq.wire import limits, local
-from frogzmq.wire.messages import CONTROL, PROTOCOL, ChunkHeader
+from frogzmq.wire.frames import CONTROL, ChunkHeader
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import FINAL, INLINE, NODATA
+from frogzmq.wire.messages.collectives import (
+    Consumed,
+    ConsumedWithDigest,
+    Explain,
+    Freed,
+    IntranodeDone,
+    LocalVerified,
+    Post,
+    Ready,
+    Result,
+)
+from frogzmq.wire.messages.point_to_point import (
+    InlineMessagesRead,
+    MessageArrived,
+    MessageBytes,
+    MessageBytesRequest,
+    MessageConsumed,
+    MessageDone,
+    ReceiveMessage,
+    SendMessage,
+)
+from frogzmq.wire.messages.session import Lease, LeaseReply, ReleaseLease
+from frogzmq.wire.messages.store import ChunkConsumed, FetchedFragment, OfferedChunkRequest, OfferedFragment
 
 TEXT = st.characters(codec="utf-8")
 JSON_VALUES = st.recursive(
@@ -137,39 +162,39 @@ def chunks(draw: st.DrawFn) -> tuple[ChunkHeader, bytes]:
 
 
 @st.composite
-def posts(draw: st.DrawFn) -> local.Post:
+def posts(draw: st.DrawFn) -> Post:
     """Return a valid Post: inline, without data, or in the arena."""
     handle = draw(_u32)
     seq = draw(_seq)
     descriptor = draw(st.binary(max_size=1024))
-    flags = draw(st.sampled_from([0, local.INLINE, local.NODATA]))
+    flags = draw(st.sampled_from([0, INLINE, NODATA]))
     seg = draw(_u16)
     off = draw(_u63)
-    if flags == local.INLINE:
+    if flags == INLINE:
         payload = draw(_inline)
-        return local.Post(handle, seq, flags, seg, off, len(payload), len(payload), descriptor, payload)
+        return Post(handle, seq, flags, seg, off, len(payload), len(payload), descriptor, payload)
     nbytes = draw(_size)
-    return local.Post(handle, seq, flags, seg, off, nbytes, draw(st.integers(0, nbytes)), descriptor)
+    return Post(handle, seq, flags, seg, off, nbytes, draw(st.integers(0, nbytes)), descriptor)
 
 
 @st.composite
-def results(draw: st.DrawFn) -> local.Result:
+def results(draw: st.DrawFn) -> Result:
     """Return a valid Result: inline, without data, partly or fully in the arena."""
     handle = draw(_u32)
     seq = draw(_seq)
     seg = draw(_u16)
     off = draw(_u63)
-    flags = draw(st.sampled_from([0, local.FINAL, local.FINAL | local.INLINE, local.FINAL | local.NODATA]))
-    if flags & local.INLINE:
+    flags = draw(st.sampled_from([0, FINAL, FINAL | INLINE, FINAL | NODATA]))
+    if flags & INLINE:
         payload = draw(_inline)
-        return local.Result(handle, seq, flags, seg, off, len(payload), len(payload), payload)
+        return Result(handle, seq, flags, seg, off, len(payload), len(payload), payload)
     total = draw(_size)
-    ready = total if flags == local.FINAL else draw(st.integers(0, total))
-    return local.Result(handle, seq, flags, seg, off, ready, total)
+    ready = total if flags == FINAL else draw(st.integers(0, total))
+    return Result(handle, seq, flags, seg, off, ready, total)
 
 
 @st.composite
-def messages(draw: st.DrawFn) -> local.SendMessage | local.MessageBytes | local.MessageArrived:
+def messages(draw: st.DrawFn) -> SendMessage | MessageBytes | MessageArrived:
     """Return a valid SendMessage, MessageBytes or MessageArrived: inline, or in the arena."""
     handle = draw(_u32)
     n = draw(_number)
@@ -180,49 +205,49 @@ def messages(draw: st.DrawFn) -> local.SendMessage | local.MessageBytes | local.
     size = draw(_size)
     inline = draw(st.booleans())
     size, payload = (len(payload), payload) if inline else (size, b"")
-    kind = draw(st.sampled_from([local.SendMessage, local.MessageBytes, local.MessageArrived]))
-    if kind is local.SendMessage:
-        return local.SendMessage(handle, n, int(inline), rank, draw(_u32), size, draw(_dtype), payload)
-    if kind is local.MessageBytes:
-        return local.MessageBytes(handle, n, int(inline), rank, seg, off, size, payload)
+    kind = draw(st.sampled_from([SendMessage, MessageBytes, MessageArrived]))
+    if kind is SendMessage:
+        return SendMessage(handle, n, int(inline), rank, draw(_u32), size, draw(_dtype), payload)
+    if kind is MessageBytes:
+        return MessageBytes(handle, n, int(inline), rank, seg, off, size, payload)
     final = inline or draw(st.booleans())
-    flags = (local.INLINE if inline else 0) | (local.FINAL if final else 0)
+    flags = (INLINE if inline else 0) | (FINAL if final else 0)
     ready = size if final else draw(st.integers(0, size))
-    return local.MessageArrived(handle, n, flags, rank, seg, off, ready, size, payload)
+    return MessageArrived(handle, n, flags, rank, seg, off, ready, size, payload)
 
 
 @st.composite
-def fragments(draw: st.DrawFn) -> local.FetchedFragment | local.OfferedFragment:
+def fragments(draw: st.DrawFn) -> FetchedFragment | OfferedFragment:
     """Return a valid fragment of a store chunk."""
     digest = draw(st.binary(min_size=32, max_size=32))
     offset = draw(st.integers(0, 15)) * limits.CHUNK_FRAGMENT_BYTES
     payload = draw(_inline | st.just(bytes(limits.CHUNK_FRAGMENT_BYTES)))
     size = offset + len(payload) + draw(st.integers(0, 9)) * (len(payload) == limits.CHUNK_FRAGMENT_BYTES)
     if draw(st.booleans()):
-        return local.FetchedFragment(digest, size, offset, payload)
-    return local.OfferedFragment(digest, size, offset, draw(_dtype), payload)
+        return FetchedFragment(digest, size, offset, payload)
+    return OfferedFragment(digest, size, offset, draw(_dtype), payload)
 
 
 BINARIES: st.SearchStrategy[Any] = st.one_of(
     posts(),
     results(),
-    st.builds(local.Lease, _u32, _size),
-    st.builds(local.LeaseReply, _u32, _u16, _u63, _size),
-    st.builds(local.ReleaseLease, _u16, _u63),
-    st.builds(local.Ready, _u32, _seq, _size),
-    st.builds(local.Consumed, _u32, _seq),
-    st.builds(local.Explain, _u32, _seq),
-    st.builds(local.Freed, _u32, _seq),
+    st.builds(Lease, _u32, _size),
+    st.builds(LeaseReply, _u32, _u16, _u63, _size),
+    st.builds(ReleaseLease, _u16, _u63),
+    st.builds(Ready, _u32, _seq, _size),
+    st.builds(Consumed, _u32, _seq),
+    st.builds(Explain, _u32, _seq),
+    st.builds(Freed, _u32, _seq),
     messages(),
     fragments(),
-    st.builds(local.ChunkConsumed, st.integers(0, 1 << 20)),
-    st.builds(local.OfferedChunkRequest, st.binary(min_size=32, max_size=32)),
-    st.builds(local.ReceiveMessage, _u32, _number, _u16, _u32, _size, _dtype),
-    st.builds(local.MessageConsumed, _u32, _number),
-    st.builds(local.InlineMessagesRead, _u32, _number),
-    st.builds(local.MessageBytesRequest, _u32, _number, _u16),
-    st.builds(local.MessageDone, _u32, _number, _u16),
-    st.builds(local.ConsumedWithDigest, _u32, _seq, st.binary(min_size=32, max_size=32)),
-    st.builds(local.LocalVerified, _u32, _seq),
-    st.builds(local.IntranodeDone, _u32, _seq),
+    st.builds(ChunkConsumed, st.integers(0, 1 << 20)),
+    st.builds(OfferedChunkRequest, st.binary(min_size=32, max_size=32)),
+    st.builds(ReceiveMessage, _u32, _number, _u16, _u32, _size, _dtype),
+    st.builds(MessageConsumed, _u32, _number),
+    st.builds(InlineMessagesRead, _u32, _number),
+    st.builds(MessageBytesRequest, _u32, _number, _u16),
+    st.builds(MessageDone, _u32, _number, _u16),
+    st.builds(ConsumedWithDigest, _u32, _seq, st.binary(min_size=32, max_size=32)),
+    st.builds(LocalVerified, _u32, _seq),
+    st.builds(IntranodeDone, _u32, _seq),
 )

@@ -243,7 +243,7 @@ EXITING_SCRIPT = """
 import atexit, multiprocessing, os, sys, time
 atexit.register(lambda: save("late"))  # runs after frogzmq's exit handler
 import torch, frogzmq
-from frogzmq.backend.state_content import Content, Position
+from frogzmq.team.state.content import Content, Position
 
 def save(name):
     checkpoint = frogzmq.Checkpoint(f"{sys.argv[1]}/{name}")

@@ -12,7 +12,8 @@ from frogzmq.team.protocol.events import Member, View
 from frogzmq.team.protocol.roster import Roster
 from frogzmq.team.protocol.setups import SetupRegistry
 from frogzmq.team.protocol.timeouts import Timeouts
-from frogzmq.wire.messages import Heartbeat, Identity, TeamPhase
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.heartbeats import Heartbeat, TeamPhase
 from frogzmq.wire.team import Setup
 
 NOW = 100.0

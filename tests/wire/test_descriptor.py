@@ -10,17 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from frogzmq.errors import WireError
-from frogzmq.types import (
-    DTYPES,
-    SEGMENTED,
-    SPLIT,
-    Descriptor,
-    OpKind,
-    ReduceOp,
-    dtype_of,
-)
+from frogzmq.types import DTYPES, SEGMENTED, SPLIT, Descriptor, OpKind, ReduceOp, dtype_of
 from frogzmq.wire import limits
-from frogzmq.wire.messages import decode_descriptor
+from frogzmq.wire.descriptors import decode_descriptor
 
 plain = st.builds(
     Descriptor,

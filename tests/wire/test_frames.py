@@ -11,8 +11,16 @@ from support import wire_strategies as ws
 from support.wire_samples import CHUNK, CONTROLS, DIGEST, GID, IDENTITY, PAYLOAD
 
 from frogzmq.errors import VersionMismatch, WireError
-from frogzmq.wire import frames, limits, messages
-from frogzmq.wire.messages import CHUNK_KIND, PROTOCOL, ChunkHeader
+from frogzmq.wire import frames, limits
+from frogzmq.wire.frames import CHUNK_KIND, ChunkHeader
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import Control, Identity, Message
+from frogzmq.wire.messages.heartbeats import Heartbeat
+from frogzmq.wire.messages.jobs import Participant, ParticipantState
+from frogzmq.wire.messages.key_value import StoreCall, StoreOp, StoreOutcome
+from frogzmq.wire.messages.membership import Alive, GossipControl, Probe, TableId
+from frogzmq.wire.messages.pairing import HostRecord, HostRecords
+from frogzmq.wire.messages.store import Availability, Holding
 
 HEADER = frames.encode_chunk(CHUNK)
 OFFSETS = {
@@ -30,7 +38,7 @@ def header_with(name: str, value: int) -> bytes:
 
 @settings(deadline=None)
 @given(ws.CONTROLS)
-def test_control_round_trip(message: messages.Message) -> None:
+def test_control_round_trip(message: Message) -> None:
     frame = frames.encode(message)
     assert frame[:4] == b"FZ" + bytes((PROTOCOL, message.KIND))
     for buffer in (frame, memoryview(frame)):
@@ -115,7 +123,7 @@ def test_many_invalid_fields_are_counted_instead_of_listed() -> None:
         frames.decode([b"FZ" + bytes((PROTOCOL, 4)) + body.encode()])
 
 
-def longest_message(cls: type[messages.Control]) -> messages.Control:
+def longest_message(cls: type[Control]) -> Control:
     """Build the message of type ``cls`` with the longest JSON encoding that its model allows."""
     text = "\0" * limits.TEXT_CHARS
     name = "\0" * limits.NAME_CHARS
@@ -134,7 +142,7 @@ def longest_message(cls: type[messages.Control]) -> messages.Control:
         "job": '"' * 64,
         "id": u32,
         "news": b"x" * limits.MACHINE_UPDATE_BYTES,
-        "who": messages.Identity(**identity),
+        "who": Identity(**identity),
         "code": name,
         "text": text,
         "reason": text,
@@ -194,11 +202,11 @@ def longest_message(cls: type[messages.Control]) -> messages.Control:
         "timeout_s": 1.2345678901234567e-300,
         "endpoint": endpoints[0],
     }
-    if issubclass(cls, messages.GossipControl):
+    if issubclass(cls, GossipControl):
         values |= longest_membership_fields(cls)
-    if cls is messages.HostRecords:
+    if cls is HostRecords:
         host = "\0" * limits.HOST_NAME_CHARS
-        record = messages.HostRecord(
+        record = HostRecord(
             key="<" * 40,
             name=host,
             name_version=u63,
@@ -207,7 +215,7 @@ def longest_message(cls: type[messages.Control]) -> messages.Control:
             other_names=[host] * limits.HOST_NAMES,
             endpoints=endpoints[: limits.HOST_ENDPOINTS],
         )
-        return messages.HostRecords(rows=[record] * limits.HOST_ROWS)
+        return HostRecords(rows=[record] * limits.HOST_ROWS)
     values |= longest_job_fields(cls, text, values["who"])
     if 92 <= cls.KIND <= 97:
         values |= longest_store_fields()
@@ -217,11 +225,11 @@ def longest_message(cls: type[messages.Control]) -> messages.Control:
 def longest_store_fields():
     u63 = (1 << 63) - 1
     u32 = (1 << 32) - 1
-    holding = messages.Holding(digest=DIGEST, kind="directory", size=u63, label="\0" * limits.LABEL_CHARS)
+    holding = Holding(digest=DIGEST, kind="directory", size=u63, label="\0" * limits.LABEL_CHARS)
     return {
         "content": DIGEST,
         "digests": [DIGEST] * limits.REQUESTED_CHUNKS,
-        "availability": messages.Availability.PARTIAL,
+        "availability": Availability.PARTIAL,
         "receivers": [IDENTITY.peer] * limits.OTHER_RECEIVERS,
         "holdings": [holding] * limits.HOLDINGS,
         **dict.fromkeys(("have", "requested"), [u32] * limits.CHUNK_NUMBERS),
@@ -231,19 +239,19 @@ def longest_store_fields():
     }
 
 
-def longest_membership_fields(cls: type[messages.Control]) -> dict[str, object]:
+def longest_membership_fields(cls: type[Control]) -> dict[str, object]:
     """Return the longest values of the fields that are specific to membership messages."""
     u63 = (1 << 63) - 1
     u32 = (1 << 32) - 1
     tiny = 1.2345678901234567e-300
     row = (IDENTITY.peer, u63, 3, IDENTITY.peer, "x" * limits.MEMBER_REASON_CHARS)
-    piggybacked = cls in (messages.Probe, messages.Alive)
+    piggybacked = cls in (Probe, Alive)
     return {
-        "digests": [u63] * len(messages.TableId),
+        "digests": [u63] * len(TableId),
         "spot": (tiny, tiny, tiny, tiny),
         "others": [(IDENTITY.peer, tiny, (tiny, tiny, tiny, tiny))] * 4,
         "rows": [row] * (limits.PIGGYBACKED_UPDATES if piggybacked else limits.MEMBER_ROWS),
-        "table": messages.TableId.JOBS,
+        "table": TableId.JOBS,
         "buckets": [u63] * limits.SYNC_BUCKETS,
         "start": limits.SYNC_BUCKETS,
         "stop": limits.SYNC_BUCKETS,
@@ -257,7 +265,7 @@ def longest_membership_fields(cls: type[messages.Control]) -> dict[str, object]:
     }
 
 
-def longest_job_fields(cls: type[messages.Control], text: str, identity: object) -> dict[str, object]:
+def longest_job_fields(cls: type[Control], text: str, identity: object) -> dict[str, object]:
     """Return the longest values of the fields of job messages, or nothing if ``cls`` is not one.
 
     Some of these fields share a name with a different field of other messages.
@@ -266,29 +274,29 @@ def longest_job_fields(cls: type[messages.Control], text: str, identity: object)
     u32 = (1 << 32) - 1
     job = '"' * 64
     seconds = 123456789.12345678
-    participant = messages.Participant(
+    participant = Participant(
         id=u32,
         pid=u32,
         slots=limits.GROUP_RANKS,
         place=limits.GROUP_RANKS - 1,
         low=limits.GROUP_RANKS,
         high=limits.GROUP_RANKS,
-        state=messages.ParticipantState.WAITING,
+        state=ParticipantState.WAITING,
         round=GID,
         waited_s=seconds,
         text="\0" * limits.PARTICIPANT_CHARS,
     )
     key = "\0" * limits.KEY_CHARS
     value = b"x" * limits.VALUE_BYTES
-    call = messages.StoreCall(
-        op=messages.StoreOp.COMPARE_SET,
+    call = StoreCall(
+        op=StoreOp.COMPARE_SET,
         key=key,
         value=value,
         expected=value,
         amount=-(1 << 63),
         wait_s=seconds,
     )
-    outcome = messages.StoreOutcome(
+    outcome = StoreOutcome(
         code="\0" * limits.NAME_CHARS,
         text=text,
         value=value,
@@ -301,7 +309,7 @@ def longest_job_fields(cls: type[messages.Control], text: str, identity: object)
     common |= {"seats": [(limits.ROUND_PEERS, u32, limits.GROUP_RANKS)] * limits.GROUP_RANKS}
     common |= {"lifetime_s": 299.99999999999994, "denies": [IDENTITY.peer] * limits.JOB_DENIALS}
     name = common["instance"] = "\0" * limits.NAME_CHARS
-    common["beat"] = messages.Heartbeat(
+    common["beat"] = Heartbeat(
         id=IDENTITY.peer,
         pid=u32,
         setup=name,
@@ -327,7 +335,7 @@ def longest_job_fields(cls: type[messages.Control], text: str, identity: object)
 
 
 @pytest.mark.parametrize("cls", frames.CONTROL, ids=lambda cls: cls.__name__)
-def test_longest_valid_message_fits_the_frame_limit(cls: type[messages.Control]) -> None:
+def test_longest_valid_message_fits_the_frame_limit(cls: type[Control]) -> None:
     message = longest_message(cls)
     frame = frames.encode(message)  # type: ignore[arg-type]
     assert len(frame) <= limits.CONTROL_BYTES

@@ -17,7 +17,10 @@ from support.wire_samples import encode_datagrams
 
 from frogzmq.errors import WireError
 from frogzmq.wire import frames, local
-from frogzmq.wire.messages import PROTOCOL, ChunkHeader, Message
+from frogzmq.wire.frames import ChunkHeader
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import Message
+from frogzmq.wire.messages.monitoring import Peek
 
 FUZZ = Path(__file__).with_name("fuzz_frames.py")
 _spec = importlib.util.spec_from_file_location("fuzz_frames", FUZZ)
@@ -120,7 +123,7 @@ def test_assembler_recovers_from_any_sequence_of_datagrams(stream: list[tuple[in
         assembler.feed(b"\x00")  # An error discards buffered fragments, so the next message starts afresh.
     except WireError:
         pass
-    assert assembler.feed(local.encode_json(local.Peek())[0]) == local.Peek()
+    assert assembler.feed(local.encode_json(Peek())[0]) == Peek()
 
 
 def test_fuzz_corpus_contains_only_valid_messages() -> None:

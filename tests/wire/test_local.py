@@ -13,13 +13,18 @@ from support.wire_samples import DESCRIPTOR, LOCAL_MESSAGES, PAYLOAD, encode_dat
 
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.wire import limits, local
-from frogzmq.wire.messages import PROTOCOL, JoinGroup
+from frogzmq.wire.messages import PROTOCOL, base
+from frogzmq.wire.messages.collectives import Freed, Post, Result
+from frogzmq.wire.messages.groups import JoinGroup, LocalJoin, LocalJoined
+from frogzmq.wire.messages.monitoring import PeekReply
+from frogzmq.wire.messages.point_to_point import ANY_SOURCE
+from frogzmq.wire.messages.session import LocalHello, LocalWelcome
 
 SIZE = len(PAYLOAD)
-INLINE = local.INLINE
-NODATA = local.NODATA
-FINAL = local.FINAL
-MAPPED = local.MAPPED
+INLINE = base.INLINE
+NODATA = base.NODATA
+FINAL = base.FINAL
+MAPPED = base.MAPPED
 EXTENT = local.encode_extents([(0, 4096, 5)])
 TOO_LARGE = limits.TENSOR_BYTES + 1
 OUT_OF_RANGE = 1 << 63
@@ -49,7 +54,7 @@ def test_json_round_trip(message: local.Json) -> None:
 def test_inline_payload_is_a_view_of_the_datagram() -> None:
     datagram = bytearray(local.encode_post(1, 1, INLINE, 0, 0, SIZE, SIZE, DESCRIPTOR, PAYLOAD))
     post = local.decode(datagram)
-    assert isinstance(post, local.Post)
+    assert isinstance(post, Post)
     datagram[-1] ^= 0xFF
     assert post.payload[-1] == PAYLOAD[-1] ^ 0xFF
 
@@ -70,7 +75,7 @@ def test_mapped_result_carries_its_extents_as_payload() -> None:
         datagram = local.encode_result(1, 1, flags, 0, 0, ready, total, local.encode_extents(extents))
         assert len(datagram) <= limits.DATAGRAM_BYTES
         result = local.decode(datagram)
-        assert isinstance(result, local.Result)
+        assert isinstance(result, Result)
         assert (result.ready, local.decode_extents(result.payload)) == (ready, extents)
 
 
@@ -157,7 +162,7 @@ def test_largest_post_and_result_fit_in_a_datagram() -> None:
         (local.encode_send_message(1, 1, 0, 1, 0, TOO_LARGE, "int8"), "sizes at most"),
         (local.encode_send_message(1, limits.MESSAGE_NUMBER, 0, 1, 0, 1, "int8"), "message numbers 1 to"),
         (local.encode_send_message(1, 1, 2, 1, 0, 1, "int8"), "SendMessage is invalid: it has flags 2"),
-        (local.encode_send_message(1, 1, 0, local.ANY_SOURCE, 0, 1, "int8"), "destination 65535"),
+        (local.encode_send_message(1, 1, 0, ANY_SOURCE, 0, 1, "int8"), "destination 65535"),
         (
             local.encode_send_message(1, 1, INLINE, 1, 0, SIZE, "int8", PAYLOAD[1:]),
             "declares 32 bytes and carries 31",
@@ -206,7 +211,7 @@ def test_invalid_datagrams_are_rejected_with_a_specific_error(datagram: bytes, e
             local.Assembler().feed(datagram)
 
 
-@pytest.mark.parametrize("kind", [local.KINDS[local.LocalHello], local.KINDS[local.LocalWelcome]])
+@pytest.mark.parametrize("kind", [local.KINDS[LocalHello], local.KINDS[LocalWelcome]])
 def test_version_mismatch_is_reported_before_fields_are_validated(kind: int) -> None:
     with pytest.raises(VersionMismatch) as caught:
         local.decode(bytes((kind, 0)) + b'{"future field":[1],"protocol":%d}' % (PROTOCOL + 1))
@@ -216,15 +221,15 @@ def test_version_mismatch_is_reported_before_fields_are_validated(kind: int) -> 
 
 
 def test_local_join_converts_to_join_group_without_its_handle() -> None:
-    join = next(message for message in LOCAL_MESSAGES if isinstance(message, local.LocalJoin))
+    join = next(message for message in LOCAL_MESSAGES if isinstance(message, LocalJoin))
     plain = join.group()
     assert type(plain) is JoinGroup
     assert plain == JoinGroup(**{name: getattr(join, name) for name in JoinGroup.model_fields})
 
 
 # -------------------------------------------------------- fragmented messages
-def large_reply(chars: int) -> local.PeekReply:
-    return local.PeekReply(snapshot={"text": "x" * chars})
+def large_reply(chars: int) -> PeekReply:
+    return PeekReply(snapshot={"text": "x" * chars})
 
 
 @pytest.mark.parametrize("extra", [-1, 0, 1])
@@ -244,18 +249,18 @@ def test_binary_datagrams_may_arrive_between_fragments() -> None:
     first, last = local.encode_json(large_reply(60_000))
     assembler = local.Assembler(local.FROM_PEER)
     assert assembler.feed(first) is None
-    assert assembler.feed(local.encode_freed(1, 2)) == local.Freed(1, 2)
+    assert assembler.feed(local.encode_freed(1, 2)) == Freed(1, 2)
     assert assembler.feed(last) == large_reply(60_000)
 
 
 def test_other_json_between_fragments_is_rejected_and_discards_them() -> None:
     first, last = local.encode_json(large_reply(60_000))
-    [joined] = local.encode_json(local.LocalJoined(handle=1))
+    [joined] = local.encode_json(LocalJoined(handle=1))
     assembler = local.Assembler()
     assembler.feed(first)
     with pytest.raises(WireError, match="interrupted a message of kind 71"):
         assembler.feed(joined)
-    assert assembler.feed(joined) == local.LocalJoined(handle=1)
+    assert assembler.feed(joined) == LocalJoined(handle=1)
     with pytest.raises(WireError, match="PeekReply is malformed"):
         assembler.feed(last)
 
@@ -309,7 +314,7 @@ def test_declared_lengths_cause_no_allocation(length: int, nbytes: int, flags: i
         post = local.decode(datagram)
     except WireError:
         return
-    assert isinstance(post, local.Post)
+    assert isinstance(post, Post)
     assert (length, len(post.payload)) == (0, 0)
     assert nbytes <= (0 if flags == INLINE else limits.TENSOR_BYTES)
 
@@ -318,7 +323,7 @@ def test_encoding_rejects_oversized_json_and_invalid_unicode() -> None:
     with pytest.raises(WireError, match=r"PeekReply has \d+ bytes; the limit is 16777216"):
         local.encode_json(large_reply(limits.JSON_BYTES))
     with pytest.raises(WireError, match="cannot be serialized as JSON"):
-        local.encode_json(local.PeekReply.model_construct(snapshot={"bad": "\ud800"}))
+        local.encode_json(PeekReply.model_construct(snapshot={"bad": "\ud800"}))
 
 
 def test_limits_are_consistent() -> None:

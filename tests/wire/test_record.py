@@ -12,7 +12,10 @@ import pytest
 from pydantic import Field, create_model
 
 from frogzmq.remote import channel
-from frogzmq.wire import content, launch, limits, local, messages, published, reports, team
+from frogzmq.wire import content, launch, limits, published, reports, team
+from frogzmq.wire.messages import connections, heartbeats, jobs
+from frogzmq.wire.messages.base import U32, U63, Flags, WireModel
+from frogzmq.wire.messages.point_to_point import RankNumber
 
 ROOT = Path(__file__).resolve().parents[2]
 _spec = importlib.util.spec_from_file_location("wirerecord", ROOT / "tools" / "wirerecord.py")
@@ -47,7 +50,7 @@ def lines_of(cls):
 
 
 def model(**fields):
-    return create_model("Example", __base__=messages.WireModel, **fields)
+    return create_model("Example", __base__=WireModel, **fields)
 
 
 def test_messages_match_the_record_of_this_protocol(current):
@@ -57,9 +60,9 @@ def test_messages_match_the_record_of_this_protocol(current):
 
 def test_added_fields_are_reported_with_the_remedy(sources, record, monkeypatch):
     changed = {
-        "wire.messages.Ping": messages,
-        "wire.messages.Heartbeat": messages,
-        "wire.local.JobJoin": local,
+        "wire.messages.Ping": connections,
+        "wire.messages.Heartbeat": heartbeats,
+        "wire.messages.JobJoin": jobs,
         "wire.published.OpFinished": published,
         "wire.reports.MachineReport": reports,
         "wire.team.StepReport": team,
@@ -105,14 +108,14 @@ def test_payloads_without_a_model_are_recorded(current):
         (model(x=(int, 0)), model(x=(int, ...))),
         (model(x=(int, 0)), model(x=(int | None, 0))),
         (model(x=(int, 0)), model(x=(int, Field(0, alias="y")))),
-        (model(x=(list[messages.U32], [])), model(x=(list[messages.U63], []))),
+        (model(x=(list[U32], [])), model(x=(list[U63], []))),
         (
             model(x=(Annotated[str, Field(pattern="a")], "")),
             model(x=(Annotated[str, Field(pattern="b")], "")),
         ),
         (IntEnum("Example", {"A": 0}), IntEnum("Example", {"A": 1})),
         (NamedTuple("Example", [("a", int), ("b", int)]), NamedTuple("Example", [("b", int), ("a", int)])),
-        (NamedTuple("Example", [("a", local.Flags)]), NamedTuple("Example", [("a", local.RankNumber)])),
+        (NamedTuple("Example", [("a", Flags)]), NamedTuple("Example", [("a", RankNumber)])),
         (TypedDict("Example", {"a": int}), TypedDict("Example", {"a": int}, total=False)),
     ],
     ids=["default", "required", "type", "alias", "range", "pattern", "enum", "order", "width", "optional"],

@@ -9,12 +9,14 @@ from frogzmq.wire import frames, local, messages
 from frogzmq.wire.frames import (
     ANNOUNCE_ENCRYPTED_KIND,
     ANNOUNCE_KIND,
+    CHUNK_KIND,
     RELAY_KIND,
     ChunkAnnouncement,
     announce,
     announce_encrypted,
     decode_announcement,
 )
+from frogzmq.wire.messages.base import Message
 
 HINT = "The wire format changed. If this is intended, increment PROTOCOL and run tools/wirevectors.py."
 
@@ -30,7 +32,7 @@ def test_every_message_kind_has_a_vector() -> None:
 
 
 @pytest.mark.parametrize("message", CONTROLS, ids=name_of)
-def test_control_message_matches_its_vector(message: messages.Message) -> None:
+def test_control_message_matches_its_vector(message: Message) -> None:
     stored = (VECTORS / f"peer-{name_of(message)}.bin").read_bytes()
     assert frames.encode(message) == stored, HINT
     assert frames.decode([stored]) == message
@@ -67,7 +69,7 @@ def test_datagram_matches_its_vector(message: local.Datagram) -> None:
 
 def test_kind_numbers_are_unique() -> None:
     peer = [cls.KIND for cls in frames.CONTROL] + [
-        messages.CHUNK_KIND,
+        CHUNK_KIND,
         RELAY_KIND,
         ANNOUNCE_KIND,
         ANNOUNCE_ENCRYPTED_KIND,

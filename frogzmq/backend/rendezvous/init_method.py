@@ -31,7 +31,7 @@ from frogzmq.client.jobs import validate_job_name
 from frogzmq.config import as_range, environment, store_from_environment
 from frogzmq.errors import ConfigError, PeerUnreachable
 from frogzmq.wire.limits import GROUP_RANKS
-from frogzmq.wire.local import JobJoin
+from frogzmq.wire.messages.jobs import JobJoin
 
 logger = logging.getLogger("frogzmq")
 

@@ -65,7 +65,8 @@ from frogzmq import errors
 from frogzmq.client.lifecycle import summarize_error
 from frogzmq.platform import forks, processes
 from frogzmq.wire import messages
-from frogzmq.wire.messages import Identity, Member
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.groups import Member
 
 logger = logging.getLogger("frogzmq")
 

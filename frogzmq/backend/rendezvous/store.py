@@ -19,8 +19,8 @@ from frogzmq.backend.errors import DeadlineExceeded, PeerUnreachable, to_torch_e
 from frogzmq.backend.timeouts import Duration, to_seconds
 from frogzmq.client.client import Client
 from frogzmq.wire.limits import KEY_CHARS, VALUE_BYTES
-from frogzmq.wire.local import JobFormed
-from frogzmq.wire.messages import StoreCall, StoreOp, StoreOutcome
+from frogzmq.wire.messages.jobs import JobFormed
+from frogzmq.wire.messages.key_value import StoreCall, StoreOp, StoreOutcome
 
 
 class StoreTimeout(DeadlineExceeded, DistStoreError):

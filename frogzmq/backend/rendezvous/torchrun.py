@@ -46,7 +46,7 @@ from frogzmq.client import jobs
 from frogzmq.client.client import Client
 from frogzmq.config import set_for_children, store_variable
 from frogzmq.core.connections.contact import host_of
-from frogzmq.wire.local import JobJoin
+from frogzmq.wire.messages.jobs import JobJoin
 
 logger = logging.getLogger("frogzmq")
 

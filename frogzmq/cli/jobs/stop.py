@@ -18,8 +18,8 @@ from frogzmq.remote.launcher.cluster import Answers, Survey
 from frogzmq.remote.launcher.listing import Job, explain_missing, find_job, list_jobs, mismatches, refusals
 from frogzmq.remote.launcher.machines import Absence
 from frogzmq.types import PeerId
-from frogzmq.wire import local
 from frogzmq.wire.launch import JobState
+from frogzmq.wire.messages.stopping import MemberLeftNotice, StoppingMember
 from frogzmq.wire.reports import printable
 
 # A peer that has run for less than this may not have received the other machines' job records yet.
@@ -140,15 +140,15 @@ class TeamStopper:
     def __init__(self, client: Client, job: str) -> None:
         self._client = client
         self._job = job
-        self._remaining: dict[MemberKey, local.StoppingMember] = {}
+        self._remaining: dict[MemberKey, StoppingMember] = {}
         self._listed_at: dict[MemberKey, float] = {}  # when each member was last listed in a job record
-        self._notices: dict[MemberKey, local.MemberLeftNotice] = {}
+        self._notices: dict[MemberKey, MemberLeftNotice] = {}
         self._replied_at = 0.0
         self._delisted: set[MemberKey] = set()  # members that their own machine has removed from its record
         self._num_unconfirmed = 0  # members that failed, or whose machines were lost
         client.jobs.on_member_left = self._on_member_left
 
-    def _on_member_left(self, notice: local.MemberLeftNotice) -> None:
+    def _on_member_left(self, notice: MemberLeftNotice) -> None:
         self._notices[notice.peer, notice.id] = notice
 
     def run(self, timeout_s: float) -> bool:
@@ -224,7 +224,7 @@ class TeamStopper:
         return f"{text} Run `frogzmq doctor {next(iter(members)).name}` to check the connection."
 
 
-def _describe(members: Iterable[local.StoppingMember]) -> str:
+def _describe(members: Iterable[StoppingMember]) -> str:
     notes = {True: "", False: ", not connected"}
     return _join(sorted(f"{member.name} (pid {member.pid}{notes[member.reachable]})" for member in members))
 

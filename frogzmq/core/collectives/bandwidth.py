@@ -30,7 +30,12 @@ from frogzmq.core.plan import (
 )
 from frogzmq.types import Descriptor, OpKind
 from frogzmq.wire import limits
-from frogzmq.wire.messages import BandwidthHold, BandwidthProposal, BandwidthReport, BandwidthStart
+from frogzmq.wire.messages.collectives import (
+    BandwidthHold,
+    BandwidthProposal,
+    BandwidthReport,
+    BandwidthStart,
+)
 
 BandwidthMessage: TypeAlias = BandwidthReport | BandwidthProposal | BandwidthHold | BandwidthStart
 

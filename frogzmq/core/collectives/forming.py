@@ -21,7 +21,7 @@ from frogzmq.core.group_state import GroupState
 from frogzmq.core.plan import PLAN_VERSION
 from frogzmq.core.settings import CoreSettings
 from frogzmq.wire.limits import clip
-from frogzmq.wire.messages import GroupFailed, GroupReady, JoinGroup
+from frogzmq.wire.messages.groups import GroupFailed, GroupReady, JoinGroup
 
 RETRANSMIT_INTERVAL_S = 1.0
 NOTICE_INTERVAL_S = 5.0  # How often a waiting rank is notified of the missing ranks and machines.

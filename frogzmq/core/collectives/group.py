@@ -31,22 +31,20 @@ from frogzmq.core.plan import Plan
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.errors import Mismatch
 from frogzmq.types import REDUCING, Descriptor, PeerId, Role
+from frogzmq.wire.descriptors import decode_descriptor
+from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.limits import clip
-from frogzmq.wire.messages import (
-    ChunkHeader,
+from frogzmq.wire.messages.collectives import (
     ChunksInFlight,
-    GroupFailed,
     Have,
-    JoinGroup,
     Manifest,
-    MessageWant,
     OpDescriptor,
     OpDone,
-    RankGone,
     RanksLate,
     Want,
-    decode_descriptor,
 )
+from frogzmq.wire.messages.groups import GroupFailed, JoinGroup, RankGone
+from frogzmq.wire.messages.point_to_point import MessageWant
 
 MAX_WINDOWS_AHEAD = 4
 """Chunks that are this many windows or more ahead of this machine's watermark violate the protocol.

@@ -18,14 +18,9 @@ from frogzmq.core.group_state import FINAL_WATERMARK
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.types import GroupId, PeerId
 from frogzmq.wire.limits import clip
-from frogzmq.wire.messages import (
-    GroupFailed,
-    GroupReady,
-    Identity,
-    JoinGroup,
-    OpDone,
-    OpReceipt,
-)
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.collectives import OpDone, OpReceipt
+from frogzmq.wire.messages.groups import GroupFailed, GroupReady, JoinGroup
 
 MAX_EARLY_GROUPS = 1024  # Limits the groups whose `GroupReady` is kept before any local rank has joined.
 EARLY_READY_TTL_S = 300.0

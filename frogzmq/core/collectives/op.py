@@ -8,8 +8,8 @@ from frogzmq.core.effects import Deliver, Effect, OpenOp, ReducePart, ReducePiec
 from frogzmq.core.plan import LocalPlan, Part, Plan
 from frogzmq.digests import NO_DIGEST, root_of
 from frogzmq.types import Descriptor, Digest, GroupId, PeerId, Role
+from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.limits import INLINE_BYTES
-from frogzmq.wire.messages import ChunkHeader
 
 DELIVERY_STEP_BYTES = 4 << 20
 """Ranks are notified of result progress in steps of this size, so they can start copying the result early."""

@@ -35,7 +35,7 @@ from frogzmq.core.group_state import GroupState, machine_text
 from frogzmq.core.plan import Plan
 from frogzmq.types import Digest, OpKind
 from frogzmq.wire.limits import RECEIPT_ROWS
-from frogzmq.wire.messages import OpReceipt
+from frogzmq.wire.messages.collectives import OpReceipt
 
 _RECEIPT_HASHER = blake3(derive_key_context="frogzmq 2026 v1 receipt")
 _PARTS_HASHER = blake3(derive_key_context="frogzmq 2026 v1 parts")

@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 
 from frogzmq.compat import StrEnum
 from frogzmq.types import PeerId
-from frogzmq.wire.messages import PROTOCOL, Identity
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import Identity
 
 
 @dataclass(slots=True)

@@ -30,7 +30,8 @@ from frogzmq.core.connections.routes import NetworkPath, Route, is_worth_trying,
 from frogzmq.core.effects import Dial, Effect, Hangup, SendOnLink
 from frogzmq.core.events import AUTH_FAILED
 from frogzmq.core.settings import CoreSettings
-from frogzmq.wire.messages import Hello, Identity, Message, Ping, Pong, Welcome
+from frogzmq.wire.messages.base import Identity, Message
+from frogzmq.wire.messages.connections import Hello, Ping, Pong, Welcome
 
 STAGGER_S = 0.25  # delay before the next address is dialed in parallel (RFC 8305, section 5)
 AUTH_REDIAL_S = 0.5

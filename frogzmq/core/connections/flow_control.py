@@ -24,7 +24,8 @@ from typing import TypeAlias
 
 from frogzmq.core.effects import Effect, Send, SendChunk
 from frogzmq.types import PeerId
-from frogzmq.wire.messages import ChunkHeader, Credit
+from frogzmq.wire.frames import ChunkHeader
+from frogzmq.wire.messages.connections import Credit
 
 MIN_COST = 4096  # minimum cost of a chunk, so that the window limits messages as well as bytes
 STALL_TIMEOUT_S = 3.0  # chunks in flight count as lost after this long without progress

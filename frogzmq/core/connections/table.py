@@ -35,7 +35,9 @@ from frogzmq.core.events import OWN_ADDRESS, Event, LinkDown, LinkReceived, Link
 from frogzmq.core.settings import CoreSettings
 from frogzmq.errors import VersionMismatch
 from frogzmq.types import PeerId
-from frogzmq.wire.messages import PROTOCOL, Bye, Hello, Identity, Message, Ping, Pong, Refuse, Welcome
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import Identity, Message
+from frogzmq.wire.messages.connections import Bye, Hello, Ping, Pong, Refuse, Welcome
 
 SUSPEND_THRESHOLD_S = 1.0  # a timer this late means that this process itself was suspended
 RELAY_IDLE_S = 30.0  # a link that is needed only for relaying becomes idle after this long without traffic

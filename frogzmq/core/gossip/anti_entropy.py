@@ -27,7 +27,8 @@ from blake3 import blake3
 from frogzmq.core.gossip.runtime import Runtime
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import SYNC_BUCKETS, SYNC_ROWS
-from frogzmq.wire.messages import Compare, Compared, Control, Digests, TableId
+from frogzmq.wire.messages.base import Control
+from frogzmq.wire.messages.membership import Compare, Compared, Digests, TableId
 
 HASH_MASK = (1 << 53) - 1  # any JSON reader represents 53-bit integers exactly
 ANNOUNCE_DELAY_S = 0.2  # changes within this time are announced together

@@ -31,7 +31,8 @@ from frogzmq.core.gossip.members import (
 from frogzmq.core.gossip.runtime import MemberDeparted, MemberJoined, MemberSuspected, Runtime
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import MEMBER_REASON_CHARS, REQUESTED_IDENTITIES
-from frogzmq.wire.messages import AskCards, Card, Identity, MemberUpdate, News
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.membership import AskCards, Card, MemberUpdate, News
 
 FANOUT = 4  # members that a new update is pushed to; pushes reach 98% of the cluster, and probes the rest
 RETRANSMIT_FACTOR = 4.0  # the number of sends per update is this factor * log10(members) (SWIM's lambda)

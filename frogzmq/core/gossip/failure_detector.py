@@ -21,7 +21,7 @@ from frogzmq.core.gossip.members import SUSPECT
 from frogzmq.core.gossip.runtime import Runtime, timing_for
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import COORDINATE_S
-from frogzmq.wire.messages import (
+from frogzmq.wire.messages.membership import (
     Alive,
     Coordinates,
     MemberCoordinates,

@@ -19,7 +19,9 @@ from frogzmq.core.effects import Effect, StoreHosts
 from frogzmq.core.gossip.anti_entropy import AntiEntropy, ReplicatedTable, TableDigest, bucket_for, hash_of
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.messages import HostRecord, HostRecords, Identity, TableId
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.membership import TableId
+from frogzmq.wire.messages.pairing import HostRecord, HostRecords
 
 MAX_VERSION = (1 << 63) - 1
 

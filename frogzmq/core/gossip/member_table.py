@@ -15,7 +15,7 @@ from frogzmq.core.gossip.members import ALIVE, DEAD, SUSPECT, bucket_of
 from frogzmq.core.gossip.runtime import Runtime
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import MEMBER_ROWS
-from frogzmq.wire.messages import MemberUpdate, Probe, Share, TableId
+from frogzmq.wire.messages.membership import MemberUpdate, Probe, Share, TableId
 
 HEALTH_MARGIN = 4  # a peer whose health score is this much worse than another's assumes it was isolated
 RECONNECT_NONCE = 0  # nonce of a probe to a member that was declared dead

@@ -24,7 +24,7 @@ from frogzmq.core.gossip.anti_entropy import HASH_MASK, TableDigest
 from frogzmq.core.gossip.runtime import TimingProfile
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import CLUSTER_MEMBERS, SYNC_BUCKETS
-from frogzmq.wire.messages import Identity
+from frogzmq.wire.messages.base import Identity
 
 ALIVE, SUSPECT, DEAD, LEFT = range(4)  # the status values on the wire; a suspect has some time to refute
 INCARNATIONS_PER_START = 1 << 16

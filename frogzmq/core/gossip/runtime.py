@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import WORST_HEALTH_SCORE
-from frogzmq.wire.messages import Control, Identity
+from frogzmq.wire.messages.base import Control, Identity
 
 # A median round-trip time (RTT) above ``WAN_RTT_S`` selects the WAN profile, and one below ``LAN_RTT_S``
 # selects the LAN profile.

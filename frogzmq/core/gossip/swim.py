@@ -34,14 +34,31 @@ from frogzmq.core.gossip.members import (
 )
 from frogzmq.core.gossip.runtime import MemberDeparted, MemberJoined, Notice, Runtime
 from frogzmq.types import PeerId
-from frogzmq.wire import messages
-from frogzmq.wire.messages import CloseLink, Control, GossipControl, Hello, Identity, TableId
+from frogzmq.wire.messages.base import Control, Identity
+from frogzmq.wire.messages.connections import Hello
+from frogzmq.wire.messages.membership import (
+    Alive,
+    AskCards,
+    Card,
+    CloseLink,
+    Compare,
+    Compared,
+    Digests,
+    GossipControl,
+    News,
+    Probe,
+    ProbeBase,
+    ProbedFor,
+    ProbeFor,
+    Share,
+    TableId,
+)
 
 
 class Swim:
     """The membership protocol of one peer. ``who`` is its identity; see ``members`` for ``incarnation``."""
 
-    def __init__(self, who: messages.Identity, incarnation: int, rng: Random) -> None:
+    def __init__(self, who: Identity, incarnation: int, rng: Random) -> None:
         self.me = who.peer
         self.runtime = Runtime(rng)
         self.members = MemberList(self.me, incarnation, who)
@@ -50,18 +67,18 @@ class Swim:
         self.anti_entropy = AntiEntropy(self.runtime, lambda: self.members.monitored)
         self.anti_entropy.add(self.table)
         self.detector = FailureDetector(self.runtime, self.dissemination, self.anti_entropy)
-        self._handlers: dict[type[messages.GossipControl], Callable[[PeerId, Any, float], None]] = {
-            messages.Probe: self._on_probe,
-            messages.Alive: self._on_alive,
-            messages.News: self._on_news,
-            messages.ProbeFor: self.detector.on_probe_for,
-            messages.ProbedFor: self.detector.on_probed_for,
-            messages.Compare: self.anti_entropy.on_compare,
-            messages.Compared: self.anti_entropy.on_compared,
-            messages.Digests: self.anti_entropy.on_digests,
-            messages.Share: self.table.on_share,
-            messages.AskCards: self.dissemination.on_ask_cards,
-            messages.Card: self.dissemination.on_card,
+        self._handlers: dict[type[GossipControl], Callable[[PeerId, Any, float], None]] = {
+            Probe: self._on_probe,
+            Alive: self._on_alive,
+            News: self._on_news,
+            ProbeFor: self.detector.on_probe_for,
+            ProbedFor: self.detector.on_probed_for,
+            Compare: self.anti_entropy.on_compare,
+            Compared: self.anti_entropy.on_compared,
+            Digests: self.anti_entropy.on_digests,
+            Share: self.table.on_share,
+            AskCards: self.dissemination.on_ask_cards,
+            Card: self.dissemination.on_card,
         }
 
     def start(self, now: float) -> None:
@@ -71,13 +88,13 @@ class Swim:
         if self.table.idle and self.members.gone:
             self.table.start(now)
 
-    def receive(self, source: PeerId, message: messages.GossipControl, now: float) -> None:
+    def receive(self, source: PeerId, message: GossipControl, now: float) -> None:
         """Handle a message from another member."""
         self._handlers[type(message)](source, message, now)
         self.detector.on_message(source, now)
         if source in self.dissemination.suspects:
             self.dissemination.clear_suspicion(source)
-        if isinstance(message, messages.Probe):
+        if isinstance(message, Probe):
             # This comes last, so that the message does not count as the answer to the new probe.
             self.detector.probe_early(now)
         if self.detector.idle or self.table.idle:
@@ -88,7 +105,7 @@ class Swim:
         if self.table.idle:
             self.start(now)
 
-    def on_connected(self, who: messages.Identity, incarnation: int, now: float) -> None:
+    def on_connected(self, who: Identity, incarnation: int, now: float) -> None:
         """Add a member that is directly connected, through a configured address or an inbound connection."""
         is_new = who.peer not in self.members.records or self.members.is_gone(who.peer)
         self.dissemination.on_connected(who, incarnation, now)
@@ -120,19 +137,19 @@ class Swim:
         runtime.notices = []
         return out, notices
 
-    def _on_probe(self, source: PeerId, message: messages.Probe, now: float) -> None:
+    def _on_probe(self, source: PeerId, message: Probe, now: float) -> None:
         self._on_news(source, message, now)
         self.detector.on_probe(source, message, now)
         self.anti_entropy.check_digests(source, message.digests, now)
 
-    def _on_alive(self, source: PeerId, message: messages.Alive, now: float) -> None:
+    def _on_alive(self, source: PeerId, message: Alive, now: float) -> None:
         self._on_news(source, message, now)
         self.detector.on_alive(source, message, now)
         if message.nonce == RECONNECT_NONCE:
             self.anti_entropy.compare(source, TableId.MEMBERS, now)
         self.anti_entropy.check_digests(source, message.digests, now)
 
-    def _on_news(self, source: PeerId, message: messages.News | messages.ProbeBase, now: float) -> None:
+    def _on_news(self, source: PeerId, message: News | ProbeBase, now: float) -> None:
         self.dissemination.apply_all(message.rows, source, now)
         for peer, _, status, _, _ in message.rows:
             # If this peer monitors the suspect, probe it. The probe carries the suspicion for it to refute.

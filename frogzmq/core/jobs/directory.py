@@ -31,7 +31,9 @@ from frogzmq.core.gossip.anti_entropy import AntiEntropy, ReplicatedTable, Table
 from frogzmq.core.gossip.members import MemberList, start_ms
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.messages import Identity, JobRecordMessage, Participant, ParticipantState, TableId
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.jobs import JobRecordMessage, Participant, ParticipantState
+from frogzmq.wire.messages.membership import TableId
 
 ACTIVE_LIFETIME_S = float(limits.JOB_LIFETIME_S)
 FINISHED_LIFETIME_S = 60.0  # long enough for a finished job's last record to replace all older copies

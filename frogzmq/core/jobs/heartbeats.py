@@ -14,16 +14,17 @@ from frogzmq.core.effects import Effect, LogDeparture, Send, SendToProcess, Warn
 from frogzmq.core.jobs.directory import JobDirectory
 from frogzmq.core.jobs.participants import LocalParticipant, denial_text
 from frogzmq.types import ConnId, PeerId
-from frogzmq.wire import limits, local
-from frogzmq.wire.messages import (
+from frogzmq.wire import limits
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.heartbeats import (
     GONE_PHASES,
     Heartbeat,
-    Identity,
-    JobRecordMessage,
-    ParticipantState,
+    HeartbeatReceived,
+    LoadingSamples,
     TeamHeartbeat,
     TeamPhase,
 )
+from frogzmq.wire.messages.jobs import JobNote, JobRecordMessage, ParticipantState
 
 CHECK_INTERVAL_S = 2.0  # how often a team's job records are compared with the heartbeats that arrive
 MAX_MISSED_CHECKS = 4  # consecutive checks without a heartbeat after which a machine is reported
@@ -51,8 +52,8 @@ class HeartbeatRelay:
         self._participants = participants
         self._measured_identity = measured_identity
         self._local_heartbeats: dict[ConnId, Heartbeat] = {}
-        self._loading: dict[ConnId, local.LoadingSamples] = {}
-        self._latest: dict[str, dict[str, tuple[local.HeartbeatReceived, float]]] = {}
+        self._loading: dict[ConnId, LoadingSamples] = {}
+        self._latest: dict[str, dict[str, tuple[HeartbeatReceived, float]]] = {}
         """(latest heartbeat, arrival time) by team and member, least recent first. Only teams with a local
         member are tracked."""
         self.deadline = math.inf
@@ -74,7 +75,7 @@ class HeartbeatRelay:
         self.deadline = min(self.deadline, now + CHECK_INTERVAL_S)
         self._broadcast(participant.join.job, beat, now, out)
 
-    def on_loading_samples(self, conn: ConnId, loading: local.LoadingSamples) -> None:
+    def on_loading_samples(self, conn: ConnId, loading: LoadingSamples) -> None:
         """Remember which samples a local member is loading, for its final heartbeat."""
         if conn in self._local_heartbeats:
             self._loading[conn] = loading
@@ -84,7 +85,7 @@ class HeartbeatRelay:
     ) -> None:
         """Broadcast a final heartbeat on behalf of a local member that has left or failed."""
         beat = self._local_heartbeats.pop(participant.conn, None)
-        loading = self._loading.pop(participant.conn, local.LoadingSamples())
+        loading = self._loading.pop(participant.conn, LoadingSamples())
         if beat is not None:
             beat = beat.model_copy(update={"loading": loading.ranges, "testing": loading.testing})
             beat = _final_heartbeat(beat, clean, reason)
@@ -119,7 +120,7 @@ class HeartbeatRelay:
                 self._missed_checks[participant.conn, row.who.peer] = checks + 1, reason
                 if reason != reported:
                     text = f"{row.who.name} runs the same job but is not in this team. {reason}"
-                    out.append(SendToProcess(participant.conn, local.JobNote(text=text)))
+                    out.append(SendToProcess(participant.conn, JobNote(text=text)))
                     warnings[f"{participant.join.job}: {text}"] = None
         out.extend(map(Warn, warnings))
 
@@ -176,7 +177,7 @@ class HeartbeatRelay:
         if not local_members:
             self._latest.pop(job, None)
             return
-        heartbeat = local.HeartbeatReceived(who=machine, beat=beat)
+        heartbeat = HeartbeatReceived(who=machine, beat=beat)
         members = self._latest.setdefault(job, {})
         members.pop(beat.id, None)
         members[beat.id] = heartbeat, now

@@ -31,8 +31,14 @@ from blake3 import blake3
 from frogzmq.core.effects import Effect, Send, SendToProcess
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.local import StoreReply
-from frogzmq.wire.messages import RemoteStoreReply, RemoteStoreRequest, StoreCall, StoreOp, StoreOutcome
+from frogzmq.wire.messages.key_value import (
+    RemoteStoreReply,
+    RemoteStoreRequest,
+    StoreCall,
+    StoreOp,
+    StoreOutcome,
+    StoreReply,
+)
 
 OK = StoreOutcome()
 # operations that block until their key exists

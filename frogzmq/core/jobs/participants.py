@@ -11,8 +11,8 @@ from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.jobs.directory import ACTIVE_STATES, JobDirectory, is_active
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.local import JobJoin
-from frogzmq.wire.messages import Identity, JobRecordMessage, Participant, ParticipantState
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.jobs import JobJoin, JobRecordMessage, Participant, ParticipantState
 
 
 @dataclass(slots=True)

@@ -39,23 +39,36 @@ from frogzmq.core.jobs.kv_store import RoundStore
 from frogzmq.core.jobs.participants import LocalParticipant, closed_participant_ids, waiting_status_text
 from frogzmq.core.jobs.stopping import StopRelay
 from frogzmq.types import ConnId, PeerId
-from frogzmq.wire import limits, local
-from frogzmq.wire.messages import (
-    Control,
-    Identity,
+from frogzmq.wire import limits
+from frogzmq.wire.messages.base import Control, Identity
+from frogzmq.wire.messages.heartbeats import LoadingSamples, SendHeartbeat, TeamHeartbeat
+from frogzmq.wire.messages.jobs import (
+    JobClose,
+    JobCloseNotice,
+    JobFailed,
+    JobFormed,
+    JobJoin,
+    JobLeave,
+    JobNote,
     JobRecordMessage,
+    JobStatusReply,
+    JobStatusRequest,
     Participant,
+    ParticipantGone,
     ParticipantState,
-    RemoteStoreReply,
-    RemoteStoreRequest,
     RoundDecide,
+    RoundParticipant,
     RoundPropose,
     RoundVote,
-    StoreOutcome,
-    TeamHeartbeat,
-    TeamMemberLeft,
-    TeamStop,
 )
+from frogzmq.wire.messages.key_value import (
+    RemoteStoreReply,
+    RemoteStoreRequest,
+    StoreOutcome,
+    StoreReply,
+    StoreRequest,
+)
+from frogzmq.wire.messages.stopping import TeamMemberLeft, TeamStop, TeamStopRequest, WorkerStopRequest
 
 RETRANSMIT_INTERVAL_S = 1.0  # for proposals and votes
 VOTE_TIMEOUT_S = 8.0  # how long the coordinator waits for all votes
@@ -92,7 +105,7 @@ class Promise:
     coordinator: PeerId
     retransmit_at: float
     # Captured at the time of the vote, because a participant may have left by the time that the round starts.
-    participants: list[local.RoundParticipant]
+    participants: list[RoundParticipant]
 
 
 @dataclass(slots=True)
@@ -118,7 +131,7 @@ class Round:
 
     def record_departures(
         self, peer: PeerId, row: JobRecordMessage | None, reason: str = ""
-    ) -> list[local.ParticipantGone]:
+    ) -> list[ParticipantGone]:
         """Record which of a machine's participants have left, and return a notification for each new one.
 
         ``row`` is the machine's job record, or None if the machine itself was lost because of ``reason``.
@@ -137,7 +150,7 @@ class Round:
                 participant is not None and participant.state == ParticipantState.LEFT
             )
             text = participant.text if participant is not None else reason or "it has left the job"
-            notifications.append(local.ParticipantGone(seat=node_rank, clean=clean, text=limits.clip(text)))
+            notifications.append(ParticipantGone(seat=node_rank, clean=clean, text=limits.clip(text)))
         return notifications
 
 
@@ -228,15 +241,15 @@ class Jobs:
             JobClosed: self._on_disconnect,
         }
         self._requests: dict[type, Callable[[JobRequestReceived, Any, float, list[Effect]], None]] = {
-            local.JobJoin: self._on_join,
-            local.JobLeave: self._on_leave,
-            local.JobStatusRequest: self._on_waiting_query,
-            local.JobClose: self._on_close,
-            local.StoreRequest: self._on_local_store_request,
-            local.SendHeartbeat: self._on_local_heartbeat,
-            local.LoadingSamples: self._on_loading_samples,
-            local.TeamStopRequest: self.stops.on_command,
-            local.WorkerStopRequest: self.stops.on_worker_request,
+            JobJoin: self._on_join,
+            JobLeave: self._on_leave,
+            JobStatusRequest: self._on_waiting_query,
+            JobClose: self._on_close,
+            StoreRequest: self._on_local_store_request,
+            SendHeartbeat: self._on_local_heartbeat,
+            LoadingSamples: self._on_loading_samples,
+            TeamStopRequest: self.stops.on_command,
+            WorkerStopRequest: self.stops.on_worker_request,
         }
         self._handlers: dict[type[Control], Callable[[PeerId, Any, float, list[Effect]], None]] = {
             JobRecordMessage: self._on_row,
@@ -269,14 +282,14 @@ class Jobs:
         self._requests[type(event.message)](event, event.message, now, out)
         self._update_deadline()
 
-    def _on_join(self, event: JobRequestReceived, join: local.JobJoin, now: float, out: list[Effect]) -> None:
+    def _on_join(self, event: JobRequestReceived, join: JobJoin, now: float, out: list[Effect]) -> None:
         previous_job = self._remove(event.conn, False, "it is joining a new round", now, out)
         if previous_job not in ("", join.job):
             self._publish(previous_job, now, out)
             self._maybe_propose(previous_job, now, out)
         error_text = self._validate_join(join)
         if error_text:
-            out.append(SendToProcess(event.conn, local.JobFailed(code="ConfigError", text=error_text)))
+            out.append(SendToProcess(event.conn, JobFailed(code="ConfigError", text=error_text)))
             if previous_job == join.job:
                 self._publish(join.job, now, out)
             return
@@ -295,7 +308,7 @@ class Jobs:
             self._connect_to_owner(row, now, out)
         self._maybe_propose(join.job, now, out)
 
-    def _validate_join(self, join: local.JobJoin) -> str:
+    def _validate_join(self, join: JobJoin) -> str:
         """Return an error message if a join request is invalid, or an empty string if it is valid."""
         num_local = len(self._local_participants(join.job))
         if num_local + len(self.departed.get(join.job, ())) >= limits.PARTICIPANTS:
@@ -311,9 +324,7 @@ class Jobs:
             )
         return ""
 
-    def _on_leave(
-        self, event: JobRequestReceived, leave: local.JobLeave, now: float, out: list[Effect]
-    ) -> None:
+    def _on_leave(self, event: JobRequestReceived, leave: JobLeave, now: float, out: list[Effect]) -> None:
         self._depart(event.conn, leave.clean, leave.reason, now, out)
 
     def _on_disconnect(self, event: JobClosed, now: float, out: list[Effect]) -> None:
@@ -343,7 +354,7 @@ class Jobs:
         return participant.join.job
 
     def _on_waiting_query(
-        self, event: JobRequestReceived, query: local.JobStatusRequest, now: float, out: list[Effect]
+        self, event: JobRequestReceived, query: JobStatusRequest, now: float, out: list[Effect]
     ) -> None:
         """Reply with the number of waiting participants that would fit into the caller's job."""
         participant = self.participants.get(event.conn)
@@ -354,24 +365,22 @@ class Jobs:
             free_slots = participant.join.high - len(round_.message.seats) + len(round_.departed)
             waiting = min(max(0, free_slots), len(self._candidates(participant)))
         out.append(
-            SendToProcess(event.conn, local.JobStatusReply(req=query.req, waiting=waiting, team=team_running))
+            SendToProcess(event.conn, JobStatusReply(req=query.req, waiting=waiting, team=team_running))
         )
 
     def _on_loading_samples(
-        self, event: JobRequestReceived, request: local.LoadingSamples, now: float, out: list[Effect]
+        self, event: JobRequestReceived, request: LoadingSamples, now: float, out: list[Effect]
     ) -> None:
         self.teams.on_loading_samples(event.conn, request)
 
     def _on_local_heartbeat(
-        self, event: JobRequestReceived, request: local.SendHeartbeat, now: float, out: list[Effect]
+        self, event: JobRequestReceived, request: SendHeartbeat, now: float, out: list[Effect]
     ) -> None:
         participant = self.participants.get(event.conn)
         if participant is not None and participant.join.member:
             self.teams.on_local_heartbeat(participant, request.beat, now, out)
 
-    def _on_close(
-        self, event: JobRequestReceived, close: local.JobClose, now: float, out: list[Effect]
-    ) -> None:
+    def _on_close(self, event: JobRequestReceived, close: JobClose, now: float, out: list[Effect]) -> None:
         """Close a job, so that none of its current participants, on any machine, starts another round."""
         job = close.job
         participant = self.participants.get(event.conn)
@@ -400,13 +409,13 @@ class Jobs:
         self._close_job(job, text, now, out, event.conn, *placeholders)
 
     def _on_local_store_request(
-        self, event: JobRequestReceived, request: local.StoreRequest, now: float, out: list[Effect]
+        self, event: JobRequestReceived, request: StoreRequest, now: float, out: list[Effect]
     ) -> None:
         round_ = self.rounds.get(request.round)
         if round_ is None:
             text = f"Round {request.round[:8]} of the job has ended on {self.me.name}, or never ran there."
             outcome = StoreOutcome(code="PeerUnreachable", text=text)
-            out.append(SendToProcess(event.conn, local.StoreReply(req=request.req, outcome=outcome)))
+            out.append(SendToProcess(event.conn, StoreReply(req=request.req, outcome=outcome)))
         else:
             round_.store.request(event.conn, request.req, request.call, now, out)
 
@@ -571,7 +580,7 @@ class Jobs:
                 out.append(
                     SendToProcess(
                         participant.conn,
-                        local.JobCloseNotice(job=job, spare=on_standby, text=limits.clip(reason)),
+                        JobCloseNotice(job=job, spare=on_standby, text=limits.clip(reason)),
                     )
                 )
         self._publish(job, now, out, *extra)
@@ -616,9 +625,7 @@ class Jobs:
                     f"but process {participant.pid} on {self.me.name} also requested it. Give each process "
                     "a different one, or omit it to have it assigned automatically."
                 )
-                out.append(
-                    SendToProcess(participant.conn, local.JobFailed(code="DuplicateIdentity", text=text))
-                )
+                out.append(SendToProcess(participant.conn, JobFailed(code="DuplicateIdentity", text=text)))
                 del self.participants[participant.conn]
                 self._publish(job, now, out)
 
@@ -761,7 +768,7 @@ class Jobs:
         machine = self.peers.identity_of(peer)
         return machine.name if machine is not None else peer
 
-    def _round_participants(self, message: RoundPropose) -> list[local.RoundParticipant]:
+    def _round_participants(self, message: RoundPropose) -> list[RoundParticipant]:
         """Build the list of a round's participants that is sent to the local processes."""
         rows = self.directory.eligible_records(message.job)
         participants = []
@@ -771,9 +778,7 @@ class Jobs:
             pid = next(participant.pid for participant in row.parties if participant.id == participant_id)
             address = machine.endpoints[0] if machine.endpoints else machine.local_endpoint
             participants.append(
-                local.RoundParticipant(
-                    peer=machine.peer, name=machine.name, address=address, slots=slots, pid=pid
-                )
+                RoundParticipant(peer=machine.peer, name=machine.name, address=address, slots=slots, pid=pid)
             )
         return participants
 
@@ -810,7 +815,7 @@ class Jobs:
                 # The previous run's processes have all left, so a later request to close refers to this run.
                 participant.ignore_close_until = 0.0
                 round_.conns[node_rank] = participant.conn
-                formed = local.JobFormed(round=message.round, here=node_rank, seats=promise.participants)
+                formed = JobFormed(round=message.round, here=node_rank, seats=promise.participants)
                 out.append(SendToProcess(participant.conn, formed))
         self._publish(message.job, now, out)
         for peer in message.peers:
@@ -957,7 +962,7 @@ class Jobs:
         text = waiting_status_text(participant, self.directory, self.peers, timed_out=timed_out)
         if timed_out:
             text = f"The job did not start within {participant.join.timeout_s:g} s. {text}"
-            out.append(SendToProcess(participant.conn, local.JobFailed(code="DeadlineExceeded", text=text)))
+            out.append(SendToProcess(participant.conn, JobFailed(code="DeadlineExceeded", text=text)))
             self._depart(participant.conn, False, "it timed out waiting for the job to start", now, out)
         # The job's team turned out to be running while this launcher waited, so propose a round for it alone.
         elif self.teams.is_running(participant.join.team):
@@ -965,7 +970,7 @@ class Jobs:
             self._recheck_at[participant.join.job] = now
         else:
             participant.next_note_at = now + NOTE_INTERVAL_S
-            out.append(SendToProcess(participant.conn, local.JobNote(text=text)))
+            out.append(SendToProcess(participant.conn, JobNote(text=text)))
 
     def _update_deadline(self) -> None:
         """Recompute ``deadline``. It is cached because the driver reads it after every event."""

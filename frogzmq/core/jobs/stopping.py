@@ -13,8 +13,19 @@ from frogzmq.core.events import JobRequestReceived
 from frogzmq.core.jobs.directory import JobDirectory
 from frogzmq.core.jobs.participants import LocalParticipant, denial_text
 from frogzmq.types import ConnId, PeerId
-from frogzmq.wire import limits, local
-from frogzmq.wire.messages import Identity, ParticipantState, TeamMemberLeft, TeamStop
+from frogzmq.wire import limits
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.jobs import ParticipantState
+from frogzmq.wire.messages.stopping import (
+    MemberLeftNotice,
+    StoppingMember,
+    TeamMemberLeft,
+    TeamStop,
+    TeamStopNotice,
+    TeamStopReply,
+    TeamStopRequest,
+    WorkerStopRequest,
+)
 
 
 class StopRelay:
@@ -41,7 +52,7 @@ class StopRelay:
         self._commands: dict[ConnId, str] = {}  # the job that each local command is stopping
 
     def on_command(
-        self, event: JobRequestReceived, request: local.TeamStopRequest, now: float, out: list[Effect]
+        self, event: JobRequestReceived, request: TeamStopRequest, now: float, out: list[Effect]
     ) -> None:
         """Pass a local command's request to every machine with members, and reply with those members."""
         job = request.job
@@ -51,7 +62,7 @@ class StopRelay:
                 f"It was launched through the worker on {machine}, so only machines that its workers allow "
                 "can stop it. See `frogzmq jobs` and `frogzmq worker allow`."
             )
-            reply = local.TeamStopReply(req=request.req, members=[], machines=[], refusal=refusal)
+            reply = TeamStopReply(req=request.req, members=[], machines=[], refusal=refusal)
             out.append(SendToProcess(event.conn, reply))
             return
         self._commands[event.conn] = job
@@ -71,13 +82,11 @@ class StopRelay:
             else:
                 self._add_peer(row.who, now, out)
             members += [
-                local.StoppingMember(
-                    peer=peer, name=row.who.name, id=party.id, pid=party.pid, reachable=reachable
-                )
+                StoppingMember(peer=peer, name=row.who.name, id=party.id, pid=party.pid, reachable=reachable)
                 for party in listed
             ]
         refusal = "" if denied_by is None else denial_text(me, denied_by)
-        reply = local.TeamStopReply(
+        reply = TeamStopReply(
             req=request.req,
             members=members[: limits.GROUP_RANKS],
             machines=list(records)[: limits.JOB_ROWS],
@@ -86,19 +95,17 @@ class StopRelay:
         out.append(SendToProcess(event.conn, reply))
 
     def on_worker_request(
-        self, event: JobRequestReceived, request: local.WorkerStopRequest, now: float, out: list[Effect]
+        self, event: JobRequestReceived, request: WorkerStopRequest, now: float, out: list[Effect]
     ) -> None:
         """Deliver a stop that this machine's worker has authorized to its members, and reply with them."""
         me = self._directory.me
         members = [each for each in self._participants.values() if each.join.member and each.join.protected]
-        out += [
-            SendToProcess(each.conn, local.TeamStopNotice(requester=request.requester)) for each in members
-        ]
+        out += [SendToProcess(each.conn, TeamStopNotice(requester=request.requester)) for each in members]
         rows = [
-            local.StoppingMember(peer=me.peer, name=me.name, id=each.id, pid=each.pid, reachable=True)
+            StoppingMember(peer=me.peer, name=me.name, id=each.id, pid=each.pid, reachable=True)
             for each in members
         ]
-        reply = local.TeamStopReply(req=request.req, members=rows, machines=[me.peer], refusal="")
+        reply = TeamStopReply(req=request.req, members=rows, machines=[me.peer], refusal="")
         out.append(SendToProcess(event.conn, reply))
 
     def on_remote_request(self, peer: PeerId, message: TeamStop, now: float, out: list[Effect]) -> None:
@@ -131,7 +138,7 @@ class StopRelay:
             out.append(Warn(f"{job}: `frogzmq stop` was run on {requester.name}."))
         for member in members:
             member.stop_requesters.add(requester.peer)
-            out.append(SendToProcess(member.conn, local.TeamStopNotice(requester=requester.name)))
+            out.append(SendToProcess(member.conn, TeamStopNotice(requester=requester.name)))
 
     def on_local_departure(
         self, participant: LocalParticipant, clean: bool, reason: str, now: float, out: list[Effect]
@@ -147,7 +154,7 @@ class StopRelay:
 
     def on_member_left(self, peer: PeerId, message: TeamMemberLeft, now: float, out: list[Effect]) -> None:
         """Pass a member's departure to the local commands that are stopping its team."""
-        notice = local.MemberLeftNotice(peer=peer, id=message.id, clean=message.clean, text=message.text)
+        notice = MemberLeftNotice(peer=peer, id=message.id, clean=message.clean, text=message.text)
         out.extend(SendToProcess(conn, notice) for conn, job in self._commands.items() if job == message.job)
 
     def on_disconnect(self, conn: ConnId) -> None:

@@ -28,7 +28,13 @@ from frogzmq.core.messages.matching import MatchingQueue, PostedReceive, RankMes
 from frogzmq.core.messages.transfer import MessageReceiver, MessageSender
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import INLINE_BYTES
-from frogzmq.wire.messages import MessageAck, MessageAckRequest, MessageLost, MessageOffer, MessageWant
+from frogzmq.wire.messages.point_to_point import (
+    MessageAck,
+    MessageAckRequest,
+    MessageLost,
+    MessageOffer,
+    MessageWant,
+)
 
 DELIVERY_STEP_BYTES = 2 << 20  # A receiving rank is notified of progress in steps of this size.
 MAX_SHOWN = 64  # The maximum number of pending sends and receives in a snapshot.

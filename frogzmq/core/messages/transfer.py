@@ -27,11 +27,16 @@ from frogzmq.core.events import MessageKey
 from frogzmq.core.group_state import GroupState
 from frogzmq.core.messages.matching import RankMessage
 from frogzmq.types import Digest, PeerId, Role
-from frogzmq.wire.frames import decode_tag_and_dtype, encode_tag_and_dtype, message_seq, split_seq
-from frogzmq.wire.limits import MESSAGE_ITEMS, MESSAGE_WINDOW
-from frogzmq.wire.messages import (
+from frogzmq.wire.frames import (
     ChunkHeader,
-    Control,
+    decode_tag_and_dtype,
+    encode_tag_and_dtype,
+    message_seq,
+    split_seq,
+)
+from frogzmq.wire.limits import MESSAGE_ITEMS, MESSAGE_WINDOW
+from frogzmq.wire.messages.base import Control
+from frogzmq.wire.messages.point_to_point import (
     MessageAck,
     MessageAckRequest,
     MessageLost,

@@ -11,7 +11,7 @@ from frogzmq.core.store.fetch import Fetch
 from frogzmq.core.store.fetcher import QUERY_INTERVAL_S, Fetcher
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.messages import Availability, ContentQuery, ContentStatus
+from frogzmq.wire.messages.store import Availability, ContentQuery, ContentStatus
 
 SUBSCRIPTION_S = 3 * QUERY_INTERVAL_S
 UPDATE_DELAY_S = 0.02  # changes within this time are sent together

@@ -16,8 +16,14 @@ from frogzmq.core.store.fetcher import Fetcher
 from frogzmq.core.store.links import Links
 from frogzmq.core.store.server import ChunkServer
 from frogzmq.types import PeerId
-from frogzmq.wire import messages
-from frogzmq.wire.messages import Control
+from frogzmq.wire.messages.base import Control
+from frogzmq.wire.messages.store import (
+    CancelChunks,
+    ChunksUnavailable,
+    ContentQuery,
+    ContentStatus,
+    RequestChunks,
+)
 
 SERVING_LINGER_S = 3.0  # the peer counts as busy for this long after a request for chunks
 
@@ -55,11 +61,11 @@ class ChunkExchange:
             events.StoreChunkWritten: fetcher.on_written,
         }
         self._message_handlers: dict[type[Control], MessageHandler] = {
-            messages.ContentQuery: self._on_query,
-            messages.ContentStatus: fetcher.on_status,
-            messages.RequestChunks: server.on_request,
-            messages.CancelChunks: server.on_cancel,
-            messages.ChunksUnavailable: fetcher.on_unavailable,
+            ContentQuery: self._on_query,
+            ContentStatus: fetcher.on_status,
+            RequestChunks: server.on_request,
+            CancelChunks: server.on_cancel,
+            ChunksUnavailable: fetcher.on_unavailable,
         }
         self.events: dict[type, EventHandler] = {
             kind: partial(self._on_event, handler) for kind, handler in event_handlers.items()
@@ -128,7 +134,7 @@ class ChunkExchange:
         self.fetcher.on_closed(event.conn, out)
         self._server.on_closed(event.conn, out)
 
-    def _on_query(self, peer: PeerId, query: messages.ContentQuery, now: float, out: list[Effect]) -> None:
+    def _on_query(self, peer: PeerId, query: ContentQuery, now: float, out: list[Effect]) -> None:
         if not self._reporter.on_query(peer, query, now, out):
             out.append(effects.RefreshStore())  # a process may have added the content since the last poll
         if query.fetching:

@@ -12,7 +12,7 @@ from frogzmq.core.store.links import Links
 from frogzmq.core.store.source import BACKGROUND_WINDOW, URGENT_WINDOW, Source
 from frogzmq.types import PeerId
 from frogzmq.wire.content import CUT_BYTES
-from frogzmq.wire.messages import Availability, ContentStatus
+from frogzmq.wire.messages.store import Availability, ContentStatus
 
 MAX_SOURCES = 64
 MIN_DEFERRAL_S = 1.0

@@ -22,9 +22,18 @@ from frogzmq.core.store.fetch import Fetch
 from frogzmq.core.store.links import Links
 from frogzmq.core.store.source import MAX_CORRUPT_COPIES, Source
 from frogzmq.types import ConnId, PeerId
-from frogzmq.wire import limits, local, messages
+from frogzmq.wire import limits
 from frogzmq.wire.content import CUT_BYTES
-from frogzmq.wire.messages import Availability
+from frogzmq.wire.messages.store import (
+    Availability,
+    CancelChunks,
+    ChunksUnavailable,
+    ContentQuery,
+    ContentStatus,
+    FetchDone,
+    FetchProgress,
+    RequestChunks,
+)
 
 TICK_S = 0.1
 QUERY_INTERVAL_S = 2.0
@@ -87,7 +96,7 @@ class Fetcher:
         fetch.is_over = True
         for source in fetch.sources.values():
             if source.requests:
-                out.append(Send(source.peer, messages.CancelChunks(digests=list(source.requests))))
+                out.append(Send(source.peer, CancelChunks(digests=list(source.requests))))
                 self._abandon(source, list(source.requests))
 
     def _finish(self, fetch: Fetch, code: str, text: str, out: list[Effect]) -> None:
@@ -96,7 +105,7 @@ class Fetcher:
         received = {peer: source.received_bytes for peer, source in fetch.sources.items()}
         senders = [(peer, size) for peer, size in received.items() if size]
         corrupt = [peer for peer, source in fetch.sources.items() if source.corrupt]
-        message = local.FetchDone(code=code, text=limits.clip(text), senders=senders, corrupt=corrupt)
+        message = FetchDone(code=code, text=limits.clip(text), senders=senders, corrupt=corrupt)
         out.append(effects.NotifyFetch(fetch.conn, message))
 
     # ------------------------------------------------------------- finding sources
@@ -120,7 +129,7 @@ class Fetcher:
             if source.named or source.availability:
                 links.connect(source.peer, now, out)
             if fetch.content and links.is_up(source.peer):
-                query = messages.ContentQuery(
+                query = ContentQuery(
                     content=fetch.content,
                     fetching=fetch.to_disk,
                     session=source.session,
@@ -140,7 +149,7 @@ class Fetcher:
                 elif source.availability == Availability.NONE:
                     source.query_at = now
 
-    def on_status(self, peer: PeerId, status: messages.ContentStatus, now: float, out: list[Effect]) -> None:
+    def on_status(self, peer: PeerId, status: ContentStatus, now: float, out: list[Effect]) -> None:
         for fetch, source in self._sources(peer):
             if fetch.content == status.content:
                 if status.availability and not source.availability:
@@ -212,7 +221,7 @@ class Fetcher:
         for repeated in (False, True):
             batch = [digest for digest in digests if (digest in source.timed_out) == repeated]
             if batch:
-                request = messages.RequestChunks(digests=batch, urgent=fetch.urgent, repeated=repeated)
+                request = RequestChunks(digests=batch, urgent=fetch.urgent, repeated=repeated)
                 out.append(Send(source.peer, request))
 
     def _release(self, digest: str) -> None:
@@ -258,9 +267,7 @@ class Fetcher:
             self._send_requests(fetch, source, batch, out)
 
     # -------------------------------------------------------------------- receiving
-    def on_unavailable(
-        self, peer: PeerId, message: messages.ChunksUnavailable, now: float, out: list[Effect]
-    ) -> None:
+    def on_unavailable(self, peer: PeerId, message: ChunksUnavailable, now: float, out: list[Effect]) -> None:
         for fetch, source in self._sources(peer):
             source.refused.update(digest for digest in message.digests if digest in fetch.wanted)
             self._abandon(source, [digest for digest in set(message.digests) if digest in source.requests])
@@ -306,7 +313,7 @@ class Fetcher:
         digest = event.digest
         source.timed_out.discard(digest)
         if source.peer != event.peer:
-            out.append(Send(source.peer, messages.CancelChunks(digests=[digest])))
+            out.append(Send(source.peer, CancelChunks(digests=[digest])))
         else:
             source.on_delivery(digest, event.size, now)
             source.is_training = event.sender_is_training
@@ -349,6 +356,6 @@ class Fetcher:
                 self._finish(fetch, *failure, out)
             elif fetch.to_disk and fetch.done_bytes != fetch.reported_bytes:
                 fetch.reported_bytes = fetch.done_bytes
-                progress = local.FetchProgress(done_bytes=fetch.done_bytes, total_bytes=fetch.total_bytes)
+                progress = FetchProgress(done_bytes=fetch.done_bytes, total_bytes=fetch.total_bytes)
                 out.append(effects.NotifyFetch(fetch.conn, progress))
         self.deadline = now + TICK_S if self.active() else math.inf

@@ -15,7 +15,8 @@ from frogzmq.core.gossip.members import MemberList, start_ms
 from frogzmq.core.jobs.directory import MAX_VERSION, VERSIONS_PER_MS
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.messages import Holding, HoldingsRecord, TableId
+from frogzmq.wire.messages.membership import TableId
+from frogzmq.wire.messages.store import Holding, HoldingsRecord
 
 
 class HoldingsTable(ReplicatedTable[HoldingsRecord]):

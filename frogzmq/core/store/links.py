@@ -11,7 +11,7 @@ from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import Effect
 from frogzmq.core.gossip.swim import Membership
 from frogzmq.types import PeerId
-from frogzmq.wire.messages import Identity
+from frogzmq.wire.messages.base import Identity
 
 TRAINING_HOLD_S = 1.0  # training counts as active for this long after its last traffic
 

@@ -10,7 +10,8 @@ from frogzmq.core import effects, events
 from frogzmq.core.effects import Effect, Send
 from frogzmq.core.store.links import Links
 from frogzmq.types import ConnId, PeerId
-from frogzmq.wire import limits, messages
+from frogzmq.wire import limits
+from frogzmq.wire.messages.store import CancelChunks, ChunksUnavailable, RequestChunks
 
 MAX_READS = 16  # concurrent reads from the disk, and from each process
 MAX_IGNORED_REPEATS = 2  # the data that is still leaving may be other traffic, and the chunk lost
@@ -38,7 +39,7 @@ class ChunkServer:
         self._waiting_counts: Counter[PeerId] = Counter()
         # The last chunks sent on each current link, and how often each has been requested again.
         self._sent: dict[PeerId, dict[str, int]] = {}
-        self._early: dict[PeerId, messages.RequestChunks] = {}  # requests that arrived before the link was up
+        self._early: dict[PeerId, RequestChunks] = {}  # requests that arrived before the link was up
 
     def is_offered(self, content: str) -> bool:
         return any(provider.content == content for provider in self._providers.values())
@@ -54,9 +55,7 @@ class ChunkServer:
                     self._assign(digest)
             self._start_reads(out)
 
-    def on_request(
-        self, peer: PeerId, request: messages.RequestChunks, now: float, out: list[Effect]
-    ) -> None:
+    def on_request(self, peer: PeerId, request: RequestChunks, now: float, out: list[Effect]) -> None:
         links = self._links
         self.last_request_at = now
         links.connect(peer, now, out)
@@ -76,7 +75,7 @@ class ChunkServer:
                 self._assign(digest)
         self._start_reads(out)
 
-    def on_cancel(self, peer: PeerId, message: messages.CancelChunks, now: float, out: list[Effect]) -> None:
+    def on_cancel(self, peer: PeerId, message: CancelChunks, now: float, out: list[Effect]) -> None:
         for digest in message.digests:
             self._remove_request(peer, digest)
         sent = [digest for digest in message.digests if digest in self._sent.get(peer, ())]
@@ -139,7 +138,7 @@ class ChunkServer:
             for peer, urgent in list(self._waiting.get(digest, {}).items()):
                 self._remove_request(peer, digest)
                 if event.payload is None:
-                    out.append(Send(peer, messages.ChunksUnavailable(digests=[digest])))
+                    out.append(Send(peer, ChunksUnavailable(digests=[digest])))
                 else:
                     self._send(peer, event, now, out, urgent=urgent)
         self._start_reads(out)

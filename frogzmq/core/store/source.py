@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from frogzmq.types import PeerId
 from frogzmq.wire.content import CUT_BYTES
 from frogzmq.wire.limits import REQUESTED_CHUNKS
-from frogzmq.wire.messages import Availability
+from frogzmq.wire.messages.store import Availability
 
 MAX_CORRUPT_COPIES = 3  # of one chunk from one source; the source is then not asked for it again
 RATE_HORIZON_S = 2.0  # time constant of the throughput estimate

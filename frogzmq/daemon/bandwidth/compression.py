@@ -6,13 +6,10 @@ import math
 from typing import Any, NamedTuple
 
 from frogzmq.core.connections.contact import AMPLE_BPS
-from frogzmq.daemon.bandwidth.meter import (
-    LAN_RTT_S,
-)
+from frogzmq.daemon.bandwidth.meter import LAN_RTT_S
 from frogzmq.types import DTYPES
 from frogzmq.wire.floats import WIDTHS, compress_floats
-from frogzmq.wire.frames import dtype_hash
-from frogzmq.wire.messages import ChunkHeader
+from frogzmq.wire.frames import ChunkHeader, dtype_hash
 
 CPU_S_PER_BYTE = 1e-9  # typical cost of compressing one outgoing byte and decompressing one incoming byte
 # Below this rate, that is under 5% of a core, so chunks are compressed even if the CPU is busy.

@@ -16,8 +16,8 @@ from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.ranks.server import RankConnection, RankServer
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.types import PeerId
-from frogzmq.wire import limits, local
-from frogzmq.wire.messages import Filler, FillerReceived
+from frogzmq.wire import limits
+from frogzmq.wire.messages.connections import Filler, FillerReceived, PathCheckReply, PathCheckRequest
 
 CHECK_TIMEOUT_S = 12.0  # Filler that has not arrived after this long is considered lost.
 MAX_CONCURRENT_CHECKS = 16
@@ -75,12 +75,12 @@ class PathCheck:
         self._measurements: dict[int, Measurement] = {}
         self._streams: dict[tuple[PeerId, int], FillerStream] = {}
         driver.message_handlers |= {Filler: self._on_filler, FillerReceived: self._on_filler_report}
-        ranks.requests[local.PathCheckRequest] = self._on_request
+        ranks.requests[PathCheckRequest] = self._on_request
 
-    def _on_request(self, conn: RankConnection, message: local.PathCheckRequest) -> None:
+    def _on_request(self, conn: RankConnection, message: PathCheckRequest) -> None:
         peer = PeerId(message.peer)
         if not self.driver.core.peers.is_up(peer) or len(self._measurements) >= MAX_CONCURRENT_CHECKS:
-            conn.send_json(local.PathCheckReply(report={}))
+            conn.send_json(PathCheckReply(report={}))
             return
         nonce = secrets.randbits(62)
         deadline = self.driver.clock() + CHECK_TIMEOUT_S
@@ -152,5 +152,5 @@ class PathCheck:
         run = self._measurements.pop(nonce)
         if run.conn.open:
             run.conn.send_json(
-                local.PathCheckReply(report={"there": run.outbound_report, "back": run.inbound.report()})
+                PathCheckReply(report={"there": run.outbound_report, "back": run.inbound.report()})
             )

@@ -17,7 +17,9 @@ from frogzmq.daemon.transport.link import INVITE_EXPIRED, NOT_ALLOWED, Credentia
 from frogzmq.errors import FrogError, PeerUnreachable, from_code
 from frogzmq.keys.keys import Token, peer_id_of
 from frogzmq.wire import frames
-from frogzmq.wire.messages import Identity, Refuse, TokenJoin, TokenJoined
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.connections import Refuse
+from frogzmq.wire.messages.pairing import TokenJoin, TokenJoined
 
 JOIN_TIMEOUT_S = 10.0
 LAN_SEARCH_TIMEOUT_S = 5.0

@@ -22,7 +22,9 @@ from frogzmq.keys.keys import peer_id_of
 from frogzmq.keys.known_hosts import Invite, KnownHost, KnownHosts, KnownHostsData, valid_endpoints
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.messages import HostRecord, HostRecords, Identity, Message, Refuse, TokenJoined
+from frogzmq.wire.messages.base import Identity, Message
+from frogzmq.wire.messages.connections import Refuse
+from frogzmq.wire.messages.pairing import HostRecord, HostRecords, TokenJoined
 
 log = logging.getLogger("frogzmq.peer")
 

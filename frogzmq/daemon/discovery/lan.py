@@ -28,7 +28,7 @@ from frogzmq.daemon.discovery.known_hosts import KnownHostsSync
 from frogzmq.daemon.driver import Driver, WorkerThreads
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.types import PeerId
-from frogzmq.wire.messages import Identity
+from frogzmq.wire.messages.base import Identity
 
 log = logging.getLogger("frogzmq.lan")
 

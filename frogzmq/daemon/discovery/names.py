@@ -11,7 +11,8 @@ from frogzmq.core.names import announced_name, distinct_names
 from frogzmq.daemon.discovery.known_hosts import POLL_INTERVAL_S, KnownHostsSync
 from frogzmq.daemon.transport.listener import key_owner
 from frogzmq.types import PeerId
-from frogzmq.wire.messages import Hello, Identity
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.connections import Hello
 
 log = logging.getLogger("frogzmq.peer")
 

@@ -17,8 +17,8 @@ from frogzmq.core import effects, events
 from frogzmq.core.connections.contact import AMPLE_BPS, State
 from frogzmq.daemon.driver import Driver
 from frogzmq.platform import files
-from frogzmq.wire import limits, local
-from frogzmq.wire.messages import Heartbeat, TeamPhase
+from frogzmq.wire import limits
+from frogzmq.wire.messages.heartbeats import Heartbeat, HeartbeatReceived, TeamPhase
 from frogzmq.wire.reports import LogEntry, printable
 
 LINK_CHECK_INTERVAL_S = 2.0  # how often links are checked while there is a group
@@ -116,7 +116,7 @@ class EventLog:
     def _on_process_message(self, effect: effects.SendToProcess) -> None:
         message = effect.message
         participant = self._core.jobs.participants.get(effect.conn)
-        if participant is not None and isinstance(message, local.HeartbeatReceived):
+        if participant is not None and isinstance(message, HeartbeatReceived):
             self._on_heartbeat(participant.join.job, message.who.name, message.beat)
 
     def _on_departure(self, effect: effects.LogDeparture) -> None:

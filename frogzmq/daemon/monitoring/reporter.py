@@ -21,7 +21,7 @@ from frogzmq.errors import WireError
 from frogzmq.platform.processes import is_stopped
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.messages import ReportReply, ReportRequest
+from frogzmq.wire.messages.monitoring import ReportReply, ReportRequest
 from frogzmq.wire.reports import CurveReport, MachineReport, MachineUpdate, printable
 
 MAX_GROUPS = 16

@@ -11,8 +11,7 @@ from frogzmq.core.effects import Effect
 from frogzmq.daemon.ranks.server import RankConnection, RankServer
 from frogzmq.daemon.transport.network import PeerNetwork
 from frogzmq.types import ConnId, PeerId
-from frogzmq.wire import local
-from frogzmq.wire.messages import CallReply, CallRequest
+from frogzmq.wire.messages.calls import CallReply, CallRequest, FinishCall, Serve, StartCall
 
 
 class CallServer:
@@ -25,7 +24,7 @@ class CallServer:
         self._core = network.core
         self._router = CallRouter(self._core.id, self._core.me.instance, self)
         self._conns: dict[ConnId, RankConnection] = {}
-        ranks.requests |= dict.fromkeys((local.Serve, local.StartCall, local.FinishCall), self._on_local)
+        ranks.requests |= dict.fromkeys((Serve, StartCall, FinishCall), self._on_local)
         ranks.on_disconnect.append(self._on_disconnect)
         self._driver.message_handlers |= dict.fromkeys((CallRequest, CallReply), self._on_message)
         network.on_link_change.append(self._on_link_change)
@@ -43,13 +42,11 @@ class CallServer:
     def run(self, now: float) -> None:
         self._apply(self._router.tick)
 
-    def _on_local(
-        self, conn: RankConnection, message: local.Serve | local.StartCall | local.FinishCall
-    ) -> None:
+    def _on_local(self, conn: RankConnection, message: Serve | StartCall | FinishCall) -> None:
         self._conns[conn.id] = conn
-        if isinstance(message, local.Serve):
+        if isinstance(message, Serve):
             self._apply(lambda now, out: self._router.serve(conn.id, message, out))
-        elif isinstance(message, local.StartCall):
+        elif isinstance(message, StartCall):
             self._apply(lambda now, out: self._router.start(conn.id, message, now, out))
         else:
             self._apply(lambda now, out: self._router.finish(conn.id, message, now, out))

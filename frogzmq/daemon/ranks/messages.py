@@ -16,6 +16,16 @@ from frogzmq.errors import WireError
 from frogzmq.memory.allocator import Extent
 from frogzmq.types import dtype_of
 from frogzmq.wire import limits, local
+from frogzmq.wire.messages.base import FINAL, INLINE
+from frogzmq.wire.messages.point_to_point import (
+    ANY_SOURCE,
+    InlineMessagesRead,
+    MessageBytes,
+    MessageConsumed,
+    MessageFailed,
+    ReceiveMessage,
+    SendMessage,
+)
 
 ACK_BATCH_SIZE = limits.MESSAGES_UNREAD // 4  # finished inline messages are acked in batches of this size
 
@@ -42,13 +52,11 @@ class MessageServer:
         self._sent: dict[events.MessageKey, _SentMessage] = {}
         feed = driver.feed
         ranks.rank_requests |= {
-            local.SendMessage: self._on_send,
-            local.MessageBytes: self._on_payload,
-            local.ReceiveMessage: self._on_receive,
-            local.MessageConsumed: lambda rank, request: feed(
-                events.MessageCopied(rank.gid, rank.rank, request.n)
-            ),
-            local.InlineMessagesRead: lambda rank, request: feed(
+            SendMessage: self._on_send,
+            MessageBytes: self._on_payload,
+            ReceiveMessage: self._on_receive,
+            MessageConsumed: lambda rank, request: feed(events.MessageCopied(rank.gid, rank.rank, request.n)),
+            InlineMessagesRead: lambda rank, request: feed(
                 events.MessagesRead(rank.gid, rank.rank, request.n)
             ),
         }
@@ -68,9 +76,9 @@ class MessageServer:
         if group is not None and other != events.ANY_RANK and other not in group.members:
             raise WireError(f"Rank {other} is not in this group, which has {group.size} ranks.")
 
-    def _on_send(self, member: GroupMembership, request: local.SendMessage) -> None:
+    def _on_send(self, member: GroupMembership, request: SendMessage) -> None:
         counts = member.messages
-        inline = bool(request.flags & local.INLINE)
+        inline = bool(request.flags & INLINE)
         self._check_rank(member, request.dst)
         dtype_of(request.dtype)
         last = counts.sent.get(request.dst, 0)
@@ -94,11 +102,11 @@ class MessageServer:
             self.driver.messages.put(key, request.payload)
         self.driver.feed(events.MessagePosted(key, request.tag, request.dtype, request.size, inline))
 
-    def _on_payload(self, member: GroupMembership, request: local.MessageBytes) -> None:
+    def _on_payload(self, member: GroupMembership, request: MessageBytes) -> None:
         """Accept all or part of the payload of a message that was announced earlier."""
         key = events.MessageKey(member.gid, member.rank, request.dst, request.n)
         message = self._sent.get(key)
-        inline = bool(request.flags & local.INLINE)
+        inline = bool(request.flags & INLINE)
         if message is None:
             if request.n > member.messages.sent.get(request.dst, 0):
                 raise WireError(
@@ -129,12 +137,12 @@ class MessageServer:
         message.ready_bytes = request.ready
         self.driver.feed(events.MessageReady(key, request.ready))
 
-    def _on_receive(self, member: GroupMembership, receive: local.ReceiveMessage) -> None:
+    def _on_receive(self, member: GroupMembership, receive: ReceiveMessage) -> None:
         gid = member.gid
         rank = member.rank
         n = receive.n
         counts = member.messages
-        src = events.ANY_RANK if receive.src == local.ANY_SOURCE else receive.src
+        src = events.ANY_RANK if receive.src == ANY_SOURCE else receive.src
         self._check_rank(member, src)
         if n != counts.received + 1:
             raise WireError(
@@ -165,11 +173,11 @@ class MessageServer:
             return
         if effect.inline:
             data = self.driver.messages.message_bytes(key).tobytes()
-            flags = local.INLINE | local.FINAL
+            flags = INLINE | FINAL
             datagram = local.encode_message_arrived(member.handle, n, flags, key.src, 0, 0, size, size, data)
         else:
             seg, off = self.driver.messages.locate(key)
-            flags = local.FINAL if effect.ready_bytes == size else 0
+            flags = FINAL if effect.ready_bytes == size else 0
             datagram = local.encode_message_arrived(
                 member.handle, n, flags, key.src, seg, off, effect.ready_bytes, size
             )
@@ -198,9 +206,7 @@ class MessageServer:
         counts.inline_finished += 1
         if counts.inline_finished - counts.inline_acked >= ACK_BATCH_SIZE:
             counts.inline_acked = counts.inline_finished
-            member.conn.send(
-                local.encode_message_done(member.handle, counts.inline_finished, local.ANY_SOURCE)
-            )
+            member.conn.send(local.encode_message_done(member.handle, counts.inline_finished, ANY_SOURCE))
 
     def _fail(self, effect: effects.FailReceive | effects.FailMessage) -> None:
         if isinstance(effect, effects.FailReceive):
@@ -213,5 +219,5 @@ class MessageServer:
         member = self.ranks.members.get((gid, rank))
         if member is not None:
             text = limits.clip(effect.text, limits.EXPLAIN_CHARS)
-            failed = local.MessageFailed(handle=member.handle, n=n, dst=dst, code=effect.code, text=text)
+            failed = MessageFailed(handle=member.handle, n=n, dst=dst, code=effect.code, text=text)
             self.ranks.send_json(member.conn, failed)

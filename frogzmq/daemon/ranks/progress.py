@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 
-from frogzmq.wire import limits, local
+from frogzmq.wire import limits
+from frogzmq.wire.messages.monitoring import ProgressReport
 from frogzmq.wire.metrics import MAX_METRICS, Curve
 
 
@@ -14,7 +15,7 @@ class RunProgress:
     A process may report over several connections, which then share this object.
     """
 
-    def __init__(self, report: local.ProgressReport, now: float) -> None:
+    def __init__(self, report: ProgressReport, now: float) -> None:
         self.report = report
         self.received_at = now
         self.curves: dict[str, Curve] = {}
@@ -24,7 +25,7 @@ class RunProgress:
         """The checkpoint error without its numbers, such as the step, which change with every attempt."""
         return re.sub(r"\d+", "N", self.report.checkpoint_error)
 
-    def update(self, report: local.ProgressReport, now: float) -> None:
+    def update(self, report: ProgressReport, now: float) -> None:
         """Apply a report, unless a later one has overtaken it on another connection."""
         if report.serial < self.report.serial:
             return

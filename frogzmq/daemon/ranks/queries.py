@@ -1,11 +1,13 @@
-"""Answers the typed queries that ranks send during rendezvous (``wire.local.Query``)."""
+"""Answers the typed queries that ranks send during rendezvous (``wire.messages.base.Query``)."""
 
 from __future__ import annotations
 
 from frogzmq.daemon.ranks.server import RankConnection, RankServer
 from frogzmq.types import GroupId
-from frogzmq.wire import limits, local
-from frogzmq.wire.messages import ParticipantState
+from frogzmq.wire import limits
+from frogzmq.wire.messages.groups import GroupAnswer, GroupQuery
+from frogzmq.wire.messages.jobs import ParticipantState, RoundAnswer, RoundQuery
+from frogzmq.wire.messages.session import ProcessAnswer, ProcessQuery
 
 
 class QueryServer:
@@ -15,12 +17,12 @@ class QueryServer:
         self._ranks = ranks
         self._core = ranks.core
         ranks.requests |= {
-            local.GroupQuery: self._group,
-            local.ProcessQuery: self._process,
-            local.RoundQuery: self._round,
+            GroupQuery: self._group,
+            ProcessQuery: self._process,
+            RoundQuery: self._round,
         }
 
-    def _group(self, conn: RankConnection, query: local.GroupQuery) -> None:
+    def _group(self, conn: RankConnection, query: GroupQuery) -> None:
         group = self._core.groups.get(GroupId(bytes.fromhex(query.gid)))
         gone: set[int] = set()
         error = ""
@@ -31,15 +33,15 @@ class QueryServer:
             }
             if group.first_failure is not None:
                 error = limits.clip(group.first_failure[2], limits.EXPLAIN_CHARS)  # the failure's text
-        self._ranks.send_json(conn, local.GroupAnswer(req=query.req, gone=sorted(gone), error=error))
+        self._ranks.send_json(conn, GroupAnswer(req=query.req, gone=sorted(gone), error=error))
 
-    def _process(self, conn: RankConnection, query: local.ProcessQuery) -> None:
+    def _process(self, conn: RankConnection, query: ProcessQuery) -> None:
         groups = sum(len(other.members) for other in self._ranks.conns.values() if other.pid == query.pid)
-        self._ranks.send_json(conn, local.ProcessAnswer(req=query.req, groups=groups))
+        self._ranks.send_json(conn, ProcessAnswer(req=query.req, groups=groups))
 
-    def _round(self, conn: RankConnection, query: local.RoundQuery) -> None:
+    def _round(self, conn: RankConnection, query: RoundQuery) -> None:
         jobs = self._core.jobs
         round_ = jobs.rounds.get(query.round)
         listed = jobs.directory.participants(round_.message.job) if round_ is not None else []
         waiting = sum(participant.state == ParticipantState.WAITING for _, participant in listed)
-        self._ranks.send_json(conn, local.RoundAnswer(req=query.req, waiting=waiting))
+        self._ranks.send_json(conn, RoundAnswer(req=query.req, waiting=waiting))

@@ -38,8 +38,33 @@ from frogzmq.memory.arena import Arena
 from frogzmq.platform import local_socket, polling, processes
 from frogzmq.types import ConnId, Descriptor, GroupId, OpKind, dtype_of, unsupported_reason
 from frogzmq.wire import limits, local
+from frogzmq.wire.descriptors import decode_descriptor
 from frogzmq.wire.local import Assembler, Json
-from frogzmq.wire.messages import PROTOCOL, decode_descriptor
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import FINAL, INLINE, MAPPED, NODATA
+from frogzmq.wire.messages.calls import CallResult
+from frogzmq.wire.messages.collectives import (
+    Consumed,
+    ConsumedWithDigest,
+    Explain,
+    ExplainReply,
+    IntranodeDone,
+    Post,
+    Ready,
+)
+from frogzmq.wire.messages.groups import Failed, Leave, LocalJoin, LocalJoined, LocalNote
+from frogzmq.wire.messages.jobs import JobJoin, JobJson
+from frogzmq.wire.messages.monitoring import ProgressReport
+from frogzmq.wire.messages.session import (
+    Error,
+    KeepRunning,
+    Lease,
+    LocalBye,
+    LocalHello,
+    LocalWelcome,
+    PeerStopping,
+    ReleaseLease,
+)
 
 if TYPE_CHECKING:  # needs numpy
     from frogzmq.memory.shared_buffer import SharedBuffer
@@ -311,29 +336,29 @@ class RankServer:
         self._bind(path)
         # Handlers by request type. Other components add their own.
         self.requests: dict[type, Callable[[RankConnection, Any], None]] = {
-            local.LocalHello: self._on_hello,
-            local.KeepRunning: self._on_keep_running,
-            local.LocalJoin: self._on_join,
-            local.LocalBye: lambda conn, bye: self._drop(conn, bye.clean, bye.reason),
-            local.ProgressReport: self._on_progress,
-            local.Lease: self._on_lease,
-            local.ReleaseLease: self._on_unlease,
+            LocalHello: self._on_hello,
+            KeepRunning: self._on_keep_running,
+            LocalJoin: self._on_join,
+            LocalBye: lambda conn, bye: self._drop(conn, bye.clean, bye.reason),
+            ProgressReport: self._on_progress,
+            Lease: self._on_lease,
+            ReleaseLease: self._on_unlease,
         }
         for kind, number in local.KINDS.items():
-            if issubclass(kind, local.JobJson) and number in local.FROM_RANK:
+            if issubclass(kind, JobJson) and number in local.FROM_RANK:
                 self.requests[kind] = self._on_job_request
         feed = driver.feed
         # Handlers for requests that refer to one of a rank's groups.
         self.rank_requests: dict[type, Callable[[GroupMembership, Any], None]] = {
-            local.Post: self._on_post,
-            local.Ready: self._on_ready,
-            local.Consumed: lambda rank, request: feed(events.RankConsumed(rank.gid, rank.rank, request.seq)),
-            local.ConsumedWithDigest: lambda rank, request: feed(
+            Post: self._on_post,
+            Ready: self._on_ready,
+            Consumed: lambda rank, request: feed(events.RankConsumed(rank.gid, rank.rank, request.seq)),
+            ConsumedWithDigest: lambda rank, request: feed(
                 events.RankResultHashed(rank.gid, rank.rank, request.seq, request.root)
             ),
-            local.IntranodeDone: lambda rank, request: self.buffers.collect_inputs(rank.gid, request.seq),
-            local.Explain: self._on_explain,
-            local.Leave: lambda rank, request: self._leave_group(rank, request.clean, request.reason),
+            IntranodeDone: lambda rank, request: self.buffers.collect_inputs(rank.gid, request.seq),
+            Explain: self._on_explain,
+            Leave: lambda rank, request: self._leave_group(rank, request.clean, request.reason),
         }
         driver.effects |= {
             effects.NotifyJoined: self._notify_joined,
@@ -417,7 +442,7 @@ class RankServer:
                 sock.settimeout(REFUSAL_WAIT_S)
                 with suppress(TimeoutError):
                     sock.recv(limits.DATAGRAM_BYTES)
-                for datagram in local.encode_json(local.Error(code="PeerUnreachable", text=text, req=0)):
+                for datagram in local.encode_json(Error(code="PeerUnreachable", text=text, req=0)):
                     sock.send(datagram)
         except BlockingIOError:  # the process has already disconnected
             pass
@@ -480,7 +505,7 @@ class RankServer:
             if message is None:
                 return
             kind = type(message)
-            if not conn.handshake_done and kind is not local.LocalHello:
+            if not conn.handshake_done and kind is not LocalHello:
                 raise WireError(f"Received {kind.__name__} before the handshake (LocalHello).")
             if kind in self.rank_requests:
                 self._dispatch_rank_request(conn, message)
@@ -496,11 +521,11 @@ class RankServer:
         elif request.handle not in conn.left_handles:
             raise WireError(f"Handle {request.handle} does not refer to a group on this connection.")
         # In the remaining cases the rank has just left the group, and one of its threads does not know yet.
-        elif isinstance(request, local.Post) and not request.flags:
+        elif isinstance(request, Post) and not request.flags:
             conn.send(local.encode_freed(request.handle, request.seq))
-        elif isinstance(request, local.Explain):
+        elif isinstance(request, Explain):
             text = "this rank has left the group"
-            conn.send_json(local.ExplainReply(handle=request.handle, seq=request.seq, text=text, past=True))
+            conn.send_json(ExplainReply(handle=request.handle, seq=request.seq, text=text, past=True))
 
     def reject(self, conn: RankConnection, error: FrogError) -> None:
         """Send ``error`` to a process and disconnect it."""
@@ -510,7 +535,7 @@ class RankServer:
         if isinstance(error, VersionMismatch):  # restate it from the process's point of view
             error = VersionMismatch(error.theirs, error.ours, "this machine's peer")
         text = limits.clip(str(error), limits.EXPLAIN_CHARS)
-        conn.send_json(local.Error(code=type(error).__name__, text=text, req=0))
+        conn.send_json(Error(code=type(error).__name__, text=text, req=0))
         self._drop(conn, False, f"its peer disconnected it: {error}")
 
     def disconnect(self, fault: effects.Fault) -> None:
@@ -561,7 +586,7 @@ class RankServer:
         )
 
     # ------------------------------------------------------------- handshake and joining
-    def _on_hello(self, conn: RankConnection, message: local.LocalHello) -> None:
+    def _on_hello(self, conn: RankConnection, message: LocalHello) -> None:
         if conn.handshake_done:
             raise WireError("Received a second handshake (LocalHello) on the same connection.")
         if self.closing:
@@ -573,7 +598,7 @@ class RankServer:
         conn.versions = {"version": message.version, "torch": message.torch, "python": message.python}
         self._early_exits.on_connect(message.pid)
         conn.send_json(
-            local.LocalWelcome(
+            LocalWelcome(
                 protocol=PROTOCOL,
                 who=self.core.measured_identity(),
                 pid=os.getpid(),
@@ -596,14 +621,14 @@ class RankServer:
             self.total_ranks += 1
             self.connected_ranks += 1
 
-    def _on_keep_running(self, conn: RankConnection, message: local.KeepRunning) -> None:
+    def _on_keep_running(self, conn: RankConnection, message: KeepRunning) -> None:
         if message.permanently:
             self.ephemeral = False
         else:
             self._keep_running_for(conn)
-        conn.send_json(local.CallResult(req=0))
+        conn.send_json(CallResult(req=0))
 
-    def _on_join(self, conn: RankConnection, message: local.LocalJoin) -> None:
+    def _on_join(self, conn: RankConnection, message: LocalJoin) -> None:
         gid = GroupId(bytes.fromhex(message.gid))
         me = self.core.me
         if (
@@ -618,7 +643,7 @@ class RankServer:
         if (gid, message.rank) in self.members:
             other = self.members[gid, message.rank].conn.pid
             text = f"Rank {message.rank} of group {message.name!r} is already taken by process {other}."
-            conn.send_json(local.Failed(handle=message.handle, seq=0, code="DuplicateIdentity", text=text))
+            conn.send_json(Failed(handle=message.handle, seq=0, code="DuplicateIdentity", text=text))
             conn.left_handles.add(message.handle)  # the `Leave` that follows must not disconnect the process
             return
         self._count_as_rank(conn)
@@ -639,7 +664,7 @@ class RankServer:
         for rank, reason in lost:
             self.driver.feed(events.RankLeft(gid, rank, False, limits.clip(reason)))
 
-    def _on_progress(self, conn: RankConnection, message: local.ProgressReport) -> None:
+    def _on_progress(self, conn: RankConnection, message: ProgressReport) -> None:
         now = self.driver.clock()
         runs = (other.progress for other in self.conns.values() if other.pid == conn.pid)
         known = next((run for run in runs if run is not None and run.report.run == message.run), None)
@@ -653,27 +678,27 @@ class RankServer:
         if conn.id not in self._job_conns:
             self._job_conns[conn.id] = conn
             self._count_as_rank(conn)
-        if isinstance(message, local.JobJoin) and message.at:
+        if isinstance(message, JobJoin) and message.at:
             self.on_job_endpoints(message.at)
         self.driver.feed(events.JobRequestReceived(conn.id, conn.pid, message))
 
     # ------------------------------------------------------------------------- ops
-    def _on_lease(self, conn: RankConnection, message: local.Lease) -> None:
+    def _on_lease(self, conn: RankConnection, message: Lease) -> None:
         try:
             extent = self.arena.lease(conn.owner, message.size)
         except StoreFull as error:
-            conn.send_json(local.Error(code="StoreFull", text=str(error), req=message.req))
+            conn.send_json(Error(code="StoreFull", text=str(error), req=message.req))
             return
         conn.leases[extent.seg, extent.off] = extent
         conn.send(local.encode_lease_reply(message.req, extent.seg, extent.off, extent.size))
 
-    def _on_unlease(self, conn: RankConnection, message: local.ReleaseLease) -> None:
+    def _on_unlease(self, conn: RankConnection, message: ReleaseLease) -> None:
         extent = conn.leases.pop((message.seg, message.off), None)
         if extent is None:
             raise WireError(f"No lease starts at offset {message.off} of arena segment {message.seg}.")
         self.arena.release(extent)
 
-    def _on_post(self, member: GroupMembership, post: local.Post) -> None:
+    def _on_post(self, member: GroupMembership, post: Post) -> None:
         descriptor = _decode_supported(post.descriptor)
         gid = member.gid
         rank = member.rank
@@ -681,7 +706,7 @@ class RankServer:
         self._check_post(member, post, descriptor)
         member.last_seq = seq
         member.in_flight += 1
-        if not post.flags & (local.NODATA | local.INLINE):
+        if not post.flags & (NODATA | INLINE):
             buf = self.arena.view(post.seg, post.off, post.nbytes, member.conn.owner)
             # Pin the contribution, so that it stays valid even if its rank dies.
             self._pinned[gid, seq, rank] = (member, self.arena.pin(post.seg, post.off))
@@ -690,10 +715,10 @@ class RankServer:
             self.driver.plane.put_input(gid, seq, rank, buf)
             self.driver.feed(events.RankPosted(gid, rank, seq, descriptor, post.ready))
             return
-        if post.flags & local.INLINE:
+        if post.flags & INLINE:
             # Copy the read-only datagram, because the reduction may write into the lowest rank's input.
             self.driver.plane.put_input(gid, seq, rank, bytearray(post.payload), leased=False)
-        ready = post.ready if post.flags & local.INLINE else 0
+        ready = post.ready if post.flags & INLINE else 0
         digest = (
             digest_chunk(post.payload)
             if member.spans_machines and ready <= limits.SINGLE_FRAME_BYTES
@@ -703,7 +728,7 @@ class RankServer:
         if member.buffer is not None:
             self.buffers.collect_inputs(gid, seq)
 
-    def _check_post(self, member: GroupMembership, post: local.Post, descriptor: Descriptor) -> None:
+    def _check_post(self, member: GroupMembership, post: Post, descriptor: Descriptor) -> None:
         """Raise ``WireError`` if a ``Post`` is out of order, exceeds the window or has the wrong size."""
         if not member.joined:
             raise WireError(f"Operation {post.seq} was posted before the group had formed.")
@@ -727,10 +752,10 @@ class RankServer:
             # If the group cannot run this op, accept any size. The core then fails the op on all ranks.
             misfit_reason = descriptor.group_mismatch(range(member.size))
             expected_size = size if misfit_reason else descriptor.input_bytes(member.rank, member.size)
-        if post.flags & local.NODATA:
+        if post.flags & NODATA:
             if expected_size > 0:
                 raise WireError(f"Rank {member.rank} posted {descriptor.describe()} without its input.")
-        elif not post.flags & local.INLINE and limits.fits_inline(size, len(post.descriptor)):
+        elif not post.flags & INLINE and limits.fits_inline(size, len(post.descriptor)):
             raise WireError(
                 f"An input of {size} bytes was posted in the arena, but inputs of up to "
                 f"{limits.INLINE_BYTES} bytes must be sent inline."
@@ -741,7 +766,7 @@ class RankServer:
                 f"but {expected_size} were expected."
             )
 
-    def _on_ready(self, member: GroupMembership, message: local.Ready) -> None:
+    def _on_ready(self, member: GroupMembership, message: Ready) -> None:
         nbytes = member.partial_inputs.get(message.seq)
         if nbytes is None or message.ready > nbytes:
             raise WireError(
@@ -752,12 +777,12 @@ class RankServer:
             del member.partial_inputs[message.seq]
         self.driver.feed(events.RankReady(member.gid, member.rank, message.seq, message.ready))
 
-    def _on_explain(self, member: GroupMembership, message: local.Explain) -> None:
+    def _on_explain(self, member: GroupMembership, message: Explain) -> None:
         gid = member.gid
         seq = message.seq
         text = limits.clip(self.core.explain(gid, seq, self.driver.clock()), limits.EXPLAIN_CHARS)
         past = self.core.is_op_finished(gid, seq)
-        member.conn.send_json(local.ExplainReply(handle=member.handle, seq=seq, text=text, past=past))
+        member.conn.send_json(ExplainReply(handle=member.handle, seq=seq, text=text, past=past))
 
     # ---------------------------------------------------------------------- replies
     def send(self, member: GroupMembership, datagram: bytes) -> None:
@@ -781,7 +806,7 @@ class RankServer:
 
     def fail(self, member: GroupMembership, seq: int, code: str, text: str) -> None:
         text = limits.clip(text, limits.EXPLAIN_CHARS)
-        self.send_json(member.conn, local.Failed(handle=member.handle, seq=seq, code=code, text=text))
+        self.send_json(member.conn, Failed(handle=member.handle, seq=seq, code=code, text=text))
 
     def deliver(self, effect: effects.Deliver) -> None:
         """Notify a rank that more of an op's result is available. A small result is sent inline."""
@@ -790,22 +815,22 @@ class RankServer:
         ready_bytes = effect.ready_bytes
         if member is None or (effect.final and self.buffers.pop_completed(effect.gid, seq, effect.rank)):
             return
-        flags = local.FINAL if effect.final else 0
+        flags = FINAL if effect.final else 0
         member.in_flight -= effect.final
         if ready_bytes < 0:
-            datagram = local.encode_result(member.handle, seq, local.NODATA | local.FINAL, 0, 0, 0, 0)
+            datagram = local.encode_result(member.handle, seq, NODATA | FINAL, 0, 0, 0, 0)
         else:
             result = self.driver.plane.result(effect.gid, seq, effect.rank)
             total = result.total
             inline = result.inline
             if inline is None:
-                flags |= local.MAPPED if result.runs else 0
+                flags |= MAPPED if result.runs else 0
                 runs = local.encode_extents(result.runs)
                 datagram = local.encode_result(
                     member.handle, seq, flags, result.seg, result.off, ready_bytes, total, runs
                 )
             elif effect.final:
-                flags |= local.INLINE
+                flags |= INLINE
                 datagram = local.encode_result(member.handle, seq, flags, 0, 0, total, total, inline)
             else:
                 return
@@ -829,13 +854,13 @@ class RankServer:
         if member is not None:
             member.joined = True
             member.buffer = self.buffers.open(effect.gid)
-            self.send_json(member.conn, local.LocalJoined(handle=member.handle))
+            self.send_json(member.conn, LocalJoined(handle=member.handle))
 
     def _send_note(self, effect: effects.SendNotice) -> None:
         member = self.members.get((effect.gid, effect.rank))
         if member is not None:
             text = limits.clip(effect.text, limits.EXPLAIN_CHARS)
-            self.send_json(member.conn, local.LocalNote(handle=member.handle, text=text))
+            self.send_json(member.conn, LocalNote(handle=member.handle, text=text))
 
     def _notify_verified(self, effect: effects.NotifyVerified) -> None:
         member = self.members.get((effect.gid, effect.rank))
@@ -862,7 +887,7 @@ class RankServer:
         self.accept(self.driver.clock())
         for conn in self.conns.values():
             if conn.handshake_done:
-                conn.send_json(local.PeerStopping(reason=reason))
+                conn.send_json(PeerStopping(reason=reason))
             else:
                 self._refuse_if_failed(conn)
 
@@ -870,7 +895,7 @@ class RankServer:
         """Send the peer's fatal error, if any, so that the process does not start a peer that fails again."""
         if self.failure:
             text = limits.clip(f"This machine's peer has stopped: {self.failure}", limits.EXPLAIN_CHARS)
-            conn.send_json(local.Error(code="PeerUnreachable", text=text, req=0))
+            conn.send_json(Error(code="PeerUnreachable", text=text, req=0))
 
     def close(self) -> None:
         for conn in list(self.conns.values()):

@@ -15,7 +15,7 @@ from frogzmq.store.settings import StoreSettings
 from frogzmq.wire import limits
 from frogzmq.wire.content import ChunkRef
 from frogzmq.wire.frames import Buffer
-from frogzmq.wire.messages import Holding
+from frogzmq.wire.messages.store import Holding
 
 if TYPE_CHECKING:
     from concurrent.futures import ThreadPoolExecutor

@@ -19,8 +19,21 @@ from frogzmq.errors import FrogError, WireError
 from frogzmq.types import DTYPES, ConnId, Digest, GroupId, PeerId, Role
 from frogzmq.wire import limits, local
 from frogzmq.wire.content import MAX_CHUNK_BYTES, MAX_CHUNKS, ChunkRef
-from frogzmq.wire.frames import Buffer
-from frogzmq.wire.messages import ChunkHeader
+from frogzmq.wire.frames import Buffer, ChunkHeader
+from frogzmq.wire.messages.store import (
+    CatalogPage,
+    CatalogRequest,
+    ChunkConsumed,
+    FetchChunks,
+    FetchContent,
+    FetchDone,
+    FetchProgress,
+    OfferAccepted,
+    OfferChunks,
+    OfferedFragment,
+    RefreshStore,
+    StoreRefreshed,
+)
 
 log = logging.getLogger("frogzmq.peer")
 
@@ -59,15 +72,13 @@ class StoreTransfers:
         driver.on_store_chunk = self._on_remote_chunk
         ranks.on_disconnect.append(self._on_disconnect)
         requests: dict[type, Callable[[RankConnection, Any], None]] = {
-            local.RefreshStore: lambda conn, _: disk.refresh(
-                lambda: ranks.send_json(conn, local.StoreRefreshed())
-            ),
-            local.CatalogRequest: lambda conn, _: disk.refresh(partial(self._send_catalog, conn)),
-            local.FetchContent: self._on_fetch_content,
-            local.FetchChunks: self._on_fetch_chunks,
-            local.ChunkConsumed: lambda conn, ack: driver.feed(events.FetchAcknowledged(conn.id, ack.size)),
-            local.OfferChunks: self._on_offer,
-            local.OfferedFragment: self._on_fragment,
+            RefreshStore: lambda conn, _: disk.refresh(lambda: ranks.send_json(conn, StoreRefreshed())),
+            CatalogRequest: lambda conn, _: disk.refresh(partial(self._send_catalog, conn)),
+            FetchContent: self._on_fetch_content,
+            FetchChunks: self._on_fetch_chunks,
+            ChunkConsumed: lambda conn, ack: driver.feed(events.FetchAcknowledged(conn.id, ack.size)),
+            OfferChunks: self._on_offer,
+            OfferedFragment: self._on_fragment,
         }
         ranks.requests |= requests
         driver.effects |= {
@@ -96,10 +107,10 @@ class StoreTransfers:
         records = core.holdings.records
         for peer in [*(peer for peer in records if peer != core.id), core.id]:
             holdings = records[peer].holdings if peer in records else []
-            page = local.CatalogPage(peer=peer, name=core.store_links.name(peer), holdings=holdings)
+            page = CatalogPage(peer=peer, name=core.store_links.name(peer), holdings=holdings)
             self._ranks.send_json(conn, page)
 
-    def _on_fetch_content(self, conn: RankConnection, message: local.FetchContent) -> None:
+    def _on_fetch_content(self, conn: RankConnection, message: FetchContent) -> None:
         self._open(conn)
 
         def start(chunks: tuple[ChunkRef, ...], present: set[str]) -> None:
@@ -116,12 +127,12 @@ class StoreTransfers:
                 self._driver.feed(event)
 
         def fail(error: FrogError) -> None:
-            done = local.FetchDone(code=type(error).__name__, text=limits.clip(str(error)), senders=[])
+            done = FetchDone(code=type(error).__name__, text=limits.clip(str(error)), senders=[])
             self._ranks.send_json(conn, done)
 
         self._disk.list_chunks(message.content, start, fail)
 
-    def _on_fetch_chunks(self, conn: RankConnection, message: local.FetchChunks) -> None:
+    def _on_fetch_chunks(self, conn: RankConnection, message: FetchChunks) -> None:
         self._open(conn)
         chunks = [ChunkRef(*chunk) for chunk in message.chunks]
         holders = {
@@ -139,7 +150,7 @@ class StoreTransfers:
         )
         self._driver.feed(event)
 
-    def _on_offer(self, conn: RankConnection, message: local.OfferChunks) -> None:
+    def _on_offer(self, conn: RankConnection, message: OfferChunks) -> None:
         transfer = self._transfers.get(conn.id)
         if transfer is None or transfer.offered is None:
             transfer = self._open(conn)
@@ -149,10 +160,10 @@ class StoreTransfers:
             raise WireError("The offer has more chunks than a manifest can list.")
         if message.last:
             digests, transfer.offered = transfer.offered, None
-            self._ranks.send_json(conn, local.OfferAccepted())
+            self._ranks.send_json(conn, OfferAccepted())
             self._driver.feed(events.ContentOffered(conn.id, message.content, digests))
 
-    def _on_fragment(self, conn: RankConnection, fragment: local.OfferedFragment) -> None:
+    def _on_fragment(self, conn: RankConnection, fragment: OfferedFragment) -> None:
         if conn.id not in self._transfers:
             raise WireError("Received a chunk on a connection without an offer.")
         data = self._transfers[conn.id].assembler.feed(fragment)
@@ -178,7 +189,7 @@ class StoreTransfers:
     def _notify(self, effect: effects.NotifyFetch) -> None:
         transfer = self._transfers.get(effect.conn)
         # A process that is not reading needs no further progress reports.
-        if transfer and not (transfer.conn.outbox and isinstance(effect.message, local.FetchProgress)):
+        if transfer and not (transfer.conn.outbox and isinstance(effect.message, FetchProgress)):
             self._ranks.send_json(transfer.conn, effect.message)
 
     # --------------------------------------------------------------- other machines

@@ -19,7 +19,7 @@ from frogzmq.daemon.bandwidth.scheduler import Lane
 from frogzmq.daemon.transport.link import Link, ReturnLink
 from frogzmq.daemon.transport.sockets import ZmqSocket
 from frogzmq.wire import frames as codec
-from frogzmq.wire.messages import Ping, Pong
+from frogzmq.wire.messages.connections import Ping, Pong
 
 FIRST_NONCE = 1 << 62  # The core numbers its own pings from 1.
 

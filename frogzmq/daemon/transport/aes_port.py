@@ -45,8 +45,8 @@ from frogzmq.platform import tcp
 from frogzmq.types import PeerId
 from frogzmq.wire import frames as codec
 from frogzmq.wire import limits
-from frogzmq.wire.frames import KEY_BYTES, NAME_BYTES, ChunkAnnouncement
-from frogzmq.wire.messages import CHUNK_KIND, ChunkHeader, Identity
+from frogzmq.wire.frames import CHUNK_KIND, KEY_BYTES, NAME_BYTES, ChunkAnnouncement, ChunkHeader
+from frogzmq.wire.messages.base import Identity
 
 log = logging.getLogger("frogzmq.fabric")
 

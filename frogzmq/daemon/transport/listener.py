@@ -35,8 +35,11 @@ from frogzmq.keys.keys import format_key, peer_id_of
 from frogzmq.platform import tcp
 from frogzmq.types import PeerId
 from frogzmq.wire import frames as codec
+from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.limits import clip
-from frogzmq.wire.messages import ChunkHeader, Hello, Identity, Message, Pong, Refuse, TokenJoin, Welcome
+from frogzmq.wire.messages.base import Identity, Message
+from frogzmq.wire.messages.connections import Hello, Pong, Refuse, Welcome
+from frogzmq.wire.messages.pairing import TokenJoin
 
 log = logging.getLogger("frogzmq.auth")
 

@@ -27,7 +27,10 @@ from frogzmq.platform.processes import idle_cpu_s
 from frogzmq.types import GroupId, PeerId
 from frogzmq.wire import frames as codec
 from frogzmq.wire import limits
-from frogzmq.wire.messages import PROTOCOL, ChunkHeader, Identity, Pong
+from frogzmq.wire.frames import ChunkHeader
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.connections import Pong
 
 log = logging.getLogger("frogzmq.peer")
 

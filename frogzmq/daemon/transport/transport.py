@@ -31,7 +31,9 @@ from frogzmq.platform.processes import trim_heap
 from frogzmq.types import PeerId, Role
 from frogzmq.wire import frames as codec
 from frogzmq.wire import limits
-from frogzmq.wire.messages import ChunkHeader, Hello, Message, Refuse, Welcome
+from frogzmq.wire.frames import ChunkHeader
+from frogzmq.wire.messages.base import Message
+from frogzmq.wire.messages.connections import Hello, Refuse, Welcome
 
 log = logging.getLogger("frogzmq.fabric")
 

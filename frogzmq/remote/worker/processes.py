@@ -18,8 +18,8 @@ from frogzmq.errors import FrogError
 from frogzmq.platform import children, processes, signals, terminal
 from frogzmq.runtime.control import ANSWER_TIMEOUT_S
 from frogzmq.runtime.directories import is_listening
-from frogzmq.wire import local
 from frogzmq.wire.launch import JobSpec
+from frogzmq.wire.messages.stopping import TeamStopReply, WorkerStopRequest
 
 DRAIN_TIMEOUT_S = 5.0  # a process that has escaped can keep the output pipe open
 KILL_ROUNDS = 5  # a process can start another while it is being killed
@@ -74,11 +74,11 @@ def stop_team(runtime_dir: Path, requester: str) -> bool:
         return False
     try:
         with closing(LocalConnection(runtime_dir)) as connection:
-            connection.send(local.WorkerStopRequest(req=1, requester=requester))
+            connection.send(WorkerStopRequest(req=1, requester=requester))
             reply = connection.receive(ANSWER_TIMEOUT_S)
     except FrogError:
         return False
-    return isinstance(reply, local.TeamStopReply) and bool(reply.members)
+    return isinstance(reply, TeamStopReply) and bool(reply.members)
 
 
 class JobProcesses:

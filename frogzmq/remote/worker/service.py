@@ -22,7 +22,7 @@ from frogzmq.remote.worker.validation import check_spec
 from frogzmq.types import PeerId
 from frogzmq.wire import launch, limits
 from frogzmq.wire.launch import JobSpec, JobState, JobStatus, KnownJob, SealedOrder, StopOrder
-from frogzmq.wire.messages import WireModel
+from frogzmq.wire.messages.base import WireModel
 
 ModelT = TypeVar("ModelT", bound=WireModel)
 

@@ -11,8 +11,8 @@ from frogzmq.team.data.seeding import derive_seed
 from frogzmq.team.member import TeamMember
 from frogzmq.team.protocol import events
 from frogzmq.team.schedule import Spans
-from frogzmq.wire import local
 from frogzmq.wire.limits import TEAM_SUSPECT_RANGES
+from frogzmq.wire.messages.heartbeats import LoadingSamples
 from frogzmq.wire.team import Position
 
 # Other samples to try, to tell a bad sample from broken storage or from a collate_fn that does not pad.
@@ -75,11 +75,11 @@ class ScreenedLoader:
         for position, index in zip(schedule.positions(spans), source.indices(epoch, spans), strict=True):
             if index in member.bad_samples:
                 continue
-            self._member.announce_loading(local.LoadingSamples(testing=index))
+            self._member.announce_loading(LoadingSamples(testing=index))
             try:
                 is_loadable = source.is_loadable(epoch, position)
             finally:
-                self._member.announce_loading(local.LoadingSamples())
+                self._member.announce_loading(LoadingSamples())
             if is_loadable and not self._spoils_batch(epoch, position, controls):
                 continue
             if not any(source.is_loadable(epoch, control) for control in controls):
@@ -114,7 +114,7 @@ class ScreenedLoader:
         finally:
             self._is_loading = False
         if is_announced:
-            self._member.announce_loading(local.LoadingSamples())
+            self._member.announce_loading(LoadingSamples())
         if is_timed:
             member.notify(events.LoadingChanged(False))
         return loaded
@@ -132,4 +132,4 @@ class ScreenedLoader:
 
     def _announce_requests(self, requests: Iterable[BatchRequest]) -> None:
         ranges = [(request.epoch, *span) for request in requests for span in request.spans]
-        self._member.announce_loading(local.LoadingSamples(ranges=ranges[:TEAM_SUSPECT_RANGES]))
+        self._member.announce_loading(LoadingSamples(ranges=ranges[:TEAM_SUSPECT_RANGES]))

@@ -35,7 +35,7 @@ from frogzmq.team.protocol.events import View
 from frogzmq.team.scaler import script_uses_a_scaler
 from frogzmq.team.schedule import Spans, count
 from frogzmq.team.state.content import Content
-from frogzmq.wire.messages import StopRequest
+from frogzmq.wire.messages.heartbeats import StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, MetricTotals, Position, StepReport
 
 TIMED_STEPS = 3  # the speed is the median of this many steps, so a single slow step changes no share

@@ -21,7 +21,7 @@ from frogzmq.team.protocol.roster import ACTIVE_PHASES, PRESENT_PHASES, Roster, 
 from frogzmq.team.protocol.setups import Conflict
 from frogzmq.team.schedule import name_of
 from frogzmq.wire.limits import NAME_CHARS, TEAM_DONORS, TEAM_MEMBERS, clip
-from frogzmq.wire.messages import GONE_PHASES, Heartbeat, TeamPhase
+from frogzmq.wire.messages.heartbeats import GONE_PHASES, Heartbeat, TeamPhase
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from frogzmq.team.protocol.agreement import CatchUp
 from frogzmq.team.protocol.events import Effect, EndTransfer, Member, Payload, Transfer
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster
 from frogzmq.team.schedule import name_of
-from frogzmq.wire.messages import TeamPhase
+from frogzmq.wire.messages.heartbeats import TeamPhase
 
 # The team waits for a joining member unless each fetch has fewer than this fraction of the previous results.
 GAINING_FACTOR = 0.75

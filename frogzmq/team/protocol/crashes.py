@@ -11,7 +11,7 @@ from __future__ import annotations
 from frogzmq.team.protocol.events import Effect, Log
 from frogzmq.team.protocol.roster import Roster
 from frogzmq.wire.limits import TEAM_BAD_SAMPLES, TEAM_SUSPECT_RANGES
-from frogzmq.wire.messages import Heartbeat
+from frogzmq.wire.messages.heartbeats import Heartbeat
 
 
 def merge_crash_reports(roster: Roster, beat: Heartbeat, epoch: int, out: list[Effect]) -> None:

@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol, TypeAlias
 
 from frogzmq.team.schedule import Spans
-from frogzmq.wire.messages import Heartbeat, Identity, StopRequest
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.heartbeats import Heartbeat, StopRequest
 from frogzmq.wire.team import Position
 
 

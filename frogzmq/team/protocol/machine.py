@@ -24,7 +24,7 @@ from frogzmq.team.protocol.setups import SetupRegistry
 from frogzmq.team.protocol.stalls import StallDetector
 from frogzmq.team.protocol.states import ACCEPTED_EVENTS, NEXT_STATE, USER_STATES, Goal, State
 from frogzmq.team.protocol.timeouts import Timeouts
-from frogzmq.wire.messages import GONE_PHASES, StopRequest, TeamPhase
+from frogzmq.wire.messages.heartbeats import GONE_PHASES, StopRequest, TeamPhase
 from frogzmq.wire.team import Position, Setup
 
 # when a waiting member first logs the reason, at the start and later, and how often it repeats it

@@ -9,7 +9,7 @@ from frogzmq.team.protocol.events import Effect, Log, Member, SendHeartbeat
 from frogzmq.team.protocol.setups import Conflict, SetupRegistry
 from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.wire.limits import TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS
-from frogzmq.wire.messages import GONE_PHASES, Heartbeat, TeamPhase
+from frogzmq.wire.messages.heartbeats import GONE_PHASES, Heartbeat, TeamPhase
 
 SUSPENDED_AFTER_S = 2.0  # a longer gap between two ticks means that this process itself was suspended
 OUTSIDER_REPORT_DELAY_S = 5.0  # a member that stays outside the team for this long is reported

@@ -14,7 +14,7 @@ from pydantic import ValidationError
 
 from frogzmq.team.schedule import name_of
 from frogzmq.wire.limits import NAME_CHARS, TEAM_SETUP_BYTES, clip
-from frogzmq.wire.messages import Heartbeat
+from frogzmq.wire.messages.heartbeats import Heartbeat
 from frogzmq.wire.team import Setup
 
 PROBE_ABSOLUTE_TOLERANCE = 0.01

@@ -16,6 +16,8 @@ from frogzmq.errors import WireError
 from frogzmq.platform import local_socket
 from frogzmq.platform.probes import tcp_sockets
 from frogzmq.wire import limits, local, messages
+from frogzmq.wire.messages.monitoring import Peek, PeekReply
+from frogzmq.wire.messages.session import Error, LocalHello, LocalWelcome, Stop
 
 # ----------------------------------------------------------------------------------------------------
 # The size of the arena, and the bytes that a rank has sent over TCP.
@@ -72,14 +74,14 @@ def query_peer(runtime_dir: Path, *, stop: bool = False, timeout_s: float = 2.0)
     deadline = time.monotonic() + timeout_s
     try:
         with closing(local_socket.connect(runtime_dir / SOCKET_NAME, timeout_s)) as connection:
-            hello = local.LocalHello(
+            hello = LocalHello(
                 protocol=messages.PROTOCOL,
                 pid=os.getpid(),
                 version=frogzmq.__version__,
                 torch="",
                 python=platform.python_version(),
             )
-            for message in (hello, local.Stop() if stop else local.Peek()):
+            for message in (hello, Stop() if stop else Peek()):
                 for datagram in local.encode_json(message):
                     connection.send(datagram)
             return None if stop else _read_snapshot(connection, deadline)
@@ -89,17 +91,17 @@ def query_peer(runtime_dir: Path, *, stop: bool = False, timeout_s: float = 2.0)
 
 def _read_snapshot(connection: local_socket.Connection, deadline: float) -> PeerStatus | None:
     assembler = local.Assembler(local.FROM_PEER)
-    welcome: local.LocalWelcome | None = None
+    welcome: LocalWelcome | None = None
     while time.monotonic() < deadline:
         datagram = connection.recv(limits.DATAGRAM_BYTES)
         if not datagram:
             return None
         message = assembler.feed(datagram)
-        if isinstance(message, local.LocalWelcome):
+        if isinstance(message, LocalWelcome):
             welcome = message
-        elif isinstance(message, local.PeekReply) and welcome is not None:
+        elif isinstance(message, PeekReply) and welcome is not None:
             return PeerStatus(welcome.pid, welcome.who.name, tuple(welcome.arena), dict(message.snapshot))
-        elif isinstance(message, local.Error):
+        elif isinstance(message, Error):
             return None
     return None
 

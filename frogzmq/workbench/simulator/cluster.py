@@ -30,9 +30,10 @@ from frogzmq.digests import tensor_root
 from frogzmq.errors import FrogError, from_code
 from frogzmq.memory.op_buffers import DataPlane
 from frogzmq.types import ConnId, Descriptor, GroupId, Mode, Order, PeerId
-from frogzmq.wire.frames import encode
+from frogzmq.wire.frames import ChunkHeader, encode
 from frogzmq.wire.limits import INLINE_BYTES
-from frogzmq.wire.messages import ChunkHeader, GroupOptions, Identity, JoinGroup, Member, Message
+from frogzmq.wire.messages.base import Identity, Message
+from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
 from frogzmq.workbench.simulator.network import LinkModel, SimNetwork
 from frogzmq.workbench.simulator.world import World
 

@@ -32,7 +32,18 @@ from frogzmq.core.gossip.members import (
 from frogzmq.core.gossip.runtime import Notice
 from frogzmq.core.gossip.swim import Swim
 from frogzmq.types import PeerId
-from frogzmq.wire import messages
+from frogzmq.wire.messages.base import Control, Identity
+from frogzmq.wire.messages.membership import (
+    Alive,
+    AskCards,
+    Card,
+    Compare,
+    Compared,
+    News,
+    Probe,
+    ProbeBase,
+    Share,
+)
 from frogzmq.workbench.simulator.scenario import Links
 
 MESSAGE_OVERHEAD_BYTES = 110
@@ -47,25 +58,25 @@ EPOCH_MS = 1_700_000_000_000
 """The Unix time in milliseconds at which every simulation starts."""
 
 
-BASE_MESSAGE_BYTES: dict[type[messages.Control], int] = {
-    messages.Probe: 187,
-    messages.Alive: 187,
-    messages.News: 14,
-    messages.Compare: 1124,
-    messages.Compared: 1134,
-    messages.AskCards: 16,
-    messages.Card: 480,
+BASE_MESSAGE_BYTES: dict[type[Control], int] = {
+    Probe: 187,
+    Alive: 187,
+    News: 14,
+    Compare: 1124,
+    Compared: 1134,
+    AskCards: 16,
+    Card: 480,
 }
 """The size of each message type in bytes, excluding its lists of updates or peers. The default is 60."""
 
 
-def size_of(message: messages.Control) -> int:
+def size_of(message: Control) -> int:
     """Estimate a message's size on the wire, including all overhead, without encoding it."""
     size = MESSAGE_OVERHEAD_BYTES + BASE_MESSAGE_BYTES.get(type(message), 60)
-    if isinstance(message, (messages.ProbeBase, messages.News, messages.Share)):
+    if isinstance(message, (ProbeBase, News, Share)):
         for update in message.rows:
             size += 62 + len(update[4])  # The fixed-size fields of an update, plus its reason text.
-    elif isinstance(message, messages.AskCards):
+    elif isinstance(message, AskCards):
         size += 19 * len(message.peers)
     return size
 
@@ -160,9 +171,7 @@ class Swarm:
     def start_node(self, node: Node) -> None:
         """Start or restart a peer, with no knowledge of other peers."""
         start_ms = EPOCH_MS + round(self.now * 1000)
-        identity = messages.Identity(
-            peer=node.peer, instance=str(start_ms), name=f"node{node.index}", endpoints=[]
-        )
+        identity = Identity(peer=node.peer, instance=str(start_ms), name=f"node{node.index}", endpoints=[])
         rng = self.rng(f"peer {node.index} {start_ms}")
         node.swim = Swim(identity, first_incarnation(start_ms), rng)
         node.alive = True
@@ -273,7 +282,7 @@ class Swarm:
             self._sequence += 1
             heappush(self._heap, (deadline, self._sequence, node, None, None))
 
-    def _send(self, node: Node, target: PeerId, message: messages.Control, now: float) -> None:
+    def _send(self, node: Node, target: PeerId, message: Control, now: float) -> None:
         links = self.links
         other = self.by_peer[target]
         size = size_of(message)

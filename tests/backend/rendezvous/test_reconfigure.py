@@ -20,7 +20,7 @@ from frogzmq import errors
 from frogzmq.backend.rendezvous.init_method import num_nodes_waiting
 from frogzmq.client.client import Client
 from frogzmq.config import store_variable
-from frogzmq.wire.local import JobJoin
+from frogzmq.wire.messages.jobs import JobJoin
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 

@@ -20,7 +20,7 @@ from frogzmq.backend.errors import ConfigError
 from frogzmq.backend.rendezvous.store import FrogStore
 from frogzmq.client import Client
 from frogzmq.wire.limits import VALUE_BYTES
-from frogzmq.wire.local import JobFormed, JobJoin
+from frogzmq.wire.messages.jobs import JobFormed, JobJoin
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 

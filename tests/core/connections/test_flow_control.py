@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 from frogzmq.core.connections.flow_control import MIN_COST, STALL_TIMEOUT_S, FlowControl
 from frogzmq.core.effects import Effect, Send, SendChunk
 from frogzmq.types import Digest, GroupId, PeerId, Role
-from frogzmq.wire.messages import ChunkHeader, Credit
+from frogzmq.wire.frames import ChunkHeader
+from frogzmq.wire.messages.connections import Credit
 
 BOB = PeerId("b" * 16)
 GID = GroupId(bytes(16))

@@ -13,7 +13,7 @@ from frogzmq.core.effects import Attach, Dial, Hangup, ReplyOn, SendOnLink
 from frogzmq.core.events import LinkDown, LinkReceived, LinkUp, PeerDown, PeerUp, Received, Tick
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import PeerId
-from frogzmq.wire.messages import Hello, Ping, Pong, Welcome
+from frogzmq.wire.messages.connections import Hello, Ping, Pong, Welcome
 
 CABLE = Route("eth0", same_subnet=True, speed=1e9)
 FAST_CABLE = Route("eth1", same_subnet=True, mtu=9000, speed=1e10)

@@ -17,7 +17,9 @@ from frogzmq.core.events import AUTH_FAILED, LinkDown, LinkReceived, LinkUp, Pee
 from frogzmq.core.settings import CoreSettings
 from frogzmq.errors import ConfigError
 from frogzmq.types import PeerId
-from frogzmq.wire.messages import PROTOCOL, Bye, Hello, Identity, Ping, Pong, Refuse, Welcome
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.connections import Bye, Hello, Ping, Pong, Refuse, Welcome
 
 ALICE = identity(1, "alice")
 BOB = identity(2, "bob")

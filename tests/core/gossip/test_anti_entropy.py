@@ -13,7 +13,7 @@ from frogzmq.core.gossip.anti_entropy import AntiEntropy, ReplicatedTable, Table
 from frogzmq.core.gossip.runtime import Runtime
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import SYNC_ROWS
-from frogzmq.wire.messages import Compare, Compared, Digests, TableId
+from frogzmq.wire.messages.membership import Compare, Compared, Digests, TableId
 
 OTHER = PeerId("0" * 16)
 

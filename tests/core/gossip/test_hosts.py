@@ -16,7 +16,9 @@ from frogzmq.core.gossip.runtime import Runtime
 from frogzmq.keys.keys import peer_id_of
 from frogzmq.keys.known_hosts import KnownHost, KnownHostsData
 from frogzmq.wire import frames, limits
-from frogzmq.wire.messages import Compare, Compared, Digests, HostRecord, HostRecords, Identity
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.membership import Compare, Compared, Digests
+from frogzmq.wire.messages.pairing import HostRecord, HostRecords
 
 
 def key_of(number: int) -> str:

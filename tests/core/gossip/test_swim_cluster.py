@@ -14,7 +14,8 @@ from frogzmq.core.gossip.members import ALIVE, DEAD, LEFT, MAX_GONE, first_incar
 from frogzmq.core.gossip.runtime import LAN, MemberDeparted, MemberJoined, MemberSuspected
 from frogzmq.core.gossip.swim import Swim
 from frogzmq.types import PeerId
-from frogzmq.wire.messages import AskCards, Identity, News
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.membership import AskCards, News
 
 
 def test_all_members_detect_an_unresponsive_machine_within_ten_seconds_without_false_positives() -> None:

@@ -30,7 +30,7 @@ from frogzmq.core.gossip.members import (
 from frogzmq.core.gossip.runtime import LAN, WAN, Runtime, timing_for
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import WORST_HEALTH_SCORE
-from frogzmq.wire.messages import Identity
+from frogzmq.wire.messages.base import Identity
 
 
 def peer_id(number: int) -> PeerId:
@@ -230,6 +230,6 @@ def test_failed_member_is_forgotten_after_the_retention_period() -> None:
 @settings(deadline=None)
 @given(st.text())
 def test_sanitized_reason_is_always_valid_on_the_wire(text: str) -> None:
-    from frogzmq.wire.messages import News
+    from frogzmq.wire.messages.membership import News
 
     News(rows=[(ME, 1, 2, ME, sanitize_reason(text))])

@@ -5,7 +5,7 @@ from functools import partial
 from support.cluster_life import PairedCluster
 
 from frogzmq.wire import limits
-from frogzmq.wire.messages import Holding
+from frogzmq.wire.messages.store import Holding
 
 
 def publish(cluster, name, *numbers):

@@ -10,6 +10,10 @@ from support.local import Local
 from frogzmq.memory.client import ArenaMap
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import local as ranks
+from frogzmq.wire.messages.base import FINAL
+from frogzmq.wire.messages.collectives import Result
+from frogzmq.wire.messages.groups import LocalJoined
+from frogzmq.wire.messages.session import LeaseReply
 
 pytestmark = pytest.mark.integration
 
@@ -22,7 +26,7 @@ SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (COUNT,))
 def post(local: Local, seq: int) -> None:
     """Post an operation with random bytes, which are incompressible."""
     local.send(ranks.encode_lease(seq, SIZE))
-    lease = local.expect(ranks.LeaseReply)
+    lease = local.expect(LeaseReply)
     arena = ArenaMap(local.welcome.arena)
     arena.view(lease.seg, lease.off, SIZE)[:] = np.random.default_rng(seq).integers(0, 256, SIZE, np.uint8)
     local.send(ranks.encode_post(1, seq, 0, lease.seg, lease.off, SIZE, SIZE, SUM.encoded))
@@ -30,7 +34,7 @@ def post(local: Local, seq: int) -> None:
 
 def finish(local: Local, seq: int) -> None:
     """Wait for the complete result and release it without reading it."""
-    while not local.expect(ranks.Result).flags & ranks.FINAL:
+    while not local.expect(Result).flags & FINAL:
         pass
     local.send(ranks.encode_consumed(1, seq))
 
@@ -41,7 +45,7 @@ def test_peek_reports_rates_and_totals_for_each_peer(fleet: Fleet) -> None:
     for rank, local in enumerate(both):
         local.join(rank, [other.welcome.who for other in both])
     for local in both:
-        local.expect(ranks.LocalJoined)
+        local.expect(LocalJoined)
     for seq in range(1, OPS + 1):
         for local in both:
             post(local, seq)

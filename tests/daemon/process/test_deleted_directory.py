@@ -19,6 +19,7 @@ from frogzmq.daemon.monitoring.subscriber import Subscriber
 from frogzmq.keys.keys import load_or_create
 from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.wire import local
+from frogzmq.wire.messages.session import LeaseReply
 
 pytestmark = pytest.mark.integration
 
@@ -37,7 +38,7 @@ def lease(directory: Path) -> list[str]:
     """Lease shared memory, as a rank with a large tensor does, and return the arena's paths."""
     with Local(directory / "peer.sock") as rank:
         rank.send(local.encode_lease(1, 1 << 20))
-        rank.expect(local.LeaseReply)
+        rank.expect(LeaseReply)
         with Local(directory / "peer.sock") as other:
             return list(other.welcome.arena)
 

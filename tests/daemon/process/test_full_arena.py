@@ -15,7 +15,8 @@ from frogzmq.client import Client
 from frogzmq.errors import FrogError
 from frogzmq.types import Descriptor, Mode, OpKind, ReduceOp
 from frogzmq.wire import local as local_wire
-from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
+from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.wire.messages.session import LeaseReply
 
 pytestmark = pytest.mark.integration
 
@@ -77,5 +78,5 @@ def test_missing_arena_directory_is_created(fleet: Fleet, tmp_path: Path) -> Non
     peer = fleet.start(config=f'arena_dir = "{arena_dir}"')
     with peer.local() as local:
         local.send(local_wire.encode_lease(1, 1 << 20))
-        local.expect(local_wire.LeaseReply)
+        local.expect(LeaseReply)
         assert list(arena_dir.glob("*/*"))

@@ -17,8 +17,10 @@ from support.ranks import machine_dirs
 from support.waiting import DEADLINE_S, HOUR_S, wait_until
 
 from frogzmq.client import Client
-from frogzmq.wire import local as local_wire
-from frogzmq.wire.messages import PROTOCOL, Identity
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.groups import Failed
+from frogzmq.wire.messages.session import LocalHello, Stop
 
 pytestmark = pytest.mark.integration
 
@@ -64,9 +66,9 @@ def test_stopping_peer_completes_no_handshake(fleet: Fleet) -> None:
     stopper = peer.local()
     late_rank = peer.local(hello=False)
     os.kill(peer.pid, signal.SIGSTOP)
-    stopper.send_json(local_wire.Stop())
+    stopper.send_json(Stop())
     late_rank.send_json(
-        local_wire.LocalHello(protocol=PROTOCOL, pid=os.getpid(), version="test", torch="2.13", python="3.11")
+        LocalHello(protocol=PROTOCOL, pid=os.getpid(), version="test", torch="2.13", python="3.11")
     )
     os.kill(peer.pid, signal.SIGCONT)
     assert late_rank.read_until_closed()
@@ -82,7 +84,7 @@ def test_group_fails_if_a_rank_was_connected_to_the_previous_peer(fleet: Fleet) 
         identity.model_dump() | {"instance": "00" + identity.instance[2:]}
     )
     rank.join(0, [identity, previous_identity])
-    failed = rank.expect(local_wire.Failed)
+    failed = rank.expect(Failed)
     assert failed.code == "RankLost"
     assert "rank 1" in failed.text
     assert "was connected to an earlier peer on" in failed.text

@@ -11,7 +11,8 @@ from support.fleet import Fleet
 from support.waiting import wait_until
 
 from frogzmq.client import Client
-from frogzmq.wire import local
+from frogzmq.wire.messages.groups import LocalJoined
+from frogzmq.wire.messages.jobs import JobJoin
 
 pytestmark = pytest.mark.integration
 
@@ -25,7 +26,7 @@ def test_group_query_names_the_failed_rank(fleet: Fleet) -> None:
         for number, rank in enumerate(ranks):
             rank.join(number, [rank.welcome.who] * 2, gid="ab" * 16)
         for rank in ranks:
-            rank.expect(local.LocalJoined)
+            rank.expect(LocalJoined)
         assert client.queries.process(os.getpid()).groups == 2
         ranks[1].close()
         assert wait_until(lambda: client.queries.group("ab" * 16).gone, "the rank to leave") == [1]
@@ -34,7 +35,7 @@ def test_group_query_names_the_failed_rank(fleet: Fleet) -> None:
 
 def test_round_query_counts_waiting_launchers(fleet: Fleet) -> None:
     peer = fleet.start(config=LOOPBACK)
-    join = local.JobJoin(job="digits", slots=1, place=-1, low=1, high=2, last_call_s=0.0, timeout_s=60.0)
+    join = JobJoin(job="digits", slots=1, place=-1, low=1, high=2, last_call_s=0.0, timeout_s=60.0)
     with closing(Client(peer.runtime_dir)) as launcher, closing(Client(peer.runtime_dir)) as rank:
         round_id = launcher.jobs.join(join).round
         assert rank.queries.round(round_id).waiting == 0

@@ -22,7 +22,7 @@ from support.fleet import Fleet
 from frogzmq.client import Client
 from frogzmq.types import Descriptor
 from frogzmq.types import OpKind, ReduceOp
-from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
+from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 COUNT = 64 << 20  # 256 MiB of float32
 descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (COUNT,))

@@ -10,7 +10,7 @@ from support.local import Local
 from support.waiting import wait_until
 
 from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire import local
+from frogzmq.wire.messages.groups import LocalJoined
 
 pytestmark = pytest.mark.integration
 
@@ -29,7 +29,7 @@ def test_only_the_stalled_process_is_disconnected(user: Account) -> None:
     path = user.login_runtime / "peer.sock"
     with Local(path) as observer, Local(path, torch="2") as stalled:
         stalled.join(0, [stalled.welcome.who])
-        stalled.expect(local.LocalJoined)
+        stalled.expect(LocalJoined)
         with suppress(ConnectionError):
             for seq in range(1, MAX_OPS):
                 stalled.post(seq, SUM, bytes(4 * COUNT))

@@ -14,6 +14,7 @@ from support.fleet import ROOT, Fleet
 
 from frogzmq.runtime.directories import PRIVATE_SUBDIR
 from frogzmq.wire import local as local_wire
+from frogzmq.wire.messages.session import LeaseReply, LocalBye, Stop
 
 pytestmark = pytest.mark.integration
 
@@ -39,7 +40,7 @@ def test_sigint_stops_the_peer(fleet: Fleet) -> None:
 def test_stop_request_stops_the_peer(fleet: Fleet) -> None:
     peer = fleet.start()
     with peer.local() as local:
-        local.send_json(local_wire.Stop())
+        local.send_json(Stop())
         assert local.read_until_closed()
     assert peer.wait() == 0
 
@@ -89,7 +90,7 @@ def test_new_peer_starts_after_the_previous_one_was_killed(fleet: Fleet) -> None
     first = fleet.start()
     with first.local() as local:
         local.send(local_wire.encode_lease(1, 1 << 20))
-        local.expect(local_wire.LeaseReply)
+        local.expect(LeaseReply)
     first.process.kill()
     first.process.wait()
     assert first.socket_path.exists()
@@ -129,7 +130,7 @@ def test_ephemeral_peer_exits_after_its_last_rank(fleet: Fleet) -> None:
     first.close()
     time.sleep(1.5)
     assert peer.process.poll() is None, "one rank is still connected"
-    second.send_json(local_wire.LocalBye(clean=True, reason="done"))
+    second.send_json(LocalBye(clean=True, reason="done"))
     second.close()
     assert peer.wait() == 0
     assert "all ranks have disconnected" in peer.text()

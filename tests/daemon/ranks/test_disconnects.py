@@ -15,7 +15,8 @@ from frogzmq.client import Client
 from frogzmq.errors import PeerUnreachable
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import local as ranks
-from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
+from frogzmq.wire.messages.groups import Failed, GroupOptions, JoinGroup, LocalJoined, Member
+from frogzmq.wire.messages.session import LocalBye
 
 pytestmark = pytest.mark.integration
 
@@ -28,13 +29,13 @@ def test_bye_is_delivered_even_if_the_rank_has_unread_messages(fleet: Fleet) -> 
     local = peer.local()
     for rank, conn in enumerate((other, local)):
         conn.join(rank, [conn.welcome.who] * 2)
-    other.expect(ranks.LocalJoined)
+    other.expect(LocalJoined)
     # Both ranks have now been sent LocalJoined. Closing with it unread makes the kernel report a reset.
     other.peek()
-    local.send_json(ranks.LocalBye(clean=False, reason="ValueError: boom"))
+    local.send_json(LocalBye(clean=False, reason="ValueError: boom"))
     local.close()
     other.post(1, SUM, bytes(16))
-    assert "ValueError: boom" in other.expect(ranks.Failed).text
+    assert "ValueError: boom" in other.expect(Failed).text
 
 
 def test_rank_gets_an_error_even_if_the_peer_has_unread_messages(fleet: Fleet) -> None:

@@ -17,7 +17,7 @@ from support.fleet import ROOT, Fleet
 from frogzmq.client import Client, GroupHandle
 from frogzmq.platform import forks
 from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
+from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
 CHILD_TIMEOUT_S = 20

@@ -25,7 +25,7 @@ from frogzmq.errors import DeadlineExceeded, FrogError, Mismatch, RankLost
 from frogzmq.memory import shared_buffer
 from frogzmq.reduce.kernels import PartKernel
 from frogzmq.types import Descriptor, OpKind, Order, ReduceOp
-from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
+from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 pytestmark = [
     pytest.mark.integration,

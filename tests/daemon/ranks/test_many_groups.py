@@ -13,7 +13,7 @@ from support.fleet import Fleet
 from frogzmq.client import Client, GroupHandle
 from frogzmq.platform import PORTABLE
 from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
+from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 pytestmark = pytest.mark.integration
 

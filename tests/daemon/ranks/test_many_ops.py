@@ -23,7 +23,8 @@ import numpy as np
 from frogzmq.client import Client
 from frogzmq.types import Descriptor
 from frogzmq.types import OpKind, ReduceOp
-from frogzmq.wire.messages import GroupOptions, Identity, JoinGroup, Member
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 rank, gid, warm, count = int(sys.argv[1]), sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
 client = Client(os.environ["FROGZMQ_RUNTIME_DIR"])

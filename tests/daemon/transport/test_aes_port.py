@@ -31,8 +31,8 @@ from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.platform.linux.tcp import tcp_sockets
 from frogzmq.wire import frames
 from frogzmq.wire.floats import compress_floats
-from frogzmq.wire.frames import announce, announce_encrypted, decode_announcement
-from frogzmq.wire.messages import PROTOCOL, ChunkHeader
+from frogzmq.wire.frames import ChunkHeader, announce, announce_encrypted, decode_announcement
+from frogzmq.wire.messages import PROTOCOL
 
 HEAD = frames.encode_chunk(CHUNK)
 ONE = "00000000000000aa"

@@ -19,8 +19,10 @@ from support.waiting import DEADLINE_S
 from frogzmq.errors import IntegrityError
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.wire import frames, limits
-from frogzmq.wire import local as ranks
-from frogzmq.wire.messages import PROTOCOL, Hello, Identity, Refuse, Welcome
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.connections import Hello, Refuse, Welcome
+from frogzmq.wire.messages.groups import Failed, LocalJoined
 
 pytestmark = pytest.mark.integration
 
@@ -208,7 +210,7 @@ def test_oversized_message_closes_the_connection(fleet: Fleet, context: zmq.Cont
     assert after["process"]["rss_bytes"] - before["process"]["rss_bytes"] < 4 * limits.FRAME_BYTES
     a = peer.local()
     a.join(0, [a.welcome.who])
-    a.expect(ranks.LocalJoined)
+    a.expect(LocalJoined)
 
 
 def test_protocol_mismatch_fails_the_job_and_reports_both_versions(
@@ -229,7 +231,7 @@ def test_protocol_mismatch_fails_the_job_and_reports_both_versions(
         refuse = bytearray(frames.encode(Refuse(code="VersionMismatch", text="no")))
         refuse[2] = PROTOCOL + 1
         router.send_multipart([route, bytes(refuse)])
-        failed = local.expect(ranks.Failed)
+        failed = local.expect(Failed)
     assert failed.code == "PeerUnreachable"
     assert "delta" in failed.text
     assert f"speaks {PROTOCOL + 1}." in failed.text

@@ -15,7 +15,9 @@ from frogzmq.core.events import LinkDown
 from frogzmq.types import Digest
 from frogzmq.wire import limits
 from frogzmq.wire.frames import encode
-from frogzmq.wire.messages import Bye, Control, Have
+from frogzmq.wire.messages.base import Control
+from frogzmq.wire.messages.collectives import Have
+from frogzmq.wire.messages.connections import Bye
 
 pytestmark = pytest.mark.integration
 

@@ -21,7 +21,8 @@ from frogzmq.daemon.transport import connect
 from frogzmq.daemon.transport.connect import STAGGER_S, race_addresses, resolve_endpoint
 from frogzmq.errors import PeerUnreachable
 from frogzmq.keys.keys import make_token
-from frogzmq.wire.messages import Have, TokenJoined
+from frogzmq.wire.messages.collectives import Have
+from frogzmq.wire.messages.pairing import TokenJoined
 
 NAME = "peer.example"
 

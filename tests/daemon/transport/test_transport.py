@@ -15,7 +15,11 @@ from support.machines import NO_SILENCE_TIMEOUT
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import frames, limits
 from frogzmq.wire import local as ranks
-from frogzmq.wire.messages import PROTOCOL, Hello, Identity, Ping, Refuse, Welcome
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import NODATA, Identity
+from frogzmq.wire.messages.collectives import Result
+from frogzmq.wire.messages.connections import Hello, Ping, Refuse, Welcome
+from frogzmq.wire.messages.groups import Failed, LocalJoined
 
 pytestmark = pytest.mark.integration
 
@@ -65,7 +69,7 @@ def form_group(a: PeerProcess, b: PeerProcess, **changes: object) -> tuple[Local
     for rank, local in enumerate(both):
         local.join(rank, identities)
     for local in both:
-        local.expect(ranks.LocalJoined)
+        local.expect(LocalJoined)
     return both
 
 
@@ -77,9 +81,9 @@ def test_two_peers_all_reduce_and_a_shutdown_fails_the_remote_rank(fleet: Fleet)
         for value, local in ((1, a), (2, b)):
             local.post(seq, SUM, np.full(4, value, np.float32).tobytes())
         for local in (a, b):
-            assert bytes(local.expect(ranks.Result).payload) == np.full(4, 3, np.float32).tobytes()
+            assert bytes(local.expect(Result).payload) == np.full(4, 3, np.float32).tobytes()
     assert two.stop() == 0
-    failed = a.expect(ranks.Failed)
+    failed = a.expect(Failed)
     assert failed.code == "RankLost"
     assert "machine1" in failed.text
 
@@ -95,11 +99,11 @@ def test_links_between_different_machines_are_encrypted(fleet: Fleet) -> None:
     one.wait_for(lambda status: status["fabric"]["denied_keys"] >= 1)
     a.join(0, identities)
     for local in (a, b):
-        local.expect(ranks.LocalJoined)
+        local.expect(LocalJoined)
     descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
     a.post(1, descriptor, bytes(range(16)))
-    b.send(ranks.encode_post(1, 1, ranks.NODATA, 0, 0, 0, 0, descriptor.encoded))
-    assert bytes(b.expect(ranks.Result).payload) == bytes(range(16))
+    b.send(ranks.encode_post(1, 1, NODATA, 0, 0, 0, 0, descriptor.encoded))
+    assert bytes(b.expect(Result).payload) == bytes(range(16))
     # After a second, the search for a better route adds a link that belongs to no peer yet.
     links = one.peek()["fabric"]["links"]
     assert [link["encrypted"] for link in links if link["up"] and link["peers"]] == [True]
@@ -192,7 +196,7 @@ def test_garbage_is_counted_against_its_sender_and_does_not_affect_others(
     assert snapshot["counters"]["rejected_by_peer"] == {ME.peer: len(garbage)}
     a = peer.local()
     a.join(0, [a.welcome.who])
-    a.expect(ranks.LocalJoined)
+    a.expect(LocalJoined)
 
 
 def test_another_version_is_refused_with_both_versions(fleet: Fleet, clients: RawClients) -> None:
@@ -231,7 +235,7 @@ def test_error_names_the_peer_that_was_killed(fleet: Fleet) -> None:
     a, _ = form_group(one, two)
     a.post(1, SUM, bytes(16))
     two.process.kill()
-    failed = a.expect(ranks.Failed)
+    failed = a.expect(Failed)
     assert failed.code == "RankLost"
     assert "beta" in failed.text
 
@@ -246,4 +250,4 @@ def test_sigterm_under_load_is_clean(fleet: Fleet) -> None:
         b.post(seq, SUM, data)
     assert one.stop() == 0
     assert not one.socket_path.exists()
-    assert b.expect(ranks.Failed).code == "RankLost"
+    assert b.expect(Failed).code == "RankLost"

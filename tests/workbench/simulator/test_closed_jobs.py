@@ -6,7 +6,7 @@ import pytest
 from support.gathering import JobCluster
 
 from frogzmq.core.jobs.rendezvous import CLOSE_TIMEOUT_S
-from frogzmq.wire.local import JobFailed, JobFormed
+from frogzmq.wire.messages.jobs import JobFailed, JobFormed
 
 CHAIN = [("A", "B"), ("B", "C"), ("C", "D")]
 

@@ -16,7 +16,8 @@ from frogzmq.core.events import RankJoined
 from frogzmq.core.plan import make_hosts
 from frogzmq.errors import DeadlineExceeded, IntegrityError, Mismatch, PeerUnreachable, RankLost
 from frogzmq.types import ConnId, Descriptor, Mode, OpKind, Order, ReduceOp
-from frogzmq.wire.messages import GroupOptions, OpDone
+from frogzmq.wire.messages.collectives import OpDone
+from frogzmq.wire.messages.groups import GroupOptions
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
 

@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from support.crowd import LARGE_BYTES, MultiGroupCluster, SimRank
 
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
-from frogzmq.wire.messages import GroupOptions
+from frogzmq.wire.messages.groups import GroupOptions
 
 MACHINES = "ABC"
 KINDS = (OpKind.ALL_REDUCE, OpKind.BROADCAST, OpKind.ALL_GATHER, OpKind.BARRIER, OpKind.REDUCE, OpKind.GATHER)

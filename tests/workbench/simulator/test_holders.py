@@ -9,7 +9,7 @@ from support.reference import reference
 from frogzmq.core.plan import make_hosts
 from frogzmq.errors import RankLost
 from frogzmq.types import Descriptor, Mode, OpKind, ReduceOp
-from frogzmq.wire.messages import Have
+from frogzmq.wire.messages.collectives import Have
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
 

@@ -10,8 +10,8 @@ from support.cluster_life import PairedCluster, Process, formed
 
 from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.events import Received
-from frogzmq.wire.local import JobFormed, ParticipantGone
-from frogzmq.wire.messages import Hello, JobRecordMessage
+from frogzmq.wire.messages.connections import Hello
+from frogzmq.wire.messages.jobs import JobFormed, JobRecordMessage, ParticipantGone
 
 
 def holders(cluster: PairedCluster, job: str, owner: str) -> str:

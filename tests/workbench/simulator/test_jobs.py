@@ -10,8 +10,8 @@ from support.gathering import JobCluster
 from frogzmq.core.events import PeerDown
 from frogzmq.core.jobs.kv_store import owner_of
 from frogzmq.types import ConnId, PeerId
-from frogzmq.wire.local import JobFailed, JobFormed, JobNote, ParticipantGone
-from frogzmq.wire.messages import StoreOp
+from frogzmq.wire.messages.jobs import JobFailed, JobFormed, JobNote, ParticipantGone
+from frogzmq.wire.messages.key_value import StoreOp
 
 CHAIN = [("A", "B"), ("B", "C"), ("C", "D"), ("D", "E")]
 

@@ -13,7 +13,7 @@ from frogzmq.core.collectives.receipts import MAX_RECORDS, Difference, first_dif
 from frogzmq.core.collectives.status import receipts_of
 from frogzmq.errors import IntegrityError, Mismatch, RankLost
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
-from frogzmq.wire.messages import GroupOptions
+from frogzmq.wire.messages.groups import GroupOptions
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
 

@@ -11,7 +11,8 @@ from typer.testing import CliRunner
 
 from frogzmq.cli.main import app
 from frogzmq.errors import ConfigError
-from frogzmq.wire import frames, messages
+from frogzmq.wire import frames
+from frogzmq.wire.messages.membership import GossipControl
 from frogzmq.workbench.simulator.main import METRIC_LABELS
 from frogzmq.workbench.simulator.runner import Simulation
 from frogzmq.workbench.simulator.scenario import Scenario, builtin_directory, load_scenario
@@ -123,7 +124,7 @@ def test_traffic_per_peer_at_most_doubles_with_ten_times_the_peers() -> None:
 
 
 def test_simulated_gossip_message_sizes_are_close_to_the_real_sizes() -> None:
-    gossip_messages = [message for message in CONTROLS if isinstance(message, messages.GossipControl)]
+    gossip_messages = [message for message in CONTROLS if isinstance(message, GossipControl)]
     assert len(gossip_messages) == 12
     for message in gossip_messages:
         real_bytes = MESSAGE_OVERHEAD_BYTES + len(frames.encode(message))

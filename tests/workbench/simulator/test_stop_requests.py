@@ -9,8 +9,13 @@ from support.cluster_life import PairedCluster, Process
 from frogzmq.core.effects import Send
 from frogzmq.core.events import JobRequestReceived
 from frogzmq.types import ConnId
-from frogzmq.wire.local import MemberLeftNotice, TeamStopNotice, TeamStopReply, TeamStopRequest
-from frogzmq.wire.messages import TeamStop
+from frogzmq.wire.messages.stopping import (
+    MemberLeftNotice,
+    TeamStop,
+    TeamStopNotice,
+    TeamStopReply,
+    TeamStopRequest,
+)
 
 JOB = "team train.py"
 

@@ -9,7 +9,7 @@ import pytest
 
 from frogzmq.team import schedule
 from frogzmq.team.protocol import agreement, events
-from frogzmq.wire.messages import TeamPhase
+from frogzmq.wire.messages.heartbeats import TeamPhase
 from frogzmq.workbench.simulator.team.faults import run_with_faults
 from frogzmq.workbench.simulator.team.records import InvariantViolation
 from frogzmq.workbench.simulator.team.scenario import TeamScenario

@@ -33,7 +33,7 @@ from frogzmq.team.session import is_recoverable
 from frogzmq.team.state.content import Content
 from frogzmq.types import PeerId
 from frogzmq.wire.content import ChunkRef, build_manifest
-from frogzmq.wire.messages import TeamPhase
+from frogzmq.wire.messages.heartbeats import TeamPhase
 from frogzmq.wire.team import ManifestChunks, Position, StateOffer, StateRequest
 
 MIN_KEPT_STEPS = 2  # for a member that has missed more, the state is no larger than the results

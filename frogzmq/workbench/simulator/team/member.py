@@ -17,7 +17,8 @@ from frogzmq.team.protocol.planner import BatchPlanner
 from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.team.schedule import Spans, name_of
 from frogzmq.types import PeerId
-from frogzmq.wire.messages import Heartbeat, Identity, StopRequest
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.heartbeats import Heartbeat, StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, Position, Setup
 from frogzmq.workbench.simulator.team.records import Contribution, History, Snapshot, require
 from frogzmq.workbench.simulator.team.scenario import TeamScenario

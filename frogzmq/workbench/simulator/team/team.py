@@ -10,7 +10,7 @@ from typing import Any
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import Member, View
 from frogzmq.team.schedule import name_of
-from frogzmq.wire.messages import Heartbeat, TeamPhase
+from frogzmq.wire.messages.heartbeats import Heartbeat, TeamPhase
 from frogzmq.wire.team import Position
 from frogzmq.workbench.simulator.network import LinkModel, SimNetwork
 from frogzmq.workbench.simulator.team.member import SimMember

@@ -1,0 +1,45 @@
+"""Pairs two machines with an invite token, and replicates the known hosts."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from pydantic import Field
+
+from frogzmq.wire import limits
+from frogzmq.wire.messages.base import U63, Control, Endpoint, Identity, WireModel
+
+
+class TokenJoin(Control, kind=40):
+    """Requests permanent pairing. Sent on a connection that is authenticated with an invite token's key."""
+
+    who: Identity  #: Identity of the joining machine, with its own key.
+
+
+class TokenJoined(Control, kind=41):
+    """Accepts a ``TokenJoin``."""
+
+    who: Identity  #: Identity of the inviting machine.
+
+
+HostName = Annotated[str, Field(max_length=limits.HOST_NAME_CHARS)]
+
+
+class HostRecord(WireModel):
+    """A known host. Records with the same key are merged by taking the higher version and counters."""
+
+    key: Annotated[str, Field(pattern=r"^[0-9a-zA-Z.:+=^!/*?&<>()\[\]{}@%\x24#-]{40}$")]
+    """CURVE public key (Z85). The peer ID is its hash."""
+    name: HostName
+    name_version: U63 = 0  #: Increased only by the host itself; 0 if it has not published a name.
+    revocations: U63 = 0  #: Incremented by a revocation and by undoing it; odd while the key is revoked.
+    removals: U63 = 0  #: Like ``revocations``, for ``frogzmq forget``; odd while the host is forgotten.
+    other_names: Annotated[list[HostName], Field(max_length=limits.HOST_NAMES)] = Field(default=[])
+    """Former names of the host, most recent first."""
+    endpoints: Annotated[list[Endpoint], Field(max_length=limits.HOST_ENDPOINTS)]
+
+
+class HostRecords(Control, kind=80):
+    """Records of the known-hosts table, sent by anti-entropy."""
+
+    rows: Annotated[list[HostRecord], Field(max_length=limits.HOST_ROWS)]
