@@ -35,9 +35,11 @@ from torch.utils._pytree import tree_leaves
 
 from frogzmq.backend.errors import FrogError, in_nested_backward, profiled_wait, to_torch_error, untraced
 from frogzmq.backend.timeouts import Duration, to_seconds
-from frogzmq.client.group import GroupHandle, OpHandle, Series
+from frogzmq.client.group import GroupHandle
+from frogzmq.client.handles import OpHandle
 from frogzmq.client.messages import MessageHandle
 from frogzmq.client.progress import progress
+from frogzmq.client.segments import Series
 from frogzmq.core.events import ANY_RANK
 from frogzmq.errors import FrogError as PlainError
 from frogzmq.platform import forks

@@ -2,8 +2,8 @@
 
 An *arena block* is a range of shared memory that the peer has leased to this process. In a scatter or
 all-to-all, a *block* is instead the slice of the input that goes to one rank. A *segment* is one of the
-smaller operations into which a large collective is split (see ``Series``), whereas an *arena segment* is one
-of the arena's files.
+smaller operations into which a large collective is split (see ``client.segments``), whereas an *arena
+segment* is one of the arena's files.
 """
 
 from __future__ import annotations
@@ -12,25 +12,24 @@ import logging
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from math import prod
+from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Any
 
 import numpy as np
 
 from frogzmq.client.drainer import QueueDrainer
-from frogzmq.client.handles import Handle, HandleGroup, copy_error
+from frogzmq.client.handles import Handle, OpHandle, copy_error
 from frogzmq.client.intranode import FALLBACK_TIMEOUT_S, IntranodeOps
 from frogzmq.client.lifecycle import interrupts, summarize_error
 from frogzmq.client.messages import RankMessages
 from frogzmq.client.progress import progress
+from frogzmq.client.segments import SegmentRules, Series, needs_segments, split_descriptor
 from frogzmq.client.session import PeerSession
-from frogzmq.digests import TensorHasher
 from frogzmq.errors import FrogError, GroupBroken, Mismatch, WireError, from_code
-from frogzmq.memory.client import BYTE, ArenaMap, Bytes, LeasedBlock
+from frogzmq.memory.client import BYTE, Bytes, LeasedBlock
 from frogzmq.platform import forks, processes
-from frogzmq.types import SEGMENTED, Descriptor, OpKind, Order
+from frogzmq.types import Descriptor, OpKind
 from frogzmq.wire import limits, local
 from frogzmq.wire.frames import MESSAGE_SEQ
 from frogzmq.wire.messages.base import FINAL, INLINE, MAPPED, NODATA
@@ -43,11 +42,6 @@ logger = logging.getLogger("frogzmq")
 # this much takes far longer than sending the message (20 us), yet it is only a small fraction of a large
 # tensor.
 COPY_STEP_BYTES = 4 << 20
-SEGMENT_BYTES = 128 << 20  # smaller segments were no faster: 8 to 32 MiB cost up to 10% on one machine
-MAX_SEGMENTS_IN_FLIGHT = 2  # per group, so that one segment is copied while the other is being transferred
-# Between machines, 64 MiB in flight keep the links busy. More would only be a second copy of the gradients.
-NETWORK_SEGMENT_BYTES = 16 << 20
-NETWORK_SEGMENTS_IN_FLIGHT = 4
 POLL_INTERVAL_S = 0.05  # how often a rank on the intranode fast path polls the peer, for example for failures
 DDP_HOLD_S = 1.0  # maximum extra time to hold an op that DDP will wait for at the end of the backward pass
 EXPLAIN_TIMEOUT_S = 1.0  # how long a timed-out op waits for the peer to report which ranks are missing
@@ -58,233 +52,6 @@ CONFIRM_TIMEOUT_S = 3.0
 CONFIRM_BACKOFF_S = (0.002, 0.1)  # initial and maximum polling interval during that wait
 # Added to an op's deadline when waiting, so that the peer's explanation of the timeout can arrive first.
 _GRACE_S = EXPLAIN_TIMEOUT_S + 2.0
-
-
-class OpHandle(Handle):
-    """A pending collective, returned by `GroupHandle.post()`.
-
-    The operation is `done` once its result is in the output buffers, or once it has failed.
-
-    The input `src` has `descriptor.input_bytes(rank, size)` bytes, or is None if this rank contributes
-    nothing. It is copied before `post()` returns, unless the operation had to be queued. The block that a
-    rank sends to itself in a scatter or all-to-all is an exception: it is read until the operation is done.
-
-    The output buffers `sinks` have `descriptor.output_bytes(rank, size)` bytes in total. If that call returns
-    -1, this rank has no output and `sinks` is empty. The buffers are filled in order as the result arrives.
-
-    Attributes:
-        descriptor: The collective's kind, reduce op, dtype, shape and root.
-        fence: Whether the operation starts only after the group's earlier operations are done on this rank.
-        first: The sequence number of the first segment of the same collective, or `seq` if it is not split.
-        own: The block that this rank sends to itself, if it is copied directly from `src` to `sinks`.
-        own_at: The byte offset of `own` in the result.
-        tally: The running digest of the output copied so far, if the group records receipts.
-        committed: Whether the intranode fast path has passed the point of no return. From then on `src` may
-            have been overwritten, so the operation cannot fall back to the peer.
-    """
-
-    __slots__ = ("committed", "descriptor", "fence", "first", "own", "own_at", "tally")
-
-    def __init__(
-        self,
-        group: HandleGroup,
-        descriptor: Descriptor,
-        src: Bytes | None,
-        sinks: Sequence[Bytes],
-        timeout_s: float,
-    ) -> None:
-        super().__init__(group, src, sinks, timeout_s)
-        self.descriptor = descriptor
-        self.deadline = time.monotonic() + timeout_s
-        self.fence = False
-        self.first = 0
-        self.own: Bytes | None = None
-        self.own_at = 0
-        self.tally: TensorHasher | None = None
-        self.committed = False
-
-    def is_done(self) -> bool:
-        """Return whether the operation is done, without blocking.
-
-        A caller that polls is not going to block in `wait()`, so a held operation is submitted to the peer.
-        """
-        if not self.done:
-            self.group.release(self.seq)
-        return super().is_done()
-
-    def keep_own(self) -> tuple[int, int]:
-        """Set `own` to the block that bypasses the peer, and return its `(start, stop)` range in `src`."""
-        if self.src is None:
-            return 0, 0
-        start, stop, result_offset = self.descriptor.self_send_range(self.group.rank, self.group.size)
-        if stop > start:
-            self.own = self.src[start:stop]
-            self.own_at = result_offset
-        return start, stop
-
-    def put_runs(self, arena: ArenaMap, runs: Sequence[tuple[int, int, int]], ready: int) -> None:
-        """Copy the result from the arena to the output buffers, from byte `taken` up to byte `ready`.
-
-        The result is the concatenation of `runs`, each of which is `(arena segment, offset, size)`.
-        """
-        start = 0
-        for seg, off, size in runs:
-            stop = min(start + size, ready)
-            if self.taken < stop:
-                self.put(arena.view(seg, off, size)[: stop - start], start)
-            start += size
-
-    def put(self, data: Bytes, start: int = 0) -> None:
-        """Copy `data`, which begins at byte `start` of the result, skipping the bytes already copied.
-
-        The block that this rank sends to itself is taken from `own` instead.
-        """
-        stop = start + len(data)
-        if self.own is not None:
-            own_start = self.own_at
-            own_stop = self.own_at + len(self.own)
-            if self.taken < own_start:
-                self.copy(data[self.taken - start : min(stop, own_start) - start])
-            if own_start <= self.taken < min(stop, own_stop):
-                self.copy(self.own[self.taken - own_start : stop - own_start])
-        if self.taken < stop:
-            self.copy(data if self.taken == start else data[self.taken - start :])
-
-    def hash_since(self, before: int) -> TensorHasher:
-        """Add the output from byte `before` to byte `taken` to the digest, reading it back from `sinks`."""
-        tally = self.tally
-        if tally is None:
-            tally = self.tally = TensorHasher()
-        start = 0
-        for sink in self.sinks:
-            stop = start + len(sink)
-            if before < stop and start < self.taken:
-                tally.feed(sink[max(before - start, 0) : self.taken - start])
-            start = stop
-        return tally
-
-    def describe(self) -> str:
-        return f"operation {self.seq} of group {self.group.name!r} ({self.descriptor.describe()})"
-
-    def release(self) -> None:
-        super().release()
-        self.own = None
-
-
-def needs_segments(descriptor: Descriptor, order: Order, segment_bytes: int | None = None) -> bool:
-    """Return whether an op is split into segments of at most ``segment_bytes``, or else ``SEGMENT_BYTES``.
-
-    Ops in ``gloo`` order are never split, because their result depends on each element's position in the
-    tensor.
-    """
-    splittable = descriptor.kind in SEGMENTED and not descriptor.segment
-    return splittable and descriptor.nbytes > (segment_bytes or SEGMENT_BYTES) and order != Order.GLOO
-
-
-def split_descriptor(descriptor: Descriptor, segment_bytes: int | None = None) -> Iterator[Descriptor]:
-    """Split an op into segments of nearly equal size, and yield their descriptors."""
-    count = -(-descriptor.nbytes // (segment_bytes or SEGMENT_BYTES))
-    segment_numel = -(-descriptor.numel // count)
-    common_fields = descriptor.kind, descriptor.reduce, descriptor.dtype, descriptor.shape, descriptor.root
-    for start in range(0, descriptor.numel, segment_numel):
-        segment = (start, min(segment_numel, descriptor.numel - start))
-        yield Descriptor(*common_fields, segment=segment)
-
-
-def split_sinks(sinks: Sequence[Bytes], sizes: Sequence[int]) -> list[list[Bytes]]:
-    """Split ``sinks`` into consecutive lists of views, with ``sizes[i]`` bytes in list ``i``."""
-    remaining_sinks = [sink for sink in reversed(sinks) if len(sink)]
-    out: list[list[Bytes]] = []
-    for size in sizes:
-        views: list[Bytes] = []
-        remaining_bytes = size
-        while remaining_bytes:
-            sink = remaining_sinks.pop()
-            views.append(sink[:remaining_bytes])
-            if len(sink) > remaining_bytes:
-                remaining_sinks.append(sink[remaining_bytes:])
-            remaining_bytes -= len(views[-1])
-        out.append(views)
-    return out
-
-
-class Series:
-    """A large collective that runs as several smaller operations, called segments.
-
-    It is done when all segments are done, and its error is that of the first segment that failed.
-
-    An elementwise collective can be split anywhere. A rank then needs arena blocks for only a few segments,
-    however large the tensor is. The peers also hold only a few segments at a time, which keeps the data in
-    the CPU caches. Each segment's descriptor describes the whole tensor, so a mismatch between ranks is
-    detected in the first segment.
-
-    Attributes:
-        ops: The handles of the segments, in order.
-    """
-
-    def __init__(
-        self,
-        group: GroupHandle,
-        descriptor: Descriptor,
-        src: Bytes | None,
-        sinks: Sequence[Bytes],
-        timeout_s: float,
-        finish: Callable[[], None] | None,
-    ) -> None:
-        descriptors = list(split_descriptor(descriptor, group.segment_limit(descriptor)))
-        sizes = [segment.nbytes for segment in descriptors]
-        sinks_by_segment = split_sinks(sinks, sizes) if sinks else [[] for _ in descriptors]
-        self.ops: list[OpHandle] = []
-        start = 0
-        for segment, size, segment_sinks in zip(descriptors, sizes, sinks_by_segment, strict=True):
-            segment_src = None if src is None else src[start : start + size]
-            self.ops.append(OpHandle(group, segment, segment_src, segment_sinks, timeout_s))
-            start += size
-        if finish is not None:
-            countdown = self._make_countdown(finish)
-            for op in self.ops:
-                op.finish = countdown
-
-    def _make_countdown(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Return a thread-safe countdown for each segment to call once. The last call runs ``callback``."""
-        remaining = len(self.ops)
-        lock = forks.lock()
-
-        def countdown() -> None:
-            nonlocal remaining
-            with lock:
-                remaining -= 1
-                is_last = remaining == 0
-            if is_last:
-                callback()
-
-        return countdown
-
-    @property
-    def done(self) -> bool:
-        """Whether all segments have completed or failed."""
-        return all(op.done for op in self.ops)
-
-    @property
-    def error(self) -> FrogError | None:
-        """The error of the first segment that failed, or None."""
-        return next((op.error for op in self.ops if op.error is not None), None)
-
-    def wait(self, timeout_s: float | None = None) -> None:
-        """Block until all segments are done, like `OpHandle.wait()`. `timeout_s` limits the total wait."""
-        deadline = None if timeout_s is None else time.monotonic() + timeout_s
-        for op in self.ops:
-            op.wait(None if deadline is None else max(deadline - time.monotonic(), 1e-3))
-
-    def is_done(self) -> bool:
-        """Process pending replies without blocking, and return whether all segments are done."""
-        return all([op.is_done() for op in self.ops])
-
-    def add_done_callback(self, watcher: Callable[[Series], None], *, waited: bool = False) -> None:
-        """Call `watcher(self)` once all segments are done, like `OpHandle.add_done_callback()`."""
-        countdown = self._make_countdown(lambda: watcher(self))
-        for op in self.ops:
-            op.add_done_callback(lambda _: countdown(), waited=waited)
 
 
 class GroupHandle:
@@ -335,9 +102,7 @@ class GroupHandle:
         self.blocks_training = True
         self.segment_bytes: int | None = None
         self.max_segments_in_flight: int | None = None
-        # Each segment has its own receipt, so groups with receipts split as few operations as possible.
-        spans_machines = len({member.who.peer for member in join.members}) > 1
-        self._allows_network_segments = spans_machines and not join.options.keeps_receipts
+        self._segments = SegmentRules(join)
         self.order = join.options.order
         self.keeps_receipts = join.options.keeps_receipts
         self.verify = join.options.verify
@@ -347,9 +112,6 @@ class GroupHandle:
         self._queue: deque[OpHandle] = deque()
         # submitted to the peer and not done yet, by sequence number
         self._submitted: dict[int, OpHandle] = {}
-        # By sequence number: whether the segment is a small network segment. Each kind has its own limit.
-        self._segments_in_flight: dict[int, bool] = {}
-        self._last_rooted_seq = 0  # of the latest op that has a root rank
         self._has_demand = False  # whether `add_demand` is keeping the background thread receiving
         self._failure: FrogError | None = None
         self._first_failed_seq = 0
@@ -409,8 +171,9 @@ class GroupHandle:
             )
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         handle: OpHandle | Series
-        if needs_segments(descriptor, self.order, self.segment_limit(descriptor)):
-            handle = Series(self, descriptor, src, sinks, timeout_s, finish)
+        limit = self.segment_bytes or self._segments.max_bytes(descriptor)
+        if needs_segments(descriptor, self.order, limit):
+            handle = Series(self, list(split_descriptor(descriptor, limit)), src, sinks, timeout_s, finish)
             ops = handle.ops
         else:
             op = handle = OpHandle(self, descriptor, src, sinks, timeout_s)
@@ -420,7 +183,7 @@ class GroupHandle:
         is_held = self.intranode is not None and self._hold(self.intranode, ops, waits)
         self._enqueue(ops)
         if descriptor.root >= 0:
-            self._last_rooted_seq = ops[-1].seq
+            self._segments.last_rooted_seq = ops[-1].seq
         if is_held and waits:
             started_at = time.monotonic()
             self._run_held_ops(ops[-1])
@@ -432,17 +195,6 @@ class GroupHandle:
         if self._queue or self._has_demand:
             self.start_queued()
         return handle
-
-    def segment_limit(self, descriptor: Descriptor) -> int:
-        """Return the largest size of a segment of this collective, in bytes."""
-        if self.segment_bytes:
-            return self.segment_bytes
-        return NETWORK_SEGMENT_BYTES if self._uses_network_segments(descriptor) else SEGMENT_BYTES
-
-    def _uses_network_segments(self, descriptor: Descriptor) -> bool:
-        # Queued segments wait for the other ranks, and block the operations behind them. An all-reduce needs
-        # every rank anyway. The sender of a broadcast or reduce does not, which `fresh_only` relies on.
-        return self._allows_network_segments and descriptor.root < 0
 
     def _hold(self, intranode: IntranodeOps, ops: Sequence[OpHandle], waits: bool) -> bool:
         """Mark ``ops`` as held if they should try the fast path. Return whether they are held."""
@@ -637,28 +389,12 @@ class GroupHandle:
             op = self._queue[0] if self._queue else None
         except IndexError:  # another thread has just failed the op and emptied the queue
             return None
-        if op is None or (
-            not include_held and (op.held or (self._segments_in_flight and self._at_segment_limit(op)))
-        ):
+        if op is None or (not include_held and (op.held or self._at_segment_limit(op))):
             return None
         return None if self._submitted and (op.fence or len(self._submitted) >= limits.OPS_IN_FLIGHT) else op
 
     def _at_segment_limit(self, op: OpHandle) -> bool:
-        descriptor = op.descriptor
-        if not descriptor.segment:
-            return False
-        if self.max_segments_in_flight:
-            return len(self._segments_in_flight) >= self.max_segments_in_flight
-        is_small = self._uses_network_segments(descriptor)
-        in_flight = list(self._segments_in_flight.values()).count(is_small)
-        if not is_small:
-            return in_flight >= MAX_SEGMENTS_IN_FLIGHT
-        # A broadcast or reduce behind this op may be able to complete without the other ranks. Small segments
-        # must not block it if large ones would not.
-        total_bytes = prod(descriptor.shape) * descriptor.itemsize
-        if self._last_rooted_seq > op.seq and total_bytes <= MAX_SEGMENTS_IN_FLIGHT * SEGMENT_BYTES:
-            return False
-        return in_flight >= NETWORK_SEGMENTS_IN_FLIGHT
+        return bool(self._segments.in_flight) and self._segments.must_wait(op, self.max_segments_in_flight)
 
     def settle_demand(self) -> None:
         """Keep the background thread receiving for as long as operations or messages are queued."""
@@ -678,7 +414,7 @@ class GroupHandle:
         flight.
         """
         block: LeasedBlock | None = None
-        if self._segments_in_flight and self._at_segment_limit(op):
+        if self._at_segment_limit(op):
             return False
         try:
             if op.src is not None and not limits.fits_inline(len(op.src), len(op.descriptor.encoded)):
@@ -692,7 +428,7 @@ class GroupHandle:
                     self._queue.popleft()
                     self._submitted[op.seq] = op
                     if op.descriptor.segment and (op.sinks or block is not None):
-                        self._segments_in_flight[op.seq] = self._uses_network_segments(op.descriptor)
+                        self._segments.in_flight[op.seq] = self._segments.uses_network_segments(op.descriptor)
             if still_queued:
                 self._send_post(op, block)
             elif block is not None:
@@ -762,7 +498,7 @@ class GroupHandle:
             case Result():
                 self.on_result(message)
             case Freed():  # this ends a segment for which the rank has an input but no output
-                self._segments_in_flight.pop(message.seq, None)
+                self._segments.in_flight.pop(message.seq, None)
             case LocalVerified():
                 self.on_verified(message.seq)
             case ExplainReply():
@@ -838,7 +574,7 @@ class GroupHandle:
                 return
             if isinstance(op, OpHandle):
                 if op.sinks or error is not None:
-                    self._segments_in_flight.pop(op.seq, None)
+                    self._segments.in_flight.pop(op.seq, None)
                 if op.seq > self._unconfirmed_seq or error is not None:
                     # Only an op with a root rank can complete before all other ranks have called it.
                     is_confirmed = op.descriptor.root < 0 or op.committed or error is not None

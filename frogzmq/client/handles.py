@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
+from frogzmq.digests import TensorHasher
 from frogzmq.errors import DeadlineExceeded, FrogError, WireError
-from frogzmq.memory.client import Bytes
+from frogzmq.memory.client import ArenaMap, Bytes
+from frogzmq.types import Descriptor
 
 
 class Waitable(Protocol):
@@ -174,3 +177,114 @@ class Handle:
             f"Timed out after {waited_s:g} s: rank {self.group.rank} reached its timeout while waiting for "
             f"{self.describe()}.{status}"
         )
+
+
+class OpHandle(Handle):
+    """A pending collective, returned by `GroupHandle.post()`.
+
+    The operation is `done` once its result is in the output buffers, or once it has failed.
+
+    The input `src` has `descriptor.input_bytes(rank, size)` bytes, or is None if this rank contributes
+    nothing. It is copied before `post()` returns, unless the operation had to be queued. The block that a
+    rank sends to itself in a scatter or all-to-all is an exception: it is read until the operation is done.
+
+    The output buffers `sinks` have `descriptor.output_bytes(rank, size)` bytes in total. If that call returns
+    -1, this rank has no output and `sinks` is empty. The buffers are filled in order as the result arrives.
+
+    Attributes:
+        descriptor: The collective's kind, reduce op, dtype, shape and root.
+        fence: Whether the operation starts only after the group's earlier operations are done on this rank.
+        first: The sequence number of the first segment of the same collective, or `seq` if it is not split.
+        own: The block that this rank sends to itself, if it is copied directly from `src` to `sinks`.
+        own_at: The byte offset of `own` in the result.
+        tally: The running digest of the output copied so far, if the group records receipts.
+        committed: Whether the intranode fast path has passed the point of no return. From then on `src` may
+            have been overwritten, so the operation cannot fall back to the peer.
+    """
+
+    __slots__ = ("committed", "descriptor", "fence", "first", "own", "own_at", "tally")
+
+    def __init__(
+        self,
+        group: HandleGroup,
+        descriptor: Descriptor,
+        src: Bytes | None,
+        sinks: Sequence[Bytes],
+        timeout_s: float,
+    ) -> None:
+        super().__init__(group, src, sinks, timeout_s)
+        self.descriptor = descriptor
+        self.deadline = time.monotonic() + timeout_s
+        self.fence = False
+        self.first = 0
+        self.own: Bytes | None = None
+        self.own_at = 0
+        self.tally: TensorHasher | None = None
+        self.committed = False
+
+    def is_done(self) -> bool:
+        """Return whether the operation is done, without blocking.
+
+        A caller that polls is not going to block in `wait()`, so a held operation is submitted to the peer.
+        """
+        if not self.done:
+            self.group.release(self.seq)
+        return super().is_done()
+
+    def keep_own(self) -> tuple[int, int]:
+        """Set `own` to the block that bypasses the peer, and return its `(start, stop)` range in `src`."""
+        if self.src is None:
+            return 0, 0
+        start, stop, result_offset = self.descriptor.self_send_range(self.group.rank, self.group.size)
+        if stop > start:
+            self.own = self.src[start:stop]
+            self.own_at = result_offset
+        return start, stop
+
+    def put_runs(self, arena: ArenaMap, runs: Sequence[tuple[int, int, int]], ready: int) -> None:
+        """Copy the result from the arena to the output buffers, from byte `taken` up to byte `ready`.
+
+        The result is the concatenation of `runs`, each of which is `(arena segment, offset, size)`.
+        """
+        start = 0
+        for seg, off, size in runs:
+            stop = min(start + size, ready)
+            if self.taken < stop:
+                self.put(arena.view(seg, off, size)[: stop - start], start)
+            start += size
+
+    def put(self, data: Bytes, start: int = 0) -> None:
+        """Copy `data`, which begins at byte `start` of the result, skipping the bytes already copied.
+
+        The block that this rank sends to itself is taken from `own` instead.
+        """
+        stop = start + len(data)
+        if self.own is not None:
+            own_start = self.own_at
+            own_stop = self.own_at + len(self.own)
+            if self.taken < own_start:
+                self.copy(data[self.taken - start : min(stop, own_start) - start])
+            if own_start <= self.taken < min(stop, own_stop):
+                self.copy(self.own[self.taken - own_start : stop - own_start])
+        if self.taken < stop:
+            self.copy(data if self.taken == start else data[self.taken - start :])
+
+    def hash_since(self, before: int) -> TensorHasher:
+        """Add the output from byte `before` to byte `taken` to the digest, reading it back from `sinks`."""
+        tally = self.tally
+        if tally is None:
+            tally = self.tally = TensorHasher()
+        start = 0
+        for sink in self.sinks:
+            stop = start + len(sink)
+            if before < stop and start < self.taken:
+                tally.feed(sink[max(before - start, 0) : self.taken - start])
+            start = stop
+        return tally
+
+    def describe(self) -> str:
+        return f"operation {self.seq} of group {self.group.name!r} ({self.descriptor.describe()})"
+
+    def release(self) -> None:
+        super().release()
+        self.own = None

@@ -21,8 +21,7 @@ from support.local import connected_pair
 from support.ranks import ROOT, machine_dirs
 from support.waiting import DEADLINE_S, HOUR_S, wait_until
 
-from frogzmq.client import Client, GroupHandle
-from frogzmq.client import group as group_module
+from frogzmq.client import Client, GroupHandle, segments
 from frogzmq.client.connection import PeerConnection
 from frogzmq.client.group import COPY_STEP_BYTES
 from frogzmq.client.options import Options, options_from
@@ -280,7 +279,7 @@ def test_segmented_op_fails_as_soon_as_one_segment_fails(
     runtime_dir: Path, peer: FakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The error is raised without waiting for earlier segments, which may take minutes on a slow link."""
-    monkeypatch.setattr(group_module, "SEGMENT_BYTES", 1 << 20)
+    monkeypatch.setattr(segments, "SEGMENT_BYTES", 1 << 20)
     peer.hold = True
     groups = join_all(runtime_dir, 1)
     earlier, _ = post_all_reduce(groups[0], 10, 1.0)

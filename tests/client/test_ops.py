@@ -8,7 +8,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.client.group import OpHandle
+from frogzmq.client.handles import OpHandle
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 
 SIZES = st.lists(st.integers(0, 7), min_size=1, max_size=5)

@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.client import group
+from frogzmq.client.segments import SEGMENT_BYTES, needs_segments, split_descriptor, split_sinks
 from frogzmq.errors import WireError
 from frogzmq.types import Descriptor, OpKind, Order, ReduceOp, dtype_of
 from frogzmq.wire.descriptors import decode_descriptor
 
 MIB = 1 << 20
-LIMIT = group.SEGMENT_BYTES
+LIMIT = SEGMENT_BYTES
 
 
 def all_reduce(*shape: int, dtype: str = "uint8") -> Descriptor:
@@ -27,7 +27,7 @@ def all_reduce(*shape: int, dtype: str = "uint8") -> Descriptor:
 )
 def test_segments_partition_the_tensor_into_nearly_equal_sizes(nbytes: int, rows: int, dtype: str) -> None:
     original = all_reduce(rows, nbytes // rows // dtype_of(dtype).itemsize + 1, dtype=dtype)
-    segments = list(group.split_descriptor(original))
+    segments = list(split_descriptor(original))
     offset = 0
     for segment in segments:
         assert segment.segment[0] == offset
@@ -42,14 +42,12 @@ def test_segments_partition_the_tensor_into_nearly_equal_sizes(nbytes: int, rows
 
 def test_segmentation_depends_on_size_order_and_kind() -> None:
     large = all_reduce(LIMIT + 1)
-    assert group.needs_segments(large, Order.MACHINE)
-    assert group.needs_segments(large, Order.RANK)
-    assert not group.needs_segments(large, Order.GLOO)
-    assert not group.needs_segments(all_reduce(LIMIT), Order.MACHINE)
-    assert not group.needs_segments(next(group.split_descriptor(large)), Order.MACHINE)
-    assert not group.needs_segments(
-        Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (LIMIT + 1,)), Order.RANK
-    )
+    assert needs_segments(large, Order.MACHINE)
+    assert needs_segments(large, Order.RANK)
+    assert not needs_segments(large, Order.GLOO)
+    assert not needs_segments(all_reduce(LIMIT), Order.MACHINE)
+    assert not needs_segments(next(split_descriptor(large)), Order.MACHINE)
+    assert not needs_segments(Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (LIMIT + 1,)), Order.RANK)
 
 
 @given(st.lists(st.integers(0, 9), max_size=6), st.data())
@@ -60,7 +58,7 @@ def test_output_buffers_are_split_into_views_without_copying(lengths: list[int],
     while sum(sizes) < total:
         sizes.append(data.draw(st.integers(1, total - sum(sizes))))
     number = 0
-    for views, size in zip(group.split_sinks(sinks, sizes), sizes, strict=True):
+    for views, size in zip(split_sinks(sinks, sizes), sizes, strict=True):
         assert sum(map(len, views)) == size
         for view in views:
             view[:] = np.arange(number, number + len(view))

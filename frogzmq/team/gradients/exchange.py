@@ -23,7 +23,9 @@ from frogzmq.algorithms.buffers import share_buffers
 from frogzmq.algorithms.diloco.non_finite import became_non_finite
 from frogzmq.algorithms.quantize import decode_into
 from frogzmq.backend.buffers import dtype_name
-from frogzmq.client.group import GroupHandle, OpHandle, Series
+from frogzmq.client.group import GroupHandle
+from frogzmq.client.handles import OpHandle
+from frogzmq.client.segments import Series
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.team.gather import ReportGatherer
 from frogzmq.team.gradients.replica import Replica

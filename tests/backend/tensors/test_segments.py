@@ -16,7 +16,7 @@ from support.pool import Pool, set_flag, wait_for_flags
 from support.waiting import HOUR_S, wait_until
 
 import frogzmq
-from frogzmq.client import group as client_group
+from frogzmq.client.segments import MAX_SEGMENTS_IN_FLIGHT, NETWORK_SEGMENTS_IN_FLIGHT
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
@@ -164,9 +164,7 @@ def count_arena_blocks(rank: int, size: int) -> int:
 @PLACEMENTS
 def test_number_of_arena_blocks_is_bounded_for_large_tensors(pool: Pool, placement: tuple[int, ...]) -> None:
     blocks = pool.run(count_arena_blocks, placement)
-    in_flight = (
-        client_group.NETWORK_SEGMENTS_IN_FLIGHT if any(placement) else client_group.MAX_SEGMENTS_IN_FLIGHT
-    )
+    in_flight = NETWORK_SEGMENTS_IN_FLIGHT if any(placement) else MAX_SEGMENTS_IN_FLIGHT
     assert max(blocks) <= 2 * in_flight + 2
 
 

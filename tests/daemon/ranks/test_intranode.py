@@ -16,9 +16,9 @@ import pytest
 from support.fleet import Fleet, PeerProcess
 from support.waiting import DEADLINE_S, HOUR_S, wait_until
 
-from frogzmq.client import Client, intranode
-from frogzmq.client import group as group_module
-from frogzmq.client.group import GroupHandle, OpHandle
+from frogzmq.client import Client, intranode, segments
+from frogzmq.client.group import GroupHandle
+from frogzmq.client.handles import OpHandle
 from frogzmq.client.intranode import FALLBACK_TIMEOUT_S, MAX_OPTIONAL_WAIT_S, IntranodeOps
 from frogzmq.core.plan import Plan
 from frogzmq.errors import DeadlineExceeded, FrogError, Mismatch, RankLost
@@ -467,7 +467,7 @@ def test_holding_backs_off_if_ranks_never_wait_in_time(fleet: Fleet) -> None:
 
 
 def test_segments_of_a_large_tensor_bypass_the_peer(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(group_module, "SEGMENT_BYTES", 1 << 20)
+    monkeypatch.setattr(segments, "SEGMENT_BYTES", 1 << 20)
     monkeypatch.setattr(intranode, "FALLBACK_TIMEOUT_S", 20.0)
     peer = fleet.start()
     ranks = Ranks(peer, 3)
