@@ -26,7 +26,7 @@ from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.messages.groups import GroupOptions, Member
 from frogzmq.wire.messages.heartbeats import Heartbeat
 from frogzmq.wire.messages.jobs import Participant, RoundParticipant
-from frogzmq.wire.messages.key_value import StoreCall, StoreOutcome
+from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOutcome
 from frogzmq.wire.messages.monitoring import MetricUpdate
 from frogzmq.wire.messages.pairing import HostRecord
 from frogzmq.wire.messages.stopping import StoppingMember
@@ -261,8 +261,8 @@ def peer_part() -> Iterator[str]:
         Member,
         GroupOptions,
         Participant,
-        StoreCall,
-        StoreOutcome,
+        KeyValueCall,
+        KeyValueOutcome,
         RoundParticipant,
         MetricUpdate,
         StoppingMember,

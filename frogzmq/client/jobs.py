@@ -21,7 +21,7 @@ from frogzmq.client.handles import PendingReply, copy_error
 from frogzmq.client.session import PeerSession
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, GroupBroken, PeerUnreachable, from_code
 from frogzmq.wire import local
-from frogzmq.wire.limits import MAX_JOB_ADDRESSES, MAX_PENDING_STORE_CALLS, clip
+from frogzmq.wire.limits import MAX_JOB_ADDRESSES, MAX_PENDING_CALLS, clip
 from frogzmq.wire.messages.heartbeats import HeartbeatReceived
 from frogzmq.wire.messages.jobs import (
     JobClose,
@@ -36,7 +36,7 @@ from frogzmq.wire.messages.jobs import (
     JobStatusRequest,
     ParticipantGone,
 )
-from frogzmq.wire.messages.key_value import StoreCall, StoreOutcome, StoreReply, StoreRequest
+from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOutcome, KeyValueReply, KeyValueRequest
 from frogzmq.wire.messages.stopping import MemberLeftNotice, TeamStopNotice, TeamStopReply, TeamStopRequest
 
 DNS_TIMEOUT_S = 8.0  # the system resolver can take half a minute if no name server responds
@@ -212,22 +212,22 @@ class JobCalls:
         return reply.value
 
     # ------------------------------------------------------------------------- store
-    def store(self, round_id: str, call: StoreCall) -> StoreOutcome:
+    def store(self, round_id: str, call: KeyValueCall) -> KeyValueOutcome:
         """Run one operation on a round's key-value store and return its outcome."""
         return self.store_all(round_id, [call])[0]
 
-    def store_all(self, round_id: str, calls: Iterable[StoreCall]) -> list[StoreOutcome]:
+    def store_all(self, round_id: str, calls: Iterable[KeyValueCall]) -> list[KeyValueOutcome]:
         """Run several store operations concurrently, with no ordering between them. Raise the first error."""
         self._client.check_usable()
         all_calls = list(calls)
         outcomes = []
-        for start in range(0, len(all_calls), MAX_PENDING_STORE_CALLS // 2):
-            batch = all_calls[start : start + MAX_PENDING_STORE_CALLS // 2]
-            sent = [self._send_store_call(round_id, call) for call in batch]
+        for start in range(0, len(all_calls), MAX_PENDING_CALLS // 2):
+            batch = all_calls[start : start + MAX_PENDING_CALLS // 2]
+            sent = [self._send_key_value_call(round_id, call) for call in batch]
             try:
                 for call, (_, reply) in zip(batch, sent, strict=True):
                     self._wait(reply, call.wait_s)
-                    assert isinstance(reply.value, StoreReply)
+                    assert isinstance(reply.value, KeyValueReply)
                     outcomes.append(reply.value.outcome)
                     if outcomes[-1].code:
                         raise from_code(outcomes[-1].code, outcomes[-1].text)
@@ -236,16 +236,16 @@ class JobCalls:
                     self._replies.pop(req, None)
         return outcomes
 
-    def store_async(self, round_id: str, call: StoreCall) -> Callable[[], bytes | None]:
+    def store_async(self, round_id: str, call: KeyValueCall) -> Callable[[], bytes | None]:
         """Start a store operation without waiting, and return a function that polls for its value.
 
         That function returns None until the reply has arrived.
         """
-        _, reply = self._send_store_call(round_id, call)
-        return lambda: reply.value.outcome.value if isinstance(reply.value, StoreReply) else None
+        _, reply = self._send_key_value_call(round_id, call)
+        return lambda: reply.value.outcome.value if isinstance(reply.value, KeyValueReply) else None
 
-    def _send_store_call(self, round_id: str, call: StoreCall) -> tuple[int, PendingReply]:
-        return self._send(StoreRequest(req=self._allocate_req(), round=round_id, call=call))
+    def _send_key_value_call(self, round_id: str, call: KeyValueCall) -> tuple[int, PendingReply]:
+        return self._send(KeyValueRequest(req=self._allocate_req(), round=round_id, call=call))
 
     def _allocate_req(self) -> int:
         with self._client.lock:
@@ -253,7 +253,9 @@ class JobCalls:
             self._next_req = req % 0xFFFFFFFF + 1
         return req
 
-    def _send(self, message: JobStatusRequest | StoreRequest | TeamStopRequest) -> tuple[int, PendingReply]:
+    def _send(
+        self, message: JobStatusRequest | KeyValueRequest | TeamStopRequest
+    ) -> tuple[int, PendingReply]:
         reply = self._replies[message.req] = PendingReply()
         self._client.connection.send_json(message)
         return message.req, reply
@@ -284,7 +286,7 @@ class JobCalls:
                 self.on_stop(message.requester)
             case MemberLeftNotice():
                 self.on_member_left(message)
-            case JobStatusReply() | StoreReply() | TeamStopReply():
+            case JobStatusReply() | KeyValueReply() | TeamStopReply():
                 self._replies.get(message.req, PendingReply()).resolve(message)  # absent after a timeout
 
     def fail_pending(self, error: FrogError) -> None:

@@ -212,7 +212,7 @@ class AuthorizeKey:
 
 
 @dataclass(slots=True)
-class StoreHosts:
+class SaveKnownHosts:
     """Save and apply the known-host records that changed when the records from `sender` were merged."""
 
     sender: PeerId
@@ -408,7 +408,7 @@ Effect: TypeAlias = (
     | StoreEffect
     | SendToProcess
     | AuthorizeKey
-    | StoreHosts
+    | SaveKnownHosts
     | Warn
     | LogDeparture
     | Fault

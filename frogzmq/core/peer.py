@@ -494,7 +494,7 @@ class PeerCore:
             "swarm": self.membership.snapshot(now),
             "jobs": self.jobs.snapshot(now),
             "teams": self.jobs.teams.snapshot(now),
-            "stores": self.jobs.store_snapshot(),
+            "stores": self.jobs.key_value_snapshot(),
             "transfer": self.flow_control.snapshot(),
             "counters": counters,
         }

@@ -458,7 +458,7 @@ class Driver:
             self.feed(events.ChunkRejected(peer, header))
         elif written or not (accepted or self.core.accepts(peer, header)):
             self.feed(events.ChunkReceived(peer, header))
-        elif self._store_chunk(peer, header, payload):
+        elif self._buffer_chunk(peer, header, payload):
             self.feed(events.ChunkReceived(peer, header, accepted))
         else:  # The operation treats the chunk as never received, but flow control must still count it.
             self.core.stats.drops += 1
@@ -466,7 +466,7 @@ class Driver:
             self.core.flow_control.on_chunk_received(peer, header, to_execute)
             self.execute(to_execute)
 
-    def _store_chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> bool:
+    def _buffer_chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> bool:
         """Store a chunk in its buffer. Return False if there is no space or its position is invalid."""
         if header.role == Role.MESSAGE:
             self.messages.put_chunk(header, payload)

@@ -39,14 +39,14 @@ from frogzmq.runtime.control import ANSWER_TIMEOUT_S, ControlConnection
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import VALUE_BYTES
 from frogzmq.wire.messages.jobs import JobFormed, JobJoin, ParticipantGone
-from frogzmq.wire.messages.key_value import StoreCall, StoreOp
+from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOp
 
 MEMBER_QUERY_TIMEOUT_S = 2.0
 MEMBER_QUERY_INTERVAL_S = 5.0  # between checks whether the ranks have created a Team
 POLL_INTERVAL_S = 0.1
 PROGRESS_INTERVAL_S = 30.0  # between messages that another machine is still running
 # timeout for storing the local outcomes; also the delay before the first "still running" message
-OUTCOME_STORE_TIMEOUT_S = 10.0
+OUTCOME_WRITE_TIMEOUT_S = 10.0
 # After a failure, how long to wait for the other machines' outcomes (their ranks are stopped within 5 s,
 # unless they are writing a Team's checkpoint).
 OUTCOME_WAIT_TIMEOUT_S = 15.0
@@ -225,8 +225,10 @@ class Launcher:
         digest = command_digest(self.spec.command)
         keys = [f"script/{index}" for index in range(len(formed.seats))]
         try:
-            self._store_call(StoreOp.SET, keys[formed.here], value=digest.encode(), wait_s=SCRIPT_TIMEOUT_S)
-            calls = [StoreCall(op=StoreOp.GET, key=key, wait_s=SCRIPT_TIMEOUT_S) for key in keys]
+            self._key_value_call(
+                KeyValueOp.SET, keys[formed.here], value=digest.encode(), wait_s=SCRIPT_TIMEOUT_S
+            )
+            calls = [KeyValueCall(op=KeyValueOp.GET, key=key, wait_s=SCRIPT_TIMEOUT_S) for key in keys]
             outcomes = self.client.jobs.store_all(formed.round, calls)
         except FrogError as error:
             print_status(f"warning: Could not compare the script with the other machines: {error}")
@@ -245,8 +247,8 @@ class Launcher:
         nproc = self.spec.nproc
         address = host_of(formed.seats[0].address) or "127.0.0.1"
         if formed.here == 0:
-            self._store_call(StoreOp.SET, "master port", value=str(_free_port()).encode())
-        port = int(self._store_call(StoreOp.GET, "master port"))
+            self._key_value_call(KeyValueOp.SET, "master port", value=str(_free_port()).encode())
+        port = int(self._key_value_call(KeyValueOp.GET, "master port"))
         machines = len({machine.peer for machine in formed.seats})
         shared = {
             "WORLD_SIZE": self._world_size,
@@ -279,7 +281,7 @@ class Launcher:
         had_team = False
         query_at = time.monotonic() + MEMBER_QUERY_INTERVAL_S
         shutdown = Shutdown(ranks, lambda: had_team or _has_team_member(ranks, self.runtime))
-        wait = StoreCall(op=StoreOp.GET, key=FAILURE_KEY, wait_s=1e9)
+        wait = KeyValueCall(op=KeyValueOp.GET, key=FAILURE_KEY, wait_s=1e9)
         self._poll_failure = self.client.jobs.store_async(self._formed.round, wait)
         while ranks.running:
             ranks.output.forward(POLL_INTERVAL_S)
@@ -320,8 +322,8 @@ class Launcher:
         """Publish a local failure. If another machine published one first, adopt that as the cause."""
         self._record_failure(self._cause or cause, self._exit_code)
         with suppress(FrogError):  # the other launchers then learn of the failure when this one leaves
-            first = self._store_call(
-                StoreOp.COMPARE_SET, FAILURE_KEY, value=cause.encode()[:4096], wait_s=2.0
+            first = self._key_value_call(
+                KeyValueOp.COMPARE_SET, FAILURE_KEY, value=cause.encode()[:4096], wait_s=2.0
             )
             self._cause = first.decode("utf-8", "replace")
         print_status(f"Stopping the job: {self._cause}")
@@ -357,8 +359,11 @@ class Launcher:
         ]
         with suppress(FrogError):
             value = json.dumps(rows).encode()[:VALUE_BYTES]
-            self._store_call(
-                StoreOp.SET, self._outcome_key(self._formed.here), value=value, wait_s=OUTCOME_STORE_TIMEOUT_S
+            self._key_value_call(
+                KeyValueOp.SET,
+                self._outcome_key(self._formed.here),
+                value=value,
+                wait_s=OUTCOME_WRITE_TIMEOUT_S,
             )
         machines = self._formed.seats
         here = self._formed.here
@@ -395,12 +400,14 @@ class Launcher:
         of each of those ranks.
         """
         machine = self._formed.seats[node_rank]
-        report_at = time.monotonic() + OUTCOME_STORE_TIMEOUT_S
+        report_at = time.monotonic() + OUTCOME_WRITE_TIMEOUT_S
         missing_reason = ""
         while not missing_reason:
             self._process_signals()
             try:
-                rows = json.loads(self._store_call(StoreOp.GET, self._outcome_key(node_rank), wait_s=1.0))
+                rows = json.loads(
+                    self._key_value_call(KeyValueOp.GET, self._outcome_key(node_rank), wait_s=1.0)
+                )
                 return [(int(rank), str(text), float(share)) for rank, text, share in rows]
             except (FrogError, ValueError, TypeError) as error:
                 if node_rank in self._departed:
@@ -436,8 +443,8 @@ class Launcher:
         names = (f"end/{node_rank}/{number}" for number in itertools.count())
         return next(key for key in names if owner_of(key, peers) == self._formed.seats[node_rank].peer)
 
-    def _store_call(self, op: StoreOp, key: str, value: bytes = b"", wait_s: float = 60.0) -> bytes:
-        call = StoreCall(op=op, key=key, value=value, wait_s=wait_s)
+    def _key_value_call(self, op: KeyValueOp, key: str, value: bytes = b"", wait_s: float = 60.0) -> bytes:
+        call = KeyValueCall(op=op, key=key, value=value, wait_s=wait_s)
         return self.client.jobs.store(self._formed.round, call).value
 
 

@@ -12,11 +12,10 @@ from frogzmq.client.group import GroupHandle
 from frogzmq.client.script import describe_difference, main_script_digest
 from frogzmq.errors import GroupBroken
 from frogzmq.team.protocol import events
-from frogzmq.team.protocol.events import Effect, Event, Member
+from frogzmq.team.protocol.events import Effect, Event, MemberInfo
 from frogzmq.team.protocol.machine import MemberMachine
 from frogzmq.team.session import TeamSession, service_of
-from frogzmq.wire.messages import groups
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup
+from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
 from frogzmq.wire.messages.heartbeats import Heartbeat, HeartbeatReceived, SendHeartbeat, StopRequest
 
 
@@ -30,7 +29,9 @@ class MachineDriver:
         failure: Why heartbeats have stopped, if they have.
     """
 
-    def __init__(self, session: TeamSession, make_machine: Callable[[Member, float], MemberMachine]) -> None:
+    def __init__(
+        self, session: TeamSession, make_machine: Callable[[MemberInfo, float], MemberMachine]
+    ) -> None:
         self.session = session
         self.id = secrets.token_hex(8)
         self.lock = threading.RLock()
@@ -44,7 +45,7 @@ class MachineDriver:
         self._thread: threading.Thread | None = None
         session.open(self._on_heartbeat, self._on_stop)
         beat = Heartbeat(id=self.id, pid=session.pid, setup="", script=self._script, started_at=time.time())
-        self.machine = make_machine(Member(session.who, beat), session.now())
+        self.machine = make_machine(MemberInfo(session.who, beat), session.now())
         self.timeouts = self.machine.roster.timeouts
         self.timeout_s = self.machine.roster.me.beat.timeout_s
 
@@ -90,7 +91,7 @@ class MachineDriver:
             self._uplink = message.who.uplink
             return
         self._compare_scripts(message)
-        self.dispatch(events.HeartbeatReceived(Member(message.who, message.beat)))
+        self.dispatch(events.HeartbeatReceived(MemberInfo(message.who, message.beat)))
         self.heartbeat_arrived.set()
 
     def _on_stop(self, requester: str) -> None:
@@ -135,7 +136,7 @@ class MachineDriver:
 
     # ----------------------------------------------------------------------------------------- groups
     def join_group(
-        self, gid: str, name: str, members: Sequence[Member], problem: Callable[[], str]
+        self, gid: str, name: str, members: Sequence[MemberInfo], problem: Callable[[], str]
     ) -> GroupHandle:
         """Form a process group, which is left as soon as ``problem`` returns a reason.
 
@@ -145,7 +146,7 @@ class MachineDriver:
         uplinks = [member.beat.uplink if len(members) > 2 else 0.0 for member in members]
         slowest = min(filter(None, uplinks), default=0.0)
         ranks = [
-            groups.Member(
+            Member(
                 rank=rank,
                 pid=beat.pid,
                 host=who.name,

@@ -17,7 +17,7 @@ from frogzmq.team import schedule
 from frogzmq.team.driver import MachineDriver
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.agreement import Quorum
-from frogzmq.team.protocol.events import Completion, Member, Reply, Request, View
+from frogzmq.team.protocol.events import Completion, MemberInfo, Reply, Request, View
 from frogzmq.team.protocol.machine import EVALUATION_ADVICE, MemberMachine, Rules
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, seniority
 from frogzmq.team.protocol.states import State
@@ -27,7 +27,7 @@ from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.checkpoint.resume import ReplicatedState, find_start, seal
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.transfer.donor import Donor
-from frogzmq.team.state.transfer.fetcher import Fetcher
+from frogzmq.team.state.transfer.fetcher import StateFetcher
 from frogzmq.wire.messages.heartbeats import LoadingSamples, StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, Position, Setup
 
@@ -101,8 +101,8 @@ class TeamMember:
         rules = Rules(options.job, is_complete, options.quorum, background, timeouts)
         fields = {"timeout_s": options.timeout_s, "machines": options.machines, "imported": start.imported}
 
-        def make_machine(me: Member, now: float) -> MemberMachine:
-            me = Member(me.who, me.beat.model_copy(update=fields))
+        def make_machine(me: MemberInfo, now: float) -> MemberMachine:
+            me = MemberInfo(me.who, me.beat.model_copy(update=fields))
             return MemberMachine(me, plan.setup, start.position, rules, now)
 
         self._driver = driver = MachineDriver(session, make_machine)
@@ -110,12 +110,12 @@ class TeamMember:
         self.id = driver.id
         # DiLoCo runs on slow links, and its results are much smaller than its state.
         self._donor = Donor(driver, start.position, state.read, saves_memory=not background)
-        self._fetcher = Fetcher(driver)
+        self._fetcher = StateFetcher(driver)
         self._group: GroupHandle | None = None
         self._saved = start.position  # the position of the last checkpoint
         self._retried_internal_error = False
         self.exchange_s = 0.0
-        self.finishers: list[Member] = []
+        self.finishers: list[MemberInfo] = []
         self.on_publish: Callable[[], None] = lambda: None
         if self._stays_finished:
             self.notify(events.StopRequested(StopRequest.FINISH, at_once=True))
@@ -191,7 +191,7 @@ class TeamMember:
         """The dataset indices that cannot be loaded."""
         return self._machine.roster.me.beat.bad_samples
 
-    def active_members(self) -> list[Member]:
+    def active_members(self) -> list[MemberInfo]:
         """Return the finishers, or else the teammates that have the state, followed by this member."""
         with self._driver.lock:
             roster = self._machine.roster

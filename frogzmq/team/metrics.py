@@ -11,7 +11,7 @@ import torch
 from pydantic import ValidationError
 
 from frogzmq.errors import ConfigError
-from frogzmq.team.protocol.events import Member
+from frogzmq.team.protocol.events import MemberInfo
 from frogzmq.wire.limits import METRIC_NAME_CHARS, TEAM_METRICS
 from frogzmq.wire.team import LoggedMetrics, MetricTotals
 
@@ -65,7 +65,7 @@ def means(all_totals: Iterable[MetricTotals]) -> dict[str, float]:
     return {name: value_sum / weight if weight else math.nan for name, (value_sum, weight) in totals.items()}
 
 
-def heartbeat_means(members: Iterable[Member]) -> dict[str, float]:
+def heartbeat_means(members: Iterable[MemberInfo]) -> dict[str, float]:
     """Return the means of the metrics in the members' heartbeats."""
     all_totals = []
     for member in members:

@@ -132,7 +132,7 @@ class LaunchRequest(WireModel):
     order: SealedOrder
 
 
-class StopRequest(WireModel):
+class JobStopRequest(WireModel):
     """Stops a job. The reply is its ``JobStatus``."""
 
     type: Literal["stop"] = "stop"
@@ -156,7 +156,7 @@ class OrdersRequest(WireModel):
     """Jobs whose order to run the sender already has."""
 
 
-WorkerRequest: TypeAlias = StatusRequest | LaunchRequest | StopRequest | LogRequest | OrdersRequest
+WorkerRequest: TypeAlias = StatusRequest | LaunchRequest | JobStopRequest | LogRequest | OrdersRequest
 
 
 class WorkerStatus(WireModel):

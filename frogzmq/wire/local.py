@@ -66,7 +66,7 @@ from frogzmq.wire.messages.jobs import (
     RoundAnswer,
     RoundQuery,
 )
-from frogzmq.wire.messages.key_value import StoreReply, StoreRequest
+from frogzmq.wire.messages.key_value import KeyValueReply, KeyValueRequest
 from frogzmq.wire.messages.monitoring import Peek, PeekReply, ProgressReport, WriteEvent
 from frogzmq.wire.messages.point_to_point import (
     ANY_SOURCE,
@@ -149,7 +149,7 @@ DATAGRAMS: dict[int, type] = {
     40: JobJoin,
     41: JobLeave,
     42: JobStatusRequest,
-    43: StoreRequest,
+    43: KeyValueRequest,
     44: JobClose,
     45: SendHeartbeat,
     50: LoadingSamples,
@@ -193,7 +193,7 @@ DATAGRAMS: dict[int, type] = {
     112: JobFailed,
     113: ParticipantGone,
     114: JobStatusReply,
-    115: StoreReply,
+    115: KeyValueReply,
     116: JobCloseNotice,
     117: HeartbeatReceived,
     118: TeamStopReply,

@@ -21,7 +21,7 @@ WORKER = """
 import json, os, random, sys, time
 from frogzmq.client import Client
 from frogzmq.errors import FrogError
-from frogzmq.wire.messages.key_value import StoreCall, StoreOp
+from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOp
 from frogzmq.wire.local import JobJoin
 
 out, number = sys.argv[1], int(sys.argv[2])
@@ -41,10 +41,10 @@ while not os.path.exists(f"{out}/stop") and time.monotonic() < deadline and clie
     op = rng.choice(["add", "add", "compare_set", "get"]) if key in last_values else "add"
     amount, expected = rng.randrange(1, 1_000_000), last_values.get(key, 0)
     if op == "add":
-        call = StoreCall(op=op, key=key, amount=amount, wait_s=5.0)
+        call = KeyValueCall(op=op, key=key, amount=amount, wait_s=5.0)
     else:
         value, old = str(amount).encode(), str(expected).encode()
-        call = StoreCall(op=op, key=key, value=value, expected=old, wait_s=5.0)
+        call = KeyValueCall(op=op, key=key, value=value, expected=old, wait_s=5.0)
     called, result = time.monotonic(), None
     try:
         outcome = client.jobs.store(formed.round, call)

@@ -8,7 +8,13 @@ from frogzmq.core.effects import SendToProcess
 from frogzmq.core.events import JobClosed, JobRequestReceived
 from frogzmq.types import ConnId
 from frogzmq.wire.messages.jobs import JobClose, JobCloseNotice, JobFormed, JobJoin, JobJson
-from frogzmq.wire.messages.key_value import StoreCall, StoreOp, StoreOutcome, StoreReply, StoreRequest
+from frogzmq.wire.messages.key_value import (
+    KeyValueCall,
+    KeyValueOp,
+    KeyValueOutcome,
+    KeyValueReply,
+    KeyValueRequest,
+)
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 
 
@@ -107,22 +113,22 @@ class JobCluster:
             return False
         return all(r is not None and r.round == first.round and r.seats == first.seats for r in rounds)
 
-    def store_request(self, name: str, op: StoreOp, key: str, *, conn: int = 1, **fields: object) -> int:
+    def store_request(self, name: str, op: KeyValueOp, key: str, *, conn: int = 1, **fields: object) -> int:
         """Send a request to the store of the process's round, and return the request's number."""
         formed = self.formed(name, conn)
         assert formed is not None
         self._req += 1
-        call = StoreCall.model_validate({"op": op, "key": key, "wait_s": 60.0} | fields)
-        request = StoreRequest(req=self._req, round=formed.round, call=call)
+        call = KeyValueCall.model_validate({"op": op, "key": key, "wait_s": 60.0} | fields)
+        request = KeyValueRequest(req=self._req, round=formed.round, call=call)
         self.peers[name].event(JobRequestReceived(ConnId(conn), 1, request))
         return self._req
 
-    def outcome(self, name: str, req: int, conn: int = 1) -> StoreOutcome | None:
+    def outcome(self, name: str, req: int, conn: int = 1) -> KeyValueOutcome | None:
         """Return the reply to a store request, if any. Asserts that there is at most one."""
         found = [
             m.outcome
             for m in self.messages.get((name, conn), [])
-            if isinstance(m, StoreReply) and m.req == req
+            if isinstance(m, KeyValueReply) and m.req == req
         ]
         assert len(found) < 2
         return found[0] if found else None

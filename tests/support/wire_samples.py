@@ -81,10 +81,10 @@ PARTICIPANT = jobs.Participant(
 HEARTBEAT = heartbeats.Heartbeat(
     id=IDENTITY.peer, pid=4711, setup="digits", step=3, lineage=GID, held=[(64, 96)]
 )
-CALL = key_value.StoreCall(
-    op=key_value.StoreOp.COMPARE_SET, key="lock", value=PAYLOAD, expected=b"\xff", amount=-1, wait_s=300.0
+CALL = key_value.KeyValueCall(
+    op=key_value.KeyValueOp.COMPARE_SET, key="lock", value=PAYLOAD, expected=b"\xff", amount=-1, wait_s=300.0
 )
-OUTCOME = key_value.StoreOutcome(value=PAYLOAD, number=3, keys=["lock"])
+OUTCOME = key_value.KeyValueOutcome(value=PAYLOAD, number=3, keys=["lock"])
 
 CONTROLS: tuple[base.Message, ...] = (
     connections.Hello(who=IDENTITY),
@@ -154,8 +154,8 @@ CONTROLS: tuple[base.Message, ...] = (
     jobs.RoundPropose(job="digits", round=GID, peers=[IDENTITY.peer], seats=[(0, 5, 2)]),
     jobs.RoundVote(job="digits", round=GID, yes=False, text="node-b does not reach node-c yet"),
     jobs.RoundDecide(job="digits", round=GID, go=True),
-    key_value.RemoteStoreRequest(round=GID, n=8, once=3, upto=2, call=CALL),
-    key_value.RemoteStoreReply(round=GID, n=8, outcome=OUTCOME),
+    key_value.RemoteKeyValueRequest(round=GID, n=8, once=3, upto=2, call=CALL),
+    key_value.RemoteKeyValueReply(round=GID, n=8, outcome=OUTCOME),
 )
 MEMBER_ROW = (OTHER_PEER, 111_411_200_000_000_000, 1, IDENTITY.peer, "no answer")
 DIGESTS = [1 << 50, 1 << 49, 0, 7]
@@ -293,7 +293,7 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
     stopping.TeamStopNotice(requester="node-b"),
     stopping.MemberLeftNotice(peer=IDENTITY.peer, id=3, clean=True, text="it was stopped"),
     jobs.JobClose(job="digits", reason="done"),
-    key_value.StoreRequest(req=2, round=GID, call=CALL),
+    key_value.KeyValueRequest(req=2, round=GID, call=CALL),
     jobs.JobFormed(
         round=GID,
         here=0,
@@ -310,7 +310,7 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
     jobs.JobCloseNotice(
         job="digits", spare=False, text="process 4711 on node-a has closed job 'digits': done"
     ),
-    key_value.StoreReply(req=2, outcome=OUTCOME),
+    key_value.KeyValueReply(req=2, outcome=OUTCOME),
 )
 _ENCODERS: dict[type, Any] = {
     session.Lease: local.encode_lease,

@@ -185,7 +185,7 @@ class Machine:
     ) -> None:
         order = self.seal(launch.StopOrder(id=spec.id, force=force), [*workers, *later])
         for worker in workers:
-            self.request(worker, launch.StopRequest(order=order), JobStatus)
+            self.request(worker, launch.JobStopRequest(order=order), JobStatus)
 
     def status(self, worker: Machine) -> launch.WorkerStatus:
         return self.request(worker, launch.StatusRequest(), launch.WorkerStatus)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from frogzmq.team.protocol.agreement import Agreement, CatchUp, KeepWaiting, Quorum
-from frogzmq.team.protocol.events import Member, View
+from frogzmq.team.protocol.events import MemberInfo, View
 from frogzmq.team.protocol.roster import Roster
 from frogzmq.team.protocol.setups import SetupRegistry
 from frogzmq.team.protocol.timeouts import Timeouts
@@ -24,7 +24,7 @@ LETTERS = Setup(settings={"dataset": "letters"})
 class Process(Roster):
     """A roster with its agreement. The test delivers its heartbeats."""
 
-    def __init__(self, me: Member, setup: Setup) -> None:
+    def __init__(self, me: MemberInfo, setup: Setup) -> None:
         super().__init__(me, SetupRegistry(), Timeouts(), 0.0)
         digests = {each.settings["dataset"]: self.setups.add(each) for each in (DIGITS, LETTERS)}
         self.update(setup=digests[setup.settings["dataset"]])
@@ -41,7 +41,7 @@ class Process(Roster):
 def member(number: int, machines: tuple[int, int] = (1, 8), setup: Setup = DIGITS, **beat: Any) -> Process:
     identity = Identity(peer=f"{number:016x}", instance=str(number), name=f"m{number}", endpoints=[])
     fields = {"lineage": "a" * 32, "machines": machines} | beat
-    return Process(Member(identity, Heartbeat(id=identity.peer, pid=number, setup="", **fields)), setup)
+    return Process(MemberInfo(identity, Heartbeat(id=identity.peer, pid=number, setup="", **fields)), setup)
 
 
 def send_heartbeat(one: Process, *receivers: Process) -> None:
@@ -147,7 +147,7 @@ def test_reported_failure_holds_until_the_member_sends_a_new_heartbeat() -> None
     a, b, c = team = [member(number) for number in range(3)]
     view = converge(team, random.Random(1))[1]
     send_heartbeat(c, a, b)
-    a.receive(Member(c.me.who, c.me.beat.model_copy(update={"phase": TeamPhase.LOST})), NOW, [])
+    a.receive(MemberInfo(c.me.who, c.me.beat.model_copy(update={"phase": TeamPhase.LOST})), NOW, [])
     send_heartbeat(a, b)
     assert b.agreement.view_problem(view) == "m2 (pid 2) was lost"
     send_heartbeat(c, b)

@@ -17,7 +17,7 @@ from frogzmq.wire.messages import PROTOCOL
 from frogzmq.wire.messages.base import Control, Identity, Message
 from frogzmq.wire.messages.heartbeats import Heartbeat
 from frogzmq.wire.messages.jobs import Participant, ParticipantState
-from frogzmq.wire.messages.key_value import StoreCall, StoreOp, StoreOutcome
+from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOp, KeyValueOutcome
 from frogzmq.wire.messages.membership import Alive, GossipControl, Probe, TableId
 from frogzmq.wire.messages.pairing import HostRecord, HostRecords
 from frogzmq.wire.messages.store import Availability, Holding
@@ -288,20 +288,20 @@ def longest_job_fields(cls: type[Control], text: str, identity: object) -> dict[
     )
     key = "\0" * limits.KEY_CHARS
     value = b"x" * limits.VALUE_BYTES
-    call = StoreCall(
-        op=StoreOp.COMPARE_SET,
+    call = KeyValueCall(
+        op=KeyValueOp.COMPARE_SET,
         key=key,
         value=value,
         expected=value,
         amount=-(1 << 63),
         wait_s=seconds,
     )
-    outcome = StoreOutcome(
+    outcome = KeyValueOutcome(
         code="\0" * limits.NAME_CHARS,
         text=text,
         value=value,
         number=-(1 << 63),
-        keys=[key] * limits.STORE_KEYS_PAGE,
+        keys=[key] * limits.KEY_VALUE_PAGE,
     )
     common: dict[str, object] = {"job": job, "round": GID, "call": call, "outcome": outcome, "n": u63}
     common |= {"who": identity, "once": u63, "version": u63, "yes": False, "go": False}

@@ -95,7 +95,7 @@ CHECK_INTERVAL_S = 5.0
 MAX_STORE_READS_PER_S = 20_000
 _GROUP_ID_CONTEXT = "frogzmq 2026 v1 group id"
 
-StoreRecord = dict[str, Any]
+JsonRecord = dict[str, Any]
 
 
 class FormedGroup(NamedTuple):
@@ -159,7 +159,7 @@ def rendezvous_group(
     record = {"member": member.model_dump(mode="json"), "software": software_versions()}
     offers: list[tuple[FormedGroup, Any]] = []
 
-    def on_all_present(session: str, records: dict[int, StoreRecord]) -> Any:
+    def on_all_present(session: str, records: dict[int, JsonRecord]) -> Any:
         check_versions(name, rank, records)
         try:
             members = [Member.model_validate_json(json.dumps(records[r]["member"])) for r in range(size)]
@@ -201,9 +201,9 @@ class RankRendezvous:
         name: str,
         rank: int,
         size: int,
-        record: StoreRecord,
+        record: JsonRecord,
         process: ThisProcess,
-        on_all_present: Callable[[str, dict[int, StoreRecord]], Any],
+        on_all_present: Callable[[str, dict[int, JsonRecord]], Any],
         checks: Sequence[DeadlockCheck | LegacyProtocolCheck] = (),
         liveness: Liveness | None = None,
     ) -> None:
@@ -223,14 +223,14 @@ class RankRendezvous:
         self._dead_claimants = 0  # 1 if the last generation ended because a claimant died, else 0.
         # Whether this rank polled the generation before it ended. If so, its error applies to this rank.
         self._saw_open = False
-        self._claims: dict[int, StoreRecord] = {}  # The claims read so far in this generation, by rank.
+        self._claims: dict[int, JsonRecord] = {}  # The claims read so far in this generation, by rank.
         # Ranks that were seen unclaimed in this generation. A claim that appears on one of them is new, so it
         # cannot be left over from an earlier launch.
         self._seen_unclaimed: set[int] = set()
         self._heartbeats: dict[tuple[int, int], tuple[str, float, bool]] = {}
         """Maps (generation, rank) to (last heartbeat, when it was first read, whether it ever changed)."""
         self._ever_seen: set[int] = set()  # Ranks seen in any generation. They may yet join the current one.
-        self._timed_out: dict[int, StoreRecord] = {}
+        self._timed_out: dict[int, JsonRecord] = {}
         """By rank: the outcome that it wrote on timing out. The rank may retry until its process exits."""
 
     def run(self, timeout_s: float) -> None:
@@ -341,7 +341,7 @@ class RankRendezvous:
             poll_interval_s = min(1.5 * poll_interval_s, MAX_POLL_INTERVAL_S)
         return False
 
-    def _duplicate_rank_error(self, holder: StoreRecord) -> errors.DuplicateIdentity:
+    def _duplicate_rank_error(self, holder: JsonRecord) -> errors.DuplicateIdentity:
         return errors.DuplicateIdentity(
             f"Rank {self._rank} of group {self._name!r} belongs to {_format_process(holder)}, but process "
             f"{self._process.pid} on machine {_machine_name(self._record)} also claims it. Give each process "
@@ -408,7 +408,7 @@ class RankRendezvous:
         return f"rank {self._rank} (process {self._process.pid} on machine {_machine_name(self._record)})"
 
     # ---------------------------------------------------------------------- the generation's outcome
-    def _end_generation(self, outcome: StoreRecord) -> StoreRecord:
+    def _end_generation(self, outcome: JsonRecord) -> JsonRecord:
         """End the generation with ``outcome`` unless it has already ended. Return the outcome that won.
 
         An outcome can have these keys:
@@ -425,12 +425,12 @@ class RankRendezvous:
             "by": self._process.token,
             **outcome,
         }
-        end: StoreRecord = self._store.set_if_absent(self._key("end"), proposed)
+        end: JsonRecord = self._store.set_if_absent(self._key("end"), proposed)
         if end == proposed:
             self._store.add("generation", 1)  # Processes that arrive later can skip this generation.
         return end
 
-    def _handle_outcome(self, end: StoreRecord) -> bool:
+    def _handle_outcome(self, end: JsonRecord) -> bool:
         """Return whether the group formed, or raise the outcome's error if it applies to this rank."""
         if end.get("formed"):
             if self._claimed and not self._voted:  # The others formed a smaller group without this rank.
@@ -461,7 +461,7 @@ class RankRendezvous:
         Returns True if the group had already formed, in which case this rank remains a member.
         """
         if isinstance(error, errors.FrogError):
-            outcome: StoreRecord = {"code": type(error).__name__, "text": str(error)}
+            outcome: JsonRecord = {"code": type(error).__name__, "text": str(error)}
             if isinstance(error, errors.DeadlineExceeded):  # A rank that timed out may retry.
                 # "quit" is the rank that timed out, and "life" identifies its process.
                 outcome |= {"quit": self._rank, "life": self._process.process_info()}
@@ -534,7 +534,7 @@ class RankRendezvous:
                 self._claims[rank] = record
                 self._ever_seen.add(rank)
 
-    def _is_alive(self, rank: int, record: StoreRecord) -> bool | None:
+    def _is_alive(self, rank: int, record: JsonRecord) -> bool | None:
         """Return whether the claimant of ``rank`` is alive, or None if that is not known yet."""
         alive = self._process.is_alive(record["life"])
         if alive is not None:
@@ -550,7 +550,7 @@ class RankRendezvous:
         self._heartbeats[key] = last_beat, changed_at, has_changed
         return False if now - changed_at >= HEARTBEAT_TIMEOUT_S else has_changed or None
 
-    def _on_dead_claimant(self, rank: int, record: StoreRecord) -> None:
+    def _on_dead_claimant(self, rank: int, record: JsonRecord) -> None:
         """End the generation because the claimant of ``rank`` is dead, with an error if it died recently."""
         process_info = dict(record["life"])
         if self._process.is_alive(process_info) is None:
@@ -762,7 +762,7 @@ class LegacyProtocolCheck:
     Version 1 uses different store keys, so without this check both sides would wait until they time out.
     """
 
-    def __init__(self, store: Store, name: str, ranks: Sequence[int], rank: int, record: StoreRecord) -> None:
+    def __init__(self, store: Store, name: str, ranks: Sequence[int], rank: int, record: JsonRecord) -> None:
         self._store = JsonStore(PrefixStore(f"of {_members_key(ranks)}", store) if ranks else store)
         self._name = name
         self._rank = rank
@@ -897,7 +897,7 @@ class DeadlockCheck:
         # Each rank has one such key, which describes the group that it is waiting for.
         self._store.set(f"frogzmq asks/{self._global_rank}", record)
 
-    def _read(self, ranks: Iterable[int]) -> list[tuple[int, StoreRecord]]:
+    def _read(self, ranks: Iterable[int]) -> list[tuple[int, JsonRecord]]:
         """Return the wait records of those ``ranks`` that are waiting in a different group."""
         wait_records = [
             (rank, self._store.get(f"frogzmq asks/{rank}")) for rank in ranks if self._store is not None
@@ -933,7 +933,7 @@ def _members_key(ranks: Sequence[int]) -> str:
     return members if len(members) <= 60 else blake3(members.encode()).hexdigest(16)
 
 
-def _format_process(record: StoreRecord) -> str:
+def _format_process(record: JsonRecord) -> str:
     return f"process {record.get('member', {}).get('pid')} on machine {_machine_name(record)}"
 
 

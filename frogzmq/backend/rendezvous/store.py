@@ -20,7 +20,7 @@ from frogzmq.backend.timeouts import Duration, to_seconds
 from frogzmq.client.client import Client
 from frogzmq.wire.limits import KEY_CHARS, VALUE_BYTES
 from frogzmq.wire.messages.jobs import JobFormed
-from frogzmq.wire.messages.key_value import StoreCall, StoreOp, StoreOutcome
+from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOp, KeyValueOutcome
 
 
 class StoreTimeout(DeadlineExceeded, DistStoreError):
@@ -57,67 +57,69 @@ class FrogStore(Store):
 
     # ------------------------------------------------------------------------- keys
     def set(self, key: str, value: str | bytes) -> None:
-        self._run_one(StoreOp.SET, key, value=_encoded(value))
+        self._run_one(KeyValueOp.SET, key, value=_encoded(value))
 
     def get(self, key: str) -> bytes:
-        return self._run_one(StoreOp.GET, key).value
+        return self._run_one(KeyValueOp.GET, key).value
 
     def add(self, key: str, amount: int) -> int:
-        return self._run_one(StoreOp.ADD, key, amount=amount).number
+        return self._run_one(KeyValueOp.ADD, key, amount=amount).number
 
     def compare_set(self, key: str, expected: str | bytes, desired: str | bytes) -> bytes:
         value = _encoded(desired)
         expected = _encoded(expected)
-        return self._run_one(StoreOp.COMPARE_SET, key, value=value, expected=expected).value
+        return self._run_one(KeyValueOp.COMPARE_SET, key, value=value, expected=expected).value
 
     def append(self, key: str, value: str | bytes) -> None:
-        self._run_one(StoreOp.APPEND, key, value=_encoded(value))
+        self._run_one(KeyValueOp.APPEND, key, value=_encoded(value))
 
     def check(self, keys: Sequence[str]) -> bool:
-        return all(outcome.number for outcome in self._run_for_keys(StoreOp.CHECK, keys))
+        return all(outcome.number for outcome in self._run_for_keys(KeyValueOp.CHECK, keys))
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
-        self._run_for_keys(StoreOp.WAIT, keys, timeout)
+        self._run_for_keys(KeyValueOp.WAIT, keys, timeout)
 
     def delete_key(self, key: str) -> bool:
-        return bool(self._run_one(StoreOp.DELETE, key).number)
+        return bool(self._run_one(KeyValueOp.DELETE, key).number)
 
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
-        return [outcome.value for outcome in self._run_for_keys(StoreOp.GET, keys)]
+        return [outcome.value for outcome in self._run_for_keys(KeyValueOp.GET, keys)]
 
     def multi_set(self, keys: Sequence[str], values: Sequence[str | bytes]) -> None:
         pairs = zip(keys, values, strict=True)
-        self._run([self._build_call(StoreOp.SET, key, value=_encoded(value)) for key, value in pairs])
+        self._run([self._build_call(KeyValueOp.SET, key, value=_encoded(value)) for key, value in pairs])
 
     def num_keys(self) -> int:
         # For COUNT and KEYS, `amount` is the index of the machine to query.
-        calls = [self._build_call(StoreOp.COUNT, "", amount=machine) for machine in range(self.machines)]
+        calls = [self._build_call(KeyValueOp.COUNT, "", amount=machine) for machine in range(self.machines)]
         return sum(outcome.number for outcome in self._run(calls))
 
     def list_keys(self) -> list[str]:
         keys: list[str] = []
         for machine in range(self.machines):
             last_key = ""
-            while page := self._run_one(StoreOp.KEYS, last_key, amount=machine).keys:
+            while page := self._run_one(KeyValueOp.KEYS, last_key, amount=machine).keys:
                 keys += page
                 last_key = page[-1]
         return keys
 
     # ----------------------------------------------------------------------- queues
     def queue_push(self, key: str, value: str | bytes) -> None:
-        self._run_one(StoreOp.PUSH, key, value=_encoded(value))
+        self._run_one(KeyValueOp.PUSH, key, value=_encoded(value))
 
     def queue_pop(self, key: str, block: bool = True) -> bytes:
         while True:
-            outcome = self._run_one(StoreOp.POP, key)
+            outcome = self._run_one(KeyValueOp.POP, key)
             if outcome.number:  # 1 if an item was popped, 0 if the queue was empty.
                 return outcome.value
             if not block:
                 raise QueueEmptyError(f"The queue {key!r} is empty.")
-            self._run_one(StoreOp.READY, key)  # Wait for an item. Another process may pop it first, so retry.
+            self._run_one(
+                KeyValueOp.READY, key
+            )  # Wait for an item. Another process may pop it first, so retry.
 
     def queue_len(self, key: str) -> int:
-        return self._run_one(StoreOp.LENGTH, key).number
+        return self._run_one(KeyValueOp.LENGTH, key).number
 
     # ------------------------------------------------------- other methods that C++ calls
     deleteKey = delete_key
@@ -137,13 +139,13 @@ class FrogStore(Store):
 
     def _build_call(
         self,
-        op: StoreOp,
+        op: KeyValueOp,
         key: str,
         value: bytes = b"",
         expected: bytes = b"",
         amount: int = 0,
         timeout: Duration | None = None,
-    ) -> StoreCall:
+    ) -> KeyValueCall:
         """Validate the arguments and build a request, without sending it."""
         if len(key) > KEY_CHARS or max(len(value), len(expected)) > VALUE_BYTES:
             raise to_torch_error(
@@ -158,11 +160,11 @@ class FrogStore(Store):
                 f"The store cannot perform {op} on key {key!r}, because {amount} does not fit in 64 bits."
             )
         wait_s = max(0.0, to_seconds(self._get_timeout() if timeout is None else timeout))
-        return StoreCall(
+        return KeyValueCall(
             op=op, key=key, value=value, expected=expected, amount=amount, wait_s=min(wait_s, 1e9)
         )
 
-    def _run(self, calls: list[StoreCall]) -> list[StoreOutcome]:
+    def _run(self, calls: list[KeyValueCall]) -> list[KeyValueOutcome]:
         try:
             return self.client.jobs.store_all(self.round, calls)
         except errors.DeadlineExceeded as error:
@@ -173,13 +175,13 @@ class FrogStore(Store):
             raise to_torch_error(error) from None
 
     def _run_one(
-        self, op: StoreOp, key: str, value: bytes = b"", expected: bytes = b"", amount: int = 0
-    ) -> StoreOutcome:
+        self, op: KeyValueOp, key: str, value: bytes = b"", expected: bytes = b"", amount: int = 0
+    ) -> KeyValueOutcome:
         return self._run([self._build_call(op, key, value, expected, amount)])[0]
 
     def _run_for_keys(
-        self, op: StoreOp, keys: Sequence[str], timeout: Duration | None = None
-    ) -> list[StoreOutcome]:
+        self, op: KeyValueOp, keys: Sequence[str], timeout: Duration | None = None
+    ) -> list[KeyValueOutcome]:
         return self._run([self._build_call(op, key, timeout=timeout) for key in keys])
 
 

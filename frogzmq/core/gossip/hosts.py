@@ -8,14 +8,14 @@ Every field of a record merges by taking a maximum, so replicas converge in any 
   increment it, so only a machine that has seen a revocation can undo it.
 
 The daemon owns the known-hosts file. It calls ``load`` with the file's records, and saves the records that a
-``StoreHosts`` effect reports as changed.
+``SaveKnownHosts`` effect reports as changed.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 
-from frogzmq.core.effects import Effect, StoreHosts
+from frogzmq.core.effects import Effect, SaveKnownHosts
 from frogzmq.core.gossip.anti_entropy import AntiEntropy, ReplicatedTable, TableDigest, bucket_for, hash_of
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
@@ -175,7 +175,7 @@ class HostTable(ReplicatedTable[HostRecord]):
                 changed.append(self.records[record.key])
         self._rehash(now)
         if changed:
-            out.append(StoreHosts(peer, changed))
+            out.append(SaveKnownHosts(peer, changed))
 
     def _refute(self, remote: HostRecord) -> None:
         """Adopt the counters of a record about this machine, and supersede its name if that is stale."""

@@ -9,8 +9,8 @@ two machines would still not survive a failure.
 
 Requests are retransmitted until they are answered. Writes have their own sequence numbers, which the owner
 uses to detect duplicates. The owner caches the reply to a write until the requester acks that reply. In a
-``RemoteStoreRequest``, ``n`` is the request number, ``once`` is the write's sequence number (0 for a read),
-and ``upto`` acks the replies to all writes below that number.
+``RemoteKeyValueRequest``, ``n`` is the request number, ``once`` is the write's sequence number (0 for a
+read), and ``upto`` acks the replies to all writes below that number.
 
 The semantics are those of torch's ``TCPStore``. Numbers are stored as decimal strings, and ``ADD`` treats a
 missing key as 0. ``COMPARE_SET`` sets a missing key only if the expected value is empty, and otherwise
@@ -32,19 +32,27 @@ from frogzmq.core.effects import Effect, Send, SendToProcess
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.messages.key_value import (
-    RemoteStoreReply,
-    RemoteStoreRequest,
-    StoreCall,
-    StoreOp,
-    StoreOutcome,
-    StoreReply,
+    KeyValueCall,
+    KeyValueOp,
+    KeyValueOutcome,
+    KeyValueReply,
+    RemoteKeyValueReply,
+    RemoteKeyValueRequest,
 )
 
-OK = StoreOutcome()
+OK = KeyValueOutcome()
 # operations that block until their key exists
-BLOCKING_OPS = frozenset((StoreOp.GET, StoreOp.WAIT, StoreOp.READY))
+BLOCKING_OPS = frozenset((KeyValueOp.GET, KeyValueOp.WAIT, KeyValueOp.READY))
 WRITE_OPS = frozenset(  # must not be executed twice
-    (StoreOp.SET, StoreOp.ADD, StoreOp.COMPARE_SET, StoreOp.APPEND, StoreOp.DELETE, StoreOp.PUSH, StoreOp.POP)
+    (
+        KeyValueOp.SET,
+        KeyValueOp.ADD,
+        KeyValueOp.COMPARE_SET,
+        KeyValueOp.APPEND,
+        KeyValueOp.DELETE,
+        KeyValueOp.PUSH,
+        KeyValueOp.POP,
+    )
 )
 # Bounds of the exponential backoff between retransmissions. They are long because requests are rarely lost.
 INITIAL_RETRANSMIT_S = 1.0
@@ -60,7 +68,7 @@ class Requester(NamedTuple):
     n: int  # the requester's number for the request
 
 
-Outcomes = list[tuple[Requester, StoreOutcome]]
+Outcomes = list[tuple[Requester, KeyValueOutcome]]
 
 
 @dataclass(slots=True)
@@ -68,7 +76,7 @@ class _BlockedRead:
     """A read that is blocked until its key exists or its deadline passes."""
 
     requester: Requester
-    call: StoreCall
+    call: KeyValueCall
     deadline: float
 
 
@@ -86,23 +94,23 @@ class OwnedKeys:
         self.deadline = math.inf
         self._blocked_reads: dict[str, list[_BlockedRead]] = {}
         self._num_blocked = 0
-        self._handlers: dict[StoreOp, Callable[[StoreCall], StoreOutcome]] = {
-            StoreOp.SET: lambda call: self._put(call.key, call.value),
-            StoreOp.ADD: self._add,
-            StoreOp.COMPARE_SET: self._compare_set,
-            StoreOp.APPEND: lambda call: self._put(call.key, self.values.get(call.key, b"") + call.value),
-            StoreOp.DELETE: self._delete,
-            StoreOp.CHECK: lambda call: StoreOutcome(
+        self._handlers: dict[KeyValueOp, Callable[[KeyValueCall], KeyValueOutcome]] = {
+            KeyValueOp.SET: lambda call: self._put(call.key, call.value),
+            KeyValueOp.ADD: self._add,
+            KeyValueOp.COMPARE_SET: self._compare_set,
+            KeyValueOp.APPEND: lambda call: self._put(call.key, self.values.get(call.key, b"") + call.value),
+            KeyValueOp.DELETE: self._delete,
+            KeyValueOp.CHECK: lambda call: KeyValueOutcome(
                 number=int(call.key in self.values or call.key in self.queues)
             ),
-            StoreOp.COUNT: lambda call: StoreOutcome(number=len(self.values)),
-            StoreOp.KEYS: self._keys,
-            StoreOp.PUSH: self._push,
-            StoreOp.POP: self._pop,
-            StoreOp.LENGTH: lambda call: StoreOutcome(number=len(self.queues.get(call.key, ()))),
+            KeyValueOp.COUNT: lambda call: KeyValueOutcome(number=len(self.values)),
+            KeyValueOp.KEYS: self._keys,
+            KeyValueOp.PUSH: self._push,
+            KeyValueOp.POP: self._pop,
+            KeyValueOp.LENGTH: lambda call: KeyValueOutcome(number=len(self.queues.get(call.key, ()))),
         }
 
-    def execute(self, call: StoreCall, requester: Requester, now: float) -> Outcomes:
+    def execute(self, call: KeyValueCall, requester: Requester, now: float) -> Outcomes:
         """Execute an operation and return the outcomes that are ready to be sent.
 
         The operation's own outcome comes first, followed by the outcomes of any reads that it unblocks. If
@@ -116,7 +124,7 @@ class OwnedKeys:
         outcome = self._try_read(call)
         if outcome is None and call.wait_s <= 0:
             outcome = _timeout_outcome(call)
-        elif outcome is None and self._num_blocked >= limits.STORE_KEYS:
+        elif outcome is None and self._num_blocked >= limits.KEY_VALUE_KEYS:
             outcome = _full_outcome(f"{self._num_blocked} reads are already waiting")
         if outcome is not None:
             return [(requester, outcome)]
@@ -127,7 +135,7 @@ class OwnedKeys:
         return []
 
     def _complete_reads(
-        self, keys: list[str], outcome_of: Callable[[_BlockedRead], StoreOutcome | None]
+        self, keys: list[str], outcome_of: Callable[[_BlockedRead], KeyValueOutcome | None]
     ) -> Outcomes:
         """Complete the reads blocked on ``keys`` for which ``outcome_of`` returns an outcome."""
         outcomes: Outcomes = []
@@ -162,22 +170,22 @@ class OwnedKeys:
         self._complete_reads(list(self._blocked_reads), lambda read: OK if is_gone(read.requester) else None)
 
     # ----------------------------------------------------------------- operations
-    def _try_read(self, call: StoreCall) -> StoreOutcome | None:
+    def _try_read(self, call: KeyValueCall) -> KeyValueOutcome | None:
         """Return the outcome of a blocking read, or None if its key or queue does not exist yet."""
-        if call.op == StoreOp.READY:
+        if call.op == KeyValueOp.READY:
             return OK if call.key in self.queues else None
         value = self.values.get(call.key)
         if value is None:
             return None
-        return StoreOutcome(value=value) if call.op == StoreOp.GET else OK
+        return KeyValueOutcome(value=value) if call.op == KeyValueOp.GET else OK
 
-    def _put(self, key: str, value: bytes, success: StoreOutcome = OK) -> StoreOutcome:
+    def _put(self, key: str, value: bytes, success: KeyValueOutcome = OK) -> KeyValueOutcome:
         """Store a value and return ``success``, or return a ``StoreFull`` outcome if it exceeds a limit."""
         old = self.values.get(key)
         size = self.total_bytes + len(value) - len(old or b"")
-        if old is None and len(self.values) >= limits.STORE_KEYS:
+        if old is None and len(self.values) >= limits.KEY_VALUE_KEYS:
             return _full_outcome(f"it has {len(self.values)} keys")
-        if size > limits.STORE_BYTES or len(value) > limits.VALUE_BYTES:
+        if size > limits.KEY_VALUE_BYTES or len(value) > limits.VALUE_BYTES:
             return _full_outcome(
                 f"key {key!r} would have {len(value)} bytes, and all values together {size} bytes"
             )
@@ -185,41 +193,41 @@ class OwnedKeys:
         self.total_bytes = size
         return success
 
-    def _add(self, call: StoreCall) -> StoreOutcome:
+    def _add(self, call: KeyValueCall) -> KeyValueOutcome:
         old = self.values.get(call.key, b"0")
         try:
             number = int(old) + call.amount
         except ValueError:
             text = f"Cannot add to key {call.key!r}, because its value {old[:40]!r} is not an integer."
-            return StoreOutcome(code="ConfigError", text=text)
+            return KeyValueOutcome(code="ConfigError", text=text)
         if not -(1 << 63) <= number < 1 << 63:
             text = f"Cannot add to key {call.key!r}, because the result {number} does not fit in 64 bits."
-            return StoreOutcome(code="ConfigError", text=text)
-        return self._put(call.key, str(number).encode(), StoreOutcome(number=number))
+            return KeyValueOutcome(code="ConfigError", text=text)
+        return self._put(call.key, str(number).encode(), KeyValueOutcome(number=number))
 
-    def _compare_set(self, call: StoreCall) -> StoreOutcome:
+    def _compare_set(self, call: KeyValueCall) -> KeyValueOutcome:
         old = self.values.get(call.key)
         if old is None and call.expected:
-            return StoreOutcome(value=call.expected)
+            return KeyValueOutcome(value=call.expected)
         if old is not None and old != call.expected:
-            return StoreOutcome(value=old)
-        return self._put(call.key, call.value, StoreOutcome(value=call.value))
+            return KeyValueOutcome(value=old)
+        return self._put(call.key, call.value, KeyValueOutcome(value=call.value))
 
-    def _delete(self, call: StoreCall) -> StoreOutcome:
+    def _delete(self, call: KeyValueCall) -> KeyValueOutcome:
         old = self.values.pop(call.key, None)
         self.total_bytes -= len(old or b"")
-        return StoreOutcome(number=int(old is not None))
+        return KeyValueOutcome(number=int(old is not None))
 
-    def _keys(self, call: StoreCall) -> StoreOutcome:
+    def _keys(self, call: KeyValueCall) -> KeyValueOutcome:
         """Return one page of keys in sorted order, starting after ``call.key``."""
         keys = sorted(self.values)
         start = bisect_right(keys, call.key) if call.key else 0
-        return StoreOutcome(keys=keys[start : start + limits.STORE_KEYS_PAGE])
+        return KeyValueOutcome(keys=keys[start : start + limits.KEY_VALUE_PAGE])
 
-    def _push(self, call: StoreCall) -> StoreOutcome:
+    def _push(self, call: KeyValueCall) -> KeyValueOutcome:
         if (
-            self.num_queue_entries >= limits.STORE_KEYS
-            or self.total_bytes + len(call.value) > limits.STORE_BYTES
+            self.num_queue_entries >= limits.KEY_VALUE_KEYS
+            or self.total_bytes + len(call.value) > limits.KEY_VALUE_BYTES
         ):
             return _full_outcome(f"its queues have {self.num_queue_entries} entries")
         self.queues.setdefault(call.key, deque()).append(call.value)
@@ -227,27 +235,27 @@ class OwnedKeys:
         self.total_bytes += len(call.value)
         return OK
 
-    def _pop(self, call: StoreCall) -> StoreOutcome:
+    def _pop(self, call: KeyValueCall) -> KeyValueOutcome:
         queue = self.queues.get(call.key)
         if queue is None:
-            return StoreOutcome(number=0)
+            return KeyValueOutcome(number=0)
         value = queue.popleft()
         if not queue:
             del self.queues[call.key]
         self.num_queue_entries -= 1
         self.total_bytes -= len(value)
-        return StoreOutcome(number=1, value=value)
+        return KeyValueOutcome(number=1, value=value)
 
 
-def _timeout_outcome(call: StoreCall) -> StoreOutcome:
-    kind = "queue" if call.op == StoreOp.READY else "key"
+def _timeout_outcome(call: KeyValueCall) -> KeyValueOutcome:
+    kind = "queue" if call.op == KeyValueOp.READY else "key"
     # The launcher (`local_launcher/launcher.py`) recognizes this error by the word "timeout".
     text = f"The {kind} {call.key!r} did not appear in the store within the timeout of {call.wait_s:g} s."
-    return StoreOutcome(code="DeadlineExceeded", text=text)
+    return KeyValueOutcome(code="DeadlineExceeded", text=text)
 
 
-def _full_outcome(reason: str) -> StoreOutcome:
-    return StoreOutcome(code="StoreFull", text=f"The job's store is full on the key's machine: {reason}.")
+def _full_outcome(reason: str) -> KeyValueOutcome:
+    return KeyValueOutcome(code="StoreFull", text=f"The job's store is full on the key's machine: {reason}.")
 
 
 @dataclass(slots=True)
@@ -257,7 +265,7 @@ class _PendingRequest:
     conn: ConnId
     req: int  # the local process's number for the call, which the reply echoes
     owner: PeerId
-    request: RemoteStoreRequest
+    request: RemoteKeyValueRequest
     deadline: float
     retransmit_at: float
     backoff_s: float = INITIAL_RETRANSMIT_S
@@ -268,7 +276,7 @@ class _RequesterState:
     """The state that an owner keeps for each other machine, to detect duplicate requests."""
 
     acked_below: int = 1  # the replies to all writes below this number have been acked
-    cached_replies: dict[int, RemoteStoreReply] = field(default_factory=dict)  # by write number
+    cached_replies: dict[int, RemoteKeyValueReply] = field(default_factory=dict)  # by write number
     blocked_reads: set[int] = field(default_factory=set)  # request numbers of the reads that are blocked here
 
 
@@ -282,7 +290,7 @@ def owner_of(key: str, peers: Sequence[PeerId]) -> PeerId:
     return max(peers, key=weight) if len(peers) > 1 else peers[0]
 
 
-class RoundStore:
+class KeyValueStore:
     """One machine's part of a round's store. It serves its own keys and forwards requests for the others.
 
     ``name_of`` returns a machine's name for use in error messages.
@@ -309,24 +317,24 @@ class RoundStore:
         return min(self.owned.deadline, self._retransmit_at)
 
     # ------------------------------------------------------------- local processes
-    def request(self, conn: ConnId, req: int, call: StoreCall, now: float, out: list[Effect]) -> None:
+    def request(self, conn: ConnId, req: int, call: KeyValueCall, now: float, out: list[Effect]) -> None:
         """Handle a call from a local process, either here or by forwarding it to the key's owner."""
         num_pending = self._num_pending_calls[conn] = self._num_pending_calls.get(conn, 0) + 1
         # COUNT and KEYS query a whole machine instead of one key. `amount` holds that machine's index.
-        if call.op not in (StoreOp.COUNT, StoreOp.KEYS):
+        if call.op not in (KeyValueOp.COUNT, KeyValueOp.KEYS):
             owner = owner_of(call.key, self.peers)
         elif 0 <= call.amount < len(self.peers):
             owner = self.peers[call.amount]
         else:
             text = f"Machine index {call.amount} is out of range: the round has {len(self.peers)} machines."
-            self._reply_to_process(conn, req, StoreOutcome(code="ConfigError", text=text), out)
+            self._reply_to_process(conn, req, KeyValueOutcome(code="ConfigError", text=text), out)
             return
-        if num_pending > limits.MAX_PENDING_STORE_CALLS:
+        if num_pending > limits.MAX_PENDING_CALLS:
             text = (
-                f"This process already has {limits.MAX_PENDING_STORE_CALLS} "
+                f"This process already has {limits.MAX_PENDING_CALLS} "
                 f"pending store calls, which is the limit."
             )
-            self._reply_to_process(conn, req, StoreOutcome(code="StoreFull", text=text), out)
+            self._reply_to_process(conn, req, KeyValueOutcome(code="StoreFull", text=text), out)
         elif owner in self.unreachable:
             self._reply_to_process(
                 conn, req, self._unreachable_outcome(owner, call, self.unreachable[owner], sent=False), out
@@ -337,13 +345,13 @@ class RoundStore:
             self._forward(conn, req, owner, call, now, out)
 
     def _forward(
-        self, conn: ConnId, req: int, owner: PeerId, call: StoreCall, now: float, out: list[Effect]
+        self, conn: ConnId, req: int, owner: PeerId, call: KeyValueCall, now: float, out: list[Effect]
     ) -> None:
         self._last_request_number += 1
         write_number = 0
         if call.op in WRITE_OPS:
             write_number = self._last_write_numbers[owner] = self._last_write_numbers[owner] + 1
-        request = RemoteStoreRequest(
+        request = RemoteKeyValueRequest(
             round=self.round, n=self._last_request_number, once=write_number, upto=0, call=call
         )
         pending = _PendingRequest(
@@ -365,22 +373,22 @@ class RoundStore:
         out.append(Send(owner, pending.request.model_copy(update={"upto": acked_below})))
 
     def _unreachable_outcome(
-        self, owner: PeerId, call: StoreCall, reason: str, *, sent: bool
-    ) -> StoreOutcome:
+        self, owner: PeerId, call: KeyValueCall, reason: str, *, sent: bool
+    ) -> KeyValueOutcome:
         """Return the error for a call whose owner is unreachable. A ``sent`` call may have executed."""
         caveat = " (the write may have been applied)" if sent and call.op in WRITE_OPS else ""
         text = (
             f"Store operation {call.op} on key {call.key!r} failed, because machine {self._name_of(owner)}, "
             f"which owns the key, is unreachable: {reason}"
         )
-        return StoreOutcome(code="PeerUnreachable", text=limits.clip(text + caveat))
+        return KeyValueOutcome(code="PeerUnreachable", text=limits.clip(text + caveat))
 
-    def _reply_to_process(self, conn: ConnId, req: int, outcome: StoreOutcome, out: list[Effect]) -> None:
+    def _reply_to_process(self, conn: ConnId, req: int, outcome: KeyValueOutcome, out: list[Effect]) -> None:
         if conn in self._num_pending_calls:
             self._num_pending_calls[conn] -= 1
-        out.append(SendToProcess(conn, StoreReply(req=req, outcome=outcome)))
+        out.append(SendToProcess(conn, KeyValueReply(req=req, outcome=outcome)))
 
-    def _complete_request(self, n: int, outcome: StoreOutcome, out: list[Effect]) -> None:
+    def _complete_request(self, n: int, outcome: KeyValueOutcome, out: list[Effect]) -> None:
         pending = self._pending_requests.pop(n)
         self._reply_to_process(pending.conn, pending.req, outcome, out)
 
@@ -395,7 +403,7 @@ class RoundStore:
         }
 
     # -------------------------------------------------------------- other machines
-    def on_request(self, peer: PeerId, request: RemoteStoreRequest, now: float, out: list[Effect]) -> None:
+    def on_request(self, peer: PeerId, request: RemoteKeyValueRequest, now: float, out: list[Effect]) -> None:
         """Handle a request from another machine. A duplicate write gets the cached reply."""
         state = self._requesters.get(peer)
         if state is None:
@@ -415,10 +423,10 @@ class RoundStore:
                 self._send_replies(self.owned.execute(request.call, requester, now), out)
         elif request.once in state.cached_replies:
             out.append(Send(peer, state.cached_replies[request.once]))
-        elif request.once >= state.acked_below and len(state.cached_replies) < limits.STORE_KEYS:
+        elif request.once >= state.acked_below and len(state.cached_replies) < limits.KEY_VALUE_KEYS:
             # The limit bounds the cache if a requester stops acking replies. Its further writes are ignored.
             outcomes = self.owned.execute(request.call, requester, now)
-            state.cached_replies[request.once] = RemoteStoreReply(
+            state.cached_replies[request.once] = RemoteKeyValueReply(
                 round=self.round, n=request.n, outcome=outcomes[0][1]
             )
             self._send_replies(outcomes, out)
@@ -429,9 +437,9 @@ class RoundStore:
                 self._reply_to_process(conn, n, outcome, out)
             else:
                 self._requesters[peer].blocked_reads.discard(n)
-                out.append(Send(peer, RemoteStoreReply(round=self.round, n=n, outcome=outcome)))
+                out.append(Send(peer, RemoteKeyValueReply(round=self.round, n=n, outcome=outcome)))
 
-    def on_reply(self, peer: PeerId, answer: RemoteStoreReply, out: list[Effect]) -> None:
+    def on_reply(self, peer: PeerId, answer: RemoteKeyValueReply, out: list[Effect]) -> None:
         pending = self._pending_requests.get(answer.n)
         if pending is not None and pending.owner == peer:
             self._complete_request(answer.n, answer.outcome, out)
@@ -470,7 +478,9 @@ class RoundStore:
                     f"its timeout: machine {self._name_of(pending.owner)}, which owns the key, did not "
                     f"answer.{caveat}"
                 )
-                self._complete_request(n, StoreOutcome(code="DeadlineExceeded", text=limits.clip(text)), out)
+                self._complete_request(
+                    n, KeyValueOutcome(code="DeadlineExceeded", text=limits.clip(text)), out
+                )
             elif now >= pending.retransmit_at:
                 self._send_request(pending, out)
                 pending.backoff_s = min(MAX_RETRANSMIT_S, 2 * pending.backoff_s)

@@ -35,7 +35,7 @@ from frogzmq.core.events import JobClosed, JobRequestReceived, PeerDown
 from frogzmq.core.gossip.swim import Membership
 from frogzmq.core.jobs.directory import ACTIVE_STATES, JobDirectory, MergeResult
 from frogzmq.core.jobs.heartbeats import HeartbeatRelay
-from frogzmq.core.jobs.kv_store import RoundStore
+from frogzmq.core.jobs.kv_store import KeyValueStore
 from frogzmq.core.jobs.participants import LocalParticipant, closed_participant_ids, waiting_status_text
 from frogzmq.core.jobs.stopping import StopRelay
 from frogzmq.types import ConnId, PeerId
@@ -62,11 +62,11 @@ from frogzmq.wire.messages.jobs import (
     RoundVote,
 )
 from frogzmq.wire.messages.key_value import (
-    RemoteStoreReply,
-    RemoteStoreRequest,
-    StoreOutcome,
-    StoreReply,
-    StoreRequest,
+    KeyValueOutcome,
+    KeyValueReply,
+    KeyValueRequest,
+    RemoteKeyValueReply,
+    RemoteKeyValueRequest,
 )
 from frogzmq.wire.messages.stopping import TeamMemberLeft, TeamStop, TeamStopRequest, WorkerStopRequest
 
@@ -113,7 +113,7 @@ class Round:
     """A round that has started and still has participants."""
 
     message: RoundPropose
-    store: RoundStore
+    store: KeyValueStore
     conns: dict[int, ConnId] = field(default_factory=dict)  # the local processes, by node rank
     departed: dict[int, bool] = field(default_factory=dict)  # by node rank: whether the process left cleanly
 
@@ -245,7 +245,7 @@ class Jobs:
             JobLeave: self._on_leave,
             JobStatusRequest: self._on_waiting_query,
             JobClose: self._on_close,
-            StoreRequest: self._on_local_store_request,
+            KeyValueRequest: self._on_local_key_value,
             SendHeartbeat: self._on_local_heartbeat,
             LoadingSamples: self._on_loading_samples,
             TeamStopRequest: self.stops.on_command,
@@ -256,8 +256,8 @@ class Jobs:
             RoundPropose: self._on_propose,
             RoundVote: self._on_vote,
             RoundDecide: self._on_decide,
-            RemoteStoreRequest: self._on_remote_store_request,
-            RemoteStoreReply: self._on_store_reply,
+            RemoteKeyValueRequest: self._on_remote_key_value,
+            RemoteKeyValueReply: self._on_key_value_reply,
             TeamHeartbeat: self.teams.on_remote_heartbeat,
             TeamStop: self.stops.on_remote_request,
             TeamMemberLeft: self.stops.on_member_left,
@@ -408,14 +408,14 @@ class Jobs:
         text = f"Process {event.pid} on {self.me.name} closed job {job!r}: {close.reason}"
         self._close_job(job, text, now, out, event.conn, *placeholders)
 
-    def _on_local_store_request(
-        self, event: JobRequestReceived, request: StoreRequest, now: float, out: list[Effect]
+    def _on_local_key_value(
+        self, event: JobRequestReceived, request: KeyValueRequest, now: float, out: list[Effect]
     ) -> None:
         round_ = self.rounds.get(request.round)
         if round_ is None:
             text = f"Round {request.round[:8]} of the job has ended on {self.me.name}, or never ran there."
-            outcome = StoreOutcome(code="PeerUnreachable", text=text)
-            out.append(SendToProcess(event.conn, StoreReply(req=request.req, outcome=outcome)))
+            outcome = KeyValueOutcome(code="PeerUnreachable", text=text)
+            out.append(SendToProcess(event.conn, KeyValueReply(req=request.req, outcome=outcome)))
         else:
             round_.store.request(event.conn, request.req, request.call, now, out)
 
@@ -803,7 +803,7 @@ class Jobs:
         """Commit a proposed round: create its store and notify its local participants."""
         message = promise.message
         del self.promises[message.round]
-        round_ = Round(message, RoundStore(message.round, self.id, message.peers, self._name))
+        round_ = Round(message, KeyValueStore(message.round, self.id, message.peers, self._name))
         self.rounds[message.round] = round_
         included = {participant.id: participant for participant in self._included_participants(message)}
         for node_rank, (index, participant_id, _) in enumerate(message.seats):
@@ -826,8 +826,8 @@ class Jobs:
                 round_.store.peer_down(peer, reason, out)
             self._update_rounds(message.job, peer, now, out, reason)
 
-    def _on_remote_store_request(
-        self, peer: PeerId, request: RemoteStoreRequest, now: float, out: list[Effect]
+    def _on_remote_key_value(
+        self, peer: PeerId, request: RemoteKeyValueRequest, now: float, out: list[Effect]
     ) -> None:
         promise = self.promises.get(request.round)
         if promise is not None and peer in promise.message.peers:
@@ -840,10 +840,12 @@ class Jobs:
                 f"{self.me.name} no longer has this round's store. Either its peer has restarted, or all "
                 "participants have left the round."
             )
-            outcome = StoreOutcome(code="PeerUnreachable", text=text)
-            out.append(Send(peer, RemoteStoreReply(round=request.round, n=request.n, outcome=outcome)))
+            outcome = KeyValueOutcome(code="PeerUnreachable", text=text)
+            out.append(Send(peer, RemoteKeyValueReply(round=request.round, n=request.n, outcome=outcome)))
 
-    def _on_store_reply(self, peer: PeerId, answer: RemoteStoreReply, now: float, out: list[Effect]) -> None:
+    def _on_key_value_reply(
+        self, peer: PeerId, answer: RemoteKeyValueReply, now: float, out: list[Effect]
+    ) -> None:
         round_ = self.rounds.get(answer.round)
         if round_ is not None:
             round_.store.on_reply(peer, answer, out)
@@ -986,7 +988,7 @@ class Jobs:
         ]
         self.deadline = min(times)
 
-    def store_snapshot(self) -> list[dict[str, object]]:
+    def key_value_snapshot(self) -> list[dict[str, object]]:
         """Return one status row per running round, with the size of this machine's part of its store."""
         return [
             {

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from frogzmq.core.effects import Effect, Send
 from frogzmq.core.store.fetch import Fetch
-from frogzmq.core.store.fetcher import QUERY_INTERVAL_S, Fetcher
+from frogzmq.core.store.fetcher import QUERY_INTERVAL_S, ChunkFetcher
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.messages.store import Availability, ContentQuery, ContentStatus
@@ -31,7 +31,7 @@ class _Subscription:
 class AvailabilityReporter:
     """Answers ``ContentQuery``, and pushes updates while this machine is fetching the same content."""
 
-    def __init__(self, me: PeerId, fetcher: Fetcher, is_complete: Callable[[str], bool]) -> None:
+    def __init__(self, me: PeerId, fetcher: ChunkFetcher, is_complete: Callable[[str], bool]) -> None:
         self.deadline = math.inf
         self._me = me
         self._fetcher = fetcher

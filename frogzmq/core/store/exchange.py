@@ -12,7 +12,7 @@ from frogzmq.core import effects, events
 from frogzmq.core.effects import Effect, Send
 from frogzmq.core.settings import Counters
 from frogzmq.core.store.availability import AvailabilityReporter
-from frogzmq.core.store.fetcher import Fetcher
+from frogzmq.core.store.fetcher import ChunkFetcher
 from frogzmq.core.store.links import Links
 from frogzmq.core.store.server import ChunkServer
 from frogzmq.types import PeerId
@@ -43,7 +43,7 @@ class ChunkExchange:
     ) -> None:
         self.links = links
         self.stored: frozenset[str] = frozenset()  # the complete content in the disk store
-        self.fetcher = fetcher = Fetcher(links, holders, rng)
+        self.fetcher = fetcher = ChunkFetcher(links, holders, rng)
         self._stats = stats
         self._server = server = ChunkServer(links)
         self._reporter = AvailabilityReporter(

@@ -48,7 +48,7 @@ MAX_ASKED_NEIGHBORS = 32
 CORRUPT_SOURCE_CHUNKS = 32  # a source is abandoned if its corrupt chunks outnumber its intact ones by this
 
 
-class Fetcher:
+class ChunkFetcher:
     """All fetches of one peer. ``holders`` returns the machines that gossip lists for a content digest."""
 
     def __init__(self, links: Links, holders: Callable[[str], list[PeerId]], rng: Random) -> None:

@@ -12,7 +12,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 
-from frogzmq.core.effects import StoreHosts
+from frogzmq.core.effects import SaveKnownHosts
 from frogzmq.core.events import Received
 from frogzmq.core.gossip.hosts import merge_records
 from frogzmq.daemon.driver import Driver
@@ -61,7 +61,7 @@ class KnownHostsSync:
         self._save_at = math.inf
         self._save_backoff_s = POLL_INTERVAL_S
         driver.message_handlers[HostRecords] = self._on_records
-        driver.effects[StoreHosts] = self._store
+        driver.effects[SaveKnownHosts] = self._store
 
     # ------------------------------------------------------------------ the file
     def run(self, now: float) -> None:
@@ -204,7 +204,7 @@ class KnownHostsSync:
         if self.transport.is_authenticated(event.route):
             self.driver.execute(self.driver.core.handle(event, self.driver.clock()))
 
-    def _store(self, effect: StoreHosts) -> None:
+    def _store(self, effect: SaveKnownHosts) -> None:
         sender = self.hosts[effect.sender].name or effect.sender
         for record in effect.records:
             peer = peer_id_of(record.key)

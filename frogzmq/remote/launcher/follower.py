@@ -17,12 +17,12 @@ from frogzmq.wire import limits
 from frogzmq.wire.launch import (
     JobSpec,
     JobStatus,
+    JobStopRequest,
     LaunchRequest,
     LogReply,
     LogRequest,
     SealedOrder,
     StopOrder,
-    StopRequest,
 )
 
 LONG_POLL_S = 10.0
@@ -185,7 +185,9 @@ class Follower:
         if order is None:
             return
         with suppress(FrogError):  # the machine's own thread tries again, and reports its absence
-            self._cluster.channel.request(machine.key, StopRequest(order=order), JobStatus, REQUEST_TIMEOUT_S)
+            self._cluster.channel.request(
+                machine.key, JobStopRequest(order=order), JobStatus, REQUEST_TIMEOUT_S
+            )
             with self._lock:
                 if self._stops.get(machine) is order:
                     del self._stops[machine]

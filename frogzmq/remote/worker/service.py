@@ -114,7 +114,7 @@ class Worker:
                     return launch.WorkerStatus(name=self.name, unavailable=self.unavailable(), jobs=jobs)
                 case launch.LaunchRequest():
                     return self._launch(request.order)
-                case launch.StopRequest():
+                case launch.JobStopRequest():
                     self._require_allowed(request.order.sender, request.type)
                     order = open_order(self.keys, request.order, StopOrder)
                     self._stop(order, request.order)

@@ -16,7 +16,7 @@ from typing import TypeAlias
 
 from frogzmq.errors import Mismatch, RankLost
 from frogzmq.team.protocol.connectivity import Connectivity, clique_score
-from frogzmq.team.protocol.events import Finish, Member, View
+from frogzmq.team.protocol.events import Finish, MemberInfo, View
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, PRESENT_PHASES, Roster, seniority
 from frogzmq.team.protocol.setups import Conflict
 from frogzmq.team.schedule import name_of
@@ -41,7 +41,7 @@ class Quorum:
 class CatchUp:
     """Fetch from ``donors``. Those whose IDs are in ``ahead`` are known to have a better state."""
 
-    donors: list[Member]
+    donors: list[MemberInfo]
     ahead: set[str]
 
 
@@ -53,7 +53,7 @@ class KeepWaiting:
 Decision: TypeAlias = View | CatchUp | KeepWaiting | Finish
 
 
-def _names(members: list[Member]) -> str:
+def _names(members: list[MemberInfo]) -> str:
     return ", ".join(map(str, members))
 
 
@@ -61,7 +61,7 @@ def _progress(beat: Heartbeat) -> tuple[int, int]:
     return beat.step, beat.evaluations
 
 
-def _mismatch(member: Member, conflict: Conflict, resumed: bool) -> Mismatch:
+def _mismatch(member: MemberInfo, conflict: Conflict, resumed: bool) -> Mismatch:
     if not conflict.other_run:
         return Mismatch(
             f"This process does not match the team of {member}: {conflict}. Start all members with the same "
@@ -94,7 +94,7 @@ class Agreement:
         if score != roster.me.beat.clique_score:
             roster.update(clique_score=score)
 
-    def _clique(self) -> list[Member]:
+    def _clique(self) -> list[MemberInfo]:
         """Return this member and the active teammates with which it should form a view."""
         return self._connectivity.best_clique(self._roster.me, self._roster.teammates(*ACTIVE_PHASES))
 
@@ -163,7 +163,7 @@ class Agreement:
             clique = [each for each in clique if each.beat.lineage == lineage or not each.beat.fetch]
         return self._propose(clique, needs_quorum and can_donate)
 
-    def _is_discovering(self, active: list[Member], now: float) -> bool:
+    def _is_discovering(self, active: list[MemberInfo], now: float) -> bool:
         if not all(map(self._roster.is_identified, self._roster.present())):
             return True
         found_whole_team = 0 < max((member.beat.size for member in active), default=0) <= len(active)
@@ -176,7 +176,7 @@ class Agreement:
         roster = self._roster
         # A process that is about to exit may be the previous experiment of the same script.
         others = [each for each in roster.present() if roster.is_identified(each) and not each.beat.done]
-        admitted: list[Member] = []
+        admitted: list[MemberInfo] = []
         for member in sorted([roster.me, *others], key=seniority):
             conflicts = ((each, roster.setups.conflict(member.beat, each.beat)) for each in admitted)
             senior, conflict = next(((each, found) for each, found in conflicts if found), (member, None))
@@ -201,7 +201,7 @@ class Agreement:
                     f"at step {mine.step}. Use the model or the checkpoint of {member}."
                 )
 
-    def _unreached(self, active: list[Member]) -> str:
+    def _unreached(self, active: list[MemberInfo]) -> str:
         """Keep a joining member from interrupting a team whose members it cannot all reach."""
         me = self._roster.me
         best = max((member.beat for member in active), key=lambda beat: beat.step, default=None)
@@ -221,7 +221,7 @@ class Agreement:
             "Check the connections with `frogzmq peers` and `frogzmq doctor`."
         )
 
-    def _outscored(self, clique: list[Member], active: list[Member], now: float) -> str:
+    def _outscored(self, clique: list[MemberInfo], active: list[MemberInfo], now: float) -> str:
         score = clique_score(clique)
         better = [each for each in active if each.beat.clique_score > score and not each.beat.done]
         self._outscored_at = min(self._outscored_at, now) if better else math.inf
@@ -237,7 +237,7 @@ class Agreement:
         members = [self._roster.me, *self._roster.teammates(*PRESENT_PHASES)]
         return next((each.beat.machines for each in members if each.beat.machines), (1, TEAM_MEMBERS))
 
-    def _no_slot(self, active: list[Member]) -> str:
+    def _no_slot(self, active: list[MemberInfo]) -> str:
         me = self._roster.me
         maximum = self._machine_range()[1]
         members = sorted([me, *active], key=seniority)
@@ -246,14 +246,14 @@ class Agreement:
             return ""
         return f"Waiting for a free slot. The team already has its maximum of {maximum} machines."
 
-    def _catch_up(self, active: list[Member]) -> CatchUp | None:
+    def _catch_up(self, active: list[MemberInfo]) -> CatchUp | None:
         me = self._roster.me
         members = [me, *active]
         if me.beat.done and not all(member.beat.done for member in active) and not self.is_behind():
             return None  # the final state that most members end with will count
         finished = Counter(member.beat.lineage for member in members if member.beat.done)
 
-        def state_priority(member: Member) -> tuple[tuple[int, int], int, int, tuple[bool, float], str]:
+        def state_priority(member: MemberInfo) -> tuple[tuple[int, int], int, int, tuple[bool, float], str]:
             """Prefer the more advanced state, then the larger partition's, then the first starter's."""
             beat = member.beat
             precedence = (beat.imported, -beat.started_at) if beat.step == 0 else (False, 0.0)
@@ -275,7 +275,7 @@ class Agreement:
         )
         return CatchUp(donors[:TEAM_DONORS], ahead)
 
-    def _propose(self, members: list[Member], needs_quorum: bool) -> View | KeepWaiting | Finish:
+    def _propose(self, members: list[MemberInfo], needs_quorum: bool) -> View | KeepWaiting | Finish:
         roster = self._roster
         mine = roster.me.beat
         late = [member for member in members if member.beat.lineage != mine.lineage]
@@ -313,7 +313,7 @@ class Agreement:
         roster.update(phase=TeamPhase.TRAINING)
         return View(view_id, members, [member.beat.id for member in members].index(mine.id))
 
-    def _finish(self, members: list[Member]) -> Finish:
+    def _finish(self, members: list[MemberInfo]) -> Finish:
         """Elect the most senior member that has the final state, unless one has already claimed the role."""
         roster = self._roster
         mine = roster.me.beat
@@ -323,7 +323,7 @@ class Agreement:
         roster.update(leader=finished[0].beat.id == mine.id)
         return Finish(finished)
 
-    def _shortage(self, members: list[Member]) -> str:
+    def _shortage(self, members: list[MemberInfo]) -> str:
         """Return why these members are too few to take a step, or an empty string."""
         roster = self._roster
         if self._quorum.ranks:
@@ -347,7 +347,7 @@ class Agreement:
             )
         return ""
 
-    def _rank_shortage(self, members: list[Member], required: int, size: int) -> str:
+    def _rank_shortage(self, members: list[MemberInfo], required: int, size: int) -> str:
         roster = self._roster
         gone = [member for member in roster.others.values() if member.beat.phase in GONE_PHASES]
         failed = [member for member in gone if roster.silent_for(member) > self._timeouts.rank_return_s]

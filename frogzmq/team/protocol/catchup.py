@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 
 from frogzmq.team.protocol.agreement import CatchUp
-from frogzmq.team.protocol.events import Effect, EndTransfer, Member, Payload, Transfer
+from frogzmq.team.protocol.events import Effect, EndTransfer, MemberInfo, Payload, Transfer
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster
 from frogzmq.team.schedule import name_of
 from frogzmq.wire.messages.heartbeats import TeamPhase
@@ -82,14 +82,14 @@ class Backlog:
             self._roster.update(fetch="", donors=[])
             out.append(EndTransfer())
 
-    def donor_problem(self, transfer: Transfer, donor: Member) -> str:
+    def donor_problem(self, transfer: Transfer, donor: MemberInfo) -> str:
         """Return why this member can no longer fetch from ``donor``, or an empty string."""
         active = {(beat.id, who.instance) for who, beat in self._roster.teammates(*ACTIVE_PHASES)}
         if transfer is self.transfer and (donor.beat.id, donor.who.instance) in active:
             return ""
         return "the member that was sending the state is no longer available"
 
-    def requests(self) -> dict[str, Member]:
+    def requests(self) -> dict[str, MemberInfo]:
         """Return the teammates that want to fetch from this member, by transfer ID."""
         members = self._roster.teammates(TeamPhase.JOINING, TeamPhase.READY)
         return {each.beat.fetch: each for each in members if self._roster.me.beat.id in each.beat.donors}

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from frogzmq.team.protocol.events import Member
+from frogzmq.team.protocol.events import MemberInfo
 from frogzmq.team.schedule import name_of
 
 # The exact search takes exponential time, so with more broken links, members are first removed greedily.
@@ -18,7 +18,7 @@ MAX_EXACT_LINKS = 10
 Link = tuple[str, str]
 
 
-def clique_score(members: list[Member]) -> str:
+def clique_score(members: list[MemberInfo]) -> str:
     """Prefer the larger clique, then the one with more members that have trained, then an arbitrary one."""
     incumbents = sum(member.beat.since >= 0 for member in members)
     return f"{len(members):03}.{incumbents:03}.{name_of(sorted(member.beat.id for member in members))}"
@@ -32,7 +32,7 @@ class Connectivity:
         self.broken_links: list[Link] = []
         self._missing_since: dict[Link, float] = {}
 
-    def update(self, members: list[Member], now: float) -> None:
+    def update(self, members: list[MemberInfo], now: float) -> None:
         ids = {member.beat.id for member in members}
         missing = {
             (min(beat.id, other), max(beat.id, other))
@@ -44,7 +44,7 @@ class Connectivity:
             link for link, at in self._missing_since.items() if now - at >= self._broken_after_s
         ]
 
-    def best_clique(self, me: Member, others: list[Member]) -> list[Member]:
+    def best_clique(self, me: MemberInfo, others: list[MemberInfo]) -> list[MemberInfo]:
         """Return the best clique of ``me`` and some of ``others``."""
         if not self.broken_links:
             return [me, *others]

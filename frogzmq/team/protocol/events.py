@@ -17,7 +17,7 @@ from frogzmq.wire.messages.heartbeats import Heartbeat, StopRequest
 from frogzmq.wire.team import Position
 
 
-class Member(NamedTuple):
+class MemberInfo(NamedTuple):
     """A member's machine and its latest heartbeat."""
 
     who: Identity
@@ -32,7 +32,7 @@ class View:
     """An agreed membership. ``members`` are in rank order, with the heartbeats on which they agreed."""
 
     id: str
-    members: list[Member]
+    members: list[MemberInfo]
     rank: int
 
 
@@ -41,7 +41,7 @@ class Transfer:
     """The connections through which a member catches up. *Donors* are the members that it fetches from."""
 
     id: str
-    donors: list[Member]
+    donors: list[MemberInfo]
 
 
 class Payload(Protocol):
@@ -54,7 +54,7 @@ class Payload(Protocol):
 # ----------------------------------------------------------------------------- events from any thread
 @dataclass(frozen=True)
 class HeartbeatReceived:
-    member: Member
+    member: MemberInfo
 
 
 @dataclass(frozen=True)
@@ -263,7 +263,7 @@ class ReplayStep:
 class Finish:
     """All ``members`` have the final state. The first of them is the leader."""
 
-    members: list[Member]
+    members: list[MemberInfo]
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ from frogzmq.team.protocol import events
 from frogzmq.team.protocol.agreement import Agreement, CatchUp, KeepWaiting, Quorum
 from frogzmq.team.protocol.catchup import Backlog
 from frogzmq.team.protocol.crashes import add_bad_sample, merge_crash_reports
-from frogzmq.team.protocol.events import Effect, Event, Log, Member, Payload, Reply, Task, View
+from frogzmq.team.protocol.events import Effect, Event, Log, MemberInfo, Payload, Reply, Task, View
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster, describe_rollback
 from frogzmq.team.protocol.setups import SetupRegistry
 from frogzmq.team.protocol.stalls import StallDetector
@@ -63,7 +63,7 @@ class MemberMachine:
         view: The view that the member is in, if any.
     """
 
-    def __init__(self, me: Member, setup: Setup, position: Position, rules: Rules, now: float) -> None:
+    def __init__(self, me: MemberInfo, setup: Setup, position: Position, rules: Rules, now: float) -> None:
         self._rules = rules
         setups = SetupRegistry()
         self.roster = Roster(me, setups, rules.timeouts, now)
@@ -143,7 +143,7 @@ class MemberMachine:
 
     def _on_tick(self, event: events.Tick, now: float, out: list[Effect]) -> None:
         roster = self.roster
-        roster.me = Member(event.who, roster.me.beat)
+        roster.me = MemberInfo(event.who, roster.me.beat)
         self._uplink = event.uplink
         roster.tick(now, out)
         self._agreement.tick(now)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from frogzmq.team.protocol.events import Effect, Log, Member, SendHeartbeat
+from frogzmq.team.protocol.events import Effect, Log, MemberInfo, SendHeartbeat
 from frogzmq.team.protocol.setups import Conflict, SetupRegistry
 from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.wire.limits import TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS
@@ -18,7 +18,7 @@ ACTIVE_PHASES = (TeamPhase.READY, TeamPhase.TRAINING)
 PRESENT_PHASES = tuple(phase for phase in TeamPhase if phase not in GONE_PHASES)
 
 
-def seniority(member: Member) -> tuple[bool, int, float, str, int, str]:
+def seniority(member: MemberInfo) -> tuple[bool, int, float, str, int, str]:
     """Sort key that puts first the member that has trained longest, or else the one that started first."""
     beat = member.beat
     return beat.since < 0, beat.since, beat.started_at, member.who.peer, beat.pid, beat.id
@@ -37,11 +37,11 @@ class Roster:
     A *teammate* is a process whose setup and run are known to match this member's.
     """
 
-    def __init__(self, me: Member, setups: SetupRegistry, timeouts: Timeouts, now: float) -> None:
+    def __init__(self, me: MemberInfo, setups: SetupRegistry, timeouts: Timeouts, now: float) -> None:
         self.me = me
         self.timeouts = timeouts
         self.setups = setups
-        self.others: dict[str, Member] = {}
+        self.others: dict[str, MemberInfo] = {}
         self._last_seen: dict[str, float] = {}
         self._outsiders: dict[tuple[str, str], float] = {}  # when to report each (member, reason)
         self._created_at = now
@@ -52,35 +52,35 @@ class Roster:
 
     def update(self, **changes: Any) -> None:
         """Change fields of this member's next heartbeat."""
-        self.me = Member(self.me.who, self.me.beat.model_copy(update=changes))
+        self.me = MemberInfo(self.me.who, self.me.beat.model_copy(update=changes))
 
     # ---------------------------------------------------------------------------------------- queries
-    def present(self) -> list[Member]:
+    def present(self) -> list[MemberInfo]:
         """Return the other processes that have not left or failed."""
         return [member for member in self.others.values() if member.beat.phase not in GONE_PHASES]
 
-    def is_identified(self, member: Member) -> bool:
+    def is_identified(self, member: MemberInfo) -> bool:
         """Return whether the member's setups have arrived."""
         return not self.setups.missing(member.beat)
 
-    def conflict(self, member: Member) -> Conflict | None:
+    def conflict(self, member: MemberInfo) -> Conflict | None:
         return self.setups.conflict(self.me.beat, member.beat) if self.is_identified(member) else None
 
-    def is_teammate(self, member: Member) -> bool:
+    def is_teammate(self, member: MemberInfo) -> bool:
         mine = self.me.beat
         beat = member.beat
         if (beat.setup, beat.origin, beat.run_setup) == (mine.setup, mine.origin, mine.run_setup):
             return True  # the usual case, which every step checks
         return self.is_identified(member) and self.setups.conflict(mine, beat) is None
 
-    def teammates(self, *phases: TeamPhase) -> list[Member]:
+    def teammates(self, *phases: TeamPhase) -> list[MemberInfo]:
         return [each for each in self.others.values() if each.beat.phase in phases and self.is_teammate(each)]
 
-    def silent_for(self, member: Member) -> float:
+    def silent_for(self, member: MemberInfo) -> float:
         return self._ticked_at - self._last_seen[member.beat.id]
 
     # -------------------------------------------------------------------------------------- receiving
-    def receive(self, member: Member, now: float, out: list[Effect]) -> bool:
+    def receive(self, member: MemberInfo, now: float, out: list[Effect]) -> bool:
         """Record a heartbeat. Return False if it is outdated."""
         beat = member.beat
         previous = self.others.get(beat.id)
@@ -116,7 +116,7 @@ class Roster:
         if mine.setup in beat.missing_setups or mine.run_setup in beat.missing_setups:
             self._send_at = now
 
-    def _log_changes(self, previous: Heartbeat, member: Member, out: list[Effect]) -> None:
+    def _log_changes(self, previous: Heartbeat, member: MemberInfo, out: list[Effect]) -> None:
         beat = member.beat
         step = self.me.beat.step
         if beat.phase in GONE_PHASES and previous.phase not in GONE_PHASES and not beat.done:
@@ -130,9 +130,9 @@ class Roster:
         if beat.dropped > previous.dropped:
             out.append(Log(describe_rollback(str(member), beat.dropped - previous.dropped)))
 
-    def _declare_lost(self, member: Member, reason: str, now: float, out: list[Effect]) -> None:
+    def _declare_lost(self, member: MemberInfo, reason: str, now: float, out: list[Effect]) -> None:
         beat = member.beat.model_copy(update={"phase": TeamPhase.LOST, "text": reason})
-        self.receive(Member(member.who, beat), now, out)
+        self.receive(MemberInfo(member.who, beat), now, out)
 
     # ----------------------------------------------------------------------------------------- timers
     def tick(self, now: float, out: list[Effect]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from frogzmq.team.protocol.events import Member
+from frogzmq.team.protocol.events import MemberInfo
 
 # Loading starts slightly after the step's other work. If both limits are equal, it is still the reason given.
 LOADING_PRECEDENCE_S = 3.0
@@ -33,7 +33,7 @@ class StallDetector:
     def set_loading(self, loading: bool, now: float) -> None:
         self._loading_since = now if loading else math.inf
 
-    def check(self, waiting: list[Member], now: float) -> str:
+    def check(self, waiting: list[MemberInfo], now: float) -> str:
         """Return why this member must withdraw, or an empty string. ``waiting`` are the waiting teammates."""
         self._awaited_since = min(self._awaited_since, now) if waiting else math.inf
         timeout_s = min((member.beat.timeout_s for member in waiting), default=math.inf)

@@ -16,7 +16,7 @@ Value = Annotated[bytes, Field(max_length=limits.VALUE_BYTES)]
 Signed = Annotated[int, Field(ge=-(1 << 63), lt=1 << 63)]
 
 
-class StoreOp(StrEnum):
+class KeyValueOp(StrEnum):
     """The operations that can be requested from the machine that owns a key."""
 
     SET = "set"
@@ -35,10 +35,10 @@ class StoreOp(StrEnum):
     LENGTH = "length"
 
 
-class StoreCall(WireModel):
+class KeyValueCall(WireModel):
     """One operation on one key of a round's key-value store."""
 
-    op: StoreOp = Field(strict=False)
+    op: KeyValueOp = Field(strict=False)
     key: Key
     value: Value = b""
     expected: Value = b""  #: The value that ``compare_set`` compares against.
@@ -47,44 +47,44 @@ class StoreCall(WireModel):
     wait_s: Seconds = 0.0  #: How long a blocking operation waits for the key.
 
 
-class StoreOutcome(WireModel):
-    """The result of a ``StoreCall``."""
+class KeyValueOutcome(WireModel):
+    """The result of a ``KeyValueCall``."""
 
     code: Name = ""  #: Name of an error class; empty on success.
     text: Text = ""  #: The error message.
     value: Value = b""
     number: Signed = 0  #: The numeric result: a sum, count or length, or 0 or 1 for a boolean.
-    keys: Annotated[list[Key], Field(max_length=limits.STORE_KEYS_PAGE)] = []
+    keys: Annotated[list[Key], Field(max_length=limits.KEY_VALUE_PAGE)] = []
 
 
-class RemoteStoreRequest(Control, kind=53):
+class RemoteKeyValueRequest(Control, kind=53):
     """Sends a store call to the machine that owns the key. Retransmitted if no reply arrives."""
 
     round: HexGroup
     n: U63  #: Request number, which the reply echoes.
     once: U63  #: Sequence number of a write, starting at 1, so that it is applied only once; 0 for a read.
     upto: U63  #: The replies to writes below this number have arrived and no longer need to be kept.
-    call: StoreCall
+    call: KeyValueCall
 
 
-class RemoteStoreReply(Control, kind=54):
-    """Reply to the ``RemoteStoreRequest`` with the same ``n``."""
+class RemoteKeyValueReply(Control, kind=54):
+    """Reply to the ``RemoteKeyValueRequest`` with the same ``n``."""
 
     round: HexGroup
     n: U63
-    outcome: StoreOutcome
+    outcome: KeyValueOutcome
 
 
-class StoreRequest(JobJson):
+class KeyValueRequest(JobJson):
     """Requests an operation on the key-value store of ``round``."""
 
     req: U32
     round: HexGroup
-    call: StoreCall
+    call: KeyValueCall
 
 
-class StoreReply(JobJson):
-    """Reply to ``StoreRequest``."""
+class KeyValueReply(JobJson):
+    """Reply to ``KeyValueRequest``."""
 
     req: U32
-    outcome: StoreOutcome
+    outcome: KeyValueOutcome

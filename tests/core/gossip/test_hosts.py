@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from frogzmq.core.effects import Effect, StoreHosts
+from frogzmq.core.effects import Effect, SaveKnownHosts
 from frogzmq.core.gossip.anti_entropy import AntiEntropy
 from frogzmq.core.gossip.hosts import HostTable
 from frogzmq.core.gossip.runtime import Runtime
@@ -64,7 +64,7 @@ class Machine:
         effects: list[Effect] = []
         self.table.on_rows(sender.peer, message, now, effects)
         for effect in effects:
-            assert isinstance(effect, StoreHosts)
+            assert isinstance(effect, SaveKnownHosts)
             for record in effect.records:
                 self.file.entry(record.key).merge(record)
             self.load(now)

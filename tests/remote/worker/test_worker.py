@@ -129,13 +129,13 @@ def test_a_paired_machine_that_is_not_allowed_can_do_nothing(cluster):
         lambda: b.stop(job, [a]),
         lambda: b.log(a, job),
         lambda: b.status(a),
-        lambda: b.request(a, launch.StopRequest(order=laptops_stop), launch.JobStatus),
+        lambda: b.request(a, launch.JobStopRequest(order=laptops_stop), launch.JobStatus),
         lambda: laptop.request(a, launch.LaunchRequest(order=b.seal(own, [a])), launch.JobStatus),
     ):
         with pytest.raises(ConfigError, match=f"`frogzmq worker allow {b.id}`"):
             attempt()
     with pytest.raises(IntegrityError):
-        laptop.request(a, launch.StopRequest(order=forged), launch.JobStatus)
+        laptop.request(a, launch.JobStopRequest(order=forged), launch.JobStatus)
     assert laptop.request(a, launch.OrdersRequest(), launch.OrdersReply).jobs == []
     with pytest.raises(ConfigError, match=f"one job at a time.*frogzmq stop {job.full_name}"):
         laptop.launch(laptop.spec({"loop.py": LOOP}, [a]), [a])

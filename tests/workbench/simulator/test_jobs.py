@@ -11,7 +11,7 @@ from frogzmq.core.events import PeerDown
 from frogzmq.core.jobs.kv_store import owner_of
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire.messages.jobs import JobFailed, JobFormed, JobNote, ParticipantGone
-from frogzmq.wire.messages.key_value import StoreOp
+from frogzmq.wire.messages.key_value import KeyValueOp
 
 CHAIN = [("A", "B"), ("B", "C"), ("C", "D"), ("D", "E")]
 
@@ -229,7 +229,7 @@ def test_participant_lost_while_the_round_forms_is_reported_as_gone() -> None:
     assert formed.seats[notice.seat].name == lost.name
     assert not notice.clean
     (key,) = keys_owned_by(jobs, member.name, lost.name, 1)
-    req = jobs.store_request(member.name, StoreOp.GET, key)
+    req = jobs.store_request(member.name, KeyValueOp.GET, key)
     assert jobs.outcome(member.name, req).code == "PeerUnreachable"  # type: ignore[union-attr]
 
 
@@ -251,7 +251,7 @@ def test_store_update_is_applied_exactly_once_despite_disconnects() -> None:
     rng = random.Random(3)
     requests = []
     for _ in range(40):
-        requests.append(jobs.store_request("A", StoreOp.ADD, key, amount=1))
+        requests.append(jobs.store_request("A", KeyValueOp.ADD, key, amount=1))
         jobs.world.advance(rng.uniform(0, 0.003))
         if rng.random() < 0.4:
             jobs.partition("A", "B")
@@ -261,7 +261,7 @@ def test_store_update_is_applied_exactly_once_despite_disconnects() -> None:
     numbers = sorted(jobs.outcome("A", req).number for req in requests)  # type: ignore[union-attr]
     assert numbers == list(range(1, 41))
     store = next(iter(jobs.peers["B"].core.jobs.rounds.values())).store
-    jobs.store_request("A", StoreOp.ADD, key, amount=1)
+    jobs.store_request("A", KeyValueOp.ADD, key, amount=1)
     jobs.world.advance(1)
     assert all(len(requester.cached_replies) <= 1 for requester in store._requesters.values())
 
@@ -275,21 +275,21 @@ def test_keys_on_a_failed_machine_return_errors_and_other_keys_remain_available(
     key_on_c = keys_owned_by(jobs, "A", "C", 1)[0]
     jobs.world.advance(0.1)
     for key in (key_on_b, key_on_c):
-        jobs.store_request("A", StoreOp.SET, key, value=b"x")
-    blocked = jobs.store_request("A", StoreOp.GET, keys_owned_by(jobs, "A", "B", 2)[1])
+        jobs.store_request("A", KeyValueOp.SET, key, value=b"x")
+    blocked = jobs.store_request("A", KeyValueOp.GET, keys_owned_by(jobs, "A", "B", 2)[1])
     jobs.world.advance(1)
     jobs.peers["B"].kill()
-    lost = jobs.store_request("A", StoreOp.ADD, key_on_b, amount=1)
+    lost = jobs.store_request("A", KeyValueOp.ADD, key_on_b, amount=1)
     jobs.world.advance(5)
-    for req in (blocked, lost, jobs.store_request("A", StoreOp.GET, key_on_b)):
+    for req in (blocked, lost, jobs.store_request("A", KeyValueOp.GET, key_on_b)):
         outcome = jobs.outcome("A", req)
         assert outcome is not None
         assert outcome.code == "PeerUnreachable"
         assert "machine B" in outcome.text
     jobs.restart("B")  # B no longer knows the round, and reports that.
     jobs.world.advance(5)
-    after_restart = jobs.store_request("A", StoreOp.GET, key_on_b)
-    alive = jobs.store_request("A", StoreOp.GET, key_on_c)
+    after_restart = jobs.store_request("A", KeyValueOp.GET, key_on_b)
+    alive = jobs.store_request("A", KeyValueOp.GET, key_on_c)
     jobs.world.advance(1)
     assert jobs.outcome("A", after_restart).code == "PeerUnreachable"  # type: ignore[union-attr]
     assert jobs.outcome("A", alive).value == b"x"  # type: ignore[union-attr]
@@ -323,9 +323,11 @@ def test_failure_of_a_machine_outside_the_job_does_not_affect_it(victim: str) ->
     for name in others[:3]:
         jobs.join(name, low=3, high=3)
     jobs.world.run(lambda: jobs.in_one_round("".join(others[:3])), limit_s=10)
-    requests = [jobs.store_request(others[0], StoreOp.ADD, f"k{number}", amount=1) for number in range(20)]
+    requests = [jobs.store_request(others[0], KeyValueOp.ADD, f"k{number}", amount=1) for number in range(20)]
     jobs.peers[victim].kill()
-    requests += [jobs.store_request(others[0], StoreOp.ADD, f"k{number}", amount=1) for number in range(20)]
+    requests += [
+        jobs.store_request(others[0], KeyValueOp.ADD, f"k{number}", amount=1) for number in range(20)
+    ]
     jobs.world.advance(10)
     assert [jobs.outcome(others[0], req).number for req in requests] == [1] * 20 + [2] * 20  # type: ignore[union-attr]
     assert all(m.clean for name in others for m in jobs.messages[name, 1] if isinstance(m, ParticipantGone))

@@ -28,7 +28,7 @@ from frogzmq.errors import GroupBroken, WireError
 from frogzmq.platform import forks, processes
 from frogzmq.store import states
 from frogzmq.team.driver import MachineDriver
-from frogzmq.team.protocol.events import Member
+from frogzmq.team.protocol.events import MemberInfo
 from frogzmq.team.session import is_recoverable
 from frogzmq.team.state.content import Content
 from frogzmq.types import PeerId
@@ -70,7 +70,7 @@ class _Transfer:
     """A transfer in which this member is a donor. ``lock`` is held while a request is being answered."""
 
     id: str
-    receiver: Member
+    receiver: MemberInfo
     lock: threading.Lock = field(default_factory=forks.lock)
     has_ended: bool = False
     offer: Offer | None = None

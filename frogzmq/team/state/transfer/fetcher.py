@@ -20,7 +20,7 @@ from pydantic import BaseModel, ValidationError
 from frogzmq.errors import FrogError, GroupBroken, IntegrityError, WireError
 from frogzmq.store import states
 from frogzmq.team.driver import MachineDriver
-from frogzmq.team.protocol.events import Member, Transfer
+from frogzmq.team.protocol.events import MemberInfo, Transfer
 from frogzmq.team.session import is_recoverable, service_of
 from frogzmq.team.state.content import Assembly, Content
 from frogzmq.tensors.conversion import Bytes
@@ -35,7 +35,7 @@ Offers = dict[str, list[StateManifest] | None]
 """What each donor offers, by its ID. None if it does not have the requested data."""
 
 
-class Fetcher:
+class StateFetcher:
     """Carries out the ``FetchResults`` and ``FetchState`` tasks of a member."""
 
     def __init__(self, driver: MachineDriver) -> None:
@@ -44,7 +44,7 @@ class Fetcher:
         self._timeout_s = driver.timeout_s + driver.timeouts.withdrawal_margin_s
         # The transfer and its remaining donors by ID. They are changed with the driver's lock held.
         self._transfer: Transfer | None = None
-        self._donors: dict[str, Member] = {}
+        self._donors: dict[str, MemberInfo] = {}
         self._interrupt = threading.Event()  # set when a donor has replied or is lost
         self._upcoming_step = 0
         # The chunks of a state whose donors were lost before it was complete.
@@ -128,7 +128,7 @@ class Fetcher:
         if not is_recoverable(error) and donor is not None:
             self._session.log(f"Cannot fetch the training state from {donor}: {error}")
 
-    def _remaining_donors(self) -> dict[str, Member]:
+    def _remaining_donors(self) -> dict[str, MemberInfo]:
         """Return the donors. ``_interrupt`` is set as soon as one of them is lost."""
         with self._driver.lock:
             self.check_donors()

@@ -11,7 +11,7 @@ from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, Mismatch, R
 from frogzmq.team import schedule
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.agreement import Quorum
-from frogzmq.team.protocol.events import Member, Transfer, View
+from frogzmq.team.protocol.events import MemberInfo, Transfer, View
 from frogzmq.team.protocol.machine import MemberMachine, Rules
 from frogzmq.team.protocol.planner import BatchPlanner
 from frogzmq.team.protocol.timeouts import Timeouts
@@ -76,7 +76,7 @@ class SimMember:
         )
         rules = Rules("sim", scenario.is_complete, Quorum(majority=scenario.majority))
         setup = Setup(settings={"lr": "0.1"}, seed=number % 2)
-        self.machine = MemberMachine(Member(self.who, beat), setup, start.position, rules, team.world.now)
+        self.machine = MemberMachine(MemberInfo(self.who, beat), setup, start.position, rules, team.world.now)
         self.history = start.history
         self.inbox: dict[tuple[str, int], dict[str, Any]] = {}
         self.last_beat: Heartbeat | None = None
@@ -123,7 +123,7 @@ class SimMember:
             if self.alive and self._condition is not None and self._condition():
                 self._resume()
 
-    def receive_heartbeat(self, member: Member) -> None:
+    def receive_heartbeat(self, member: MemberInfo) -> None:
         self._heartbeats += 1
         self.dispatch(events.HeartbeatReceived(member))
 

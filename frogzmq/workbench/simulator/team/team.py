@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from frogzmq.team.protocol import events
-from frogzmq.team.protocol.events import Member, View
+from frogzmq.team.protocol.events import MemberInfo, View
 from frogzmq.team.schedule import name_of
 from frogzmq.wire.messages.heartbeats import Heartbeat, TeamPhase
 from frogzmq.wire.team import Position
@@ -105,7 +105,7 @@ class SimTeam:
     def broadcast(self, sender: SimMember, beat: Heartbeat) -> None:
         for receiver in self.running():
             if receiver is not sender:
-                action = partial(receiver.receive_heartbeat, Member(sender.who, beat))
+                action = partial(receiver.receive_heartbeat, MemberInfo(sender.who, beat))
                 self._transmit(sender, receiver, action)
 
     def _transmit(self, sender: SimMember, receiver: SimMember, action: Callable[[], None]) -> None:
