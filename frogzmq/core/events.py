@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import NamedTuple, TypeAlias
 
 from frogzmq.types import ConnId, Descriptor, Digest, GroupId, PeerId
@@ -20,13 +21,6 @@ from frogzmq.wire.messages.groups import JoinGroup
 from frogzmq.wire.messages.jobs import JobJson
 
 ANY_RANK = -1  # The source of a receive that accepts a message from any rank.
-AUTH_FAILED = "authentication failed"
-"""Prefix of `LinkDown.reason` if a key was rejected. An immediate retry would fail again."""
-OWN_ADDRESS = "that address belongs to this machine"
-"""`LinkDown.reason` for an address that was not dialed because it is local.
-
-This can happen when two private networks use the same address range.
-"""
 
 
 class MessageKey(NamedTuple):
@@ -206,12 +200,32 @@ class LinkUp:
     endpoint: str
 
 
+class LinkFault(Enum):
+    """The causes of a link's failure on which decisions depend."""
+
+    OTHER = auto()
+    REFUSED = auto()  # Nothing listens at the address, or the peer there refused the handshake.
+    OWN_ADDRESS = auto()  # Not dialed, because it is local. Two private networks can use the same range.
+    NOT_ALLOWED = auto()  # The other machine does not authorize this machine's key.
+    INVITE_EXPIRED = auto()
+    HANDSHAKE_FAILED = auto()  # The other machine has an unexpected key, or other encryption settings.
+
+
+AUTH_FAULTS = (LinkFault.NOT_ALLOWED, LinkFault.INVITE_EXPIRED, LinkFault.HANDSHAKE_FAILED)
+
+
+class LinkFailure(NamedTuple):
+    reason: str  # Human-readable.
+    fault: LinkFault = LinkFault.OTHER
+
+
 @dataclass(slots=True)
 class LinkDown:
     """The transport lost its connection to `endpoint` or could not connect."""
 
     endpoint: str
     reason: str  # Human-readable.
+    fault: LinkFault = LinkFault.OTHER
 
 
 @dataclass(slots=True)

@@ -14,7 +14,17 @@ from random import Random
 from frogzmq.core.connections.contact import address_of
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import Dial, Effect, Hangup, ReplyOn, SendOnLink
-from frogzmq.core.events import Event, LinkDown, LinkReceived, LinkUp, PeerDown, PeerUp, Received, Tick
+from frogzmq.core.events import (
+    Event,
+    LinkDown,
+    LinkFault,
+    LinkReceived,
+    LinkUp,
+    PeerDown,
+    PeerUp,
+    Received,
+    Tick,
+)
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import PeerId
 from frogzmq.wire.messages.base import Identity, Message
@@ -147,7 +157,7 @@ class Network:
                 node.event(LinkUp(endpoint))
             else:
                 if not is_reconnect:
-                    node.event(LinkDown(endpoint, "connection refused"))
+                    node.event(LinkDown(endpoint, "connection refused", LinkFault.REFUSED))
                 self.schedule(0.2, attempt)
 
         self.schedule(2 * self.delay_s, attempt)

@@ -182,7 +182,10 @@ class Script:
                 elif remote.alive:
                     self.blocked_dials.append((machine, remote, effect.endpoint))
                 else:
-                    self._post_event(machine, events.LinkDown(effect.endpoint, "connection refused"))
+                    self._post_event(
+                        machine,
+                        events.LinkDown(effect.endpoint, "connection refused", events.LinkFault.REFUSED),
+                    )
             case effects.Attach():
                 machine.attached[self._machine_at(effect.endpoint).endpoint] = effect.endpoint
             case effects.Hangup():

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from frogzmq.compat import StrEnum
+from frogzmq.core.events import LinkFailure
 from frogzmq.types import PeerId
 from frogzmq.wire.messages import PROTOCOL
 from frogzmq.wire.messages.base import Identity
@@ -206,7 +207,7 @@ class Contact:
     """Inbound and relayed routes, which are tried after all addresses have failed."""
     rounds: int = 0  # dialing rounds that have failed so far
     auth_failures: int = 0  # consecutive rounds in which authentication failed
-    dial_errors: dict[str, str] = field(default_factory=dict)  # the error at each address since ``since``
+    dial_errors: dict[str, LinkFailure] = field(default_factory=dict)  # by address, since ``since``
     seeds: dict[str, str] = field(default_factory=dict)
     """Configured addresses that lead to this peer, each with its key."""
     persistent: bool = False  # the peer is a known host, so it is dialed whether or not a job needs it
@@ -326,7 +327,7 @@ class Contact:
             "heard_s_ago": now - self.last_seen if self.last_seen > -math.inf else None,
             "reason": self.reason,
             "other_protocol": self.other_protocol,
-            "tried": dict(self.dial_errors),
+            "tried": {address: error.reason for address, error in self.dial_errors.items()},
             "sent_bytes_per_s": self.sent.rate(now),
             "received_bytes_per_s": self.received.rate(now),
             "sent_peak_bytes_per_s": self.sent.peak,
@@ -408,7 +409,7 @@ def unreachable_text(contact: Contact, me: Identity, now: float) -> str:
             f"peer {describe_peer(who)} has no address that {me.name} can connect to ({outbound}), and no "
             f"connection from it arrived in {waited} ({inbound}): set `advertise` in its configuration"
         )
-    errors = "; ".join(f"{endpoint}: {error}" for endpoint, error in contact.dial_errors.items())
+    errors = "; ".join(f"{endpoint}: {error.reason}" for endpoint, error in contact.dial_errors.items())
     diagnosis = (
         f"It was last seen on its own connection {now - contact.inbound_at:.1f} s ago, so only the outbound "
         "direction is blocked"

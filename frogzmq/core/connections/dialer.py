@@ -28,7 +28,7 @@ from frogzmq.core.connections.contact import (
 )
 from frogzmq.core.connections.routes import NetworkPath, Route, is_worth_trying, reason_to_switch
 from frogzmq.core.effects import Dial, Effect, Hangup, SendOnLink
-from frogzmq.core.events import AUTH_FAILED
+from frogzmq.core.events import AUTH_FAULTS, LinkFailure, LinkFault
 from frogzmq.core.settings import CoreSettings
 from frogzmq.wire.messages.base import Identity, Message
 from frogzmq.wire.messages.connections import Hello, Ping, Pong, Welcome
@@ -93,9 +93,8 @@ class Dialer:
         contact.fallbacks = [INBOUND_SCHEME + contact.peer, *self._relay_endpoints(contact, others)]
         # After a failed round, try the inbound connection first. The exception is a round in which every
         # address refused the connection: the peer may just have started late, and a refusal takes no time.
-        all_refused = all(
-            "refused" in contact.dial_errors.get(endpoint, "").lower() for endpoint in contact.queue
-        )
+        refused = {each for each, error in contact.dial_errors.items() if error.fault == LinkFault.REFUSED}
+        all_refused = refused.issuperset(contact.queue)
         addresses_failed = contact.rounds and not contact.auth_failures and not all_refused
         if addresses_failed and contact.has_inbound(now, self.settings.slow_after_s):
             contact.queue.insert(0, contact.fallbacks.pop(0))
@@ -117,7 +116,7 @@ class Dialer:
                 keys[endpoint] = contact.who.key
             elif owner is not None or endpoint not in keys:
                 owner_name = describe_peer(owner.who) if isinstance(owner, Contact) else "a configured peer"
-                contact.dial_errors[endpoint] = f"already in use for {owner_name}"
+                contact.dial_errors[endpoint] = LinkFailure(f"already in use for {owner_name}")
                 continue
             timeout_factor = min(contact.rounds + 1, MAX_TIMEOUT_FACTOR)
             contact.attempts[endpoint] = Attempt(now + self.settings.hello_timeout_s * timeout_factor)
@@ -152,7 +151,7 @@ class Dialer:
 
     def backoff_after_round(self, contact: Contact) -> float:
         """Return the delay in seconds before redialing a peer after a failed round."""
-        if any(error.startswith(AUTH_FAILED) for error in contact.dial_errors.values()):
+        if any(error.fault in AUTH_FAULTS for error in contact.dial_errors.values()):
             # The key becomes authorized only if a user acts or the job also starts on that machine. Make at
             # most 6 attempts per minute.
             contact.auth_failures += 1

@@ -31,7 +31,17 @@ from frogzmq.core.connections.contact import (
 from frogzmq.core.connections.dialer import MAX_TIMEOUT_FACTOR, Dialer, PathSearch
 from frogzmq.core.connections.routes import SAME_NETWORK, Route
 from frogzmq.core.effects import Attach, Effect, ReplyOn, SendOnLink
-from frogzmq.core.events import OWN_ADDRESS, Event, LinkDown, LinkReceived, LinkUp, PeerDown, PeerUp, Received
+from frogzmq.core.events import (
+    Event,
+    LinkDown,
+    LinkFailure,
+    LinkFault,
+    LinkReceived,
+    LinkUp,
+    PeerDown,
+    PeerUp,
+    Received,
+)
 from frogzmq.core.settings import CoreSettings
 from frogzmq.errors import VersionMismatch
 from frogzmq.types import PeerId
@@ -95,7 +105,7 @@ class PeerTable:
             case LinkUp():
                 self._on_link_up(event.endpoint, now)
             case LinkDown():
-                self._on_link_down(event.endpoint, event.reason, now)
+                self._on_link_down(event.endpoint, LinkFailure(event.reason, event.fault), now)
             case LinkReceived():
                 self._on_link_received(event.endpoint, event.message, now)
             case Received():
@@ -286,7 +296,9 @@ class PeerTable:
         """Handle a different protocol version at ``source``, which is a dialed endpoint or a peer ID."""
         owner = self._touch_owner(source) or self._touch_contact(PeerId(source))
         name = describe_peer(owner.who) if isinstance(owner, Contact) else f"the peer at {source}"
-        self._on_refused(owner, source, str(VersionMismatch(PROTOCOL, remote_version, name)), now)
+        self._on_refused(
+            owner, source, LinkFailure(str(VersionMismatch(PROTOCOL, remote_version, name))), now
+        )
         if isinstance(owner, Seed):
             owner.other_protocol = remote_version
         elif owner is not None and owner.state not in ATTACHED:
@@ -520,27 +532,27 @@ class PeerTable:
                 owner.deadline = max(owner.deadline, now + self.settings.hello_timeout_s)
         self._dialer.send_hello(endpoint)
 
-    def _on_link_down(self, endpoint: str, reason: str, now: float) -> None:
+    def _on_link_down(self, endpoint: str, failure: LinkFailure, now: float) -> None:
         owner = self._touch_owner(endpoint)
         if owner is None:
             return
         if isinstance(owner, Seed):
-            self._on_seed_failed(owner, reason, now)
-            owner.is_self = reason == OWN_ADDRESS
+            self._on_seed_failed(owner, failure.reason, now)
+            owner.is_self = failure.fault == LinkFault.OWN_ADDRESS
         elif endpoint in owner.trials:
             self._search.on_trial_failed(owner, endpoint, now)
         elif endpoint in owner.attempts:
-            self._on_attempt_failed(owner, endpoint, reason, now)
+            self._on_attempt_failed(owner, endpoint, failure, now)
         elif owner.state in REACHABLE:
             self._search.stop(owner)
             owner.state = State.LOST
-            owner.reason = reason
+            owner.reason = failure.reason
             owner.lost_at = now
             owner.deadline = now + self.settings.lost_after_s
             owner.pings.clear()
             if owner.challenger is not None:
                 self._take_over(owner, owner.challenger, now)
-        elif "refused" in reason.lower():
+        elif failure.fault == LinkFault.REFUSED:
             self._on_closed_permanently(
                 owner, "nothing is listening there anymore, so the peer has stopped", now
             )
@@ -561,7 +573,8 @@ class PeerTable:
             case Refuse():
                 if message.code == "DuplicateIdentity":
                     self.fatal = self.fatal or message.text
-                self._on_refused(owner, endpoint, f"refused the handshake: {message.text}", now)
+                failure = LinkFailure(f"refused the handshake: {message.text}", LinkFault.REFUSED)
+                self._on_refused(owner, endpoint, failure, now)
             case Pong() if isinstance(owner, Contact):
                 sent = owner.pings.pop(message.nonce, None)
                 if sent is not None:
@@ -598,7 +611,7 @@ class PeerTable:
         if endpoint == contact.endpoint:
             self._mark_down(contact, f"peer {describe_peer(contact.who)}: {reason}", now)
         else:
-            self._on_attempt_failed(contact, endpoint, reason, now)
+            self._on_attempt_failed(contact, endpoint, LinkFailure(reason), now)
 
     def _adopt_seed_link(self, seed: Seed, who: Identity, now: float) -> None:
         """Transfer a seed's link to the contact of the peer that responded."""
@@ -677,20 +690,20 @@ class PeerTable:
             self._dialer.disconnect(contact.endpoint)
         contact.endpoint = endpoint
 
-    def _on_refused(self, owner: Contact | Seed | None, endpoint: str, text: str, now: float) -> None:
+    def _on_refused(self, owner: Contact | Seed | None, endpoint: str, why: LinkFailure, now: float) -> None:
         """Handle a handshake that was refused or that failed because of a version mismatch."""
         if isinstance(owner, Seed):
-            self._on_seed_failed(owner, text, now)
+            self._on_seed_failed(owner, why.reason, now)
         elif owner is not None and endpoint in owner.trials:
             self._search.on_trial_failed(owner, endpoint, now)
         elif owner is not None:
             # If only a replacement for an existing link was refused, the peer is not marked as down.
             is_replacement = bool(owner.endpoint) and endpoint in owner.attempts
             if owner.state != State.DOWN and not is_replacement:
-                owner.dial_errors[endpoint] = text
-                self._mark_down(owner, f"peer {describe_peer(owner.who)}: {text}", now)
+                owner.dial_errors[endpoint] = why
+                self._mark_down(owner, f"peer {describe_peer(owner.who)}: {why.reason}", now)
             elif endpoint in owner.attempts:
-                self._on_attempt_failed(owner, endpoint, text, now)
+                self._on_attempt_failed(owner, endpoint, why, now)
 
     # ------------------------------------------------- dialing and failure handling
     def _start_dialing(self, contact: Contact, now: float) -> None:
@@ -724,9 +737,9 @@ class PeerTable:
             contact.deadline = now + self._dialer.backoff_after_round(contact)
             contact.rounds += 1
 
-    def _on_attempt_failed(self, contact: Contact, endpoint: str, reason: str, now: float) -> None:
+    def _on_attempt_failed(self, contact: Contact, endpoint: str, failure: LinkFailure, now: float) -> None:
         """Record that the attempt at ``endpoint`` failed, and continue with the next one."""
-        contact.dial_errors[address_of(endpoint)] = reason
+        contact.dial_errors[address_of(endpoint)] = failure
         if contact.attempts.pop(endpoint, None) is not None:
             self._dialer.disconnect(endpoint)
         if contact.endpoint:
@@ -906,7 +919,7 @@ class PeerTable:
             self._on_closed_permanently(contact, reason, now)
         elif contact.state == State.DIALING and now >= contact.since + self.settings.reach_timeout_s:
             for endpoint, attempt in contact.attempts.items():
-                contact.dial_errors.setdefault(endpoint, attempt_timeout_text(attempt.connected))
+                contact.dial_errors.setdefault(endpoint, LinkFailure(attempt_timeout_text(attempt.connected)))
             self._mark_down(contact, unreachable_text(contact, self.me, now), now)
         elif contact.state == State.LOST or contact.attempts or now >= contact.next_attempt_at:
             self._advance_attempts(contact, now)
@@ -921,7 +934,8 @@ class PeerTable:
         """Fail the attempts that have timed out, and dial the next address if it is due."""
         for endpoint, attempt in list(contact.attempts.items()):
             if now >= attempt.deadline and endpoint in contact.attempts:
-                self._on_attempt_failed(contact, endpoint, attempt_timeout_text(attempt.connected), now)
+                failure = LinkFailure(attempt_timeout_text(attempt.connected))
+                self._on_attempt_failed(contact, endpoint, failure, now)
         if now >= contact.next_attempt_at:
             self._dial_next(contact, now)
 

@@ -6,14 +6,15 @@ import secrets
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import closing
 from queue import SimpleQueue
 
 import zmq
 
-from frogzmq.core.events import AUTH_FAILED
+from frogzmq.core.events import AUTH_FAULTS, LinkFailure, LinkFault
 from frogzmq.daemon.discovery.lan import find_on_lan
 from frogzmq.daemon.transport.connect import host_name, resolve_endpoint
-from frogzmq.daemon.transport.link import INVITE_EXPIRED, NOT_ALLOWED, Credentials, Link
+from frogzmq.daemon.transport.link import Credentials, Link
 from frogzmq.errors import FrogError, PeerUnreachable, from_code
 from frogzmq.keys.keys import Token, peer_id_of
 from frogzmq.wire import frames
@@ -37,30 +38,35 @@ def join(token: Token, identity: Identity) -> Identity:
     Raises ``PeerUnreachable`` with the outcome for each address. Other errors come from the inviting machine.
     """
     for delay in (*RETRY_DELAYS_S, 0.0):
-        try:
-            return _join(token, token.endpoints, identity, JOIN_TIMEOUT_S)
-        except PeerUnreachable as error:
-            failure = error
-        if NOT_ALLOWED not in str(failure):
+        answer = _join(token, token.endpoints, identity)
+        if isinstance(answer, Identity):
+            return answer
+        faults, text = {failure.fault for failure in answer.values()}, _describe(answer)
+        if LinkFault.NOT_ALLOWED not in faults:
             break
         time.sleep(delay)
-    if INVITE_EXPIRED in str(failure):
-        raise failure
+    if LinkFault.INVITE_EXPIRED in faults:
+        raise PeerUnreachable(text)
     seen = find_on_lan(peer_id_of(token.key), LAN_SEARCH_TIMEOUT_S)
     new_endpoints = [endpoint for endpoint in seen if endpoint not in token.endpoints]
     if not new_endpoints:
-        raise PeerUnreachable(f"{failure} No other address for that machine was found on the LAN.")
-    return _join(token, new_endpoints, identity, JOIN_TIMEOUT_S)
+        raise PeerUnreachable(f"{text} No other address for that machine was found on the LAN.")
+    answer = _join(token, new_endpoints, identity)
+    if isinstance(answer, Identity):
+        return answer
+    raise PeerUnreachable(_describe(answer))
 
 
-def _join(token: Token, endpoints: Sequence[str], identity: Identity, timeout_s: float) -> Identity:
+def _describe(failures: dict[str, LinkFailure]) -> str:
+    outcomes = "; ".join(f"{endpoint}: {failure.reason}" for endpoint, failure in failures.items())
+    return f"Cannot join: {outcomes or 'the invite token contains no address'}."
+
+
+def _join(token: Token, endpoints: Sequence[str], identity: Identity) -> Identity | dict[str, LinkFailure]:
     public, secret = token.key_pair()
     credentials = Credentials(peer_id_of(public), secrets.token_hex(8), public.encode(), secret.encode())
-    attempt = _JoinAttempt(credentials, token.key, endpoints)
-    try:
-        return attempt.send_request(TokenJoin(who=identity), timeout_s)
-    finally:
-        attempt.close()
+    with closing(_JoinAttempt(credentials, token.key, endpoints)) as attempt:
+        return attempt.send_request(TokenJoin(who=identity), JOIN_TIMEOUT_S) or attempt.outcomes
 
 
 class _JoinAttempt:
@@ -72,11 +78,11 @@ class _JoinAttempt:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._poller = zmq.Poller()
         self._links: list[Link] = []
-        self._outcomes = dict.fromkeys(endpoints, "timed out")  # address or host name -> latest outcome
+        self.outcomes = dict.fromkeys(endpoints, LinkFailure("timed out"))  # by address or host name
         # (endpoint, its resolved addresses or the reason why it could not be resolved)
         self._resolved: SimpleQueue[tuple[str, list[str] | str]] = SimpleQueue()
-        self._num_unresolved = len(self._outcomes)  # endpoints whose addresses have not been processed yet
-        for endpoint in self._outcomes:
+        self._num_unresolved = len(self.outcomes)  # endpoints whose addresses have not been processed yet
+        for endpoint in self.outcomes:
             if host_name(endpoint):
                 threading.Thread(target=self._resolve, args=(endpoint,), daemon=True).start()
             else:
@@ -98,41 +104,40 @@ class _JoinAttempt:
             endpoint, resolved = self._resolved.get()
             self._num_unresolved -= 1
             if isinstance(resolved, str):
-                self._outcomes[endpoint] = resolved
+                self.outcomes[endpoint] = LinkFailure(resolved)
                 continue
             for address in resolved:
                 name = endpoint if address == endpoint else f"{endpoint} ({address[6:].rpartition(':')[0]})"
-                self._outcomes[name] = "timed out"
+                self.outcomes[name] = LinkFailure("timed out")
                 try:
                     link = Link(
                         self._context, self._credentials, name, self._key, num_lanes=0, address=address
                     )
                 except zmq.ZMQError as error:
-                    self._outcomes[name] = str(error.strerror)
+                    self.outcomes[name] = LinkFailure(str(error.strerror))
                     continue
                 self._links.append(link)
                 self._poller.register(link.control, zmq.POLLIN)
                 self._poller.register(link.monitor, zmq.POLLIN)
             if endpoint not in resolved:
-                del self._outcomes[endpoint]
+                del self.outcomes[endpoint]
 
-    def send_request(self, request: TokenJoin, timeout_s: float) -> Identity:
+    def send_request(self, request: TokenJoin, timeout_s: float) -> Identity | None:
         started = time.monotonic()
         while (self._links or self._num_unresolved) and time.monotonic() < started + timeout_s:
             self._connect()
             self._poller.poll(POLL_INTERVAL_MS)
             for link in self._links:
-                for up, reason in link.poll_state_changes():
-                    self._outcomes[link.endpoint] = "connected, but received no reply" if up else reason
-                    if up:
+                for failure in link.poll_state_changes():
+                    self.outcomes[link.endpoint] = failure or LinkFailure("connected, but received no reply")
+                    if failure is None:
                         link.control.send(frames.encode(request))
                 if link.control.poll(0):
                     return _parse_reply(link.control.recv_multipart())
-            refused = any(outcome.startswith(AUTH_FAILED) for outcome in self._outcomes.values())
+            refused = any(outcome.fault in AUTH_FAULTS for outcome in self.outcomes.values())
             if refused and not self._num_unresolved and time.monotonic() > started + AUTH_FAILURE_GRACE_S:
                 break
-        outcomes = "; ".join(f"{endpoint}: {outcome}" for endpoint, outcome in self._outcomes.items())
-        raise PeerUnreachable(f"Cannot join: {outcomes or 'the invite token contains no address'}.")
+        return None
 
 
 def _parse_reply(reply_frames: list[bytes]) -> Identity:

@@ -16,6 +16,7 @@ from itertools import chain, zip_longest
 
 from frogzmq.addresses import tcp_endpoint
 from frogzmq.core.connections.contact import address_of, host_of
+from frogzmq.core.events import LinkFailure, LinkFault
 from frogzmq.daemon.driver import WorkerThreads
 from frogzmq.daemon.transport.reactor import Sockets
 from frogzmq.platform import polling, tcp
@@ -30,12 +31,13 @@ PREFERRED_HEAD_START_S = 1.0
 MAX_CONCURRENT_LOOKUPS = 128  # Each lookup runs in its own thread and can take half a minute.
 
 
-def failure_text(code: int) -> str:
+def connect_failure(code: int) -> LinkFailure:
     """Describe a connection attempt that failed with errno ``code``, or for an unknown reason if it is 0."""
     if code == errno.ECONNREFUSED:
-        # ``cli.doctor.checks`` and the core's peer table match on "connection refused" and "refused".
-        return "cannot connect: connection refused, nothing is listening on that port"
-    return f"cannot connect: {tcp.error_text(code)}" if code else "cannot connect"
+        return LinkFailure(
+            "cannot connect: connection refused, nothing is listening on that port", LinkFault.REFUSED
+        )
+    return LinkFailure(f"cannot connect: {tcp.error_text(code)}" if code else "cannot connect")
 
 
 def start_connect(endpoint: str) -> tuple[socket.socket, int]:
@@ -71,21 +73,21 @@ class ConnectProbe:
     def is_dead(self, endpoint: str) -> bool:
         return endpoint in self._dead
 
-    def start(self, endpoint: str, address: str, callback: Callable[[str], None]) -> None:
+    def start(self, endpoint: str, address: str, callback: Callable[[LinkFailure | None], None]) -> None:
         """Try to connect to ``address``, the resolved address of ``endpoint``.
 
-        ``callback`` receives the reason for the failure, or "" if something is listening. There is no
-        timeout: the caller must call ``cancel`` when it has waited long enough.
+        ``callback`` receives the failure, or None if something is listening. There is no timeout:
+        the caller must call ``cancel`` when it has waited long enough.
         """
         self.cancel(endpoint)
         try:
             sock, code = start_connect(address)
         except (OSError, ValueError) as error:
-            callback(f"cannot connect: {error}")
+            callback(LinkFailure(f"cannot connect: {error}"))
             return
         if code != tcp.IN_PROGRESS:
             sock.close()
-            callback(failure_text(code) if code else "")
+            callback(connect_failure(code) if code else None)
             return
         self._in_flight[endpoint] = sock
 
@@ -93,7 +95,7 @@ class ConnectProbe:
             if self._in_flight.get(endpoint) is sock:
                 code = tcp.connect_error(sock)
                 self.cancel(endpoint)
-                callback(failure_text(code) if code else "")
+                callback(connect_failure(code) if code else None)
             return False
 
         self._sockets.watch_fd(sock.fileno(), ready, polling.WRITE)
@@ -141,13 +143,13 @@ def race_addresses(
     addresses: Sequence[str],
     timeout_s: float = CONNECT_TIMEOUT_S,
     still_needed: Callable[[], bool] = lambda: True,
-) -> tuple[str, str]:
+) -> str | LinkFailure:
     """Race staggered connection attempts to ``addresses``.
 
-    Returns (the first address that accepts, ""), or ("", the failure reason for each address). The race is
+    Returns the first address that accepts, or a failure that has the reason for each address. The race is
     abandoned soon after ``still_needed`` returns False.
     """
-    failures = dict.fromkeys(addresses, "timed out")
+    failures = dict.fromkeys(addresses, LinkFailure("timed out"))
     untried = list(addresses)
     in_flight = dict[int, tuple[str, socket.socket]]()
     poller = polling.create_poller()
@@ -160,13 +162,13 @@ def race_addresses(
                 try:
                     sock, code = start_connect(address)
                 except (OSError, ValueError) as error:
-                    failures[address] = f"cannot connect: {error}"
+                    failures[address] = LinkFailure(f"cannot connect: {error}")
                     continue
                 if code in (0, tcp.IN_PROGRESS):
                     in_flight[sock.fileno()] = address, sock
                     poller.register(sock.fileno(), polling.WRITE)
                 else:
-                    failures[address] = failure_text(code)
+                    failures[address] = connect_failure(code)
                     sock.close()
             for fd, _ in poller.poll(STAGGER_S / 10):
                 poller.unregister(fd)
@@ -174,13 +176,15 @@ def race_addresses(
                 with sock:
                     code = tcp.connect_error(sock)
                 if not code:
-                    return address, ""
-                failures[address] = failure_text(code)
+                    return address
+                failures[address] = connect_failure(code)
     finally:
         poller.close()
         for _, sock in in_flight.values():
             sock.close()
-    return "", "; ".join(f"{address}: {reason}" for address, reason in failures.items())
+    reasons = "; ".join(f"{address}: {failure.reason}" for address, failure in failures.items())
+    was_refused = any(failure.fault == LinkFault.REFUSED for failure in failures.values())
+    return LinkFailure(reasons, LinkFault.REFUSED if was_refused else LinkFault.OTHER)
 
 
 class Resolver:
@@ -201,13 +205,12 @@ class Resolver:
         self._suspect_addresses: dict[str, str] = {}
         self._num_lookups = 0
 
-    def resolve(self, endpoint: str, callback: Callable[[str, str], None]) -> None:
-        """Resolve ``endpoint`` and call ``callback(address, failure)`` in the event loop, unless canceled.
-
-        Exactly one of the two arguments is empty.
-        """
+    def resolve(self, endpoint: str, callback: Callable[[str | LinkFailure], None]) -> None:
+        """Pass the endpoint's address or a failure to ``callback`` in the event loop, unless canceled."""
         if self._num_lookups >= MAX_CONCURRENT_LOOKUPS:
-            callback("", f"too many host name lookups are in progress (limit: {MAX_CONCURRENT_LOOKUPS})")
+            callback(
+                LinkFailure(f"too many host name lookups are in progress (limit: {MAX_CONCURRENT_LOOKUPS})")
+            )
             return
         self._num_lookups += 1
         token = self._latest_lookup[endpoint] = object()
@@ -216,13 +219,13 @@ class Resolver:
             try:
                 result = self._choose_address(endpoint, lambda: self._latest_lookup.get(endpoint) is token)
             except OSError as error:
-                result = "", str(error)
+                result = LinkFailure(str(error))
             self._workers.post_result((deliver, endpoint), result)
 
-        def deliver(_: str, result: tuple[str, str]) -> None:
+        def deliver(_: str, result: str | LinkFailure) -> None:
             self._num_lookups -= 1
             if self._latest_lookup.get(endpoint) is token:
-                callback(*result)
+                callback(result)
 
         threading.Thread(target=resolve, name="frogzmq-name", daemon=True).start()
 
@@ -236,17 +239,17 @@ class Resolver:
         elif host_name(endpoint):
             self._suspect_addresses[address_of(endpoint)] = address
 
-    def _choose_address(self, endpoint: str, still_needed: Callable[[], bool]) -> tuple[str, str]:
-        """Resolve ``endpoint`` and return (address, failure reason). Runs in a background thread."""
+    def _choose_address(self, endpoint: str, still_needed: Callable[[], bool]) -> str | LinkFailure:
+        """Resolve ``endpoint`` and return one of its addresses. Runs in a background thread."""
         resolved = resolve_endpoint(endpoint)
         addresses = [address for address in resolved if not self._is_own(address)] or resolved[:1]
         if len(addresses) == 1:
-            return addresses[0], ""  # The only candidate is dialed anyway, so there is no need to probe it.
+            return addresses[0]  # The only candidate is dialed anyway, so there is no need to probe it.
         preferred = [
             address for address in addresses if address != self._suspect_addresses.get(address_of(endpoint))
         ]
         if len(preferred) < len(addresses):
             answer = race_addresses(preferred, PREFERRED_HEAD_START_S, still_needed)
-            if answer[0]:
+            if isinstance(answer, str):
                 return answer
         return race_addresses(addresses, still_needed=still_needed)

@@ -15,10 +15,10 @@ from typing import Any, TypeAlias
 import zmq
 
 from frogzmq.core.connections.contact import RELAY_SCHEME, address_of, host_of
-from frogzmq.core.events import AUTH_FAILED
+from frogzmq.core.events import LinkFailure, LinkFault
 from frogzmq.daemon.bandwidth.scheduler import Lane, LaneSet
 from frogzmq.daemon.transport import relay_listener
-from frogzmq.daemon.transport.connect import failure_text, start_connect
+from frogzmq.daemon.transport.connect import connect_failure, start_connect
 from frogzmq.daemon.transport.sockets import (
     CONTROL_HWM,
     NOBLOCK_MORE,
@@ -37,20 +37,28 @@ _MONITORED_EVENTS = (
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 )
-# Other code matches on parts of these reasons: ``cli.doctor.checks``, ``discovery.join`` and ``Transport``.
-NOT_ALLOWED = "this machine's key is not allowed there"
-INVITE_EXPIRED = "the invite token was already used or has expired"
-_FAILURE_REASONS: dict[int, str] = {
-    int(zmq.EVENT_DISCONNECTED): "connection lost",
-    int(zmq.EVENT_CONNECT_RETRIED): failure_text(0),
-    int(zmq.EVENT_HANDSHAKE_FAILED_AUTH): f"{AUTH_FAILED}: {NOT_ALLOWED}",
-    int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): (
-        f"{AUTH_FAILED}: encryption is enabled on one machine and disabled on the other"
+AUTH_FAILED = "authentication failed"
+_FAILURES: dict[int, LinkFailure] = {
+    int(zmq.EVENT_DISCONNECTED): LinkFailure("connection lost"),
+    int(zmq.EVENT_CONNECT_RETRIED): connect_failure(0),
+    int(zmq.EVENT_HANDSHAKE_FAILED_AUTH): LinkFailure(
+        f"{AUTH_FAILED}: this machine's key is not allowed there", LinkFault.NOT_ALLOWED
     ),
-    int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL): (
-        f"{AUTH_FAILED}: the process at that address does not have the expected key, or is not a frogzmq peer"
+    int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): LinkFailure(
+        f"{AUTH_FAILED}: encryption is enabled on one machine and disabled on the other",
+        LinkFault.HANDSHAKE_FAILED,
+    ),
+    int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL): LinkFailure(
+        f"{AUTH_FAILED}: the process at that address does not have the expected key, "
+        "or is not a frogzmq peer",
+        LinkFault.HANDSHAKE_FAILED,
     ),
 }
+_INVITE_EXPIRED = LinkFailure(
+    f"{AUTH_FAILED}: the invite token was already used or has expired; "
+    "create a new one with `frogzmq invite`",
+    LinkFault.INVITE_EXPIRED,
+)
 # The status with which ``AllowList`` rejects a used or expired invite token, in ZeroMQ's authentication
 # protocol (ZAP).
 _STATUS_INVITE_EXPIRED = 500
@@ -79,7 +87,7 @@ class Credentials:
     secret: bytes
 
 
-def _diagnose_connect_failure(endpoint: str) -> str:
+def _diagnose_connect_failure(endpoint: str) -> LinkFailure:
     """Find out why connecting to ``endpoint`` fails, which libzmq does not report.
 
     Makes one TCP connection attempt, and blocks for at most ``PROBE_TIMEOUT_S``.
@@ -91,8 +99,8 @@ def _diagnose_connect_failure(endpoint: str) -> str:
                 polling.wait_for(probe.fileno(), polling.WRITE, PROBE_TIMEOUT_S)
                 code = tcp.connect_error(probe)
     except (OSError, ValueError) as error:
-        return f"{failure_text(0)}: {error}"
-    return failure_text(code)
+        return LinkFailure(f"cannot connect: {error}")
+    return connect_failure(code)
 
 
 class Link:
@@ -131,7 +139,7 @@ class Link:
         # Called with each lane's socket once the link is bidirectional, so that the caller starts reading it.
         self.watch_lane: SocketCallback = lambda sock: None
         self.bidirectional = self._has_extra_lanes = False
-        self.reason = ""  # why the link is down
+        self.failure: LinkFailure | None = None  # why the link is down
         self.messages_out = self.bytes_out = 0
         self._context = context
         self._credentials = credentials
@@ -168,33 +176,30 @@ class Link:
         sock.setsockopt(zmq.RECONNECT_IVL_MAX, 2_000)
         return sock
 
-    def poll_state_changes(self) -> list[tuple[bool, str]]:
-        """Return the state changes since the last call, as (is up, reason if down) pairs."""
-        changes: list[tuple[bool, str]] = []
+    def poll_state_changes(self) -> list[LinkFailure | None]:
+        """Return the state changes since the last call: a failure, or None if the link has come up."""
+        changes: list[LinkFailure | None] = []
         for code, value in monitor_events(self.monitor):
             if code != zmq.EVENT_DISCONNECTED:
                 self.reached = code != zmq.EVENT_CONNECT_RETRIED
             if code == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 self._drop_lanes()
                 self.up = True
-                self.reason = ""
+                self.failure = None
                 if self._wants_lanes:
                     self.open_lanes()
-                changes.append((True, ""))
-            elif code in _FAILURE_REASONS:
-                reason = (
-                    _diagnose_connect_failure(self.address)
-                    if code == zmq.EVENT_CONNECT_RETRIED and not self.is_relayed
-                    else _FAILURE_REASONS[code]
-                )
-                if code == zmq.EVENT_HANDSHAKE_FAILED_AUTH and value == _STATUS_INVITE_EXPIRED:
-                    reason = f"{AUTH_FAILED}: {INVITE_EXPIRED}; create a new one with `frogzmq invite`"
-                reason_changed = code != zmq.EVENT_DISCONNECTED and reason != self.reason
-                if self.up is not False or reason_changed:
+                changes.append(None)
+            elif code in _FAILURES:
+                failure = _FAILURES[code]
+                if code == zmq.EVENT_CONNECT_RETRIED and not self.is_relayed:
+                    failure = _diagnose_connect_failure(self.address)
+                elif code == zmq.EVENT_HANDSHAKE_FAILED_AUTH and value == _STATUS_INVITE_EXPIRED:
+                    failure = _INVITE_EXPIRED
+                if self.up is not False or (code != zmq.EVENT_DISCONNECTED and failure != self.failure):
                     self._drop_lanes()
                     self.up = False
-                    self.reason = reason
-                    changes.append((False, reason))
+                    self.failure = failure
+                    changes.append(failure)
         return changes
 
     def open_lanes(self) -> None:

@@ -14,10 +14,10 @@ from zmq.utils import z85
 
 from frogzmq.addresses import DEFAULT_PORT
 from frogzmq.core.connections.contact import DENIED_REMOTELY_TEXT, INBOUND_SCHEME
-from frogzmq.core.events import AUTH_FAILED, Event, LinkReceived, Received
+from frogzmq.core.events import Event, LinkReceived, Received
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.transport.aes_port import AES_DOMAIN, AesPort
-from frogzmq.daemon.transport.link import Credentials, ReturnLink
+from frogzmq.daemon.transport.link import AUTH_FAILED, Credentials, ReturnLink
 from frogzmq.daemon.transport.reactor import Sockets
 from frogzmq.daemon.transport.settings import TransportSettings
 from frogzmq.daemon.transport.sockets import (

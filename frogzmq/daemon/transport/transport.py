@@ -13,14 +13,14 @@ import zmq
 from frogzmq.addresses import tcp_endpoint
 from frogzmq.core.connections.contact import INBOUND_SCHEME, RELAY_SCHEME, address_of
 from frogzmq.core.connections.flow_control import cost_of
-from frogzmq.core.events import AUTH_FAILED, OWN_ADDRESS, LinkDown, LinkReceived, LinkUp, Received
+from frogzmq.core.events import AUTH_FAULTS, LinkDown, LinkFailure, LinkFault, LinkReceived, LinkUp, Received
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.bandwidth.scheduler import BACKGROUND_SEQ, FrameBuilder, SendScheduler
 from frogzmq.daemon.driver import WorkerThreads
 from frogzmq.daemon.transport.acks import AckRequester
 from frogzmq.daemon.transport.aes_port import AesPort, AesSender
 from frogzmq.daemon.transport.connect import ConnectProbe, Resolver, host_name
-from frogzmq.daemon.transport.link import NOT_ALLOWED, Credentials, Link, ReturnLink
+from frogzmq.daemon.transport.link import Credentials, Link, ReturnLink
 from frogzmq.daemon.transport.listener import AUTH_GRACE_S, REPLY_TYPES, InboundFrames, Listener, key_owner
 from frogzmq.daemon.transport.reactor import Sockets
 from frogzmq.daemon.transport.relay import Relay
@@ -121,18 +121,18 @@ class Transport:
         elif endpoint.startswith(RELAY_SCHEME):
             self._connect(endpoint, key, self.relay.open(endpoint))
         elif host_name(endpoint):
-            self._resolver.resolve(
-                endpoint, lambda address, failure: self._on_resolved(endpoint, key, address, failure)
-            )
+            self._resolver.resolve(endpoint, lambda address: self._on_resolved(endpoint, key, address))
         else:
-            self._on_resolved(endpoint, key, address_of(endpoint), "")
+            self._on_resolved(endpoint, key, address_of(endpoint))
 
-    def _on_resolved(self, endpoint: str, key: str, address: str, failure: str) -> None:
-        """Continue dialing ``endpoint``, which resolved to ``address``. ``failure`` is empty on success."""
-        if address in self.own_endpoints:
-            failure = OWN_ADDRESS
-        if failure:
-            self.frames.sink(LinkDown(endpoint, failure))
+    def _on_resolved(self, endpoint: str, key: str, address: str | LinkFailure) -> None:
+        """Continue dialing ``endpoint``, which resolved to ``address``."""
+        if isinstance(address, LinkFailure):
+            self.frames.sink(LinkDown(endpoint, *address))
+        elif address in self.own_endpoints:
+            self.frames.sink(
+                LinkDown(endpoint, "that address belongs to this machine", LinkFault.OWN_ADDRESS)
+            )
         elif self._probe.is_dead(address_of(endpoint)):
             self._probe.start(
                 endpoint, address, lambda failure: self._connect(endpoint, key, address, failure)
@@ -140,7 +140,7 @@ class Transport:
         else:
             self._connect(endpoint, key, address)
 
-    def _connect(self, endpoint: str, key: str, address: str, failure: str = "") -> None:
+    def _connect(self, endpoint: str, key: str, address: str, failure: LinkFailure | None = None) -> None:
         """Create the ZeroMQ link, or report ``failure`` if the connection probe returned one."""
         if not failure:
             try:
@@ -149,9 +149,9 @@ class Transport:
                 )
             except zmq.ZMQError as error:
                 self.relay.close(endpoint)
-                failure = f"cannot dial {endpoint}: {error.strerror}"
+                failure = LinkFailure(f"cannot dial {endpoint}: {error.strerror}")
         if failure:
-            self.frames.sink(LinkDown(endpoint, failure))
+            self.frames.sink(LinkDown(endpoint, *failure))
             return
         self.links[endpoint] = link
         self.allow_list.allow(key)
@@ -184,9 +184,8 @@ class Transport:
             self.listener.hang_up(link)
             return
         self._probe.record_result(address_of(endpoint), dead=not link.reached)
-        self._resolver.record_result(
-            endpoint, link.address, reached_peer=bool(link.peer) or NOT_ALLOWED in link.reason
-        )
+        was_rejected = link.failure is not None and link.failure.fault == LinkFault.NOT_ALLOWED
+        self._resolver.record_result(endpoint, link.address, reached_peer=bool(link.peer) or was_rejected)
         if endpoint.startswith(RELAY_SCHEME):
             self.relay.close(endpoint)
         self.aes_sender.drop(endpoint)
@@ -265,18 +264,18 @@ class Transport:
             self.frames.sink(Received(PeerId(peer), link.instance, b"", message))
 
     def _drain_monitor(self, link: Link) -> bool:
-        for up, link_reason in link.poll_state_changes():
-            reason = link_reason
-            if link_reason.startswith(AUTH_FAILED):
-                if link.endpoint.startswith(RELAY_SCHEME) and "not allowed" not in link_reason:
-                    reason = "the relay has no link to that peer, or has relaying disabled"
+        for change in link.poll_state_changes():
+            failure = change
+            if failure and failure.fault in AUTH_FAULTS:
+                if link.is_relayed and failure.fault != LinkFault.NOT_ALLOWED:
+                    failure = LinkFailure("the relay has no link to that peer, or has relaying disabled")
                 else:
-                    self._log_auth_failure(link.endpoint, link_reason)
+                    self._log_auth_failure(link.endpoint, failure.reason)
             if self.links.get(link.endpoint) is not link:
                 break  # Handling the previous event closed this link, and may have dialed a new one.
-            if not up:
+            if failure:
                 self.aes_sender.drop(link.endpoint)
-            self.frames.sink(LinkUp(link.endpoint) if up else LinkDown(link.endpoint, reason))
+            self.frames.sink(LinkDown(link.endpoint, *failure) if failure else LinkUp(link.endpoint))
         return False
 
     def _log_auth_failure(self, endpoint: str, reason: str) -> None:

@@ -211,7 +211,10 @@ class SimPeer:
                 self.schedule(delay, lambda: self.event(events.LinkUp(endpoint)))
                 return
         if not partitioned:  # Across a partition, a connection attempt gets no response at all.
-            self.schedule(delay, lambda: self.event(events.LinkDown(endpoint, "connection refused")))
+            self.schedule(
+                delay,
+                lambda: self.event(events.LinkDown(endpoint, "connection refused", events.LinkFault.REFUSED)),
+            )
         self.world.after(RECONNECT_INTERVAL_S, lambda: self.try_connect(endpoint))
 
     def close_connections(self, endpoint: str, reason: str) -> None:

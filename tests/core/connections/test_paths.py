@@ -10,7 +10,7 @@ from support.peernet import identity
 from frogzmq.core.connections.routes import NetworkPath, Route, is_worth_trying, reason_to_switch
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import Attach, Dial, Hangup, ReplyOn, SendOnLink
-from frogzmq.core.events import LinkDown, LinkReceived, LinkUp, PeerDown, PeerUp, Received, Tick
+from frogzmq.core.events import LinkDown, LinkFault, LinkReceived, LinkUp, PeerDown, PeerUp, Received, Tick
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import PeerId
 from frogzmq.wire.messages.connections import Hello, Ping, Pong, Welcome
@@ -255,7 +255,7 @@ def test_address_that_refuses_connections_does_not_change_the_path() -> None:
     sim.apply_effects(sim.alice.connect_for_job(BOB, 0.0))
     sim.run(2.0)
     name = sim.dials[-1]
-    sim.apply_effects(sim.alice.handle(LinkDown(name, "connection refused"), sim.now))
+    sim.apply_effects(sim.alice.handle(LinkDown(name, "connection refused", LinkFault.REFUSED), sim.now))
     sim.run(300.0)
     assert sim.status["endpoint"] == VPN
     assert sim.status["why"] == "the only address that responds"

@@ -13,7 +13,7 @@ from support.peernet import Network, identity
 from frogzmq.core.connections.contact import RateMeter, RttEstimate
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import Attach, Dial, Hangup, ReplyOn, SendOnLink
-from frogzmq.core.events import AUTH_FAILED, LinkDown, LinkReceived, LinkUp, PeerDown, PeerUp, Received, Tick
+from frogzmq.core.events import LinkDown, LinkFault, LinkReceived, LinkUp, PeerDown, PeerUp, Received, Tick
 from frogzmq.core.settings import CoreSettings
 from frogzmq.errors import ConfigError
 from frogzmq.types import PeerId
@@ -97,7 +97,7 @@ def test_next_address_is_dialed_immediately_after_a_refused_connection():
     bob = identity(2, "bob", endpoints=["tcp://10.0.0.2:7000", "tcp://192.168.0.2:7000"])
     alice = table()
     alice.connect_for_job(bob, 0.0)
-    out = alice.handle(LinkDown("tcp://10.0.0.2:7000", "connection refused"), 0.01)
+    out = alice.handle(LinkDown("tcp://10.0.0.2:7000", "connection refused", LinkFault.REFUSED), 0.01)
     assert out == [Hangup("tcp://10.0.0.2:7000"), Dial("tcp://192.168.0.2:7000", "")]
     alice.handle(LinkUp("tcp://192.168.0.2:7000"), 0.02)
     out = alice.handle(LinkReceived("tcp://192.168.0.2:7000", Welcome(who=bob)), 0.03)
@@ -133,7 +133,7 @@ def test_peer_that_cannot_be_dialed_is_reached_over_its_inbound_connection():
     inbound = f"from://{BOB.peer}"
     alice.connect_for_job(BOB, 0.0)
     alice.handle(Received(BOB_ID, "1", b"r", Hello(who=BOB)), 0.5)
-    assert alice.handle(LinkDown(BOB_ENDPOINT, "connection refused"), 0.6) == [
+    assert alice.handle(LinkDown(BOB_ENDPOINT, "connection refused", LinkFault.REFUSED), 0.6) == [
         Hangup(BOB_ENDPOINT),
         Dial(inbound, ""),
     ]
@@ -151,7 +151,7 @@ def test_peer_that_cannot_be_dialed_is_reached_over_its_inbound_connection():
 def test_peer_that_merely_started_late_is_dialed_instead_of_using_its_inbound_connection():
     alice = table()
     alice.connect_for_job(BOB, 0.0)
-    alice.handle(LinkDown(BOB_ENDPOINT, "connection refused"), 0.1)
+    alice.handle(LinkDown(BOB_ENDPOINT, "connection refused", LinkFault.REFUSED), 0.1)
     out = alice.handle(Received(BOB_ID, "1", b"r", Hello(who=BOB)), 0.15)
     assert [dial.endpoint for dial in of_type(out, Dial)] == [BOB_ENDPOINT]
 
@@ -182,7 +182,7 @@ def test_authentication_failure_is_retried_at_most_six_times_per_minute():
     dials = [0.0]
     out = []
     while now < 180.0:
-        out = alice.handle(LinkDown(BOB_ENDPOINT, f"{AUTH_FAILED}: no"), now)
+        out = alice.handle(LinkDown(BOB_ENDPOINT, "no", LinkFault.NOT_ALLOWED), now)
         while not of_type(out, Dial):
             now = alice.deadline
             out = alice.handle(Tick(), now)
@@ -198,7 +198,7 @@ def test_unreachable_error_reports_the_direction_and_the_outcome_for_each_addres
     while not of_type(out, PeerDown):
         for effect in of_type(out, Dial):
             if effect.endpoint.startswith("tcp://10."):
-                out += alice.handle(LinkDown(effect.endpoint, "connection refused"), now)
+                out += alice.handle(LinkDown(effect.endpoint, "connection refused", LinkFault.REFUSED), now)
         now = alice.deadline
         out = alice.handle(Tick(), now)
     assert now <= 20.0
@@ -334,7 +334,8 @@ def test_peer_is_down_immediately_if_reconnecting_is_refused():
     alice = attached()
     alice.handle(LinkDown(BOB_ENDPOINT, "connection lost"), 1.0)
     (down,) = of_type(
-        alice.handle(LinkDown(BOB_ENDPOINT, "cannot connect: connection refused"), 1.1), PeerDown
+        alice.handle(LinkDown(BOB_ENDPOINT, "cannot connect: connection refused", LinkFault.REFUSED), 1.1),
+        PeerDown,
     )
     assert "closed 0.1 s ago" in down.reason
     assert "nothing is listening there anymore" in down.reason
@@ -490,7 +491,11 @@ def test_seeds_are_retried_indefinitely_with_backoff():
     dials = 0
     while now < 300.0:
         dials += len(of_type(out, Dial))
-        out = [e for d in of_type(out, Dial) for e in alice.handle(LinkDown(d.endpoint, "refused"), now)]
+        out = [
+            e
+            for d in of_type(out, Dial)
+            for e in alice.handle(LinkDown(d.endpoint, "refused", LinkFault.REFUSED), now)
+        ]
         now = alice.deadline
         out += alice.handle(Tick(), now)
         alice.check()

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from support.ports import free_port
 
+from frogzmq.core.events import LinkFailure, LinkFault
 from frogzmq.daemon.transport.connect import ConnectProbe
 from frogzmq.platform import polling
 
@@ -41,7 +42,7 @@ def listener() -> Iterator[socket.socket]:
         yield server
 
 
-def run_probe(endpoint: str) -> list[str]:
+def run_probe(endpoint: str) -> list[LinkFailure | None]:
     watcher = Watcher()
     results = []
     probe = ConnectProbe(watcher)
@@ -54,10 +55,12 @@ def run_probe(endpoint: str) -> list[str]:
 
 def test_probe_reports_success_or_the_reason_for_failure(listener: socket.socket) -> None:
     endpoint = f"tcp://127.0.0.1:{listener.getsockname()[1]}"
-    assert run_probe(endpoint) == [""]
+    assert run_probe(endpoint) == [None]
     listener.close()
-    assert run_probe(endpoint) == ["cannot connect: connection refused, nothing is listening on that port"]
-    assert "cannot connect" in run_probe("tcp://nonsense:x")[0]
+    assert run_probe(endpoint) == [
+        ("cannot connect: connection refused, nothing is listening on that port", LinkFault.REFUSED)
+    ]
+    assert "cannot connect" in run_probe("tcp://nonsense:x")[0].reason
 
 
 def test_canceled_probe_does_not_call_back() -> None:

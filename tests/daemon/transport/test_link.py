@@ -26,7 +26,7 @@ def router() -> Iterator[tuple[ZmqContext, ZmqSocket]]:
 
 
 def wait_up(link: Link) -> None:
-    wait_until(lambda: any(up for up, _ in link.poll_state_changes()), "the link to connect")
+    wait_until(lambda: None in link.poll_state_changes(), "the link to connect")
 
 
 @pytest.mark.parametrize("first", ["open_lanes", "share"])

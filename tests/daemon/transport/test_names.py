@@ -15,7 +15,7 @@ from support.ports import free_port
 from support.waiting import HOUR_S
 from support.wire_samples import GID, IDENTITY
 
-from frogzmq.core.events import LinkDown, LinkUp
+from frogzmq.core.events import LinkDown, LinkFault, LinkUp
 from frogzmq.daemon.discovery import join as joining
 from frogzmq.daemon.transport import connect
 from frogzmq.daemon.transport.connect import STAGGER_S, race_addresses, resolve_endpoint
@@ -86,14 +86,14 @@ def test_unresponsive_address_does_not_block_the_next_one(hanging_port: int) -> 
         alive = f"tcp://127.0.0.1:{server.getsockname()[1]}"
         refused = f"tcp://127.0.0.1:{free_port()}"
         for addresses in ([dead, alive], [refused, alive], [dead, refused, dead, "tcp://[::1]:x", alive]):
-            assert race_addresses(addresses, HOUR_S) == (alive, "")
-    winner, reason = race_addresses([dead, refused], 3 * STAGGER_S)
-    assert winner == ""
+            assert race_addresses(addresses, HOUR_S) == alive
+    reason, fault = race_addresses([dead, refused], 3 * STAGGER_S)
+    assert fault == LinkFault.REFUSED
     assert (
         reason == f"{dead}: timed out; {refused}: cannot connect: connection refused, "
         "nothing is listening on that port"
     )
-    assert race_addresses([dead, refused], HOUR_S, still_needed=lambda: False)[0] == ""
+    assert race_addresses([dead, refused], HOUR_S, still_needed=lambda: False).fault == LinkFault.OTHER
 
 
 def test_next_address_is_tried_after_reaching_the_wrong_peer(resolver: FakeResolver, tmp_path: Path) -> None:
@@ -181,7 +181,7 @@ def test_announcements_arrive_over_ipv6(resolver: FakeResolver, tmp_path: Path, 
 
 
 def test_invite_token_may_name_a_host_with_several_addresses(
-    resolver: FakeResolver, tmp_path: Path, hanging_port: int
+    resolver: FakeResolver, tmp_path: Path, hanging_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     resolver |= {NAME: ["127.0.0.1", "::1"], "old.example": ["::1"]}
     with closing(Node(tmp_path / "two", "::1", free_port())) as two:
@@ -194,8 +194,10 @@ def test_invite_token_may_name_a_host_with_several_addresses(
         joiner.start()
         poll_until(lambda: found, two)
         assert found == [two.who]
+    monkeypatch.setattr(joining, "JOIN_TIMEOUT_S", 2.0)
+    monkeypatch.setattr(joining, "find_on_lan", lambda *_: [])
     with pytest.raises(PeerUnreachable) as caught:
-        joining._join(token, endpoints, IDENTITY, 2.0)
+        joining.join(token, IDENTITY)
     text = str(caught.value)
     assert "tcp://gone.example" in text
     assert "cannot resolve host name 'gone.example'" in text
