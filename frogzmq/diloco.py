@@ -29,7 +29,7 @@ from frogzmq.team.context import current_context
 from frogzmq.team.diloco.exchange import DiLoCoExchange
 from frogzmq.team.diloco.member import DiLoCoMember
 from frogzmq.team.member import MemberOptions, RunPlan
-from frogzmq.team.protocol.agreement import Quorum
+from frogzmq.team.protocol.requirements import FixedRanks
 from frogzmq.team.protocol.setups import make_setup
 from frogzmq.wire.limits import TEAM_MEMBERS
 
@@ -337,7 +337,7 @@ class _Stream:
     def _ensure_member(self) -> DiLoCoMember:
         """Return this rank's team member, starting a new team if there is none."""
         if self.member is None:
-            ranks = self._state.settings.quorum or self._size, self._size
+            requirement = FixedRanks(self._state.settings.quorum or self._size, self._size)
             job = f"DiLoCo {self._team_id:012x}"
             self._team_id = self._team_id + 1
             self._state.exchanges = self._state.final_exchanges = 0
@@ -346,7 +346,7 @@ class _Stream:
                 self._state, self._report, timeout_s=self._timeout_s, speed=context.speed, rank=self._rank
             )
             plan = RunPlan(make_setup(self._state.describe(), {}, 0), "its own data")
-            options = MemberOptions(job, self._timeout_s, Quorum(ranks=ranks))
+            options = MemberOptions(job, self._timeout_s, requirement)
             self.member = DiLoCoMember(context, exchange, plan, options)
         return self.member
 

@@ -16,11 +16,12 @@ from frogzmq.errors import DeadlineExceeded, FrogError, InternalError, Mismatch
 from frogzmq.team import schedule
 from frogzmq.team.driver import MachineDriver
 from frogzmq.team.protocol import events
-from frogzmq.team.protocol.agreement import Quorum
 from frogzmq.team.protocol.events import Completion, MemberInfo, Reply, Request, View
 from frogzmq.team.protocol.machine import EVALUATION_ADVICE, MemberMachine, Rules
+from frogzmq.team.protocol.requirements import Requirement
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, seniority
 from frogzmq.team.protocol.states import State
+from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.team.session import TeamSession, is_recoverable
 from frogzmq.team.state.checkpoint import Checkpoint
@@ -41,7 +42,7 @@ class MemberOptions:
 
     job: str
     timeout_s: float
-    quorum: Quorum
+    requirement: Requirement
     machines: tuple[int, int] | None = None
     checkpoint: Checkpoint | None = None
 
@@ -66,7 +67,7 @@ class TeamMember:
     """One process's membership in a team. Creating it loads the checkpoint and starts the heartbeats.
 
     One thread calls ``next_step``, ``step_result`` and ``evaluation_result``, which block. The member opens
-    and closes ``session``. See ``Rules`` for ``is_complete`` and ``background``.
+    and closes ``session``. See ``Rules`` for ``is_complete``, and ``Donor`` for ``saves_memory``.
 
     Attributes:
         id: Identifies this member in heartbeats and results.
@@ -83,8 +84,9 @@ class TeamMember:
         plan: RunPlan,
         options: MemberOptions,
         is_complete: Callable[[Position], bool],
+        stepping: Stepping,
         *,
-        background: bool = False,
+        saves_memory: bool = True,
     ) -> None:
         self._session = session
         self._state = state
@@ -98,7 +100,7 @@ class TeamMember:
         self._stays_finished = stopped_with is not None and all(
             limit <= previous for limit, previous in zip(plan.limits, stopped_with, strict=True)
         )
-        rules = Rules(options.job, is_complete, options.quorum, background, timeouts)
+        rules = Rules(options.job, is_complete, options.requirement, stepping, timeouts)
         fields = {"timeout_s": options.timeout_s, "machines": options.machines, "imported": start.imported}
 
         def make_machine(me: MemberInfo, now: float) -> MemberMachine:
@@ -108,8 +110,7 @@ class TeamMember:
         self._driver = driver = MachineDriver(session, make_machine)
         self._machine = driver.machine
         self.id = driver.id
-        # DiLoCo runs on slow links, and its results are much smaller than its state.
-        self._donor = Donor(driver, start.position, state.read, saves_memory=not background)
+        self._donor = Donor(driver, start.position, state.read, saves_memory=saves_memory)
         self._fetcher = StateFetcher(driver)
         self._group: GroupHandle | None = None
         self._saved = start.position  # the position of the last checkpoint

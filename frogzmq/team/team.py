@@ -27,7 +27,7 @@ from frogzmq.team.gradients.loop import GradientLoop
 from frogzmq.team.loop import NOT_JOINED, LoopPlan, TrainingLoop
 from frogzmq.team.member import MemberOptions
 from frogzmq.team.metrics import as_weight
-from frogzmq.team.protocol.agreement import Quorum
+from frogzmq.team.protocol.requirements import MachineRange
 from frogzmq.team.setup.fields import config_settings
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.shared import SharedState
@@ -191,7 +191,7 @@ class Team:
         self._options = MemberOptions(
             job=derive_job_name("team", str(job or env.get("TORCHELASTIC_RUN_ID") or Path(sys.argv[0]).name)),
             timeout_s=float(timeout),
-            quorum=Quorum(majority=alone == "wait"),
+            requirement=MachineRange(majority=alone == "wait"),
             machines=machine_range,
             checkpoint=Checkpoint(checkpoint) if isinstance(checkpoint, str | os.PathLike) else checkpoint,
         )

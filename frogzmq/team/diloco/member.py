@@ -15,6 +15,7 @@ from frogzmq.team.diloco.exchange import DiLoCoExchange
 from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import View
+from frogzmq.team.protocol.stepping import BackgroundStepping
 from frogzmq.team.setup.settings import plain_name
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.frozen import FrozenBase
@@ -71,9 +72,10 @@ class DiLoCoMember:
         outer = exchange.streaming.state
         state = _ReplicatedAnchor(outer, base or FrozenBase(outer.model, verify=False))
         self._timeouts = context.timeouts
-        session = context.create_session(options.job)
+        session, stepping = context.create_session(options.job), BackgroundStepping()
+        # DiLoCo runs on slow links, and its results are much smaller than its state, so donors keep more.
         self.member = TeamMember(
-            session, context.timeouts, state, plan, options, self._is_complete, background=True
+            session, self._timeouts, state, plan, options, self._is_complete, stepping, saves_memory=False
         )
         self.position = self.member.position
         self._last_view: View | None = None  # the view of the last exchange that this member completed

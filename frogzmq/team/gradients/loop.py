@@ -32,6 +32,7 @@ from frogzmq.team.member import TeamMember
 from frogzmq.team.metrics import add_totals
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import View
+from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.scaler import script_uses_a_scaler
 from frogzmq.team.schedule import Spans, count
 from frogzmq.team.state.content import Content
@@ -96,7 +97,9 @@ class GradientLoop(TrainingLoop):
         options, context = self.plan.options, self.plan.context
         run_plan = self._run_plan(self.source.description)
         session = context.create_session(options.job)
-        return TeamMember(session, context.timeouts, self._replica, run_plan, options, self._is_complete)
+        return TeamMember(
+            session, context.timeouts, self._replica, run_plan, options, self._is_complete, Stepping()
+        )
 
     def _install_hooks(self) -> BackwardHooks:
         hooks = self._cleanup.enter_context(

@@ -14,27 +14,15 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from frogzmq.errors import Mismatch, RankLost
+from frogzmq.errors import Mismatch
 from frogzmq.team.protocol.connectivity import Connectivity, clique_score
-from frogzmq.team.protocol.events import Finish, MemberInfo, View
+from frogzmq.team.protocol.events import Finish, MemberInfo, View, names_of
+from frogzmq.team.protocol.requirements import Requirement
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, PRESENT_PHASES, Roster, seniority
 from frogzmq.team.protocol.setups import Conflict
 from frogzmq.team.schedule import name_of
-from frogzmq.wire.limits import NAME_CHARS, TEAM_DONORS, TEAM_MEMBERS, clip
+from frogzmq.wire.limits import NAME_CHARS, TEAM_DONORS, clip
 from frogzmq.wire.messages.heartbeats import GONE_PHASES, Heartbeat, TeamPhase
-
-
-@dataclass(frozen=True)
-class Quorum:
-    """Which sets of members may take steps, in addition to the heartbeats' range of machines.
-
-    Attributes:
-        majority: Whether more than half of the last step's members are required.
-        ranks: If the members are the ranks of a process group: how many are required, and how many exist.
-    """
-
-    majority: bool = False
-    ranks: tuple[int, int] | None = None
 
 
 @dataclass(frozen=True)
@@ -51,10 +39,6 @@ class KeepWaiting:
 
 
 Decision: TypeAlias = View | CatchUp | KeepWaiting | Finish
-
-
-def _names(members: list[MemberInfo]) -> str:
-    return ", ".join(map(str, members))
 
 
 def _progress(beat: Heartbeat) -> tuple[int, int]:
@@ -78,12 +62,12 @@ def _mismatch(member: MemberInfo, conflict: Conflict, resumed: bool) -> Mismatch
 class Agreement:
     """Makes one member's decisions about views. They change its heartbeat in ``roster``."""
 
-    def __init__(self, roster: Roster, quorum: Quorum, now: float) -> None:
+    def __init__(self, roster: Roster, requirement: Requirement, now: float) -> None:
         self._roster = roster
-        self._quorum = quorum
+        self._requirement = requirement
         self._timeouts = timeouts = roster.timeouts
         self._connectivity = Connectivity(timeouts.broken_link_s)
-        self._discovery_ends_at = now + (0.0 if quorum.ranks else timeouts.discovery_s)
+        self._discovery_ends_at = now + (timeouts.discovery_s if requirement.is_elastic else 0.0)
         self._outscored_at = math.inf
         self.has_trained = False  # whether this process has been in a view
 
@@ -144,8 +128,8 @@ class Agreement:
             self._check_admission()
             if self._is_discovering(active, now):
                 return KeepWaiting("Looking for other members.")
-        elif not active or self._quorum.ranks:
-            self._check_not_left_behind()
+        else:
+            self._requirement.check_not_left_behind(roster)
         clique = sorted(self._clique(), key=seniority)
         excluded = self._unreached(active) or self._outscored(clique, active, now) or self._no_slot(active)
         has_best_state = all(member.beat.step < roster.me.beat.step for member in active)
@@ -187,20 +171,6 @@ class Agreement:
             if conflict is None:
                 admitted.append(member)
 
-    def _check_not_left_behind(self) -> None:
-        mine = self._roster.me.beat
-        for member in self._roster.teammates(TeamPhase.LEFT):
-            if member.beat.done and self._quorum.ranks and not mine.done:
-                raise RankLost(
-                    "DiLoCo: The other ranks finished while this rank was unreachable. Use the model from "
-                    "one of them."
-                )
-            if member.beat.done and member.beat.step > mine.step and not self._quorum.ranks:
-                raise RankLost(
-                    f"The team ended at step {member.beat.step} while this member was stalled or unreachable "
-                    f"at step {mine.step}. Use the model or the checkpoint of {member}."
-                )
-
     def _unreached(self, active: list[MemberInfo]) -> str:
         """Keep a joining member from interrupting a team whose members it cannot all reach."""
         me = self._roster.me
@@ -217,7 +187,7 @@ class Agreement:
         if len(reached) >= best.size:
             return ""
         return (
-            f"Cannot reach all {best.size} members, only {_names(reached)}. "
+            f"Cannot reach all {best.size} members, only {names_of(reached)}. "
             "Check the connections with `frogzmq peers` and `frogzmq doctor`."
         )
 
@@ -232,14 +202,9 @@ class Agreement:
             "Check the connections with `frogzmq peers` and `frogzmq doctor`."
         )
 
-    def _machine_range(self) -> tuple[int, int]:
-        """Return this member's ``nnodes``, or that of a teammate if it has none."""
-        members = [self._roster.me, *self._roster.teammates(*PRESENT_PHASES)]
-        return next((each.beat.machines for each in members if each.beat.machines), (1, TEAM_MEMBERS))
-
     def _no_slot(self, active: list[MemberInfo]) -> str:
         me = self._roster.me
-        maximum = self._machine_range()[1]
+        maximum = self._roster.machine_range()[1]
         members = sorted([me, *active], key=seniority)
         admitted = list(dict.fromkeys(member.who.peer for member in members))[:maximum]
         if me.who.peer in admitted or any(member.beat.done for member in members):
@@ -288,16 +253,16 @@ class Agreement:
             spares = roster.teammates(TeamPhase.SPARE)
             late += [member for member in spares if seniority(member) < seniority(members[0])]
         if late:
-            return KeepWaiting(f"Waiting for {_names(late)} to reach step {mine.step}.")
+            return KeepWaiting(f"Waiting for {names_of(late)} to reach step {mine.step}.")
         if mine.done:
             return self._finish(members)
         inactive = roster.teammates(TeamPhase.JOINING, TeamPhase.SPARE)
         if ahead := [member for member in inactive if member.beat.step > mine.step]:
             return KeepWaiting(
-                f"Waiting for the more advanced state of {_names(ahead)}. If this persists, check the "
+                f"Waiting for the more advanced state of {names_of(ahead)}. If this persists, check the "
                 "connections to the other members with `frogzmq doctor`."
             )
-        shortage = self._shortage(members) if needs_quorum else ""
+        shortage = self._requirement.shortage(roster, members) if needs_quorum else ""
         if shortage:
             return KeepWaiting(shortage)
         rows = [
@@ -308,7 +273,7 @@ class Agreement:
         late = [member for member in members if member.beat.id != mine.id and member.beat.view != view_id]
         if late:
             return KeepWaiting(
-                f"Waiting for {_names(late)} to finish the current step and connect to all other members."
+                f"Waiting for {names_of(late)} to finish the current step and connect to all other members."
             )
         roster.update(phase=TeamPhase.TRAINING)
         return View(view_id, members, [member.beat.id for member in members].index(mine.id))
@@ -322,37 +287,3 @@ class Agreement:
         finished = sorted([*members, *exited], key=lambda each: (not each.beat.leader, seniority(each)))
         roster.update(leader=finished[0].beat.id == mine.id)
         return Finish(finished)
-
-    def _shortage(self, members: list[MemberInfo]) -> str:
-        """Return why these members are too few to take a step, or an empty string."""
-        roster = self._roster
-        if self._quorum.ranks:
-            return self._rank_shortage(members, *self._quorum.ranks)
-        # A stalled member counts as present, so that it cannot make the healthy ones time out.
-        present = [*members, *roster.teammates(TeamPhase.STALLED)]
-        machines = len({member.who.peer for member in present})
-        minimum = self._machine_range()[0]
-        if machines < minimum:
-            return (
-                f"Waiting for more machines: {machines} of at least {minimum} have joined. Start the script "
-                "on other paired machines (see `frogzmq invite` and `frogzmq join`)."
-            )
-        mine = roster.me.beat
-        withdrawn = roster.teammates(TeamPhase.LEFT, TeamPhase.STALLED)
-        voters = mine.size - sum(member.beat.last_view == mine.last_view for member in withdrawn)
-        if self._quorum.majority and 2 * len(members) <= voters:
-            return (
-                f'Waiting for more than half of the {voters} members, because alone="wait". '
-                f"Present: {_names(members)}."
-            )
-        return ""
-
-    def _rank_shortage(self, members: list[MemberInfo], required: int, size: int) -> str:
-        roster = self._roster
-        gone = [member for member in roster.others.values() if member.beat.phase in GONE_PHASES]
-        failed = [member for member in gone if roster.silent_for(member) > self._timeouts.rank_return_s]
-        if size - len(failed) < required:
-            reasons = "; ".join(f"{member}: {member.beat.text}" for member in failed)
-            raise RankLost(f"DiLoCo needs a quorum of {required} of its {size} ranks, but lost {reasons}")
-        enough = len(members) >= required and (roster.me.beat.step or len(members) + len(gone) >= size)
-        return "" if enough else f"Waiting for more of the {size} ranks. Present: {_names(members)}."

@@ -27,6 +27,10 @@ class MemberInfo(NamedTuple):
         return f"{self.who.name} (pid {self.beat.pid})"
 
 
+def names_of(members: list[MemberInfo]) -> str:
+    return ", ".join(map(str, members))
+
+
 @dataclass(frozen=True)
 class View:
     """An agreed membership. ``members`` are in rank order, with the heartbeats on which they agreed."""

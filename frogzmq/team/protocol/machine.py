@@ -15,14 +15,16 @@ from typing import Any, ClassVar
 from frogzmq.errors import ConfigError, DeadlineExceeded, Mismatch
 from frogzmq.team import schedule
 from frogzmq.team.protocol import events
-from frogzmq.team.protocol.agreement import Agreement, CatchUp, KeepWaiting, Quorum
+from frogzmq.team.protocol.agreement import Agreement, CatchUp, KeepWaiting
 from frogzmq.team.protocol.catchup import Backlog
 from frogzmq.team.protocol.crashes import add_bad_sample, merge_crash_reports
 from frogzmq.team.protocol.events import Effect, Event, Log, MemberInfo, Payload, Reply, Task, View
+from frogzmq.team.protocol.requirements import Requirement
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster, describe_rollback
 from frogzmq.team.protocol.setups import SetupRegistry
 from frogzmq.team.protocol.stalls import StallDetector
 from frogzmq.team.protocol.states import ACCEPTED_EVENTS, NEXT_STATE, USER_STATES, Goal, State
+from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.wire.messages.heartbeats import GONE_PHASES, StopRequest, TeamPhase
 from frogzmq.wire.team import Position, Setup
@@ -38,18 +40,12 @@ Action = Task | Reply
 
 @dataclass(frozen=True)
 class Rules:
-    """How a member behaves.
-
-    Attributes:
-        is_complete: Whether the run has had its last step at a position.
-        background: Whether steps run in a thread of their own, as with DiLoCo. Such a member reports its
-            inner steps, and after a stop request it keeps taking steps until ``is_complete``.
-    """
+    """How a member behaves. ``is_complete`` returns whether the run has had its last step at a position."""
 
     job: str
     is_complete: Callable[[Position], bool]
-    quorum: Quorum
-    background: bool = False
+    requirement: Requirement
+    stepping: Stepping = field(default_factory=Stepping)
     timeouts: Timeouts = field(default_factory=Timeouts)
 
 
@@ -69,7 +65,7 @@ class MemberMachine:
         self.roster = Roster(me, setups, rules.timeouts, now)
         self.roster.update(setup=setups.add(setup), bad_samples=position.bad_samples)
         self.backlog = Backlog(self.roster)
-        self._agreement = Agreement(self.roster, rules.quorum, now)
+        self._agreement = Agreement(self.roster, rules.requirement, now)
         self._stalls = StallDetector(rules.timeouts.loading_grace_s)
         self.state = State.APPLYING
         self.view: View | None = None
@@ -116,16 +112,17 @@ class MemberMachine:
             )
         action = self._TRANSITIONS[type(event)](self, event, now, out) or self._advance(now, out)
         previous, self.state = self.state, NEXT_STATE[type(action)]
-        if (previous in USER_STATES) != (self.state in USER_STATES) and not self._rules.background:
-            self._stalls.set_busy(self.state in USER_STATES, now)
+        runs_script = self._rules.stepping.runs_script
+        if runs_script(previous) != runs_script(self.state):
+            self._stalls.set_busy(runs_script(self.state), now)
         if self.state not in (*USER_STATES, State.EXCHANGING):
             self.roster.send_if_changed(now, out, waiting=self._is_waiting)
         return [*out, action]
 
     @property
     def _is_waiting(self) -> bool:
-        is_free = self._rules.background or not (self.state in USER_STATES or self._stalls.is_busy)
-        return is_free and self.roster.me.beat.phase in ACTIVE_PHASES
+        is_occupied = self._rules.stepping.is_occupied(self.state, self._stalls.is_busy)
+        return not is_occupied and self.roster.me.beat.phase in ACTIVE_PHASES
 
     # --------------------------------------------------------------- events that are valid in any state
     def _on_heartbeat(self, event: events.HeartbeatReceived, now: float, out: list[Effect]) -> None:
@@ -185,7 +182,7 @@ class MemberMachine:
     # --------------------------------------------------------------------------------------- requests
     def _begin(self, goal: Goal, now: float) -> None:
         self._goal = goal
-        self._is_stuck &= self._rules.background
+        self._is_stuck &= not self._rules.stepping.runs_script(self.state)
         self._extend_deadline(now)
         self._notice_at = now + (FIRST_NOTICE_S if self._agreement.has_trained else STARTUP_NOTICE_S)
 
@@ -225,7 +222,7 @@ class MemberMachine:
             is_new = member.beat.since < 0 or (
                 self._previous_members and member.beat.id not in self._previous_members
             )
-            if is_new and (step or not self._rules.quorum.ranks):
+            if is_new and (step or self._rules.requirement.is_elastic):
                 out.append(Log(f"{member} joined at step {step}."))
         self._previous_members = {member.beat.id for member in self.view.members}
         # All members take the run's identity from rank 0. Before the first step, that is its own setup.
@@ -350,7 +347,7 @@ class MemberMachine:
 
     def _must_stop(self) -> bool:
         """Return whether to stop at this position. In a view, the members first agree on the step."""
-        if not self.stop_request or self._rules.background:
+        if not self.stop_request or self._rules.stepping.is_draining(self.stop_request):
             return False
         return (self._stops_at_once or self.view is None) and not self._agreement.is_behind()
 
@@ -365,7 +362,7 @@ class MemberMachine:
         roster.update(held=self._request.held if self._goal == Goal.STEP_RESULT else [])
         decision = self._agreement.decide(
             now,
-            needs_quorum=not (self._rules.background and self.stop_request),
+            needs_quorum=not self._rules.stepping.is_draining(self.stop_request),
             can_donate=self._goal != Goal.EVALUATION_RESULT,  # the state is stable only after the iteration
         )
         self._check_deadline(decision.reason if isinstance(decision, KeepWaiting) else "", now)

@@ -76,6 +76,11 @@ class Roster:
     def teammates(self, *phases: TeamPhase) -> list[MemberInfo]:
         return [each for each in self.others.values() if each.beat.phase in phases and self.is_teammate(each)]
 
+    def machine_range(self) -> tuple[int, int]:
+        """Return this member's ``nnodes``, or that of a teammate if it has none."""
+        members = [self.me, *self.teammates(*PRESENT_PHASES)]
+        return next((each.beat.machines for each in members if each.beat.machines), (1, TEAM_MEMBERS))
+
     def silent_for(self, member: MemberInfo) -> float:
         return self._ticked_at - self._last_seen[member.beat.id]
 

@@ -10,10 +10,10 @@ from typing import Any, Protocol, TypeAlias, TypeVar, cast
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, Mismatch, RankLost
 from frogzmq.team import schedule
 from frogzmq.team.protocol import events
-from frogzmq.team.protocol.agreement import Quorum
 from frogzmq.team.protocol.events import MemberInfo, Transfer, View
 from frogzmq.team.protocol.machine import MemberMachine, Rules
 from frogzmq.team.protocol.planner import BatchPlanner
+from frogzmq.team.protocol.requirements import MachineRange
 from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.team.schedule import Spans, name_of
 from frogzmq.types import PeerId
@@ -74,7 +74,7 @@ class SimMember:
             timeout_s=scenario.timeout_s,
             machines=scenario.machines,
         )
-        rules = Rules("sim", scenario.is_complete, Quorum(majority=scenario.majority))
+        rules = Rules("sim", scenario.is_complete, MachineRange(majority=scenario.majority))
         setup = Setup(settings={"lr": "0.1"}, seed=number % 2)
         self.machine = MemberMachine(MemberInfo(self.who, beat), setup, start.position, rules, team.world.now)
         self.history = start.history

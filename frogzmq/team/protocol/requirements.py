@@ -1,0 +1,86 @@
+"""What a view requires: a range of machines for a ``Team``, or a quorum of a process group's ranks."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar, Protocol
+
+from frogzmq.errors import RankLost
+from frogzmq.team.protocol.events import MemberInfo, names_of
+from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster
+from frogzmq.wire.messages.heartbeats import GONE_PHASES, TeamPhase
+
+
+class Requirement(Protocol):
+    """Decides which sets of members may take steps."""
+
+    is_elastic: ClassVar[bool]  # whether members must be discovered, instead of being known in advance
+
+    def shortage(self, roster: Roster, members: list[MemberInfo]) -> str:
+        """Return why these members are too few to take a step, or an empty string."""
+
+    def check_not_left_behind(self, roster: Roster) -> None:
+        """Raise ``RankLost`` if the others have finished without this member."""
+
+
+@dataclass(frozen=True)
+class MachineRange:
+    """Requires the minimum of ``nnodes``, and optionally a majority of the last step's members."""
+
+    majority: bool = False
+    is_elastic: ClassVar[bool] = True
+
+    def shortage(self, roster: Roster, members: list[MemberInfo]) -> str:
+        # A stalled member counts as present, so that it cannot make the healthy ones time out.
+        present = [*members, *roster.teammates(TeamPhase.STALLED)]
+        machines = len({member.who.peer for member in present})
+        minimum = roster.machine_range()[0]
+        if machines < minimum:
+            return (
+                f"Waiting for more machines: {machines} of at least {minimum} have joined. Start the script "
+                "on other paired machines (see `frogzmq invite` and `frogzmq join`)."
+            )
+        mine = roster.me.beat
+        withdrawn = roster.teammates(TeamPhase.LEFT, TeamPhase.STALLED)
+        voters = mine.size - sum(member.beat.last_view == mine.last_view for member in withdrawn)
+        if self.majority and 2 * len(members) <= voters:
+            return (
+                f'Waiting for more than half of the {voters} members, because alone="wait". '
+                f"Present: {names_of(members)}."
+            )
+        return ""
+
+    def check_not_left_behind(self, roster: Roster) -> None:
+        step = roster.me.beat.step
+        for member in [] if roster.teammates(*ACTIVE_PHASES) else roster.teammates(TeamPhase.LEFT):
+            if member.beat.done and member.beat.step > step:
+                raise RankLost(
+                    f"The team ended at step {member.beat.step} while this member was stalled or unreachable "
+                    f"at step {step}. Use the model or the checkpoint of {member}."
+                )
+
+
+@dataclass(frozen=True)
+class FixedRanks:
+    """Requires ``quorum`` of the ``size`` ranks of a process group, and all live ranks for the first step."""
+
+    quorum: int
+    size: int
+    is_elastic: ClassVar[bool] = False
+
+    def shortage(self, roster: Roster, members: list[MemberInfo]) -> str:
+        quorum, size = self.quorum, self.size
+        gone = [member for member in roster.others.values() if member.beat.phase in GONE_PHASES]
+        failed = [member for member in gone if roster.silent_for(member) > roster.timeouts.rank_return_s]
+        if size - len(failed) < quorum:
+            reasons = "; ".join(f"{member}: {member.beat.text}" for member in failed)
+            raise RankLost(f"DiLoCo needs a quorum of {quorum} of its {size} ranks, but lost {reasons}")
+        enough = len(members) >= quorum and (roster.me.beat.step or len(members) + len(gone) >= size)
+        return "" if enough else f"Waiting for more of the {size} ranks. Present: {names_of(members)}."
+
+    def check_not_left_behind(self, roster: Roster) -> None:
+        if not roster.me.beat.done and any(each.beat.done for each in roster.teammates(TeamPhase.LEFT)):
+            raise RankLost(
+                "DiLoCo: The other ranks finished while this rank was unreachable. Use the model from one of "
+                "them."
+            )
