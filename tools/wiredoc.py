@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import ast
+import dataclasses
 import inspect
 import struct
 import sys
@@ -23,8 +24,8 @@ from pydantic.fields import FieldInfo
 from frogzmq.wire import frames, limits, local, messages
 from frogzmq.wire.frames import CHUNK_KIND, ChunkHeader
 from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.groups import GroupOptions, Member
-from frogzmq.wire.messages.heartbeats import Heartbeat
+from frogzmq.wire.messages.groups import GroupOptions, Loss, Member
+from frogzmq.wire.messages.heartbeats import Heartbeat, HeartbeatPart
 from frogzmq.wire.messages.jobs import Participant, RoundParticipant
 from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOutcome
 from frogzmq.wire.messages.monitoring import MetricUpdate
@@ -183,7 +184,8 @@ def type_text(annotation: Any, metadata: list[Any]) -> str:
         return "one of " + ", ".join(
             f"`{value}`" for value in args or [member.value for member in annotation]
         )
-    return (f"`{annotation.__name__}`" if issubclass(annotation, BaseModel) else annotation.__name__) + bounds
+    is_object = issubclass(annotation, BaseModel) or dataclasses.is_dataclass(annotation)
+    return (f"`{annotation.__name__}`" if is_object else annotation.__name__) + bounds
 
 
 def bound_text(item: Any) -> str:
@@ -200,17 +202,25 @@ def bound_text(item: Any) -> str:
     return ""
 
 
-def model_rows(model: type[BaseModel]) -> Iterator[str]:
-    """Yield the table of a model's fields."""
-    if not model.model_fields:
+def fields_of(model: Any) -> dict[str, FieldInfo]:
+    if issubclass(model, BaseModel):
+        return dict(model.model_fields)
+    hints = typing.get_type_hints(model, include_extras=True)
+    return {
+        name: FieldInfo.from_annotated_attribute(hints[name], value) for name, value in vars(model()).items()
+    }
+
+
+def model_rows(model: type) -> Iterator[str]:
+    """Yield the table of the fields of a model or a data class."""
+    if not fields_of(model):
         yield "No fields.\n"
         return
     rows: list[tuple[str, ...]] = [("Field", "Type", "Description")]
-    for name, info in model.model_fields.items():
+    for name, info in fields_of(model).items():
         doc = next((DOCS[key] for cls in model.__mro__ if (key := f"{cls.__name__}.{name}") in DOCS), "")
-        default = (
-            "" if info.is_required() else f", default `{getattr(info.default, 'value', info.default)!r}`"
-        )
+        value = {} if dataclasses.is_dataclass(info.default) else getattr(info.default, "value", info.default)
+        default = "" if info.is_required() else f", default `{value!r}`"
         rows.append((f"`{name}`", type_text(info.annotation, info.metadata) + default, doc))
     yield from table(*rows)
 
@@ -269,6 +279,8 @@ def peer_part() -> Iterator[str]:
         HostRecord,
         Holding,
         Heartbeat,
+        *typing.get_args(HeartbeatPart),
+        Loss,
     )
     for shared in shared_objects:
         yield from section(f"Object {shared.__name__}", shared)

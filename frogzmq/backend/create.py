@@ -153,14 +153,10 @@ class PeerLiveness(Liveness):
             answer = self._client.queries.group(world.gid)
         except DeadlineExceeded:  # A busy peer must not fail the rendezvous.
             return {}
-        rank_texts = {rank: world.rank_text(rank) for rank in answer.gone}
-        # Prefer the group's error if it is about this rank, because it says why the rank left.
-        return {
-            rank: answer.error
-            if answer.error.startswith(rank_text)
-            else f"{rank_text} has left the default group."
-            for rank, rank_text in rank_texts.items()
-        }
+        reasons = {rank: f"{world.rank_text(rank)} has left the default group." for rank in answer.gone}
+        if answer.lost_rank in reasons:
+            reasons[answer.lost_rank] = answer.error  # it says why the rank left
+        return reasons
 
     def is_in_any_group(self, pid: int) -> bool:
         try:

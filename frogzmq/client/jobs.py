@@ -161,10 +161,10 @@ class JobCalls:
         deadline = time.monotonic() + request.timeout_s + REPLY_GRACE_S
         try:
             while not connection.wait_for(reply, deadline):
-                # With `request.stays`, the participant may wait on standby beyond its timeout. Keep waiting
+                # With `request.standby`, the participant may wait on standby beyond its timeout. Keep waiting
                 # for as long as the peer's status notes arrive.
                 deadline = self._last_note_at + STANDBY_NOTE_TIMEOUT_S
-                if connection.lost is not None or not request.stays or time.monotonic() >= deadline:
+                if connection.lost is not None or not request.standby or time.monotonic() >= deadline:
                     raise connection.lost or DeadlineExceeded(
                         f"This machine's peer stopped responding while joining job {request.job!r}."
                     )
@@ -261,7 +261,6 @@ class JobCalls:
         return message.req, reply
 
     def _wait(self, reply: PendingReply, timeout_s: float) -> None:
-        # The launcher (`local_launcher/launcher.py`) recognizes this error by the word "timeout".
         timeout_error = DeadlineExceeded("This machine's peer did not answer before the timeout.")
         self._client.connection.wait_for_reply(reply, timeout_s + REPLY_GRACE_S, timeout_error)
 

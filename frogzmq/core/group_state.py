@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from typing import NamedTuple
 
 from frogzmq.core.collectives.op import Op
 from frogzmq.core.effects import Effect
@@ -10,10 +11,19 @@ from frogzmq.core.names import with_distinct_names
 from frogzmq.core.plan import make_hosts
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import GroupId, PeerId
-from frogzmq.wire.messages.groups import JoinGroup
+from frogzmq.wire.messages.groups import JoinGroup, Loss
 
 FINAL_WATERMARK = 1 << 62
 """The watermark of a machine that has failed or needs nothing more from the group."""
+
+
+class Failure(NamedTuple):
+    """Why a group's operations fail, from number `seq` onward."""
+
+    seq: int
+    code: str
+    text: str
+    loss: Loss | None = None
 
 
 class GroupState(ABC):
@@ -46,8 +56,7 @@ class GroupState(ABC):
         """This machine's watermark: every operation with a lower sequence number is complete here."""
         self.host_watermarks = [1] * len(self.hosts)
         """The latest watermark that each other machine has reported, by host index."""
-        self.first_failure: tuple[int, str, str] | None = None
-        """(first failing sequence number, error code, error message), or None if no operation has to fail."""
+        self.first_failure: Failure | None = None
         self.broken = False
         """Whether the group has failed. It stays False if `first_failure` comes from a clean departure."""
 
@@ -61,7 +70,7 @@ class GroupState(ABC):
         return self.members[self.hosts[host].ranks[0]].who.instance
 
     def rank_text(self, rank: int) -> str:
-        """Describe a rank for use in messages. Must match the client's `GroupHandle.rank_text`."""
+        """Describe a rank for use in messages."""
         member = self.members[rank]
         return f"rank {rank} (process {member.pid} on {member.who.name})"
 

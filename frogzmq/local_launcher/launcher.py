@@ -30,7 +30,7 @@ from frogzmq.commands import EXIT_INTERRUPTED
 from frogzmq.config import environment, locate_runtime_dir, store_variable
 from frogzmq.core.connections.contact import host_of
 from frogzmq.core.jobs.kv_store import owner_of
-from frogzmq.errors import FrogError
+from frogzmq.errors import DeadlineExceeded, FrogError
 from frogzmq.local_launcher.output import print_status
 from frogzmq.local_launcher.processes import TERMINATING_SIGNALS, RankProcesses, Shutdown, handle_signals
 from frogzmq.local_launcher.stragglers import Straggler, describe_stragglers, local_wait_shares
@@ -151,7 +151,9 @@ class Launcher:
         self.client = Client(runtime)
         self.client.jobs.on_note = print_status
         self._departed: dict[int, ParticipantGone] = {}  # launchers that have left, by their node rank
-        self.client.jobs.on_participant_left = lambda notice: self._departed.update({notice.seat: notice})
+        self.client.jobs.on_participant_left = lambda notice: self._departed.update(
+            {notice.node_rank: notice}
+        )
         self._signals: deque[int] = deque()
         self._waiting = True  # until the ranks start, a terminating signal raises Interrupted
         self._formed: JobFormed
@@ -197,18 +199,18 @@ class Launcher:
         spec = self.spec
         join = JobJoin(
             job=validate_job_name(spec.job),
-            slots=spec.nproc,
-            place=spec.node_rank,  # the required position among the launchers, or -1 for any
-            low=spec.nnodes,  # minimum number of launchers
-            high=spec.nnodes,  # maximum number of launchers
+            num_ranks=spec.nproc,
+            node_rank=spec.node_rank,
+            min_size=spec.nnodes,
+            max_size=spec.nnodes,
             last_call_s=0.0,  # how long to wait for more launchers once the minimum has joined
             timeout_s=spec.timeout_s,
         )
         self._formed = self.client.jobs.join(join)
-        machines = self._formed.seats
-        self._first_rank = sum(machine.slots for machine in machines[: self._formed.here])
-        self._world_size = sum(machine.slots for machine in machines)
-        self._machine_name = machines[self._formed.here].name
+        machines = self._formed.participants
+        self._first_rank = sum(machine.num_ranks for machine in machines[: self._formed.node_rank])
+        self._world_size = sum(machine.num_ranks for machine in machines)
+        self._machine_name = machines[self._formed.node_rank].name
         if len(machines) > 1:
             names = ", ".join(machine.name for machine in machines)
             last = self._first_rank + spec.nproc - 1
@@ -220,13 +222,13 @@ class Launcher:
     def _compare_scripts(self) -> None:
         """Exchange script digests through the job's store, and warn if they differ."""
         formed = self._formed
-        if len(formed.seats) == 1:
+        if len(formed.participants) == 1:
             return
         digest = command_digest(self.spec.command)
-        keys = [f"script/{index}" for index in range(len(formed.seats))]
+        keys = [f"script/{index}" for index in range(len(formed.participants))]
         try:
             self._key_value_call(
-                KeyValueOp.SET, keys[formed.here], value=digest.encode(), wait_s=SCRIPT_TIMEOUT_S
+                KeyValueOp.SET, keys[formed.node_rank], value=digest.encode(), wait_s=SCRIPT_TIMEOUT_S
             )
             calls = [KeyValueCall(op=KeyValueOp.GET, key=key, wait_s=SCRIPT_TIMEOUT_S) for key in keys]
             outcomes = self.client.jobs.store_all(formed.round, calls)
@@ -235,7 +237,7 @@ class Launcher:
             return
         scripts = [
             (machine.name, outcome.value.decode("ascii", "replace"))
-            for machine, outcome in zip(formed.seats, outcomes, strict=True)
+            for machine, outcome in zip(formed.participants, outcomes, strict=True)
         ]
         if text := describe_difference(digest, scripts):
             print_status(f"warning: {text}")
@@ -245,16 +247,16 @@ class Launcher:
         """Agree on MASTER_PORT through the store, and start the local ranks."""
         formed = self._formed
         nproc = self.spec.nproc
-        address = host_of(formed.seats[0].address) or "127.0.0.1"
-        if formed.here == 0:
+        address = host_of(formed.participants[0].address) or "127.0.0.1"
+        if formed.node_rank == 0:
             self._key_value_call(KeyValueOp.SET, "master port", value=str(_free_port()).encode())
         port = int(self._key_value_call(KeyValueOp.GET, "master port"))
-        machines = len({machine.peer for machine in formed.seats})
+        machines = len({machine.peer for machine in formed.participants})
         shared = {
             "WORLD_SIZE": self._world_size,
             "FROGZMQ_NNODES": machines,
-            "GROUP_RANK": formed.here,
-            "GROUP_WORLD_SIZE": len(formed.seats),
+            "GROUP_RANK": formed.node_rank,
+            "GROUP_WORLD_SIZE": len(formed.participants),
             "ROLE_WORLD_SIZE": self._world_size,
             "ROLE_NAME": "default",
             "MASTER_ADDR": address,
@@ -338,11 +340,8 @@ class Launcher:
         """Return whether another launcher has published a failure or left uncleanly. If so, record it."""
         cause = (self._poll_failure() or b"").decode("utf-8", "replace")
         unclean_exit = next((notice for notice in list(self._departed.values()) if not notice.clean), None)
-        own_prefix = f"{self._machine_name} is gone: "
-        if cause.startswith(own_prefix):  # this machine was suspended or disconnected
-            cause = f"the other machines lost contact with this one: {cause.removeprefix(own_prefix)}"
-        elif not cause and unclean_exit is not None:
-            cause = f"{self._formed.seats[unclean_exit.seat].name} is gone: {unclean_exit.text}"
+        if not cause and unclean_exit is not None:
+            cause = f"{self._formed.participants[unclean_exit.node_rank].name} is gone: {unclean_exit.text}"
         if cause:
             self._record_failure(cause, 1)
             print_status(f"Stopping the job: {cause}")
@@ -361,14 +360,13 @@ class Launcher:
             value = json.dumps(rows).encode()[:VALUE_BYTES]
             self._key_value_call(
                 KeyValueOp.SET,
-                self._outcome_key(self._formed.here),
+                self._outcome_key(self._formed.node_rank),
                 value=value,
                 wait_s=OUTCOME_WRITE_TIMEOUT_S,
             )
-        machines = self._formed.seats
-        here = self._formed.here
+        machines = self._formed.participants
         all_outcomes = [
-            rows if node_rank == here else self._fetch_outcomes(node_rank)
+            rows if node_rank == self._formed.node_rank else self._fetch_outcomes(node_rank)
             for node_rank in range(len(machines))
         ]
         if not self._cause:
@@ -399,7 +397,7 @@ class Launcher:
         If the outcomes cannot be fetched, the job counts as failed, and the reason is returned as the outcome
         of each of those ranks.
         """
-        machine = self._formed.seats[node_rank]
+        machine = self._formed.participants[node_rank]
         report_at = time.monotonic() + OUTCOME_WRITE_TIMEOUT_S
         missing_reason = ""
         while not missing_reason:
@@ -412,7 +410,7 @@ class Launcher:
             except (FrogError, ValueError, TypeError) as error:
                 if node_rank in self._departed:
                     missing_reason = self._departed[node_rank].text
-                elif "timeout" not in str(error):  # after a timeout, try again
+                elif not isinstance(error, DeadlineExceeded):  # after a timeout, try again
                     missing_reason = str(error)
             now = time.monotonic()
             if now >= self._outcome_deadline:
@@ -422,8 +420,8 @@ class Launcher:
                 print_status(f"The ranks on this machine have exited. Waiting for {machine.name} to finish.")
         if not self._cause:
             self._record_failure(f"{machine.name}: {missing_reason}", 1)
-        first = sum(other.slots for other in self._formed.seats[:node_rank])
-        return [(rank, missing_reason, 0.0) for rank in range(first, first + machine.slots)]
+        first = sum(other.num_ranks for other in self._formed.participants[:node_rank])
+        return [(rank, missing_reason, 0.0) for rank in range(first, first + machine.num_ranks)]
 
     def _process_signals(self) -> None:
         """Handle signals while waiting for other machines.
@@ -439,9 +437,9 @@ class Launcher:
 
     def _outcome_key(self, node_rank: int) -> str:
         """Return the store key for a launcher's outcomes, chosen so that its own machine owns the key."""
-        peers = list(dict.fromkeys(PeerId(machine.peer) for machine in self._formed.seats))
+        peers = list(dict.fromkeys(PeerId(machine.peer) for machine in self._formed.participants))
         names = (f"end/{node_rank}/{number}" for number in itertools.count())
-        return next(key for key in names if owner_of(key, peers) == self._formed.seats[node_rank].peer)
+        return next(key for key in names if owner_of(key, peers) == self._formed.participants[node_rank].peer)
 
     def _key_value_call(self, op: KeyValueOp, key: str, value: bytes = b"", wait_s: float = 60.0) -> bytes:
         call = KeyValueCall(op=op, key=key, value=value, wait_s=wait_s)

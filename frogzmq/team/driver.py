@@ -16,7 +16,7 @@ from frogzmq.team.protocol.events import Effect, Event, MemberInfo
 from frogzmq.team.protocol.machine import MemberMachine
 from frogzmq.team.session import TeamSession, service_of
 from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
-from frogzmq.wire.messages.heartbeats import Heartbeat, HeartbeatReceived, SendHeartbeat, StopRequest
+from frogzmq.wire.messages.heartbeats import Heartbeat, HeartbeatReceived, SendHeartbeat, Startup, StopRequest
 
 
 class MachineDriver:
@@ -44,10 +44,10 @@ class MachineDriver:
         self._reported_scripts: set[tuple[str, str]] = set()  # (peer, digest)
         self._thread: threading.Thread | None = None
         session.open(self._on_heartbeat, self._on_stop)
-        beat = Heartbeat(id=self.id, pid=session.pid, setup="", script=self._script, started_at=time.time())
+        beat = Heartbeat(id=self.id, pid=session.pid, startup=Startup(self._script, started_at=time.time()))
         self.machine = make_machine(MemberInfo(session.who, beat), session.now())
         self.timeouts = self.machine.roster.timeouts
-        self.timeout_s = self.machine.roster.me.beat.timeout_s
+        self.timeout_s = self.machine.roster.beat.startup.timeout_s
 
     def start(self, on_tick: Callable[[], None], on_request: Handler) -> None:
         """Start sending heartbeats, and answering other members' calls with ``on_request``.
@@ -103,10 +103,10 @@ class MachineDriver:
 
     def _compare_scripts(self, message: HeartbeatReceived) -> None:
         """Warn about a member with a different script, once for each machine and version."""
-        version = message.who.peer, message.beat.script
+        version = message.who.peer, message.beat.startup.script
         if version not in self._reported_scripts:
             self._reported_scripts.add(version)
-            text = describe_difference(self._script, [(message.who.name, message.beat.script)])
+            text = describe_difference(self._script, [(message.who.name, message.beat.startup.script)])
             if text:
                 self.session.log(text)
 
@@ -143,7 +143,7 @@ class MachineDriver:
         ``problem`` is called with ``lock`` held.
         """
         # Bandwidth affects the plans of three or more machines. An unmeasured machine counts as the slowest.
-        uplinks = [member.beat.uplink if len(members) > 2 else 0.0 for member in members]
+        uplinks = [member.beat.performance.uplink if len(members) > 2 else 0.0 for member in members]
         slowest = min(filter(None, uplinks), default=0.0)
         ranks = [
             Member(

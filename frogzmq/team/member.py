@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, cast
 
 from frogzmq.client.group import GroupHandle
@@ -101,10 +101,10 @@ class TeamMember:
             limit <= previous for limit, previous in zip(plan.limits, stopped_with, strict=True)
         )
         rules = Rules(options.job, is_complete, options.requirement, stepping, timeouts)
-        fields = {"timeout_s": options.timeout_s, "machines": options.machines, "imported": start.imported}
 
         def make_machine(me: MemberInfo, now: float) -> MemberMachine:
-            me = MemberInfo(me.who, me.beat.model_copy(update=fields))
+            startup = replace(me.beat.startup, timeout_s=options.timeout_s, machines=options.machines)
+            me = MemberInfo(me.who, me.beat.with_parts(replace(startup, imported=start.imported)))
             return MemberMachine(me, plan.setup, start.position, rules, now)
 
         self._driver = driver = MachineDriver(session, make_machine)
@@ -185,12 +185,12 @@ class TeamMember:
     @property
     def suspect_samples(self) -> list[tuple[int, int, int]]:
         """The ranges (epoch, start, end) that members were loading when they crashed."""
-        return self._machine.roster.me.beat.suspects
+        return self._machine.roster.beat.crashes.suspects
 
     @property
     def bad_samples(self) -> list[int]:
         """The dataset indices that cannot be loaded."""
-        return self._machine.roster.me.beat.bad_samples
+        return self._machine.roster.beat.crashes.bad_samples
 
     def active_members(self) -> list[MemberInfo]:
         """Return the finishers, or else the teammates that have the state, followed by this member."""
@@ -366,9 +366,8 @@ class TeamMember:
 
     def _save(self, snapshot: Content) -> None:
         assert self._checkpoint is not None
-        beat = self._machine.roster.me.beat
-        changes: dict[str, Any] = {"bad_samples": beat.bad_samples} if beat.bad_samples else {}
-        if beat.done and beat.stop == StopRequest.FINISH:
+        changes: dict[str, Any] = {"bad_samples": self.bad_samples} if self.bad_samples else {}
+        if self._machine.roster.status.done and self.stop_request == StopRequest.FINISH:
             changes["stopped_with"] = (
                 self._start.position.stopped_with if self._stays_finished else self._plan.limits
             )

@@ -70,7 +70,7 @@ def heartbeat_means(members: Iterable[MemberInfo]) -> dict[str, float]:
     all_totals = []
     for member in members:
         with suppress(ValidationError):  # an empty field, if the member has logged nothing
-            all_totals.append(LoggedMetrics.model_validate_json(member.beat.metrics).totals)
+            all_totals.append(LoggedMetrics.model_validate_json(member.beat.performance.metrics).totals)
     return means(all_totals)
 
 

@@ -80,10 +80,10 @@ class TeamSession:
         self._control.say(
             JobJoin(
                 job=self.job,
-                slots=1,
-                place=-1,
-                low=1,
-                high=1,
+                num_ranks=1,
+                node_rank=-1,
+                min_size=1,
+                max_size=1,
                 last_call_s=0.0,
                 timeout_s=0.0,
                 member=True,

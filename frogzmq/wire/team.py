@@ -109,7 +109,7 @@ class StateRequest(WireModel):
     the state at ``step`` or later.
     """
 
-    transfer: MaybeRound  #: The ``fetch`` field of the caller's heartbeat.
+    transfer: MaybeRound  #: ``Download.id`` of the caller's heartbeat.
     what: Literal["steps", "state"]
     lineage: MaybeRound = ""
     step: U63 = 0
@@ -147,7 +147,7 @@ class MetricsModel(WireModel):
 
 
 class LoggedMetrics(MetricsModel):
-    """The content of ``Heartbeat.metrics``."""
+    """The content of ``Performance.metrics`` in a heartbeat."""
 
     totals: MetricTotals
 
@@ -189,7 +189,7 @@ class Readiness(IntEnum):
 class OuterReport(WireModel):
     """The report that each DiLoCo member sends to all other members in every outer step."""
 
-    place: int  #: The member's rank in the torch process group, which sets the sum order; -1 in a ``Team``.
+    rank: int  #: The member's rank in the torch process group, which sets the sum order; -1 in a ``Team``.
     readiness: Readiness
     steps: U63  #: Inner steps covered by the fragment that the member can contribute; 0 if it is late.
     speed: PerSecond  #: Inner steps per second.

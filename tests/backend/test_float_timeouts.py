@@ -74,7 +74,9 @@ def test_float_timeouts_expire_under_the_gloo_alias(pool: Pool) -> None:
 def test_the_store_accepts_float_seconds(fleet: Fleet) -> None:
     client = Client(fleet.start().runtime_dir)
     try:
-        join = JobJoin(job="one", slots=1, place=0, low=1, high=1, last_call_s=0.0, timeout_s=60.0)
+        join = JobJoin(
+            job="one", num_ranks=1, node_rank=0, min_size=1, max_size=1, last_call_s=0.0, timeout_s=60.0
+        )
         store = FrogStore.from_round(client, client.jobs.join(join), timedelta(seconds=600))
         with pytest.raises(dist.DistStoreError):
             store.wait(["missing"], 0.05)

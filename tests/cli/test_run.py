@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import re
 import signal
@@ -10,7 +9,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from support.fleet import ROOT, Fleet
@@ -20,7 +18,6 @@ from support.waiting import wait_until
 
 from frogzmq.client.script import command_digest
 from frogzmq.compat import module_command
-from frogzmq.local_launcher.launcher import Launcher
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -189,23 +186,6 @@ def test_killed_launcher_leaves_nothing_behind_and_can_restart_immediately(clust
     cluster.wait_for_cleanup()
 
 
-def test_resumed_launcher_does_not_report_its_own_machine_as_gone(
-    capfd: pytest.CaptureFixture[str],
-) -> None:
-    launcher = object.__new__(Launcher)
-    launcher._formed = SimpleNamespace(
-        here=1, seats=[SimpleNamespace(name="alpha"), SimpleNamespace(name="beta")]
-    )
-    launcher._machine_name = "beta"
-    launcher._departed = {}
-    launcher._cause = ""
-    launcher._outcome_deadline = math.inf
-    launcher._poll_failure = lambda: b"beta is gone: silent for 10 s"
-    assert launcher._check_remote_failure()
-    expected = "Stopping the job: the other machines lost contact with this one: silent for 10 s"
-    assert expected in capfd.readouterr().err
-
-
 # ---------------------------------------------------------------- scripts that differ between machines
 WARNING = r"The script here \(digest \w+\) differs from the script on (\w+) "
 MEMBER = """
@@ -222,12 +202,12 @@ MEMBER_WITHOUT_TORCH = """
 import time
 from frogzmq.team.driver import MachineDriver
 from frogzmq.team.protocol import events
-from frogzmq.team.protocol.agreement import Quorum
+from frogzmq.team.protocol.requirements import MachineRange
 from frogzmq.team.protocol.machine import MemberMachine, Rules
 from frogzmq.team.session import TeamSession
 from frogzmq.wire.team import Position, Setup
 scale = SCALE
-rules = Rules("team", lambda position: False, Quorum())
+rules = Rules("team", lambda position: False, MachineRange())
 session = TeamSession("team")
 driver = MachineDriver(session, lambda me, now: MemberMachine(me, Setup(), Position(), rules, now))
 driver.start(lambda: None, lambda *request: b"")
@@ -235,7 +215,7 @@ others = driver.machine.roster.others
 while not others:
     time.sleep(0.02)
 driver.dispatch(events.StatusChanged(share=1))
-while not next(iter(others.values())).beat.share:
+while not next(iter(others.values())).beat.performance.share:
     time.sleep(0.02)
 driver.close(True, "done")
 """

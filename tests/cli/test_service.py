@@ -40,7 +40,9 @@ from frogzmq.wire.messages.session import LocalWelcome
 pytestmark = pytest.mark.integration
 
 LOOPBACK = 'bind = "127.0.0.1"\nport = 0\nbulk_port = 0\ndiscover = false\n'
-ONE_RANK = JobJoin(job="train", slots=1, place=-1, low=1, high=1, last_call_s=0.0, timeout_s=60.0)
+ONE_RANK = JobJoin(
+    job="train", num_ranks=1, node_rank=-1, min_size=1, max_size=1, last_call_s=0.0, timeout_s=60.0
+)
 
 
 class Login:

@@ -28,7 +28,7 @@ from support.waiting import wait_until
 from frogzmq.cli.monitor.feed import FabricFeed
 from frogzmq.client.progress import TrainingProgress
 from frogzmq.wire import limits
-from frogzmq.wire.messages.heartbeats import TeamPhase
+from frogzmq.wire.messages.heartbeats import Performance, Progress, Status, TeamPhase
 
 pytestmark = pytest.mark.integration
 
@@ -74,7 +74,7 @@ def team(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Team]:
             # Monitors hide the remaining time once three steps are overdue, so make the steps take minutes.
             clock.now += 1e6
             progress.flush()
-            member.announce(step=2000, share=32, speed=410.0)
+            member.announce(Progress(step=2000), Performance(share=32, speed=410.0))
             member.client.peek()  # the peer has now handled all of the above
         yield team
 
@@ -100,7 +100,7 @@ def test_json_has_the_metrics_once_per_job_and_forgets_the_previous_run(team: Te
 
 def test_terminal_shows_the_training_first_and_operations_in_the_details(team: Team) -> None:
     team.progress[1].report_checkpoint_error(team.members[1].client, JOB, "The disk is full.")
-    team.members[0].announce(phase=TeamPhase.SPARE, text="the team is full")
+    team.members[0].announce(Status(TeamPhase.SPARE, "the team is full"))
     with closing(Terminal(team.monitor)) as terminal:
         terminal.wait_for(
             r"^job team train.py: step 2000/5000 · epoch 3 · .*2 members"

@@ -27,7 +27,7 @@ from frogzmq.wire.local import JobJoin
 out, number = sys.argv[1], int(sys.argv[2])
 client, rng = Client(), random.Random(number)
 formed = client.jobs.join(
-    JobJoin(job="lin", slots=1, place=-1, low=8, high=8, last_call_s=0.0, timeout_s=60.0))
+    JobJoin(job="lin", num_ranks=1, node_rank=-1, min_size=8, max_size=8, last_call_s=0.0, timeout_s=60.0))
 history, refused, last_values, deadline = [], [], {}, time.monotonic() + 100
 calls_left = 40  # to make after the failure has been detected
 while not os.path.exists(f"{out}/stop") and time.monotonic() < deadline and client.connection.lost is None:

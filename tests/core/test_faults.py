@@ -55,7 +55,9 @@ def test_internal_error_in_a_job_disconnects_only_its_participants(
     core: PeerCore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for conn, job in ((1, "bad"), (2, "bad"), (3, "good")):
-        join = JobJoin(job=job, slots=1, place=-1, low=5, high=5, last_call_s=0.0, timeout_s=60.0)
+        join = JobJoin(
+            job=job, num_ranks=1, node_rank=-1, min_size=5, max_size=5, last_call_s=0.0, timeout_s=60.0
+        )
         assert not faults(core.handle(JobRequestReceived(ConnId(conn), 100 + conn, join), 0.0))
     monkeypatch.setattr(core.jobs, "_depart", raise_bug)
     (fault,) = faults(core.handle(JobClosed(ConnId(1), False, "killed"), 0.1))

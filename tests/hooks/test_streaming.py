@@ -220,7 +220,7 @@ def test_fragments_cover_every_element_once_and_in_order(shapes: list[list[int]]
 
 def _report(held: Any, wants: int) -> OuterReport:
     return OuterReport(
-        place=255,
+        rank=255,
         readiness=Readiness.DUE,
         steps=UNBOUNDED_END,
         speed=1 / 3,

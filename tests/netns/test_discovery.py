@@ -73,10 +73,10 @@ def test_known_host_is_dialed_at_the_addresses_from_a_launcher(net: Net, tmp_pat
         pair([a, b])
         join = JobJoin(
             job="x",
-            slots=1,
-            place=-1,
-            low=2,
-            high=2,
+            num_ranks=1,
+            node_rank=-1,
+            min_size=2,
+            max_size=2,
             last_call_s=0.0,
             timeout_s=60.0,
             at=["tcp://10.5.9.2:29400", "tcp://10.5.9.2:29650"],

@@ -32,11 +32,12 @@ from frogzmq.wire.local import JobJoin
 for line in sys.stdin:
     job, size = line.split()
     client = Client()
-    join = JobJoin(job=job, slots=1, place=-1, low=int(size), high=int(size), last_call_s=0.0, timeout_s=60.0)
+    sizes = {"min_size": int(size), "max_size": int(size)}
+    join = JobJoin(job=job, num_ranks=1, node_rank=-1, last_call_s=0.0, timeout_s=60.0, **sizes)
     formed = client.jobs.join(join)
     client.jobs.leave(True, "done")
     client.close(True, "done")
-    print(formed.round, len(formed.seats), flush=True)
+    print(formed.round, len(formed.participants), flush=True)
 """
 MEMORY_GROWTH_BYTES = 4 << 20
 

@@ -20,7 +20,7 @@ from itertools import combinations
 from frogzmq.core.effects import SendToProcess, Warn
 from frogzmq.core.events import JobClosed, JobRequestReceived
 from frogzmq.types import ConnId
-from frogzmq.wire.messages.heartbeats import Heartbeat, HeartbeatReceived, SendHeartbeat
+from frogzmq.wire.messages.heartbeats import Envelope, Heartbeat, HeartbeatReceived, SendHeartbeat
 from frogzmq.wire.messages.jobs import JobFailed, JobFormed, JobJoin, JobJson, JobNote, ParticipantGone
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 from frogzmq.workbench.simulator.network import LinkModel
@@ -91,7 +91,8 @@ class PairedCluster(Cluster):
         names = list(names)
         started = []
         size = size or len(names)
-        fields = {"slots": 1, "place": -1, "low": size, "high": size, "last_call_s": 0.0, "timeout_s": 600.0}
+        fields = {"num_ranks": 1, "node_rank": -1, "min_size": size, "max_size": size}
+        fields |= {"last_call_s": 0.0, "timeout_s": 600.0}
         for name in names:
             self.world.advance(self.rng.uniform(0, 0.5))
             self._conn += 1
@@ -130,14 +131,14 @@ class PairedCluster(Cluster):
                 message for message in member.messages if not isinstance(message, HeartbeatReceived)
             ]
         for member in members:
-            heartbeat = Heartbeat(id=f"{member.conn:016x}", pid=member.conn, setup="", serial=self._serial)
+            heartbeat = Heartbeat(id=f"{member.conn:016x}", pid=member.conn, envelope=Envelope(self._serial))
             member.peer.event(JobRequestReceived(member.conn, member.conn, SendHeartbeat(beat=heartbeat)))
         self.world.advance(0.5)
         return {
             member.peer.name: {
                 received.who.name
                 for received in member.received(HeartbeatReceived)
-                if received.beat.serial == self._serial
+                if received.beat.envelope.serial == self._serial
             }
             for member in members
         }
@@ -180,7 +181,7 @@ class PairedCluster(Cluster):
 def formed(processes: list[Process]) -> bool:
     """Return whether exactly these processes have formed one round."""
     rounds = [process.received(JobFormed) for process in processes]
-    return all(rounds) and {(found[0].round, len(found[0].seats)) for found in rounds} == {
+    return all(rounds) and {(found[0].round, len(found[0].participants)) for found in rounds} == {
         (rounds[0][0].round, len(processes))
     }
 

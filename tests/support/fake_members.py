@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 import secrets
 import time
-from typing import Any
 
 from support.fleet import Fleet, PeerProcess
 from support.waiting import DEADLINE_S
 
 from frogzmq.client.client import Client
 from frogzmq.client.handles import PendingReply
-from frogzmq.wire.messages.heartbeats import Heartbeat, SendHeartbeat, TeamPhase
+from frogzmq.wire.messages.heartbeats import Heartbeat, HeartbeatPart, SendHeartbeat, Status, TeamPhase
 from frogzmq.wire.messages.jobs import JobJoin
 
 
@@ -34,16 +33,23 @@ class FakeMember:
 
     def __init__(self, peer: PeerProcess, job: str, *, member: bool = True) -> None:
         self.client = Client(peer.runtime_dir)
-        self._heartbeat = Heartbeat(id=secrets.token_hex(8), pid=os.getpid(), setup="")
+        self._heartbeat = Heartbeat(id=secrets.token_hex(8), pid=os.getpid())
         self.client.say(
             JobJoin(
-                job=job, slots=1, place=-1, low=9, high=9, last_call_s=0.0, timeout_s=600.0, member=member
+                job=job,
+                num_ranks=1,
+                node_rank=-1,
+                min_size=9,
+                max_size=9,
+                last_call_s=0.0,
+                timeout_s=600.0,
+                member=member,
             )
         )
-        self.announce(phase=TeamPhase.TRAINING)
+        self.announce(Status(TeamPhase.TRAINING))
 
-    def announce(self, **changes: Any) -> None:
-        self._heartbeat = self._heartbeat.model_copy(update=changes)
+    def announce(self, *parts: HeartbeatPart) -> None:
+        self._heartbeat = self._heartbeat.with_parts(*parts)
         self.client.say(SendHeartbeat(beat=self._heartbeat))
 
     def wait_for_stop(self) -> str:

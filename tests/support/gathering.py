@@ -48,22 +48,22 @@ class JobCluster:
         name: str,
         conn: int = 1,
         *,
-        low: int,
-        high: int,
-        place: int = -1,
+        min_size: int,
+        max_size: int,
+        node_rank: int = -1,
         timeout_s: float = 1000.0,
-        stays: bool = False,
+        standby: bool = False,
     ) -> None:
         """Make a process on machine ``name`` join the job. The keywords are fields of ``JobJoin``."""
         join = JobJoin(
             job="job",
-            slots=1,
-            place=place,
-            low=low,
-            high=high,
+            num_ranks=1,
+            node_rank=node_rank,
+            min_size=min_size,
+            max_size=max_size,
             last_call_s=2.0,
             timeout_s=timeout_s,
-            stays=stays,
+            standby=standby,
         )
         self.peers[name].event(JobRequestReceived(ConnId(conn), 100 + conn, join))
 
@@ -109,9 +109,11 @@ class JobCluster:
         """Return whether the first processes of exactly these machines form one round."""
         rounds = [self.formed(name) for name in names]
         first = rounds[0]
-        if first is None or len(first.seats) != len(names):
+        if first is None or len(first.participants) != len(names):
             return False
-        return all(r is not None and r.round == first.round and r.seats == first.seats for r in rounds)
+        return all(
+            r is not None and r.round == first.round and r.participants == first.participants for r in rounds
+        )
 
     def store_request(self, name: str, op: KeyValueOp, key: str, *, conn: int = 1, **fields: object) -> int:
         """Send a request to the store of the process's round, and return the request's number."""

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -230,13 +231,12 @@ class MemorySession(TeamSession):
                 return
             self.departure = clean, reason
             if self._sent is not None:
-                final = {
-                    "phase": TeamPhase.LEFT if clean else TeamPhase.LOST,
-                    "text": limits.clip(reason, limits.NAME_CHARS),
-                    "loading": self._loading.ranges,
-                    "testing": self._loading.testing,
-                }
-                self._broadcast(self._sent.model_copy(update=final))
+                phase = TeamPhase.LEFT if clean else TeamPhase.LOST
+                status = replace(self._sent.status, phase=phase, text=limits.clip(reason, limits.NAME_CHARS))
+                crashes = replace(
+                    self._sent.crashes, loading=self._loading.ranges, testing=self._loading.testing
+                )
+                self._broadcast(self._sent.with_parts(status, crashes))
             if self in self._network.sessions:
                 self._network.sessions.remove(self)
             for handled in self._calls_pending:

@@ -290,7 +290,7 @@ class ScriptedTeam:
                 return False
             others = self.network.reached_by(member.sessions[-1])
             beats = [each.heartbeats.get(member.pid) for each in others if each.running.is_set()]
-            return all(beat is not None and beat.phase in ACTIVE_PHASES for beat in beats)
+            return all(beat is not None and beat.status.phase in ACTIVE_PHASES for beat in beats)
 
         self._wait(lambda: member.is_held or member.has_exited or is_ready(), f"{member} to catch up")
 

@@ -69,17 +69,21 @@ CHUNK = ChunkHeader(
 PARTICIPANT = jobs.Participant(
     id=5,
     pid=4711,
-    slots=2,
-    place=-1,
-    low=2,
-    high=3,
+    num_ranks=2,
+    node_rank=-1,
+    min_size=2,
+    max_size=3,
     state=jobs.ParticipantState.RUNNING,
     round=GID,
     waited_s=1.5,
     text="",
 )
 HEARTBEAT = heartbeats.Heartbeat(
-    id=IDENTITY.peer, pid=4711, setup="digits", step=3, lineage=GID, held=[(64, 96)]
+    id=IDENTITY.peer,
+    pid=4711,
+    experiment=heartbeats.Experiment(setup="digits"),
+    status=heartbeats.Status(held=[(64, 96)]),
+    progress=heartbeats.Progress(step=3, lineage=GID),
 )
 CALL = key_value.KeyValueCall(
     op=key_value.KeyValueOp.COMPARE_SET, key="lock", value=PAYLOAD, expected=b"\xff", amount=-1, wait_s=300.0
@@ -144,16 +148,16 @@ CONTROLS: tuple[base.Message, ...] = (
         gid=GID, seq=7, op=DIGEST, given=[(1, DIGEST)], held="", result=DIGEST, odd=[(3, DIGEST)]
     ),
     jobs.JobRecordMessage(
-        job="digits", who=IDENTITY, version=9, lifetime_s=42.5, parties=[PARTICIPANT], denies=["ab" * 8]
+        job="digits", who=IDENTITY, version=9, lifetime_s=42.5, participants=[PARTICIPANT], denies=["ab" * 8]
     ),
     monitoring.ReportRequest(after=1.5, curves=True),
     monitoring.ReportReply(after=1.5, news=b"packed"),
     stopping.TeamStop(job="team digits"),
     stopping.TeamMemberLeft(job="team digits", id=3, clean=True, text="it was stopped"),
     heartbeats.TeamHeartbeat(job="team digits", instance=IDENTITY.instance, beat=HEARTBEAT),
-    jobs.RoundPropose(job="digits", round=GID, peers=[IDENTITY.peer], seats=[(0, 5, 2)]),
+    jobs.RoundPropose(job="digits", round=GID, peers=[IDENTITY.peer], participants=[(0, 5, 2)]),
     jobs.RoundVote(job="digits", round=GID, yes=False, text="node-b does not reach node-c yet"),
-    jobs.RoundDecide(job="digits", round=GID, go=True),
+    jobs.RoundDecide(job="digits", round=GID, commit=True),
     key_value.RemoteKeyValueRequest(round=GID, n=8, once=3, upto=2, call=CALL),
     key_value.RemoteKeyValueReply(round=GID, n=8, outcome=OUTCOME),
 )
@@ -251,7 +255,9 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
     point_to_point.MessageBytesRequest(9, 8, 3),
     point_to_point.MessageDone(9, 8, 3),
     point_to_point.MessageFailed(handle=9, n=4, dst=-1, code="RankLost", text="rank 1 has left the group"),
-    jobs.JobJoin(job="digits", slots=2, place=-1, low=2, high=3, last_call_s=5.0, timeout_s=600.0),
+    jobs.JobJoin(
+        job="digits", num_ranks=2, node_rank=-1, min_size=2, max_size=3, last_call_s=5.0, timeout_s=600.0
+    ),
     jobs.JobLeave(clean=False, reason="interrupted"),
     jobs.JobStatusRequest(req=1),
     session.StopIfIdle(req=6),
@@ -296,16 +302,16 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
     key_value.KeyValueRequest(req=2, round=GID, call=CALL),
     jobs.JobFormed(
         round=GID,
-        here=0,
-        seats=[
+        node_rank=0,
+        participants=[
             jobs.RoundParticipant(
-                peer=IDENTITY.peer, name="node-a", address=IDENTITY.endpoints[0], slots=2, pid=4711
+                peer=IDENTITY.peer, name="node-a", address=IDENTITY.endpoints[0], num_ranks=2, pid=4711
             )
         ],
     ),
     jobs.JobNote(text="1 of 2 here: node-a"),
-    jobs.JobFailed(code="DuplicateIdentity", text="place 1 belongs to process 4711 on node-a"),
-    jobs.ParticipantGone(seat=1, clean=False, text="killed"),
+    jobs.JobFailed(code="DuplicateIdentity", text="rank 1 belongs to process 4711 on node-a"),
+    jobs.ParticipantGone(node_rank=1, clean=False, text="killed"),
     jobs.JobStatusReply(req=1, waiting=1),
     jobs.JobCloseNotice(
         job="digits", spare=False, text="process 4711 on node-a has closed job 'digits': done"

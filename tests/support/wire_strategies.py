@@ -5,6 +5,7 @@ The strategies for JSON messages are derived from their models, so new ones are 
 
 from __future__ import annotations
 
+import dataclasses
 import enum
 import types
 import typing
@@ -96,6 +97,9 @@ def _annotation(kind: Any, metadata: list[Any]) -> st.SearchStrategy[Any]:
 def _scalar(kind: Any, metadata: list[Any]) -> st.SearchStrategy[Any]:
     if isinstance(kind, type) and issubclass(kind, BaseModel):
         return model(kind)
+    if dataclasses.is_dataclass(kind):
+        hints = typing.get_type_hints(kind, include_extras=True)
+        return st.builds(kind, **{name: _annotation(hint, []) for name, hint in hints.items()})
     if isinstance(kind, type) and issubclass(kind, enum.Enum):
         return st.sampled_from(kind)
     if kind is bytes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -14,12 +15,22 @@ from frogzmq.team.protocol.roster import Roster
 from frogzmq.team.protocol.setups import SetupRegistry
 from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.heartbeats import Heartbeat, TeamPhase
+from frogzmq.wire.messages.heartbeats import (
+    Envelope,
+    Experiment,
+    Heartbeat,
+    HeartbeatPart,
+    Progress,
+    Startup,
+    Status,
+    TeamPhase,
+)
 from frogzmq.wire.team import Setup
 
 NOW = 100.0
 DIGITS = Setup(settings={"dataset": "digits"})
 LETTERS = Setup(settings={"dataset": "letters"})
+TRAINING = Status(TeamPhase.TRAINING, since=0)
 
 
 class Process(Roster):
@@ -28,7 +39,7 @@ class Process(Roster):
     def __init__(self, me: MemberInfo, setup: Setup) -> None:
         super().__init__(me, SetupRegistry(), Timeouts(), 0.0)
         digests = {each.settings["dataset"]: self.setups.add(each) for each in (DIGITS, LETTERS)}
-        self.update(setup=digests[setup.settings["dataset"]])
+        self.update(Experiment(setup=digests[setup.settings["dataset"]]))
         self.agreement = Agreement(self, MachineRange(), 0.0)
         self.effects: list[Any] = []
 
@@ -36,17 +47,21 @@ class Process(Roster):
         return self.agreement.decide(now, needs_quorum=True, can_donate=True)
 
     def leave_view(self) -> None:
-        self.update(phase=TeamPhase.READY, view="", attempt=self.me.beat.attempt + 1)
+        self.update(replace(self.status, phase=TeamPhase.READY, view="", attempt=self.status.attempt + 1))
 
 
-def member(number: int, machines: tuple[int, int] = (1, 8), setup: Setup = DIGITS, **beat: Any) -> Process:
+def member(
+    number: int, *parts: HeartbeatPart, machines: tuple[int, int] = (1, 8), setup: Setup = DIGITS
+) -> Process:
     identity = Identity(peer=f"{number:016x}", instance=str(number), name=f"m{number}", endpoints=[])
-    fields = {"lineage": "a" * 32, "machines": machines} | beat
-    return Process(MemberInfo(identity, Heartbeat(id=identity.peer, pid=number, setup="", **fields)), setup)
+    beat = Heartbeat(
+        id=identity.peer, pid=number, startup=Startup(machines=machines), progress=Progress(lineage="a" * 32)
+    )
+    return Process(MemberInfo(identity, beat.with_parts(*parts)), setup)
 
 
 def send_heartbeat(one: Process, *receivers: Process) -> None:
-    one.update(serial=one.me.beat.serial + 1)
+    one.update(Envelope(serial=one.beat.envelope.serial + 1))
     for other in receivers:
         if other is not one:
             other.receive(one.me, NOW, other.effects)
@@ -63,7 +78,7 @@ def converge(team: list[Process], rng: random.Random) -> list[Any]:
             one.agreement.view_problem(view) or one.agreement.others_want_to_join(view)
         ):
             one.leave_view()
-        if one.me.beat.phase != TeamPhase.TRAINING:
+        if one.status.phase != TeamPhase.TRAINING:
             decisions[index] = one.decide(NOW)
         send_heartbeat(one, *(other for other in team if rng.random() < 0.5))
     return decisions
@@ -77,12 +92,16 @@ def test_members_converge_on_one_view(seed: int) -> None:
 
 
 def test_team_waits_below_its_minimum_and_keeps_extra_members_on_standby() -> None:
-    assert "1 of at least 2" in member(1, (2, 2)).decide(NOW).reason
-    team = [member(0, (2, 2)), member(1, (2, 2), since=0), member(2, (2, 2), since=0)]
+    assert "1 of at least 2" in member(1, machines=(2, 2)).decide(NOW).reason
+    team = [
+        member(0, machines=(2, 2)),
+        member(1, Status(since=0), machines=(2, 2)),
+        member(2, Status(since=0), machines=(2, 2)),
+    ]
     standby, *views = converge(team, random.Random(1))
     assert standby == KeepWaiting("Waiting for a free slot. The team already has its maximum of 2 machines.")
     assert [len(view.members) for view in views] == [2, 2]
-    team[2].update(phase=TeamPhase.LOST)
+    team[2].update(replace(team[2].status, phase=TeamPhase.LOST))
     send_heartbeat(team[2], *team)
     team[1].leave_view()
     assert [[m.beat.pid for m in view.members] for view in converge(team[:2], random.Random(1))] == [
@@ -93,7 +112,7 @@ def test_team_waits_below_its_minimum_and_keeps_extra_members_on_standby() -> No
 def logged_in_a_minute(*team: Process) -> list[list[str]]:
     for second in range(60):
         for one in team:
-            one.update(serial=one.me.beat.serial + 1)
+            one.update(Envelope(serial=one.beat.envelope.serial + 1))
             for other in team:
                 if other is not one:
                     other.receive(one.me, NOW + second, other.effects)
@@ -102,7 +121,11 @@ def logged_in_a_minute(*team: Process) -> list[list[str]]:
 
 
 def test_the_team_logs_once_why_a_connected_member_is_on_standby() -> None:
-    team = [member(0, (2, 2)), member(1, (2, 2), since=0), member(2, (2, 2), since=0)]
+    team = [
+        member(0, machines=(2, 2)),
+        member(1, Status(since=0), machines=(2, 2)),
+        member(2, Status(since=0), machines=(2, 2)),
+    ]
     converge(team, random.Random(1))
     message = (
         "m0 (pid 0) runs the same job but is not in this team: it is on standby and reports "
@@ -112,8 +135,8 @@ def test_the_team_logs_once_why_a_connected_member_is_on_standby() -> None:
 
 
 def test_incompatible_teams_with_the_same_name_both_log_why() -> None:
-    one = member(1, since=0, phase=TeamPhase.TRAINING)
-    other = member(2, setup=LETTERS, since=0, phase=TeamPhase.TRAINING)
+    one = member(1, TRAINING)
+    other = member(2, TRAINING, setup=LETTERS)
     text = "{} runs the same job but is not in this team: "
     text += "its settings differ (dataset is {} here, but {} there)."
     assert logged_in_a_minute(one, other) == [
@@ -124,8 +147,8 @@ def test_incompatible_teams_with_the_same_name_both_log_why() -> None:
 
 @pytest.mark.parametrize(("step", "size"), [(6, 1), (5, 3)])
 def test_after_a_partition_the_later_step_wins_and_then_the_larger_team(step: int, size: int) -> None:
-    a = member(1, step=step, size=size, phase=TeamPhase.READY)
-    b = member(2, step=5, size=2, lineage="b" * 32, phase=TeamPhase.READY)
+    a = member(1, Progress(step=step, size=size, lineage="a" * 32), Status(TeamPhase.READY))
+    b = member(2, Progress(step=5, size=2, lineage="b" * 32), Status(TeamPhase.READY))
     send_heartbeat(a, b)
     send_heartbeat(b, a)
     assert b.decide(NOW) == CatchUp([a.me], {a.me.beat.id})
@@ -133,8 +156,8 @@ def test_after_a_partition_the_later_step_wins_and_then_the_larger_team(step: in
 
 
 def test_joining_member_waits_to_reach_all_members_and_ignores_incompatible_ones() -> None:
-    training = {"step": 5, "size": 2, "since": 0, "phase": TeamPhase.TRAINING}
-    a, b = (member(n, **training, lineage="b" * 32, view="c" * 32, last_view="c" * 32) for n in (2, 3))
+    progress = Progress(step=5, size=2, lineage="b" * 32, last_view="c" * 32)
+    a, b = (member(n, progress, replace(TRAINING, view="c" * 32)) for n in (2, 3))
     joining = member(1)
     incompatible = member(0, setup=LETTERS)
     send_heartbeat(a, joining)
@@ -148,7 +171,7 @@ def test_reported_failure_holds_until_the_member_sends_a_new_heartbeat() -> None
     a, b, c = team = [member(number) for number in range(3)]
     view = converge(team, random.Random(1))[1]
     send_heartbeat(c, a, b)
-    a.receive(MemberInfo(c.me.who, c.me.beat.model_copy(update={"phase": TeamPhase.LOST})), NOW, [])
+    a.receive(MemberInfo(c.me.who, c.beat.with_parts(replace(c.status, phase=TeamPhase.LOST))), NOW, [])
     send_heartbeat(a, b)
     assert b.agreement.view_problem(view) == "m2 (pid 2) was lost"
     send_heartbeat(c, b)

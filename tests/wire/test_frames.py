@@ -13,10 +13,11 @@ from support.wire_samples import CHUNK, CONTROLS, DIGEST, GID, IDENTITY, PAYLOAD
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.wire import frames, limits
 from frogzmq.wire.frames import CHUNK_KIND, ChunkHeader
-from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages import PROTOCOL, heartbeats
 from frogzmq.wire.messages.base import Control, Identity, Message
+from frogzmq.wire.messages.groups import Loss
 from frogzmq.wire.messages.heartbeats import Heartbeat
-from frogzmq.wire.messages.jobs import Participant, ParticipantState
+from frogzmq.wire.messages.jobs import Participant, ParticipantState, RoundPropose
 from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOp, KeyValueOutcome
 from frogzmq.wire.messages.membership import Alive, GossipControl, Probe, TableId
 from frogzmq.wire.messages.pairing import HostRecord, HostRecords
@@ -201,6 +202,7 @@ def longest_message(cls: type[Control]) -> Control:
         "body": b"x" * limits.CALL_BYTES,
         "timeout_s": 1.2345678901234567e-300,
         "endpoint": endpoints[0],
+        "loss": Loss(rank=rank, peer=IDENTITY.peer, reason=text),
     }
     if issubclass(cls, GossipControl):
         values |= longest_membership_fields(cls)
@@ -277,10 +279,10 @@ def longest_job_fields(cls: type[Control], text: str, identity: object) -> dict[
     participant = Participant(
         id=u32,
         pid=u32,
-        slots=limits.GROUP_RANKS,
-        place=limits.GROUP_RANKS - 1,
-        low=limits.GROUP_RANKS,
-        high=limits.GROUP_RANKS,
+        num_ranks=limits.GROUP_RANKS,
+        node_rank=limits.GROUP_RANKS - 1,
+        min_size=limits.GROUP_RANKS,
+        max_size=limits.GROUP_RANKS,
         state=ParticipantState.WAITING,
         round=GID,
         waited_s=seconds,
@@ -304,32 +306,24 @@ def longest_job_fields(cls: type[Control], text: str, identity: object) -> dict[
         keys=[key] * limits.KEY_VALUE_PAGE,
     )
     common: dict[str, object] = {"job": job, "round": GID, "call": call, "outcome": outcome, "n": u63}
-    common |= {"who": identity, "once": u63, "version": u63, "yes": False, "go": False}
-    common |= {"parties": [participant] * limits.PARTICIPANTS, "peers": [IDENTITY.peer] * limits.ROUND_PEERS}
-    common |= {"seats": [(limits.ROUND_PEERS, u32, limits.GROUP_RANKS)] * limits.GROUP_RANKS}
+    common |= {"who": identity, "once": u63, "version": u63, "yes": False, "commit": False}
+    common |= {"peers": [IDENTITY.peer] * limits.ROUND_PEERS}
+    entries = [(limits.ROUND_PEERS, u32, limits.GROUP_RANKS)] * limits.GROUP_RANKS
+    common["participants"] = entries if cls is RoundPropose else [participant] * limits.PARTICIPANTS
     common |= {"lifetime_s": 299.99999999999994, "denies": [IDENTITY.peer] * limits.JOB_DENIALS}
     name = common["instance"] = "\0" * limits.NAME_CHARS
     common["beat"] = Heartbeat(
         id=IDENTITY.peer,
         pid=u32,
-        setup=name,
-        serial=u63,
-        step=u63,
-        lineage=GID,
-        attempt=u63,
-        view=GID,
-        last_view=GID,
-        size=limits.GROUP_RANKS,
-        since=u63,
-        held=[(u63, u63)] * limits.TEAM_SPANS,
-        share=u32,
-        speed=seconds,
-        uplink=seconds,
-        fetch=GID,
-        donors=[IDENTITY.peer] * limits.TEAM_DONORS,
-        lost=[(IDENTITY.peer, u63)] * limits.TEAM_LOSSES,
-        dropped=u63,
-        text=name,
+        envelope=heartbeats.Envelope(serial=u63),
+        experiment=heartbeats.Experiment(setup=name),
+        status=heartbeats.Status(
+            text=name, view=GID, attempt=u63, since=u63, held=[(u63, u63)] * limits.TEAM_SPANS
+        ),
+        progress=heartbeats.Progress(u63, u63, GID, GID, limits.GROUP_RANKS, u63),
+        performance=heartbeats.Performance(u32, seconds, seconds),
+        download=heartbeats.Download(GID, [IDENTITY.peer] * limits.TEAM_DONORS),
+        connections=heartbeats.Connections(lost=[(IDENTITY.peer, u63)] * limits.TEAM_LOSSES),
     )
     return common if 48 <= cls.KIND <= 55 else {}
 

@@ -66,14 +66,14 @@ def _join_job(url: str, timeout: timedelta) -> tuple[Store, int, int]:
     parts = urlparse(url)
     query = {name: values[-1] for name, values in parse_qs(parts.query, keep_blank_values=True).items()}
     job = validate_job_name(unquote(parts.netloc + parts.path).strip("/"))
-    low, high = _parse_size(url, query)
+    min_size, max_size = _parse_size(url, query)
     rank = _parse_int(url, "rank", query.pop("rank", "-1"), -1)
     last_call_s = _parse_last_call(url, query.pop("last_call", None), to_seconds(timeout))
     if query:
         raise ConfigError(
             f"{url}: Unknown parameters: {', '.join(query)}. The supported ones are size, rank and last_call."
         )
-    if low < high and rank >= 0:
+    if min_size < max_size and rank >= 0:
         raise ConfigError(
             f"{url}: If size is a range, ranks are reassigned in every round. Do not specify a rank."
         )
@@ -84,14 +84,13 @@ def _join_job(url: str, timeout: timedelta) -> tuple[Store, int, int]:
     client = Client()
     client.jobs.on_note = lambda text: logger.warning("%s", text)
     departures: dict[int, str] = {}
-    client.jobs.on_participant_left = lambda departure: departures.update({departure.seat: departure.text})
-    # Join as one rank (`slots`) and request a specific rank (`place`), or any rank if that is -1.
+    client.jobs.on_participant_left = lambda gone: departures.update({gone.node_rank: gone.text})
     request = JobJoin(
         job=job,
-        slots=1,
-        place=rank,
-        low=low,
-        high=high,
+        num_ranks=1,
+        node_rank=rank,
+        min_size=min_size,
+        max_size=max_size,
         last_call_s=last_call_s,
         timeout_s=to_seconds(timeout),
     )
@@ -102,8 +101,7 @@ def _join_job(url: str, timeout: timedelta) -> tuple[Store, int, int]:
         raise
     _clients[key] = client
     _departures[key] = departures
-    # `formed.seats` lists the round's participants, and `formed.here` is this process's index among them.
-    return FrogStore.from_round(client, formed, timeout), formed.here, len(formed.seats)
+    return FrogStore.from_round(client, formed, timeout), formed.node_rank, len(formed.participants)
 
 
 def num_nodes_waiting() -> int:

@@ -53,7 +53,7 @@ class FrogStore(Store):
 
     @classmethod
     def from_round(cls, client: Client, formed: JobFormed, timeout: timedelta) -> FrogStore:
-        return cls(client, formed.round, len({seat.peer for seat in formed.seats}), timeout)
+        return cls(client, formed.round, len({each.peer for each in formed.participants}), timeout)
 
     # ------------------------------------------------------------------------- keys
     def set(self, key: str, value: str | bytes) -> None:

@@ -112,18 +112,16 @@ class FrogRendezvous(RendezvousHandler):
         if self._closed:
             raise RendezvousClosedError(f"Job {self._job!r} was closed by this launcher.")
         client = self._ensure_connected()
-        # `place=-1` accepts any node rank, `at` lists extra addresses to contact, and `stays` waits without a
-        # timeout if the job is full.
         request = JobJoin(
             job=self._job,
-            slots=1,
-            place=-1,
-            low=self._parameters.min_nodes,
-            high=self._parameters.max_nodes,
+            num_ranks=1,
+            node_rank=-1,
+            min_size=self._parameters.min_nodes,
+            max_size=self._parameters.max_nodes,
             last_call_s=self._last_call_s,
             timeout_s=self._join_timeout_s,
-            at=self._endpoints,
-            stays=True,
+            endpoints=self._endpoints,
+            standby=True,
             team=jobs.derive_job_name("team", self._parameters.run_id),
         )
         try:
@@ -141,22 +139,21 @@ class FrogRendezvous(RendezvousHandler):
             error_class = RendezvousGracefulExitError if closure.spare else RendezvousClosedError
             raise error_class(closure.text) from None
         store = LauncherStore.from_round(client, formed, timedelta(seconds=self._join_timeout_s))
-        # `formed.seats` lists the launchers in node rank order, and `formed.here` is this one's node rank.
-        master_host = host_of(formed.seats[0].address)
+        master_host = host_of(formed.participants[0].address)
         # No server listens at this address. It is for scripts that read MASTER_ADDR or open their own store.
-        master = RendezvousStoreInfo.build(formed.here, PrefixStore("launcher", store), master_host)
+        master = RendezvousStoreInfo.build(formed.node_rank, PrefixStore("launcher", store), master_host)
         address = master.master_addr
         port = master.master_port
         set_for_children("FROGZMQ_STORE", store_variable(formed.round, store.machines, address, port))
-        set_for_children("FROGZMQ_NNODES", f"{request.low}:{request.high}")
+        set_for_children("FROGZMQ_NNODES", f"{request.min_size}:{request.max_size}")
         logger.warning(
             "Job %r is starting on %s. This is machine %d of %d.",
             self._job,
-            ", ".join(seat.name for seat in formed.seats),
-            formed.here,
-            len(formed.seats),
+            ", ".join(each.name for each in formed.participants),
+            formed.node_rank,
+            len(formed.participants),
         )
-        return RendezvousInfo(store, formed.here, len(formed.seats), master)
+        return RendezvousInfo(store, formed.node_rank, len(formed.participants), master)
 
     def _ensure_connected(self) -> Client:
         if self._client is None or self._client.connection.lost is not None:

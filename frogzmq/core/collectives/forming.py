@@ -169,7 +169,7 @@ class GroupFormation:
         else:
             group.local_ranks[rank] = True
             if group.broken and group.first_failure is not None:
-                out.append(Fail(group.gid, rank, *group.first_failure))
+                out.append(Fail(group.gid, rank, *group.first_failure[:3]))
             elif self.all_local_joined:
                 self.send_at = now
                 self._try_settle(now, out)

@@ -25,7 +25,7 @@ from frogzmq.core.events import (
     RankResultHashed,
     ResultHashed,
 )
-from frogzmq.core.group_state import FINAL_WATERMARK, GroupState
+from frogzmq.core.group_state import FINAL_WATERMARK, Failure, GroupState
 from frogzmq.core.messages.messages import GroupMessages, PointToPointControl
 from frogzmq.core.plan import Plan
 from frogzmq.core.settings import CoreSettings, Counters
@@ -43,7 +43,7 @@ from frogzmq.wire.messages.collectives import (
     RanksLate,
     Want,
 )
-from frogzmq.wire.messages.groups import GroupFailed, JoinGroup, RankGone
+from frogzmq.wire.messages.groups import GroupFailed, JoinGroup, Loss, RankGone
 from frogzmq.wire.messages.point_to_point import MessageWant
 
 MAX_WINDOWS_AHEAD = 4
@@ -170,7 +170,7 @@ class Group(GroupState):
         """Maps each rank that left or failed to the last operation that has its contribution."""
         self.failed_hosts: dict[int, int] = {}
         """Maps each machine that was declared failed to the last watermark that it had reported."""
-        self.orphans: dict[int, tuple[float, int, str]] = {}
+        self.orphans: dict[int, tuple[float, int, str, Loss]] = {}
         """Operations that are missing chunks of a failed machine, which other machines still hold.
 
         Maps the sequence number to (deadline, the failed machine's host index, error message).
@@ -184,7 +184,7 @@ class Group(GroupState):
         rank = event.rank
         seq = event.seq
         descriptor = event.descriptor
-        if self.first_failure is not None and seq >= self.first_failure[0]:
+        if self.first_failure is not None and seq >= self.first_failure.seq:
             self._reject_post(event, out)
             return
         if seq >= self.plans.hold_from and self.plans.must_hold(seq, descriptor):
@@ -223,7 +223,7 @@ class Group(GroupState):
         """Reject an operation that was posted at or after the group's first failing operation."""
         assert self.first_failure is not None
         self.record_call(event.rank, event.seq)
-        out.append(Fail(self.gid, event.rank, *self.first_failure))
+        out.append(Fail(self.gid, event.rank, *self.first_failure[:3]))
         op = self.ops.get(event.seq)
         if op is None or op.plan is None:
             self.ops.pop(event.seq, None)
@@ -321,7 +321,7 @@ class Group(GroupState):
             return not self.messages.closed and self.messages.receiver.accepts(peer, header)
         if seq >= self.watermark + MAX_WINDOWS_AHEAD * self.settings.window:
             return False
-        if seq > self.mismatched_seq or (self.first_failure is not None and seq >= self.first_failure[0]):
+        if seq > self.mismatched_seq or (self.first_failure is not None and seq >= self.first_failure.seq):
             return False
         op = self.ops.get(seq)
         if op is None:
@@ -496,7 +496,7 @@ class Group(GroupState):
         """Close an operation unless a rank, a receipt or another machine still needs its buffers."""
         if op.unconsumed:
             return
-        has_failed = self.broken and self.first_failure is not None and op.seq >= self.first_failure[0]
+        has_failed = self.broken and self.first_failure is not None and op.seq >= self.first_failure.seq
         if not has_failed and (op.receipt_pending or self.is_needed(op)):
             return
         if self.ops.pop(op.seq, None) is None:
@@ -826,17 +826,27 @@ class Group(GroupState):
         self.fail(self.next_op, code, text, now, out)
 
     def fail(
-        self, seq: int, code: str, text: str, now: float, out: list[Effect], *, notify_peers: bool = True
+        self,
+        seq: int,
+        code: str,
+        text: str,
+        now: float,
+        out: list[Effect],
+        *,
+        notify_peers: bool = True,
+        loss: Loss | None = None,
     ) -> None:
         """Fail all messages and every operation from `seq` onward.
 
         With `notify_peers`, the failure is also sent to the other machines.
         """
         if self.first_failure is not None:
-            if self.broken and self.first_failure[0] <= seq:
+            if self.broken and self.first_failure.seq <= seq:
                 return
-            seq = min(seq, self.first_failure[0])  # Operations ruled out by a clean departure stay ruled out.
-        self.first_failure = (seq, code, text)
+            seq = min(
+                seq, self.first_failure.seq
+            )  # Operations ruled out by a clean departure stay ruled out.
+        self.first_failure = Failure(seq, code, text, loss)
         self.broken = True
         self.defer_close = False
         out.extend(Fail(self.gid, rank, seq, code, text) for rank in self.live_ranks)
@@ -857,9 +867,9 @@ class Group(GroupState):
         than that machine's last watermark, because it will never get the chunks that it was missing.
         """
         assert self.first_failure is not None
-        seq, code, text = self.first_failure
+        seq, code, text, loss = self.first_failure
         seq = min(seq, self.failed_hosts.get(host, seq))
-        return GroupFailed(gid=self.gid_hex, seq=seq, code=code, text=clip(text))
+        return GroupFailed(gid=self.gid_hex, seq=seq, code=code, text=clip(text), loss=loss)
 
     def on_failed(self, host: int, message: GroupFailed, now: float, out: list[Effect]) -> None:
         """Handle a group failure reported by another machine.
@@ -867,15 +877,13 @@ class Group(GroupState):
         If the report says that this machine is gone, for example because it was suspended, the message is
         reworded so that it makes sense here.
         """
-        this_machine = self.machine_text(self.my_host)
-        text = message.text
-        gone_prefix = f"{this_machine} is gone: "
-        if text.startswith(gone_prefix):
+        text, loss = message.text, message.loss
+        if loss is not None and loss.peer == self.me:
             text = (
                 f"This machine was dropped from the group: {self.machine_text(host)} declared "
-                f"{this_machine} failed. Its reason: {text.removeprefix(gone_prefix)}"
+                f"{self.machine_text(self.my_host)} failed. Its reason: {loss.reason}"
             )
-        self.fail(message.seq, message.code, text, now, out, notify_peers=False)
+        self.fail(message.seq, message.code, text, now, out, notify_peers=False, loss=loss)
 
     def _send_descriptor(self, op: Op, host: int, out: list[Effect]) -> None:
         """Send this machine's descriptor to a machine that called a different operation with the same number.
@@ -950,7 +958,7 @@ class Group(GroupState):
         self.local_ranks[rank] = self.defer_close = False
         last_seq = self._last_contributed_seq(rank)
         sent_counts = self.messages.sender.sent_counts(rank)
-        if self.broken and self.first_failure is not None and self.first_failure[1] != "RankLost":
+        if self.broken and self.first_failure is not None and self.first_failure.code != "RankLost":
             # Send the real cause first, or a machine that missed it would blame this departure. A `RankLost`
             # failure is not sent, because a machine that called fewer operations may be unaffected by it.
             self._broadcast(self.failure_message(), out)
@@ -1006,33 +1014,32 @@ class Group(GroupState):
         """
         self.departed_ranks[rank] = last_seq
         verb = "left the group" if clean else "failed"
-        # `backend/create.py` expects the message to start with `rank_text`.
         text = f"{self.rank_text(rank)} {verb} after operation {last_seq}: {reason}"
         if not clean or any(seq > last_seq and op.posted and not op.complete for seq, op in self.ops.items()):
-            self.fail(last_seq + 1, "RankLost", text, now, out, notify_peers=False)
-        elif self.first_failure is None or self.first_failure[0] > last_seq + 1:
-            self.first_failure = (last_seq + 1, "RankLost", text)
+            self.fail(last_seq + 1, "RankLost", text, now, out, notify_peers=False, loss=Loss(rank=rank))
+        elif self.first_failure is None or self.first_failure.seq > last_seq + 1:
+            self.first_failure = Failure(last_seq + 1, "RankLost", text, Loss(rank=rank))
         self.messages.on_rank_gone(
             rank, f"{self.rank_text(rank)} has left the group: {reason}", sent_counts, out
         )
 
     def on_host_failed(self, host: int, reason: str, now: float, out: list[Effect]) -> None:
         """Handle the failure of another machine. The chunks that it already delivered remain usable."""
-        # `on_failed` matches this prefix on other peers.
         text = f"{self.machine_text(host)} is gone: {reason}"
+        loss = Loss(peer=self.hosts[host].peer, reason=clip(reason))
         ranks = self.hosts[host].ranks
         if self.host_watermarks[host] < FINAL_WATERMARK:
             self.failed_hosts[host] = self.host_watermarks[host]
             self.host_watermarks[host] = FINAL_WATERMARK
-            failed_seq = self._first_unrecoverable_op(host, text, now)
+            failed_seq = self._first_unrecoverable_op(host, text, loss, now)
             if failed_seq or any(rank not in self.departed_ranks for rank in ranks):
-                self.fail(failed_seq or self.next_op, "RankLost", text, now, out)
+                self.fail(failed_seq or self.next_op, "RankLost", text, now, out, loss=loss)
             if self.receipts is not None:
                 self.receipts.on_host_failed(host, reason, now, out)
             self.close_finished_ops(out)
         self.messages.on_host_gone(ranks, text, out)
 
-    def _first_unrecoverable_op(self, host: int, text: str, now: float) -> int:
+    def _first_unrecoverable_op(self, host: int, text: str, loss: Loss, now: float) -> int:
         """Return the first operation that is missing chunks that only a failed machine had, or 0 if none is.
 
         Earlier operations, whose missing chunks other machines hold, get `ORPHAN_TIMEOUT_S` to fetch them.
@@ -1043,19 +1050,19 @@ class Group(GroupState):
                 continue
             if op.plan is None or not self._available_elsewhere(op, host):
                 return seq
-            self.orphans[seq] = (now + ORPHAN_TIMEOUT_S, host, text)
+            self.orphans[seq] = (now + ORPHAN_TIMEOUT_S, host, text, loss)
             op.repair_at = self.next_repair = now
         return 0
 
     def _expire_orphans(self, now: float, out: list[Effect]) -> None:
         """Fail operations that could not fetch a failed machine's chunks from other holders in time."""
-        for seq, (deadline, host, text) in sorted(self.orphans.items()):
+        for seq, (deadline, host, text, loss) in sorted(self.orphans.items()):
             op = self.ops.get(seq)
             if op is None or host not in op.missing_chunks():
                 del self.orphans[seq]
             elif now >= deadline:
                 self.orphans.clear()
-                self.fail(seq, "RankLost", text, now, out)
+                self.fail(seq, "RankLost", text, now, out, loss=loss)
                 return
 
     # ------------------------------------------------------------ timers and shutdown

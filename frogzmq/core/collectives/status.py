@@ -22,10 +22,10 @@ def explain(group: Group, seq: int, peers: PeerTable) -> str:
     """
     if (
         group.first_failure is not None
-        and seq >= group.first_failure[0]
+        and seq >= group.first_failure.seq
         and (seq < MESSAGE_SEQ or group.broken)
     ):
-        return group.first_failure[2]
+        return group.first_failure.text
     if seq >= MESSAGE_SEQ:
         return group.messages.explain(*split_seq(seq))
     op = group.ops.get(seq)
@@ -95,7 +95,7 @@ def group_snapshot(group: Group, now: float) -> dict[str, Any]:
         "mode": str(group.options.mode),
         "order": str(group.options.order),
         "state": state,
-        "error": group.first_failure[2] if group.first_failure is not None else "",
+        "error": group.first_failure.text if group.first_failure is not None else "",
         "gone": sorted(
             {*group.departed_ranks, *(r for host in group.failed_hosts for r in group.hosts[host].ranks)}
         ),

@@ -1,9 +1,7 @@
 """The replicated table of job records, which lists each machine's processes in each job.
 
 There is one record per job and machine, and only that machine (the *owner*) writes it. In the code, a ``row``
-is a record in its wire form (``JobRecordMessage``). ``row.who`` is the owner, ``row.parties`` lists its
-processes (the *participants*), and ``row.denies`` lists the machines that it has blocked with
-``frogzmq deny``. ``who.instance`` is an ID that changes whenever the owner's peer restarts.
+is a record in its wire form (``JobRecordMessage``). The owner's processes are its *participants*.
 
 The design follows the link-state records of the routing protocols IS-IS and OSPF:
 
@@ -49,7 +47,7 @@ RecordKey = tuple[str, PeerId]  # (job name, owner)
 
 def is_active(row: JobRecordMessage) -> bool:
     """Return whether any process on the record's machine is still in the job."""
-    return any(participant.state in ACTIVE_STATES for participant in row.parties)
+    return any(participant.state in ACTIVE_STATES for participant in row.participants)
 
 
 @dataclass(slots=True)
@@ -74,9 +72,9 @@ class JobRecord:
         lifetime_s = min(self.expires_at - now, ACTIVE_LIFETIME_S)
         participants = [
             participant.model_copy(update={"waited_s": participant.waited_s + age_s})
-            for participant in self.row.parties
+            for participant in self.row.participants
         ]
-        return self.row.model_copy(update={"lifetime_s": lifetime_s, "parties": participants})
+        return self.row.model_copy(update={"lifetime_s": lifetime_s, "participants": participants})
 
 
 class MergeResult(Enum):
@@ -141,7 +139,7 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
         return [
             (row.who, participant)
             for row in self.eligible_records(job).values()
-            for participant in row.parties
+            for participant in row.participants
         ]
 
     def excluded(self, job: str) -> dict[PeerId, Identity]:
@@ -183,7 +181,7 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
             who=self.me,
             version=self._version,
             lifetime_s=lifetime_s,
-            parties=participants,
+            participants=participants,
             denies=self._denied() if active else [],
         )
         self._ensure_capacity(row, now)  # this machine's records are stored even if the table stays full
@@ -205,7 +203,7 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
             self._version = max(self._version, row.version)
             if old is not None and (row.version, row.who.instance) == (old.row.version, old.row.who.instance):
                 return MergeResult.IGNORED
-            if old is not None or row.parties:
+            if old is not None or row.participants:
                 return MergeResult.REFUTE
         elif (old is not None and row.version == old.row.version) or not self._is_alive(row.who.peer):
             return MergeResult.IGNORED
@@ -338,6 +336,6 @@ def _content(row: JobRecordMessage) -> object:
         row.denies,
         [
             (participant.id, participant.state, participant.round, participant.closed)
-            for participant in row.parties
+            for participant in row.participants
         ],
     )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import Effect, LogDeparture, Send, SendToProcess, Warn
@@ -87,7 +88,7 @@ class HeartbeatRelay:
         beat = self._local_heartbeats.pop(participant.conn, None)
         loading = self._loading.pop(participant.conn, LoadingSamples())
         if beat is not None:
-            beat = beat.model_copy(update={"loading": loading.ranges, "testing": loading.testing})
+            beat = beat.with_parts(replace(beat.crashes, loading=loading.ranges, testing=loading.testing))
             beat = _final_heartbeat(beat, clean, reason)
             out.append(LogDeparture(participant.join.job, beat))
             self._broadcast(participant.join.job, beat, now, out)
@@ -129,14 +130,14 @@ class HeartbeatRelay:
         recent = {
             heartbeat.who.peer
             for heartbeat, received_at in self._latest.get(job, {}).values()
-            if now - received_at <= CHECK_INTERVAL_S and heartbeat.beat.phase not in GONE_PHASES
+            if now - received_at <= CHECK_INTERVAL_S and heartbeat.beat.status.phase not in GONE_PHASES
         }
         return [
             row
             for peer, row in self._directory.all_records(job).items()
             if peer != self._directory.me.peer
             and peer not in recent
-            and any(participant.state == ParticipantState.MEMBER for participant in row.parties)
+            and any(participant.state == ParticipantState.MEMBER for participant in row.participants)
         ]
 
     def _explain_missing(self, row: JobRecordMessage) -> str:
@@ -155,7 +156,7 @@ class HeartbeatRelay:
         """Notify the local members that all members on an unreachable machine are lost."""
         for job, members in list(self._latest.items()):
             for heartbeat, _ in list(members.values()):
-                if heartbeat.who.peer == peer and heartbeat.beat.phase not in GONE_PHASES:
+                if heartbeat.who.peer == peer and heartbeat.beat.status.phase not in GONE_PHASES:
                     self._deliver(
                         job, heartbeat.who, _final_heartbeat(heartbeat.beat, False, reason), now, out
                     )
@@ -164,7 +165,7 @@ class HeartbeatRelay:
         me = self._measured_identity()
         message = TeamHeartbeat(job=job, instance=me.instance, beat=beat)
         rows = self._directory.eligible_records(job).items()
-        out.extend(Send(peer, message) for peer, row in rows if row.parties and self._peers.is_up(peer))
+        out.extend(Send(peer, message) for peer, row in rows if row.participants and self._peers.is_up(peer))
         self._deliver(job, me, beat, now, out)
 
     def _deliver(self, job: str, machine: Identity, beat: Heartbeat, now: float, out: list[Effect]) -> None:
@@ -187,16 +188,17 @@ class HeartbeatRelay:
 
     def snapshot(self, now: float) -> list[dict[str, object]]:
         """Return one status row per team member. ``heard_s_ago`` is the age of its latest heartbeat."""
-        fields = {"pid", "phase", "step", "share", "speed", "text"}
         return [
-            {"job": job, "machine": heartbeat.who.name, "heard_s_ago": now - received_at}
-            | heartbeat.beat.model_dump(mode="json", include=fields)
+            {"job": job, "machine": heartbeat.who.name, "heard_s_ago": now - received_at, "pid": beat.pid}
+            | {"phase": beat.status.phase.value, "step": beat.progress.step, "share": beat.performance.share}
+            | {"speed": beat.performance.speed, "text": beat.status.text}
             for job, members in self._latest.items()
             for heartbeat, received_at in members.values()
+            for beat in [heartbeat.beat]
         ]
 
 
 def _final_heartbeat(beat: Heartbeat, clean: bool, reason: str) -> Heartbeat:
     """Return a copy of a member's last heartbeat that marks the member as left or lost."""
     phase = TeamPhase.LEFT if clean else TeamPhase.LOST
-    return beat.model_copy(update={"phase": phase, "text": limits.clip(reason, limits.NAME_CHARS)})
+    return beat.with_parts(replace(beat.status, phase=phase, text=limits.clip(reason, limits.NAME_CHARS)))

@@ -249,7 +249,6 @@ class OwnedKeys:
 
 def _timeout_outcome(call: KeyValueCall) -> KeyValueOutcome:
     kind = "queue" if call.op == KeyValueOp.READY else "key"
-    # The launcher (`local_launcher/launcher.py`) recognizes this error by the word "timeout".
     text = f"The {kind} {call.key!r} did not appear in the store within the timeout of {call.wait_s:g} s."
     return KeyValueOutcome(code="DeadlineExceeded", text=text)
 
@@ -472,7 +471,6 @@ class KeyValueStore:
         for n, pending in list(self._pending_requests.items()):
             if now >= pending.deadline:
                 caveat = " The write may have been applied." if pending.request.once else ""
-                # The launcher (`local_launcher/launcher.py`) recognizes this error by the word "timeout".
                 text = (
                     f"Store operation {pending.request.call.op} on key {pending.request.call.key!r} reached "
                     f"its timeout: machine {self._name_of(pending.owner)}, which owns the key, did not "

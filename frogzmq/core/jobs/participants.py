@@ -20,10 +20,6 @@ class LocalParticipant:
     """A local process in a job: a launcher, which represents the ranks that it starts, or a rank without one.
 
     A launcher *closes* the job when it has finished or finally failed, so that no further round starts.
-
-    ``join`` is the process's request. ``join.place`` is the requested node rank (the rank, if there is no
-    launcher), or -1 for any. ``join.low`` and ``join.high`` are the minimum and maximum number of
-    participants.
     """
 
     conn: ConnId
@@ -47,7 +43,7 @@ class LocalParticipant:
 
     def requests_same_job_size(self, other: Participant) -> bool:
         """Return whether ``other`` requests the same minimum and maximum number of participants."""
-        return (self.join.low, self.join.high) == (other.low, other.high)
+        return (self.join.min_size, self.join.max_size) == (other.min_size, other.max_size)
 
     def conflicting_process(self, me: PeerId, participants: list[tuple[Identity, Participant]]) -> str:
         """Describe the process that takes precedence for this one's node rank, or return "" if none has.
@@ -56,7 +52,7 @@ class LocalParticipant:
         """
         for machine, participant in participants:
             if (
-                participant.place == self.join.place >= 0
+                participant.node_rank == self.join.node_rank >= 0
                 and (machine.peer, participant.id) < (me, self.id)
                 and participant.state in ACTIVE_STATES
             ):
@@ -65,8 +61,7 @@ class LocalParticipant:
 
     def to_record(self, now: float) -> Participant:
         """Return this participant's entry for the job record."""
-        # `slots` is the number of ranks that this participant runs.
-        fields = self.join.model_dump(include={"slots", "place", "low", "high", "protected"})
+        fields = self.join.model_dump(include={"num_ranks", "node_rank", "min_size", "max_size", "protected"})
         fields |= {"state": self.state, "round": self.round, "closed": self.closed, "text": ""}
         waited_s = max(0.0, now - self.joined_at)
         return Participant(id=self.id, pid=self.pid, waited_s=waited_s, **fields)
@@ -81,7 +76,7 @@ class LocalParticipant:
 
 def closed_participant_ids(row: JobRecordMessage) -> set[int]:
     """Return the ids of the participants in ``row`` for which the job was closed."""
-    return {participant.id for participant in row.parties if participant.closed}
+    return {participant.id for participant in row.participants if participant.closed}
 
 
 def denial_text(denied: Identity, denied_by: Identity) -> str:
@@ -116,20 +111,20 @@ def waiting_status_text(
         if peer in excluded:
             continue
         waiting = [
-            participant for participant in row.parties if participant.state == ParticipantState.WAITING
+            participant for participant in row.participants if participant.state == ParticipantState.WAITING
         ]
         if waiting and peer != me and not peers.is_up(peer):
             details.append(f"{row.who.name} has joined the job, but this machine cannot reach it yet.")
             continue
         other_sizes = [
-            _format_size(participant.low, participant.high)
+            _format_size(participant.min_size, participant.max_size)
             for participant in waiting
             if not local.requests_same_job_size(participant)
         ]
         if other_sizes:
             details.append(
                 f"{row.who.name} was started with a job size of {other_sizes[0]}, but this machine was "
-                f"started with {_format_size(join.low, join.high)}."
+                f"started with {_format_size(join.min_size, join.max_size)}."
             )
         num_matching = len(waiting) - len(other_sizes)
         if num_matching:
@@ -137,10 +132,10 @@ def waiting_status_text(
             arrived.append(row.who.name + (f" ({num_matching})" if num_matching > 1 else ""))
     rows = directory.eligible_records(join.job)
     details += _describe_other_machines(rows, peers, [peer for peer in neighbors if peer not in excluded])
-    if join.low > count:
+    if join.min_size > count:
         details += _describe_disconnected(peers, records.keys())
     text = (
-        f"Job {join.job!r} has {count} of {_format_size(join.low, join.high)} participants: "
+        f"Job {join.job!r} has {count} of {_format_size(join.min_size, join.max_size)} participants: "
         f"{_format_names(arrived) or 'none'}."
     )
     text = " ".join([text + _describe_missing_ranks(join, rows), *details])
@@ -159,7 +154,7 @@ def _describe_other_machines(
 
     If there are none, list the connected machines (``neighbors``) that have not started the job.
     """
-    states = {peer: {participant.state for participant in row.parties} for peer, row in rows.items()}
+    states = {peer: {participant.state for participant in row.participants} for peer, row in rows.items()}
     running = [
         rows[peer].who.name
         for peer, machine_states in states.items()
@@ -209,9 +204,9 @@ def _describe_disconnected(peers: PeerTable, mentioned: Container[PeerId]) -> li
 
 def _describe_missing_ranks(join: JobJoin, rows: Mapping[PeerId, JobRecordMessage]) -> str:
     """List the unclaimed node ranks, if this process requested a specific one."""
-    taken = {participant.place for row in rows.values() for participant in row.parties}
-    free = [str(node_rank) for node_rank in range(join.high) if node_rank not in taken]
-    return f" Missing ranks or node ranks: {_format_names(free)}." if free and join.place >= 0 else ""
+    taken = {participant.node_rank for row in rows.values() for participant in row.participants}
+    free = [str(node_rank) for node_rank in range(join.max_size) if node_rank not in taken]
+    return f" Missing ranks or node ranks: {_format_names(free)}." if free and join.node_rank >= 0 else ""
 
 
 def _format_size(min_size: int, max_size: int) -> str:

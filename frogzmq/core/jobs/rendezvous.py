@@ -12,12 +12,7 @@ each other's proposals and retry after a random delay.
 A round lasts until all of its processes have left. Until then, its machines keep serving their keys of the
 round's store.
 
-A participant's *node rank* is its position in the round. On the wire it is called ``place`` or ``seat``, and
-``RoundPropose.seats`` lists ``(index into peers, participant id, number of ranks)`` for each node rank.
-
-Other wire names: ``low`` and ``high`` are a job's minimum and maximum number of participants, ``slots`` is a
-participant's number of ranks, and ``RoundDecide.go`` is True for commit and False for abort. A ``row`` is a
-job record (see ``directory``), with its machine in ``who`` and that machine's participants in ``parties``.
+A participant's *node rank* is its position in the round. A ``row`` is a job record (see ``directory``).
 """
 
 from __future__ import annotations
@@ -119,14 +114,14 @@ class Round:
 
     @property
     def is_finished(self) -> bool:
-        return len(self.departed) == len(self.message.seats)
+        return len(self.departed) == len(self.message.participants)
 
     def has_participant_on(self, peer: PeerId) -> bool:
         """Return whether a process on that machine is still in the round."""
-        seats = enumerate(self.message.seats)
+        entries = enumerate(self.message.participants)
         peers = self.message.peers
         return any(
-            peers[index] == peer and node_rank not in self.departed for node_rank, (index, _, _) in seats
+            peers[index] == peer and node_rank not in self.departed for node_rank, (index, _, _) in entries
         )
 
     def record_departures(
@@ -136,9 +131,11 @@ class Round:
 
         ``row`` is the machine's job record, or None if the machine itself was lost because of ``reason``.
         """
-        participants = {participant.id: participant for participant in row.parties} if row is not None else {}
+        participants = (
+            {participant.id: participant for participant in row.participants} if row is not None else {}
+        )
         notifications = []
-        for node_rank, (index, participant_id, _) in enumerate(self.message.seats):
+        for node_rank, (index, participant_id, _) in enumerate(self.message.participants):
             participant = participants.get(participant_id)
             if (
                 self.message.peers[index] != peer
@@ -150,7 +147,7 @@ class Round:
                 participant is not None and participant.state == ParticipantState.LEFT
             )
             text = participant.text if participant is not None else reason or "it has left the job"
-            notifications.append(ParticipantGone(seat=node_rank, clean=clean, text=limits.clip(text)))
+            notifications.append(ParticipantGone(node_rank=node_rank, clean=clean, text=limits.clip(text)))
         return notifications
 
 
@@ -160,11 +157,11 @@ def drop_rank_conflicts(waiting: Candidates) -> Candidates:
     The same process wins as in ``LocalParticipant.conflicting_process``.
     """
     ordered = sorted(waiting, key=lambda item: (item[0], item[1].id), reverse=True)
-    winners = {participant.place: participant for _, participant in ordered}
+    winners = {participant.node_rank: participant for _, participant in ordered}
     return [
         (peer, participant)
         for peer, participant in waiting
-        if participant.place < 0 or winners[participant.place] is participant
+        if participant.node_rank < 0 or winners[participant.node_rank] is participant
     ]
 
 
@@ -174,10 +171,12 @@ def assign_node_ranks(waiting: Candidates, names: dict[PeerId, str]) -> Candidat
     A participant that requested a node rank gets it. The others are ordered by machine name, so that the
     order is the same after a restart.
     """
-    unassigned = [item for item in waiting if item[1].place < 0]
+    unassigned = [item for item in waiting if item[1].node_rank < 0]
     unassigned.sort(key=lambda item: (names[item[0]], item[0], item[1].id))
     requested = {
-        participant.place: (peer, participant) for peer, participant in waiting if participant.place >= 0
+        participant.node_rank: (peer, participant)
+        for peer, participant in waiting
+        if participant.node_rank >= 0
     }
     order = []
     for node_rank in range(len(waiting)):
@@ -315,12 +314,13 @@ class Jobs:
             return (
                 f"Job {join.job!r} already has {num_local} processes on this machine and cannot accept more."
             )
-        if join.low > join.high:
-            return f"The minimum size of job {join.job!r} ({join.low}) exceeds its maximum ({join.high})."
-        if join.place >= join.high:
+        if join.min_size > join.max_size:
+            size, maximum = join.min_size, join.max_size
+            return f"The minimum size of job {join.job!r} ({size}) exceeds its maximum ({maximum})."
+        if join.node_rank >= join.max_size:
             return (
-                f"Rank or node rank {join.place} is out of range for job {join.job!r}. It must be less than "
-                f"{join.high}."
+                f"Rank or node rank {join.node_rank} is out of range for job {join.job!r}. It must be less "
+                f"than {join.max_size}."
             )
         return ""
 
@@ -362,7 +362,7 @@ class Jobs:
         waiting = 0
         team_running = participant is not None and self.teams.is_running(participant.join.team)
         if participant is not None and round_ is not None and not team_running:
-            free_slots = participant.join.high - len(round_.message.seats) + len(round_.departed)
+            free_slots = participant.join.max_size - len(round_.message.participants) + len(round_.departed)
             waiting = min(max(0, free_slots), len(self._candidates(participant)))
         out.append(
             SendToProcess(event.conn, JobStatusReply(req=query.req, waiting=waiting, team=team_running))
@@ -396,10 +396,10 @@ class Jobs:
                 "closed": True,
             }
             defaults = {
-                "slots": 1,
-                "place": -1,
-                "low": 0,
-                "high": 0,
+                "num_ranks": 1,
+                "node_rank": -1,
+                "min_size": 0,
+                "max_size": 0,
                 "round": "",
                 "waited_s": 0.0,
                 "text": "",
@@ -485,7 +485,7 @@ class Jobs:
             return
         if any(
             participant.state in (ParticipantState.WAITING, ParticipantState.MEMBER)
-            for participant in row.parties
+            for participant in row.participants
         ):
             if row.who.key:
                 out.append(AuthorizeKey(row.who.key))
@@ -547,8 +547,8 @@ class Jobs:
         running = sum(participant.state == ParticipantState.RUNNING for _, participant in participants)
         return (
             local_participant.state == ParticipantState.WAITING
-            and local_participant.join.stays
-            and running >= local_participant.join.high
+            and local_participant.join.standby
+            and running >= local_participant.join.max_size
         )
 
     # ------------------------------------------------------------------- closing a job
@@ -621,7 +621,7 @@ class Jobs:
             other = participant.conflicting_process(self.id, participants)
             if other:
                 text = (
-                    f"Rank or node rank {participant.join.place} of job {job!r} belongs to {other}, "
+                    f"Rank or node rank {participant.join.node_rank} of job {job!r} belongs to {other}, "
                     f"but process {participant.pid} on {self.me.name} also requested it. Give each process "
                     "a different one, or omit it to have it assigned automatically."
                 )
@@ -663,9 +663,9 @@ class Jobs:
         present = frozenset(running | {(peer, participant.id) for peer, participant in waiting})
         if self._last_change.get(job, (None,))[0] != present:
             self._last_change[job] = (present, now)
-        if running or len(waiting) < join.low or min(peer for peer, _ in waiting) != self.id:
+        if running or len(waiting) < join.min_size or min(peer for peer, _ in waiting) != self.id:
             return
-        last_call_s = join.last_call_s if len(waiting) < join.high else 0.0
+        last_call_s = join.last_call_s if len(waiting) < join.max_size else 0.0
         propose_at = max(self._next_proposal_at.get(job, 0.0), self._last_change[job][1] + last_call_s)
         if now < propose_at:
             self._recheck_at[job] = propose_at
@@ -674,15 +674,15 @@ class Jobs:
         ages = {peer: self.directory.age_s(job, peer, now) for peer, _ in waiting}
         waiting.sort(key=lambda item: (-item[1].waited_s - ages[item[0]], item[0], item[1].id))
         names = {machine.peer: machine.name for machine, _ in participants}
-        self._propose(job, assign_node_ranks(waiting[: join.high], names), now, out)
+        self._propose(job, assign_node_ranks(waiting[: join.max_size], names), now, out)
 
     def _propose(self, job: str, order: Candidates, now: float, out: list[Effect]) -> None:
         self._rounds_proposed += 1
         seed = f"{self.me.instance} {self._rounds_proposed}".encode()
         peers = list(dict.fromkeys(peer for peer, _ in order))
-        seats = [(peers.index(peer), participant.id, participant.slots) for peer, participant in order]
+        entries = [(peers.index(peer), participant.id, participant.num_ranks) for peer, participant in order]
         round_id = blake3(seed, derive_key_context="frogzmq 2026 v1 round").hexdigest(16)
-        message = RoundPropose(job=job, round=round_id, peers=peers, seats=seats)
+        message = RoundPropose(job=job, round=round_id, peers=peers, participants=entries)
         if len(peers) > limits.ROUND_PEERS or self._objection(message):
             self._postpone(job, now)
             return
@@ -699,7 +699,7 @@ class Jobs:
         if proposal is None:
             if vote.yes:
                 commit = vote.round in self.rounds
-                out.append(Send(voter, RoundDecide(job=vote.job, round=vote.round, go=commit)))
+                out.append(Send(voter, RoundDecide(job=vote.job, round=vote.round, commit=commit)))
         elif not vote.yes:
             self._decide(proposal, False, now, out)
         elif voter in proposal.message.peers:
@@ -710,7 +710,7 @@ class Jobs:
     def _decide(self, proposal: Proposal, commit: bool, now: float, out: list[Effect]) -> None:
         message = proposal.message
         del self.proposals[message.round]
-        decision = RoundDecide(job=message.job, round=message.round, go=commit)
+        decision = RoundDecide(job=message.job, round=message.round, commit=commit)
         out.extend(Send(peer, decision) for peer in message.peers if peer != self.id)
         if not commit:
             self._postpone(message.job, now)
@@ -734,20 +734,22 @@ class Jobs:
     def _included_participants(self, message: RoundPropose) -> list[LocalParticipant]:
         """Return the local participants that a proposal includes."""
         ids = {
-            participant_id for index, participant_id, _ in message.seats if message.peers[index] == self.id
+            participant_id
+            for index, participant_id, _ in message.participants
+            if message.peers[index] == self.id
         }
         return [participant for participant in self.participants.values() if participant.id in ids]
 
     def _objection(self, message: RoundPropose) -> str:
         """Return the reason why this machine votes against a proposal, or an empty string to vote for it."""
         rows = self.directory.eligible_records(message.job)
-        if self.id not in message.peers or any(n >= len(message.peers) for n, _, _ in message.seats):
+        if self.id not in message.peers or any(n >= len(message.peers) for n, _, _ in message.participants):
             return f"{self.me.name} is not part of the proposed round"
-        for index, participant_id, _ in message.seats:
+        for index, participant_id, _ in message.participants:
             peer = message.peers[index]
             row = rows.get(peer)
             states = (
-                [participant.state for participant in row.parties if participant.id == participant_id]
+                [participant.state for participant in row.participants if participant.id == participant_id]
                 if row is not None
                 else []
             )
@@ -756,7 +758,7 @@ class Jobs:
             if peer != self.id and not self.peers.is_up(peer):
                 return f"{self.me.name} cannot reach {self._name(peer)} yet"
         included = self._included_participants(message)
-        num_local = sum(message.peers[index] == self.id for index, _, _ in message.seats)
+        num_local = sum(message.peers[index] == self.id for index, _, _ in message.participants)
         if len(included) != num_local or any(
             participant.round or participant.promised_round not in ("", message.round)
             for participant in included
@@ -772,20 +774,24 @@ class Jobs:
         """Build the list of a round's participants that is sent to the local processes."""
         rows = self.directory.eligible_records(message.job)
         participants = []
-        for index, participant_id, slots in message.seats:
+        for index, participant_id, num_ranks in message.participants:
             row = rows[message.peers[index]]
             machine = row.who
-            pid = next(participant.pid for participant in row.parties if participant.id == participant_id)
+            pid = next(
+                participant.pid for participant in row.participants if participant.id == participant_id
+            )
             address = machine.endpoints[0] if machine.endpoints else machine.local_endpoint
             participants.append(
-                RoundParticipant(peer=machine.peer, name=machine.name, address=address, slots=slots, pid=pid)
+                RoundParticipant(
+                    peer=machine.peer, name=machine.name, address=address, num_ranks=num_ranks, pid=pid
+                )
             )
         return participants
 
     def _on_decide(self, peer: PeerId, decision: RoundDecide, now: float, out: list[Effect]) -> None:
         promise = self.promises.get(decision.round)
         if promise is not None and promise.coordinator == peer:
-            if decision.go:
+            if decision.commit:
                 self._start_round(promise, now, out)
             else:
                 self._abort_round(promise, now, out)
@@ -806,7 +812,7 @@ class Jobs:
         round_ = Round(message, KeyValueStore(message.round, self.id, message.peers, self._name))
         self.rounds[message.round] = round_
         included = {participant.id: participant for participant in self._included_participants(message)}
-        for node_rank, (index, participant_id, _) in enumerate(message.seats):
+        for node_rank, (index, participant_id, _) in enumerate(message.participants):
             participant = included.get(participant_id) if message.peers[index] == self.id else None
             if participant is not None:
                 participant.state = ParticipantState.RUNNING
@@ -815,7 +821,9 @@ class Jobs:
                 # The previous run's processes have all left, so a later request to close refers to this run.
                 participant.ignore_close_until = 0.0
                 round_.conns[node_rank] = participant.conn
-                formed = JobFormed(round=message.round, here=node_rank, seats=promise.participants)
+                formed = JobFormed(
+                    round=message.round, node_rank=node_rank, participants=promise.participants
+                )
                 out.append(SendToProcess(participant.conn, formed))
         self._publish(message.job, now, out)
         for peer in message.peers:
@@ -1012,11 +1020,11 @@ class Jobs:
                 "parties": [
                     {
                         "pid": participant.pid,
-                        "ranks": participant.slots,
+                        "ranks": participant.num_ranks,
                         "state": str(participant.state),
                         "round": participant.round[:8],
                     }
-                    for participant in record.row.parties
+                    for participant in record.row.participants
                 ],
             }
             for (job, _), record in self.directory.records.items()

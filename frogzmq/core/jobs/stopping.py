@@ -70,7 +70,7 @@ class StopRelay:
         members = []
         records = self._directory.all_records(job)
         for peer, row in records.items():
-            listed = [party for party in row.parties if party.state == ParticipantState.MEMBER]
+            listed = [each for each in row.participants if each.state == ParticipantState.MEMBER]
             is_local = peer == me.peer
             if not listed or (not is_local and (denied_by is not None or peer in self._peers.denied)):
                 continue
@@ -82,8 +82,8 @@ class StopRelay:
             else:
                 self._add_peer(row.who, now, out)
             members += [
-                StoppingMember(peer=peer, name=row.who.name, id=party.id, pid=party.pid, reachable=reachable)
-                for party in listed
+                StoppingMember(peer=peer, name=row.who.name, id=each.id, pid=each.pid, reachable=reachable)
+                for each in listed
             ]
         refusal = "" if denied_by is None else denial_text(me, denied_by)
         reply = TeamStopReply(
@@ -124,7 +124,7 @@ class StopRelay:
         if any(each.join.job == job and each.join.protected for each in self._participants.values()):
             return self._directory.me.name
         for row in self._directory.eligible_records(job).values():
-            if any(party.protected and party.state == ParticipantState.MEMBER for party in row.parties):
+            if any(each.protected and each.state == ParticipantState.MEMBER for each in row.participants):
                 return row.who.name
         return ""
 

@@ -124,16 +124,15 @@ class EventLog:
         self._on_heartbeat(effect.job, self._core.me.name, effect.beat)
 
     def _on_heartbeat(self, job: str, machine: str, heartbeat: Heartbeat) -> None:
-        kind = "joined" if heartbeat.phase == TeamPhase.TRAINING else str(heartbeat.phase)
+        status = heartbeat.status
+        kind = "joined" if status.phase == TeamPhase.TRAINING else str(status.phase)
         member = f"{machine} (pid {heartbeat.pid}) in {job}"
         if kind in ("joined", "left", "lost"):
             last_seen = ", last seen" if kind == "lost" else ""
-            text = f"{member}{last_seen} at step {heartbeat.step}"
-            self._write_if_changed(
-                heartbeat.id, kind, f"{text}: {heartbeat.text}" if heartbeat.text else text
-            )
+            text = f"{member}{last_seen} at step {heartbeat.progress.step}"
+            self._write_if_changed(heartbeat.id, kind, f"{text}: {status.text}" if status.text else text)
         elif kind == "stalled":
-            text = f"{member} is stalled at step {heartbeat.step}: {heartbeat.text}"
+            text = f"{member} is stalled at step {heartbeat.progress.step}: {status.text}"
             self._write_if_changed(heartbeat.id, "warning", text)
 
     def _on_internal_error(self, effect: effects.Fault) -> None:

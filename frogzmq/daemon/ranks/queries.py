@@ -25,15 +25,17 @@ class QueryServer:
     def _group(self, conn: RankConnection, query: GroupQuery) -> None:
         group = self._core.groups.get(GroupId(bytes.fromhex(query.gid)))
         gone: set[int] = set()
-        error = ""
+        error, lost_rank = "", None
         if group is not None:
             gone = {
                 *group.departed_ranks,
                 *(rank for host in group.failed_hosts for rank in group.hosts[host].ranks),
             }
-            if group.first_failure is not None:
-                error = limits.clip(group.first_failure[2], limits.EXPLAIN_CHARS)  # the failure's text
-        self._ranks.send_json(conn, GroupAnswer(req=query.req, gone=sorted(gone), error=error))
+            if (failure := group.first_failure) is not None:
+                error = limits.clip(failure.text, limits.EXPLAIN_CHARS)
+                lost_rank = failure.loss.rank if failure.loss else None
+        answer = GroupAnswer(req=query.req, gone=sorted(gone), error=error, lost_rank=lost_rank)
+        self._ranks.send_json(conn, answer)
 
     def _process(self, conn: RankConnection, query: ProcessQuery) -> None:
         groups = sum(len(other.members) for other in self._ranks.conns.values() if other.pid == query.pid)

@@ -678,8 +678,8 @@ class RankServer:
         if conn.id not in self._job_conns:
             self._job_conns[conn.id] = conn
             self._count_as_rank(conn)
-        if isinstance(message, JobJoin) and message.at:
-            self.on_job_endpoints(message.at)
+        if isinstance(message, JobJoin) and message.endpoints:
+            self.on_job_endpoints(message.endpoints)
         self.driver.feed(events.JobRequestReceived(conn.id, conn.pid, message))
 
     # ------------------------------------------------------------------------- ops

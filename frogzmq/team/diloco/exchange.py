@@ -297,7 +297,7 @@ class DiLoCoExchange:
             wanted = self._wanted_batches(size, position)
             leases.queued = schedule.first(leases.queued, wanted)
             return OuterReport(
-                place=-1 if self._rank is None else self._rank,
+                rank=-1 if self._rank is None else self._rank,
                 readiness=self._own_readiness(),
                 steps=steps,
                 speed=self.streaming.speed,
@@ -335,7 +335,7 @@ class DiLoCoExchange:
         else:
             final = self._enough_ranks_finished(readiness)
         starts = final or rules.has_quorum(readiness, self._quorum(group.size))
-        sum_order = sorted(range(group.size), key=lambda rank: reports[rank].place)
+        sum_order = sorted(range(group.size), key=lambda rank: reports[rank].rank)
         steps = {rank: reports[rank].steps for rank in sum_order if starts and reports[rank].steps}
         # Members send outcomes to each other, so these keys are part of the protocol.
         value: dict[str, Any] = {
@@ -373,7 +373,7 @@ class DiLoCoExchange:
         self.streaming.waiting_for = ", ".join(late) or "the other members"
         if exchanged:
             self.shares = {name: report.steps for name, report in named}
-            missing = [r.place if r.place >= 0 else rank for rank, r in enumerate(reports) if not r.steps]
+            missing = [r.rank if r.rank >= 0 else rank for rank, r in enumerate(reports) if not r.steps]
             self._report.add(len(reports) - len(missing), len(missing), tuple(sorted(missing)))
 
 

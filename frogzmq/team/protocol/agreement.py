@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from frogzmq.errors import Mismatch
@@ -41,8 +41,14 @@ class KeepWaiting:
 Decision: TypeAlias = View | CatchUp | KeepWaiting | Finish
 
 
-def _progress(beat: Heartbeat) -> tuple[int, int]:
-    return beat.step, beat.evaluations
+def _progress(member: MemberInfo) -> tuple[int, int]:
+    return member.progress.step, member.progress.evaluations
+
+
+def _view_row(member: MemberInfo) -> tuple[object, ...]:
+    """Return what the members of a view must agree on about this one."""
+    status, measured = member.status, member.beat.performance
+    return member.who.instance, member.beat.id, status.attempt, status.held, measured.speed, measured.uplink
 
 
 def _mismatch(member: MemberInfo, conflict: Conflict, resumed: bool) -> Mismatch:
@@ -75,8 +81,8 @@ class Agreement:
         roster = self._roster
         self._connectivity.update([roster.me, *roster.teammates(*PRESENT_PHASES)], now)
         score = clique_score(self._clique()) if self._connectivity.broken_links else ""
-        if score != roster.me.beat.clique_score:
-            roster.update(clique_score=score)
+        if score != roster.beat.connections.clique_score:
+            roster.update(replace(roster.beat.connections, clique_score=score))
 
     def _clique(self) -> list[MemberInfo]:
         """Return this member and the active teammates with which it should form a view."""
@@ -90,23 +96,23 @@ class Agreement:
             member = me if agreed.beat.id == me.beat.id else self._roster.others.get(agreed.beat.id)
             if (
                 member is None
-                or member.beat.phase == TeamPhase.LOST
+                or member.status.phase == TeamPhase.LOST
                 or member.who.instance != agreed.who.instance
             ):
                 return f"{agreed} was lost"
-            contributed = member.beat.last_view == view.id and member.beat.step > me.beat.step
-            if not contributed and (member.beat.view != view.id or member.beat.phase == TeamPhase.LEFT):
+            contributed = member.progress.last_view == view.id and member.progress.step > me.progress.step
+            if not contributed and (member.status.view != view.id or member.status.phase == TeamPhase.LEFT):
                 return f"{agreed} is no longer taking part in this step"
         return ""
 
     def others_want_to_join(self, view: View) -> bool:
         """Return whether a member is waiting to be included, or another partition has become reachable."""
-        return any(member.beat.view != view.id for member in self._clique())
+        return any(member.status.view != view.id for member in self._clique())
 
     def is_behind(self) -> bool:
         """Return whether an active teammate has more results than this member."""
-        mine = _progress(self._roster.me.beat)
-        return any(_progress(member.beat) > mine for member in self._roster.teammates(*ACTIVE_PHASES))
+        mine = _progress(self._roster.me)
+        return any(_progress(member) > mine for member in self._roster.teammates(*ACTIVE_PHASES))
 
     # ----------------------------------------------------------------------------------- between views
     def decide(self, now: float, *, needs_quorum: bool, can_donate: bool) -> Decision:
@@ -122,7 +128,7 @@ class Agreement:
             RankLost: If the team has finished without this member, or has lost required ranks.
         """
         roster = self._roster
-        roster.update(view="", text="")
+        roster.update(replace(roster.status, view="", text=""))
         active = roster.teammates(*ACTIVE_PHASES)
         if not self.has_trained:
             self._check_admission()
@@ -132,25 +138,28 @@ class Agreement:
             self._requirement.check_not_left_behind(roster)
         clique = sorted(self._clique(), key=seniority)
         excluded = self._unreached(active) or self._outscored(clique, active, now) or self._no_slot(active)
-        has_best_state = all(member.beat.step < roster.me.beat.step for member in active)
+        has_best_state = all(member.progress.step < roster.beat.progress.step for member in active)
         if excluded and not has_best_state:  # otherwise the others must fetch this member's state first
-            roster.update(phase=TeamPhase.SPARE, since=-1, text=clip(excluded, NAME_CHARS))
+            text = clip(excluded, NAME_CHARS)
+            roster.update(replace(roster.status, phase=TeamPhase.SPARE, since=-1, text=text))
             return KeepWaiting(excluded)
         catch_up = self._catch_up(active)
         if catch_up is not None:
-            if roster.me.beat.phase == TeamPhase.SPARE:
-                roster.update(phase=TeamPhase.JOINING)
+            if roster.status.phase == TeamPhase.SPARE:
+                roster.update(replace(roster.status, phase=TeamPhase.JOINING))
             return catch_up
-        roster.update(phase=TeamPhase.READY)
+        roster.update(replace(roster.status, phase=TeamPhase.READY))
         if not can_donate:
-            lineage = roster.me.beat.lineage
-            clique = [each for each in clique if each.beat.lineage == lineage or not each.beat.fetch]
+            lineage = roster.beat.progress.lineage
+            clique = [
+                each for each in clique if each.progress.lineage == lineage or not each.beat.download.id
+            ]
         return self._propose(clique, needs_quorum and can_donate)
 
     def _is_discovering(self, active: list[MemberInfo], now: float) -> bool:
         if not all(map(self._roster.is_identified, self._roster.present())):
             return True
-        found_whole_team = 0 < max((member.beat.size for member in active), default=0) <= len(active)
+        found_whole_team = 0 < max((member.progress.size for member in active), default=0) <= len(active)
         if found_whole_team:
             self._discovery_ends_at = now
         return now < self._discovery_ends_at
@@ -159,13 +168,14 @@ class Agreement:
         """Admit processes in order of seniority, and raise if this one conflicts with an admitted one."""
         roster = self._roster
         # A process that is about to exit may be the previous experiment of the same script.
-        others = [each for each in roster.present() if roster.is_identified(each) and not each.beat.done]
+        others = [each for each in roster.present() if roster.is_identified(each) and not each.status.done]
         admitted: list[MemberInfo] = []
         for member in sorted([roster.me, *others], key=seniority):
-            conflicts = ((each, roster.setups.conflict(member.beat, each.beat)) for each in admitted)
+            own = member.beat.experiment
+            conflicts = ((each, roster.setups.conflict(own, each.beat.experiment)) for each in admitted)
             senior, conflict = next(((each, found) for each, found in conflicts if found), (member, None))
             if member is roster.me and conflict is not None:
-                raise _mismatch(senior, conflict, roster.me.beat.resumed)
+                raise _mismatch(senior, conflict, roster.beat.experiment.resumed)
             if member is roster.me:
                 return
             if conflict is None:
@@ -174,26 +184,24 @@ class Agreement:
     def _unreached(self, active: list[MemberInfo]) -> str:
         """Keep a joining member from interrupting a team whose members it cannot all reach."""
         me = self._roster.me
-        best = max((member.beat for member in active), key=lambda beat: beat.step, default=None)
-        if (
-            best is None
-            or me.beat.since >= 0
-            or me.beat.fetch
-            or not best.view
-            or best.view != best.last_view
-        ):
+        best = max(active, key=lambda member: member.progress.step, default=None)
+        if best is None or me.status.since >= 0 or me.beat.download.id:
             return ""
-        reached = [member for member in [*active, me] if member.beat.last_view == best.last_view]
-        if len(reached) >= best.size:
+        if not best.status.view or best.status.view != best.progress.last_view:
+            return ""
+        reached = [member for member in [*active, me] if member.progress.last_view == best.progress.last_view]
+        if len(reached) >= best.progress.size:
             return ""
         return (
-            f"Cannot reach all {best.size} members, only {names_of(reached)}. "
+            f"Cannot reach all {best.progress.size} members, only {names_of(reached)}. "
             "Check the connections with `frogzmq peers` and `frogzmq doctor`."
         )
 
     def _outscored(self, clique: list[MemberInfo], active: list[MemberInfo], now: float) -> str:
         score = clique_score(clique)
-        better = [each for each in active if each.beat.clique_score > score and not each.beat.done]
+        better = [
+            each for each in active if each.beat.connections.clique_score > score and not each.status.done
+        ]
         self._outscored_at = min(self._outscored_at, now) if better else math.inf
         if now - self._outscored_at < self._timeouts.outscored_s:
             return ""
@@ -207,57 +215,56 @@ class Agreement:
         maximum = self._roster.machine_range()[1]
         members = sorted([me, *active], key=seniority)
         admitted = list(dict.fromkeys(member.who.peer for member in members))[:maximum]
-        if me.who.peer in admitted or any(member.beat.done for member in members):
+        if me.who.peer in admitted or any(member.status.done for member in members):
             return ""
         return f"Waiting for a free slot. The team already has its maximum of {maximum} machines."
 
     def _catch_up(self, active: list[MemberInfo]) -> CatchUp | None:
         me = self._roster.me
         members = [me, *active]
-        if me.beat.done and not all(member.beat.done for member in active) and not self.is_behind():
+        if me.status.done and not all(member.status.done for member in active) and not self.is_behind():
             return None  # the final state that most members end with will count
-        finished = Counter(member.beat.lineage for member in members if member.beat.done)
+        finished = Counter(member.progress.lineage for member in members if member.status.done)
 
         def state_priority(member: MemberInfo) -> tuple[tuple[int, int], int, int, tuple[bool, float], str]:
             """Prefer the more advanced state, then the larger partition's, then the first starter's."""
-            beat = member.beat
-            precedence = (beat.imported, -beat.started_at) if beat.step == 0 else (False, 0.0)
-            return _progress(beat), finished[beat.lineage], beat.size, precedence, beat.lineage
+            startup, progress = member.beat.startup, member.progress
+            precedence = (startup.imported, -startup.started_at) if progress.step == 0 else (False, 0.0)
+            return _progress(member), finished[progress.lineage], progress.size, precedence, progress.lineage
 
         best = max(members, key=state_priority).beat
-        if best.lineage == me.beat.lineage:
+        if best.progress.lineage == me.progress.lineage:
             return None
 
         def has_best_state(beat: Heartbeat) -> bool:  # the heartbeats of training members lag by some steps
-            return beat.lineage == best.lineage or (
-                beat.phase == TeamPhase.TRAINING and beat.view == best.view
+            return beat.progress.lineage == best.progress.lineage or (
+                beat.status.phase == TeamPhase.TRAINING and beat.status.view == best.status.view
             )
 
         donors = [member for member in active if has_best_state(member.beat)]
         ahead = {member.beat.id for member in donors if state_priority(member) > state_priority(me)}
-        donors.sort(
-            key=lambda each: (each.beat.id != best.id, each.who.peer != me.who.peer, -each.beat.uplink)
-        )
+        donors.sort(key=lambda each: -each.beat.performance.uplink)
+        donors.sort(key=lambda each: (each.beat.id != best.id, each.who.peer != me.who.peer))
         return CatchUp(donors[:TEAM_DONORS], ahead)
 
     def _propose(self, members: list[MemberInfo], needs_quorum: bool) -> View | KeepWaiting | Finish:
         roster = self._roster
-        mine = roster.me.beat
-        late = [member for member in members if member.beat.lineage != mine.lineage]
-        if mine.done:  # all members end together
-            late = [each for each in roster.teammates(*ACTIVE_PHASES) if each.beat.lineage != mine.lineage]
+        mine, lineage = roster.beat, roster.beat.progress.lineage
+        late = [member for member in members if member.progress.lineage != lineage]
+        if mine.status.done:  # all members end together
+            late = [each for each in roster.teammates(*ACTIVE_PHASES) if each.progress.lineage != lineage]
             late += roster.teammates(TeamPhase.JOINING, TeamPhase.SPARE)
-        elif needs_quorum and all(member.beat.since < 0 for member in members):  # and they start together
+        elif needs_quorum and all(member.status.since < 0 for member in members):  # and they start together
             late += roster.teammates(TeamPhase.JOINING)
             # Members that leave standby at the same moment would otherwise each start a team.
             spares = roster.teammates(TeamPhase.SPARE)
             late += [member for member in spares if seniority(member) < seniority(members[0])]
         if late:
-            return KeepWaiting(f"Waiting for {names_of(late)} to reach step {mine.step}.")
-        if mine.done:
+            return KeepWaiting(f"Waiting for {names_of(late)} to reach step {mine.progress.step}.")
+        if mine.status.done:
             return self._finish(members)
         inactive = roster.teammates(TeamPhase.JOINING, TeamPhase.SPARE)
-        if ahead := [member for member in inactive if member.beat.step > mine.step]:
+        if ahead := [member for member in inactive if member.progress.step > mine.progress.step]:
             return KeepWaiting(
                 f"Waiting for the more advanced state of {names_of(ahead)}. If this persists, check the "
                 "connections to the other members with `frogzmq doctor`."
@@ -265,25 +272,22 @@ class Agreement:
         shortage = self._requirement.shortage(roster, members) if needs_quorum else ""
         if shortage:
             return KeepWaiting(shortage)
-        rows = [
-            (who.instance, beat.id, beat.attempt, beat.held, beat.speed, beat.uplink) for who, beat in members
-        ]
-        view_id = name_of(mine.lineage, rows)
-        roster.update(view=view_id)
-        late = [member for member in members if member.beat.id != mine.id and member.beat.view != view_id]
+        view_id = name_of(lineage, [_view_row(member) for member in members])
+        roster.update(replace(roster.status, view=view_id))
+        late = [member for member in members if member.beat.id != mine.id and member.status.view != view_id]
         if late:
             return KeepWaiting(
                 f"Waiting for {names_of(late)} to finish the current step and connect to all other members."
             )
-        roster.update(phase=TeamPhase.TRAINING)
+        roster.update(replace(roster.status, phase=TeamPhase.TRAINING))
         return View(view_id, members, [member.beat.id for member in members].index(mine.id))
 
     def _finish(self, members: list[MemberInfo]) -> Finish:
         """Elect the most senior member that has the final state, unless one has already claimed the role."""
         roster = self._roster
-        mine = roster.me.beat
-        gone = [each for each in roster.teammates(*GONE_PHASES) if each.beat.lineage == mine.lineage]
-        exited = [each for each in gone if each.beat.phase == TeamPhase.LEFT or each.beat.leader]
-        finished = sorted([*members, *exited], key=lambda each: (not each.beat.leader, seniority(each)))
-        roster.update(leader=finished[0].beat.id == mine.id)
+        mine = roster.beat.progress
+        gone = [each for each in roster.teammates(*GONE_PHASES) if each.progress.lineage == mine.lineage]
+        exited = [each for each in gone if each.status.phase == TeamPhase.LEFT or each.status.leader]
+        finished = sorted([*members, *exited], key=lambda each: (not each.status.leader, seniority(each)))
+        roster.update(replace(roster.status, leader=finished[0].beat.id == roster.beat.id))
         return Finish(finished)

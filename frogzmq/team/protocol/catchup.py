@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import replace
 
 from frogzmq.team.protocol.agreement import CatchUp
 from frogzmq.team.protocol.events import Effect, EndTransfer, MemberInfo, Payload, Transfer
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster
 from frogzmq.team.schedule import name_of
-from frogzmq.wire.messages.heartbeats import TeamPhase
+from frogzmq.wire.messages.heartbeats import Download, TeamPhase
 
 # The team waits for a joining member unless each fetch has fewer than this fraction of the previous results.
 GAINING_FACTOR = 0.75
@@ -51,7 +52,7 @@ class Backlog:
     def add_results(self, results: Sequence[Payload], donors: frozenset[str]) -> None:
         self._set_connected(donors)
         if results and self._last_fetch_size and len(results) >= GAINING_FACTOR * self._last_fetch_size:
-            self._roster.update(phase=TeamPhase.READY)
+            self._roster.update(replace(self._roster.status, phase=TeamPhase.READY))
         self._last_fetch_size = len(results) or self._last_fetch_size
         self.results.extend(results)
 
@@ -63,23 +64,22 @@ class Backlog:
     def _set_connected(self, donors: frozenset[str]) -> None:
         """Record the donors that still answer. The next heartbeat makes the others release their offers."""
         self._connected = donors
-        self._roster.update(donors=[each for each in self._roster.me.beat.donors if each in donors])
+        old = self._roster.beat.download
+        self._roster.update(Download(old.id, [each for each in old.donors if each in donors]))
 
     def start_transfer(self, decision: CatchUp) -> Transfer:
         """Return the transfer to use. The current one is preferred, because its donors keep their results."""
         if self.transfer is None or not decision.ahead & self._connected:
             self._transfers_started += 1
-            self.transfer = Transfer(
-                name_of(self._roster.me.beat.id, self._transfers_started), decision.donors
-            )
-            self._roster.update(fetch=self.transfer.id, donors=[donor.beat.id for donor in decision.donors])
+            self.transfer = Transfer(name_of(self._roster.beat.id, self._transfers_started), decision.donors)
+            self._roster.update(Download(self.transfer.id, [donor.beat.id for donor in decision.donors]))
         return self.transfer
 
     def end_transfer(self, out: list[Effect]) -> None:
         if self.transfer is not None:
             self.transfer = None
             self._connected = frozenset()
-            self._roster.update(fetch="", donors=[])
+            self._roster.update(Download())
             out.append(EndTransfer())
 
     def donor_problem(self, transfer: Transfer, donor: MemberInfo) -> str:
@@ -92,4 +92,5 @@ class Backlog:
     def requests(self) -> dict[str, MemberInfo]:
         """Return the teammates that want to fetch from this member, by transfer ID."""
         members = self._roster.teammates(TeamPhase.JOINING, TeamPhase.READY)
-        return {each.beat.fetch: each for each in members if self._roster.me.beat.id in each.beat.donors}
+        my_id = self._roster.beat.id
+        return {each.beat.download.id: each for each in members if my_id in each.beat.download.donors}

@@ -20,7 +20,7 @@ Link = tuple[str, str]
 
 def clique_score(members: list[MemberInfo]) -> str:
     """Prefer the larger clique, then the one with more members that have trained, then an arbitrary one."""
-    incumbents = sum(member.beat.since >= 0 for member in members)
+    incumbents = sum(member.status.since >= 0 for member in members)
     return f"{len(members):03}.{incumbents:03}.{name_of(sorted(member.beat.id for member in members))}"
 
 
@@ -37,7 +37,7 @@ class Connectivity:
         missing = {
             (min(beat.id, other), max(beat.id, other))
             for _, beat in members
-            for other in ids.difference(beat.reaches, [beat.id])
+            for other in ids.difference(beat.connections.reaches, [beat.id])
         }
         self._missing_since = {link: self._missing_since.get(link, now) for link in sorted(missing)}
         self.broken_links = [

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol, TypeAlias
 
 from frogzmq.team.schedule import Spans
 from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.heartbeats import Heartbeat, StopRequest
+from frogzmq.wire.messages.heartbeats import Heartbeat, Progress, Status, StopRequest
 from frogzmq.wire.team import Position
 
 
@@ -22,6 +22,14 @@ class MemberInfo(NamedTuple):
 
     who: Identity
     beat: Heartbeat
+
+    @property
+    def status(self) -> Status:
+        return self.beat.status
+
+    @property
+    def progress(self) -> Progress:
+        return self.beat.progress
 
     def __str__(self) -> str:
         return f"{self.who.name} (pid {self.beat.pid})"

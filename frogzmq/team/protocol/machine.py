@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
 from frogzmq.errors import ConfigError, DeadlineExceeded, Mismatch
@@ -26,7 +26,14 @@ from frogzmq.team.protocol.stalls import StallDetector
 from frogzmq.team.protocol.states import ACCEPTED_EVENTS, NEXT_STATE, USER_STATES, Goal, State
 from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.protocol.timeouts import Timeouts
-from frogzmq.wire.messages.heartbeats import GONE_PHASES, StopRequest, TeamPhase
+from frogzmq.wire.messages.heartbeats import (
+    GONE_PHASES,
+    Crashes,
+    Experiment,
+    Progress,
+    StopRequest,
+    TeamPhase,
+)
 from frogzmq.wire.team import Position, Setup
 
 # when a waiting member first logs the reason, at the start and later, and how often it repeats it
@@ -63,7 +70,7 @@ class MemberMachine:
         self._rules = rules
         setups = SetupRegistry()
         self.roster = Roster(me, setups, rules.timeouts, now)
-        self.roster.update(setup=setups.add(setup), bad_samples=position.bad_samples)
+        self.roster.update(Experiment(setup=setups.add(setup)), Crashes(bad_samples=position.bad_samples))
         self.backlog = Backlog(self.roster)
         self._agreement = Agreement(self.roster, rules.requirement, now)
         self._stalls = StallDetector(rules.timeouts.loading_grace_s)
@@ -86,7 +93,7 @@ class MemberMachine:
     # ---------------------------------------------------------------------------------------- queries
     @property
     def stop_request(self) -> StopRequest:
-        return self.roster.me.beat.stop
+        return self.roster.status.stop
 
     def view_problem(self, view: View) -> str:
         """Return why the view's process group must be closed, or an empty string."""
@@ -122,7 +129,7 @@ class MemberMachine:
     @property
     def _is_waiting(self) -> bool:
         is_occupied = self._rules.stepping.is_occupied(self.state, self._stalls.is_busy)
-        return not is_occupied and self.roster.me.beat.phase in ACTIVE_PHASES
+        return not is_occupied and self.roster.status.phase in ACTIVE_PHASES
 
     # --------------------------------------------------------------- events that are valid in any state
     def _on_heartbeat(self, event: events.HeartbeatReceived, now: float, out: list[Effect]) -> None:
@@ -131,30 +138,30 @@ class MemberMachine:
         previous = roster.others.get(beat.id)
         if not roster.receive(event.member, now, out) or not roster.is_teammate(event.member):
             return
-        merge_crash_reports(roster, beat, self.position.epoch, out)
-        if beat.stop > self.stop_request and beat.phase not in GONE_PHASES:
-            roster.update(stop=beat.stop)
+        merge_crash_reports(roster, beat.crashes, self.position.epoch, out)
+        if beat.status.stop > self.stop_request and beat.status.phase not in GONE_PHASES:
+            roster.update(replace(roster.status, stop=beat.status.stop))
             out.append(Log(f"{event.member} reports a request to stop after the current step."))
-        if beat.phase == TeamPhase.STALLED and previous and previous.beat.phase != TeamPhase.STALLED:
+        if beat.status.phase == TeamPhase.STALLED and previous and previous.status.phase != TeamPhase.STALLED:
             self._extend_deadline(now)
 
     def _on_tick(self, event: events.Tick, now: float, out: list[Effect]) -> None:
         roster = self.roster
-        roster.me = MemberInfo(event.who, roster.me.beat)
+        roster.me = MemberInfo(event.who, roster.beat)
         self._uplink = event.uplink
         roster.tick(now, out)
         self._agreement.tick(now)
-        waiting = [member for member in roster.teammates(*ACTIVE_PHASES) if member.beat.waiting]
+        waiting = [member for member in roster.teammates(*ACTIVE_PHASES) if member.beat.envelope.waiting]
         reason = self._stalls.check(waiting, now)
-        if reason and roster.me.beat.phase != TeamPhase.STALLED:
+        if reason and roster.status.phase != TeamPhase.STALLED:
             self._is_stuck = True
-            roster.update(phase=TeamPhase.STALLED, view="", text=reason)
+            roster.update(replace(roster.status, phase=TeamPhase.STALLED, view="", text=reason))
             roster.send_if_changed(now, out, waiting=False)
             out.append(Log(f"The team continues without this member until it recovers, because {reason}"))
 
     def _on_stop(self, event: events.StopRequested, now: float, out: list[Effect]) -> None:
         self._stops_at_once |= event.at_once
-        self.roster.update(stop=max(event.request, self.stop_request))
+        self.roster.update(replace(self.roster.status, stop=max(event.request, self.stop_request)))
         self.roster.send_if_changed(now, out, waiting=self._is_waiting)
 
     def _on_loading(self, event: events.LoadingChanged, now: float, out: list[Effect]) -> None:
@@ -169,14 +176,18 @@ class MemberMachine:
         self.roster.send_if_changed(now, out, waiting=self._is_waiting)
 
     def _on_status(self, event: events.StatusChanged, now: float, out: list[Effect]) -> None:
-        self.roster.update(**{name: value for name, value in vars(event).items() if value is not None})
+        old = self.roster.beat.performance
+        speed = old.speed if event.speed is None else event.speed
+        share = old.share if event.share is None else event.share
+        metrics = old.metrics if event.metrics is None else event.metrics
+        self.roster.update(replace(old, speed=speed, share=share, metrics=metrics))
 
     def _on_exiting(self, event: events.Exiting, now: float, out: list[Effect]) -> None:
         self.roster.send_if_changed(now, out, waiting=False)
 
     def _on_diverged(self, event: events.StateDiverged, now: float, out: list[Effect]) -> None:
         out.append(events.RecordResult(None))
-        self._move_to(schedule.diverged(self.position, self.roster.me.beat.id))
+        self._move_to(schedule.diverged(self.position, self.roster.beat.id))
         self._leave_view(out)
 
     # --------------------------------------------------------------------------------------- requests
@@ -187,7 +198,7 @@ class MemberMachine:
         self._notice_at = now + (FIRST_NOTICE_S if self._agreement.has_trained else STARTUP_NOTICE_S)
 
     def _extend_deadline(self, now: float) -> None:
-        self._deadline = now + self.roster.me.beat.timeout_s
+        self._deadline = now + self.roster.beat.startup.timeout_s
 
     def _on_next_step(self, event: events.NextStepRequested, now: float, out: list[Effect]) -> None:
         self._begin(Goal.NEXT_STEP, now)
@@ -216,21 +227,19 @@ class MemberMachine:
         step = self.position.step
         self._agreement.has_trained = True
         self._view_is_new = True
-        if self.roster.me.beat.since < 0:
-            self.roster.update(since=step)
+        if self.roster.status.since < 0:
+            self.roster.update(replace(self.roster.status, since=step))
         for member in self.view.members:
-            is_new = member.beat.since < 0 or (
+            is_new = member.status.since < 0 or (
                 self._previous_members and member.beat.id not in self._previous_members
             )
             if is_new and (step or self._rules.requirement.is_elastic):
                 out.append(Log(f"{member} joined at step {step}."))
         self._previous_members = {member.beat.id for member in self.view.members}
         # All members take the run's identity from rank 0. Before the first step, that is its own setup.
-        leader = self.view.members[0].beat
-        setup = self.roster.setups.get(
-            leader.run_setup if leader.origin and leader.run_setup else leader.setup
-        )
-        self._move_to(self.position.model_copy(update={"setup": setup, "resumed": leader.resumed}))
+        first = self.view.members[0].beat.experiment
+        setup = self.roster.setups.get(first.run_setup if first.origin and first.run_setup else first.setup)
+        self._move_to(self.position.model_copy(update={"setup": setup, "resumed": first.resumed}))
 
     def _on_group_failed(self, event: events.GroupFailed, now: float, out: list[Effect]) -> Action | None:
         self._last_failure = event.reason
@@ -245,11 +254,12 @@ class MemberMachine:
         self, event: events.ResultsFetched, now: float, out: list[Effect]
     ) -> Action | None:
         if event.results is not None and not self.backlog.can_replay:
-            self.roster.update(phase=TeamPhase.READY)  # the team waits, so that there is nothing to replay
+            # The team waits, so that there is nothing to replay.
+            self.roster.update(replace(self.roster.status, phase=TeamPhase.READY))
             return events.FetchState()
         if event.results is None:
-            was_member = self.roster.me.beat.since >= 0
-            self.roster.update(phase=TeamPhase.JOINING, since=-1)
+            was_member = self.roster.status.since >= 0
+            self.roster.update(replace(self.roster.status, phase=TeamPhase.JOINING, since=-1))
             if not was_member:  # otherwise it first checks again that it is admitted, like any joining member
                 return events.FetchState()
         self.backlog.add_results(event.results or [], event.donors)
@@ -273,7 +283,8 @@ class MemberMachine:
         self.backlog.skipped_replays = 0
         dropped = schedule.steps_apart(previous, position)
         if dropped:
-            self.roster.update(dropped=self.roster.me.beat.dropped + dropped)
+            progress = self.roster.beat.progress
+            self.roster.update(replace(progress, dropped=progress.dropped + dropped))
             out.append(Log(describe_rollback("This member", dropped)))
         if not previous.step and previous.lineage != (position.origin or position.lineage):
             out.append(
@@ -306,8 +317,8 @@ class MemberMachine:
             self._leave_view(out)
             if not self.position.sealed:
                 return events.SealState()
-        if is_over != self.roster.me.beat.done:
-            self.roster.update(done=is_over)
+        if is_over != self.roster.status.done:
+            self.roster.update(replace(self.roster.status, done=is_over))
         if not self._published:
             self._published = True
             out.append(events.PublishState(self.position))
@@ -338,7 +349,7 @@ class MemberMachine:
             self._last_failure = ""
             self._move_to(result.position)
             return events.ApplyResult(result)
-        if self.view is not None and self.roster.me.beat.phase == TeamPhase.TRAINING:
+        if self.view is not None and self.roster.status.phase == TeamPhase.TRAINING:
             return events.Exchange(self.view)
         self._leave_view(out)
         if is_step and (self._must_stop() or self._rules.is_complete(self.position)):
@@ -353,13 +364,14 @@ class MemberMachine:
 
     def _regroup(self, now: float, out: list[Effect]) -> Action:
         roster = self.roster
-        if self._is_stuck or roster.me.beat.phase == TeamPhase.SPARE:
+        if self._is_stuck or roster.status.phase == TeamPhase.SPARE:
             self._extend_deadline(now)
         if self._is_stuck:
             return events.Wait()
-        if roster.me.beat.phase == TeamPhase.STALLED:
-            roster.update(phase=TeamPhase.JOINING, attempt=roster.me.beat.attempt + 1)
-        roster.update(held=self._request.held if self._goal == Goal.STEP_RESULT else [])
+        if roster.status.phase == TeamPhase.STALLED:
+            roster.update(replace(roster.status, phase=TeamPhase.JOINING, attempt=roster.status.attempt + 1))
+        held = self._request.held if self._goal == Goal.STEP_RESULT else []
+        roster.update(replace(roster.status, held=held))
         decision = self._agreement.decide(
             now,
             needs_quorum=not self._rules.stepping.is_draining(self.stop_request),
@@ -385,17 +397,17 @@ class MemberMachine:
     def _check_deadline(self, reason: str, now: float) -> None:
         if now <= self._deadline:
             return
-        busy = any(not member.beat.waiting for member in self.roster.teammates(*ACTIVE_PHASES))
+        busy = any(not member.beat.envelope.waiting for member in self.roster.teammates(*ACTIVE_PHASES))
         if now > self._deadline + busy * self._rules.timeouts.withdrawal_margin_s:
             raise DeadlineExceeded(
                 f"{self._rules.job}: No step completed within the timeout of "
-                f"{self.roster.me.beat.timeout_s:g} s. "
+                f"{self.roster.beat.startup.timeout_s:g} s. "
                 f"{reason or f'Retries keep failing: {self._last_failure}'}"
             )
 
     def _check_adoptable(self, position: Position) -> None:
         origins = {each.origin or each.lineage for each in (self.position, position)}
-        if self.roster.me.beat.imported and len(origins) > 1:
+        if self.roster.beat.startup.imported and len(origins) > 1:
             raise Mismatch(
                 "The team started without the initial state that was written to this machine's checkpoint. "
                 "Stop the team, delete the other machines' checkpoints, and start this machine first."
@@ -404,17 +416,14 @@ class MemberMachine:
     # ---------------------------------------------------------------------------------------- helpers
     def _move_to(self, position: Position) -> None:
         self.position = position
+        beat = self.roster.beat
+        run_setup = self.roster.setups.add(position.setup)
+        last_view = position.views[-1][0] if position.views else ""
+        results = position.step, position.evaluations, position.lineage
         self.roster.update(
-            step=position.step,
-            evaluations=position.evaluations,
-            lineage=position.lineage,
-            origin=position.origin,
-            run_setup=self.roster.setups.add(position.setup),
-            resumed=position.resumed,
-            last_view=position.views[-1][0] if position.views else "",
-            size=position.members,
-            held=[],
-            done=False,
+            Progress(*results, last_view=last_view, size=position.members, dropped=beat.progress.dropped),
+            replace(beat.experiment, origin=position.origin, run_setup=run_setup, resumed=position.resumed),
+            replace(beat.status, held=[], done=False),
         )
 
     def _unpublish(self, result: Payload | None, out: list[Effect]) -> None:
@@ -425,9 +434,10 @@ class MemberMachine:
         if self.view is None:
             return
         self.view = None
-        beat = self.roster.me.beat
-        if beat.phase == TeamPhase.TRAINING:
-            self.roster.update(phase=TeamPhase.READY, view="", attempt=beat.attempt + 1, uplink=self._uplink)
+        beat = self.roster.beat
+        if beat.status.phase == TeamPhase.TRAINING:
+            status = replace(beat.status, phase=TeamPhase.READY, view="", attempt=beat.status.attempt + 1)
+            self.roster.update(status, replace(beat.performance, uplink=self._uplink))
         out.append(events.LeaveGroup())
 
     _NOTICES: ClassVar[dict[type, Callable[[MemberMachine, Any, float, list[Effect]], None]]] = {

@@ -16,8 +16,8 @@ class BatchPlanner:
 
     def __init__(self, view: View, batch_size: int, min_share: int) -> None:
         self.view = view
-        self.speeds = [member.beat.speed for member in view.members]
-        self._held = [member.beat.held for member in view.members]
+        self.speeds = [member.beat.performance.speed for member in view.members]
+        self._held = [member.status.held for member in view.members]
         self._batch_size = batch_size
         self._min_share = min_share
 

@@ -40,9 +40,9 @@ class MachineRange:
                 f"Waiting for more machines: {machines} of at least {minimum} have joined. Start the script "
                 "on other paired machines (see `frogzmq invite` and `frogzmq join`)."
             )
-        mine = roster.me.beat
+        mine = roster.beat.progress
         withdrawn = roster.teammates(TeamPhase.LEFT, TeamPhase.STALLED)
-        voters = mine.size - sum(member.beat.last_view == mine.last_view for member in withdrawn)
+        voters = mine.size - sum(member.progress.last_view == mine.last_view for member in withdrawn)
         if self.majority and 2 * len(members) <= voters:
             return (
                 f'Waiting for more than half of the {voters} members, because alone="wait". '
@@ -51,12 +51,12 @@ class MachineRange:
         return ""
 
     def check_not_left_behind(self, roster: Roster) -> None:
-        step = roster.me.beat.step
+        step = roster.beat.progress.step
         for member in [] if roster.teammates(*ACTIVE_PHASES) else roster.teammates(TeamPhase.LEFT):
-            if member.beat.done and member.beat.step > step:
+            if member.status.done and member.progress.step > step:
                 raise RankLost(
-                    f"The team ended at step {member.beat.step} while this member was stalled or unreachable "
-                    f"at step {step}. Use the model or the checkpoint of {member}."
+                    f"The team ended at step {member.progress.step} while this member was stalled or "
+                    f"unreachable at step {step}. Use the model or the checkpoint of {member}."
                 )
 
 
@@ -70,16 +70,16 @@ class FixedRanks:
 
     def shortage(self, roster: Roster, members: list[MemberInfo]) -> str:
         quorum, size = self.quorum, self.size
-        gone = [member for member in roster.others.values() if member.beat.phase in GONE_PHASES]
+        gone = [member for member in roster.others.values() if member.status.phase in GONE_PHASES]
         failed = [member for member in gone if roster.silent_for(member) > roster.timeouts.rank_return_s]
         if size - len(failed) < quorum:
-            reasons = "; ".join(f"{member}: {member.beat.text}" for member in failed)
+            reasons = "; ".join(f"{member}: {member.status.text}" for member in failed)
             raise RankLost(f"DiLoCo needs a quorum of {quorum} of its {size} ranks, but lost {reasons}")
-        enough = len(members) >= quorum and (roster.me.beat.step or len(members) + len(gone) >= size)
+        enough = len(members) >= quorum and (roster.beat.progress.step or len(members) + len(gone) >= size)
         return "" if enough else f"Waiting for more of the {size} ranks. Present: {names_of(members)}."
 
     def check_not_left_behind(self, roster: Roster) -> None:
-        if not roster.me.beat.done and any(each.beat.done for each in roster.teammates(TeamPhase.LEFT)):
+        if not roster.status.done and any(each.status.done for each in roster.teammates(TeamPhase.LEFT)):
             raise RankLost(
                 "DiLoCo: The other ranks finished while this rank was unreachable. Use the model from one of "
                 "them."

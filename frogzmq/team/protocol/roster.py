@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from dataclasses import replace
 
 from frogzmq.team.protocol.events import Effect, Log, MemberInfo, SendHeartbeat
 from frogzmq.team.protocol.setups import Conflict, SetupRegistry
 from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.wire.limits import TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS
-from frogzmq.wire.messages.heartbeats import GONE_PHASES, Heartbeat, TeamPhase
+from frogzmq.wire.messages.heartbeats import (
+    GONE_PHASES,
+    Envelope,
+    Heartbeat,
+    HeartbeatPart,
+    Status,
+    TeamPhase,
+)
 
 SUSPENDED_AFTER_S = 2.0  # a longer gap between two ticks means that this process itself was suspended
 OUTSIDER_REPORT_DELAY_S = 5.0  # a member that stays outside the team for this long is reported
@@ -20,8 +27,8 @@ PRESENT_PHASES = tuple(phase for phase in TeamPhase if phase not in GONE_PHASES)
 
 def seniority(member: MemberInfo) -> tuple[bool, int, float, str, int, str]:
     """Sort key that puts first the member that has trained longest, or else the one that started first."""
-    beat = member.beat
-    return beat.since < 0, beat.since, beat.started_at, member.who.peer, beat.pid, beat.id
+    beat, since = member.beat, member.status.since
+    return since < 0, since, beat.startup.started_at, member.who.peer, beat.pid, beat.id
 
 
 def describe_rollback(subject: str, steps: int) -> str:
@@ -50,36 +57,45 @@ class Roster:
         self._serial = 0
         self._send_at = now
 
-    def update(self, **changes: Any) -> None:
-        """Change fields of this member's next heartbeat."""
-        self.me = MemberInfo(self.me.who, self.me.beat.model_copy(update=changes))
+    @property
+    def beat(self) -> Heartbeat:
+        return self.me.beat
+
+    @property
+    def status(self) -> Status:
+        return self.me.beat.status
+
+    def update(self, *parts: HeartbeatPart) -> None:
+        """Replace parts of this member's next heartbeat."""
+        self.me = MemberInfo(self.me.who, self.beat.with_parts(*parts))
 
     # ---------------------------------------------------------------------------------------- queries
     def present(self) -> list[MemberInfo]:
         """Return the other processes that have not left or failed."""
-        return [member for member in self.others.values() if member.beat.phase not in GONE_PHASES]
+        return [member for member in self.others.values() if member.status.phase not in GONE_PHASES]
 
     def is_identified(self, member: MemberInfo) -> bool:
         """Return whether the member's setups have arrived."""
-        return not self.setups.missing(member.beat)
+        return not self.setups.missing(member.beat.experiment)
 
     def conflict(self, member: MemberInfo) -> Conflict | None:
-        return self.setups.conflict(self.me.beat, member.beat) if self.is_identified(member) else None
+        mine = self.beat.experiment
+        return self.setups.conflict(mine, member.beat.experiment) if self.is_identified(member) else None
 
     def is_teammate(self, member: MemberInfo) -> bool:
-        mine = self.me.beat
-        beat = member.beat
-        if (beat.setup, beat.origin, beat.run_setup) == (mine.setup, mine.origin, mine.run_setup):
+        mine, theirs = self.beat.experiment, member.beat.experiment
+        if (theirs.setup, theirs.origin, theirs.run_setup) == (mine.setup, mine.origin, mine.run_setup):
             return True  # the usual case, which every step checks
-        return self.is_identified(member) and self.setups.conflict(mine, beat) is None
+        return self.is_identified(member) and self.setups.conflict(mine, theirs) is None
 
     def teammates(self, *phases: TeamPhase) -> list[MemberInfo]:
-        return [each for each in self.others.values() if each.beat.phase in phases and self.is_teammate(each)]
+        others = self.others.values()
+        return [each for each in others if each.status.phase in phases and self.is_teammate(each)]
 
     def machine_range(self) -> tuple[int, int]:
         """Return this member's ``nnodes``, or that of a teammate if it has none."""
-        members = [self.me, *self.teammates(*PRESENT_PHASES)]
-        return next((each.beat.machines for each in members if each.beat.machines), (1, TEAM_MEMBERS))
+        ranges = (each.beat.startup.machines for each in [self.me, *self.teammates(*PRESENT_PHASES)])
+        return next(filter(None, ranges), (1, TEAM_MEMBERS))
 
     def silent_for(self, member: MemberInfo) -> float:
         return self._ticked_at - self._last_seen[member.beat.id]
@@ -100,43 +116,44 @@ class Roster:
         if previous is None:
             self._send_at = now  # answer a new member at once
         else:
-            self._log_changes(previous.beat, member, out)
-        if beat.age_s > now - self._created_at + AGE_MARGIN_S and beat.started_at >= self.me.beat.started_at:
-            self.update(started_at=beat.started_at + AGE_MARGIN_S)  # one of the two clocks is wrong
-        if beat.phase == TeamPhase.LOST:
-            self.update(lost=[*self.me.beat.lost, (beat.id, beat.serial)][-TEAM_LOSSES:])
+            self._log_changes(previous, member, out)
+        is_older = beat.envelope.age_s > now - self._created_at + AGE_MARGIN_S
+        if is_older and beat.startup.started_at >= self.beat.startup.started_at:  # one of the clocks is wrong
+            self.update(replace(self.beat.startup, started_at=beat.startup.started_at + AGE_MARGIN_S))
+        if beat.status.phase == TeamPhase.LOST:
+            lost = [*self.beat.connections.lost, (beat.id, beat.envelope.serial)]
+            self.update(replace(self.beat.connections, lost=lost[-TEAM_LOSSES:]))
         # The first member to notice a failure is believed, until a newer heartbeat of the failed one arrives.
-        for member_id, serial in beat.lost:
+        for member_id, serial in beat.connections.lost:
             other = self.others.get(member_id)
-            if other is not None and other.beat.serial <= serial:
+            if other is not None and other.beat.envelope.serial <= serial:
                 self._declare_lost(other, f"{member.who.name} lost the connection to it", now, out)
         return True
 
     def _receive_setups(self, beat: Heartbeat, now: float) -> None:
-        for encoded in beat.setups:
+        for encoded in beat.envelope.setups:
             self.setups.add_encoded(encoded)
-        if beat.setups:
-            self.setups.retain([self.me.beat, *(member.beat for member in self.others.values())])
-        mine = self.me.beat
-        if mine.setup in beat.missing_setups or mine.run_setup in beat.missing_setups:
+        if beat.envelope.setups:
+            self.setups.retain(each.beat.experiment for each in [self.me, *self.others.values()])
+        mine = self.beat.experiment
+        if {mine.setup, mine.run_setup}.intersection(beat.experiment.missing_setups):
             self._send_at = now
 
-    def _log_changes(self, previous: Heartbeat, member: MemberInfo, out: list[Effect]) -> None:
-        beat = member.beat
-        step = self.me.beat.step
-        if beat.phase in GONE_PHASES and previous.phase not in GONE_PHASES and not beat.done:
+    def _log_changes(self, previous: MemberInfo, member: MemberInfo, out: list[Effect]) -> None:
+        status, step = member.status, self.beat.progress.step
+        if status.phase in GONE_PHASES and previous.status.phase not in GONE_PHASES and not status.done:
             if self.conflict(member) is not None:
-                out.append(Log(f"{member} exited without joining this team: {beat.text}"))
+                out.append(Log(f"{member} exited without joining this team: {status.text}"))
             else:
-                verb = "left" if beat.phase == TeamPhase.LEFT else "was lost"
-                out.append(Log(f"{member} {verb} at step {step}: {beat.text}"))
-        if beat.phase == TeamPhase.STALLED != previous.phase:
-            out.append(Log(f"Continuing without {member} at step {step}: {beat.text}"))
-        if beat.dropped > previous.dropped:
-            out.append(Log(describe_rollback(str(member), beat.dropped - previous.dropped)))
+                verb = "left" if status.phase == TeamPhase.LEFT else "was lost"
+                out.append(Log(f"{member} {verb} at step {step}: {status.text}"))
+        if status.phase == TeamPhase.STALLED != previous.status.phase:
+            out.append(Log(f"Continuing without {member} at step {step}: {status.text}"))
+        if (dropped := member.progress.dropped - previous.progress.dropped) > 0:
+            out.append(Log(describe_rollback(str(member), dropped)))
 
     def _declare_lost(self, member: MemberInfo, reason: str, now: float, out: list[Effect]) -> None:
-        beat = member.beat.model_copy(update={"phase": TeamPhase.LOST, "text": reason})
+        beat = member.beat.with_parts(replace(member.status, phase=TeamPhase.LOST, text=reason))
         self.receive(MemberInfo(member.who, beat), now, out)
 
     # ----------------------------------------------------------------------------------------- timers
@@ -152,13 +169,13 @@ class Roster:
                 self._declare_lost(member, reason, now, out)
         self._report_outsiders(now, out)
         reaches = [member.beat.id for member in self.teammates(*PRESENT_PHASES)]
-        unknown = {digest for member in self.present() for digest in self.setups.missing(member.beat)}
+        unknown = {digest for each in self.present() for digest in self.setups.missing(each.beat.experiment)}
         missing_setups = sorted(unknown)[:TEAM_DONORS]
-        if missing_setups != self.me.beat.missing_setups:
+        if missing_setups != self.beat.experiment.missing_setups:
             self._send_at = now
-            self.update(missing_setups=missing_setups)
-        if reaches != self.me.beat.reaches:
-            self.update(reaches=reaches)
+            self.update(replace(self.beat.experiment, missing_setups=missing_setups))
+        if reaches != self.beat.connections.reaches:
+            self.update(replace(self.beat.connections, reaches=reaches))
 
     def _report_outsiders(self, now: float, out: list[Effect]) -> None:
         """Log, once for each reason, why a connected process of the same job does not train with this one."""
@@ -168,8 +185,8 @@ class Roster:
             if conflict is not None:
                 cause = "its state is from another run" if conflict.other_run else "its settings differ"
                 reason = f"{cause} ({conflict})."
-            elif member.beat.phase == TeamPhase.SPARE:
-                reason = f'it is on standby and reports "{member.beat.text}"'
+            elif member.status.phase == TeamPhase.SPARE:
+                reason = f'it is on standby and reports "{member.status.text}"'
             else:
                 continue
             report_at = previous.get((member.beat.id, reason), now + OUTSIDER_REPORT_DELAY_S)
@@ -183,25 +200,20 @@ class Roster:
             self._send(now, out, waiting)
 
     def send_if_changed(self, now: float, out: list[Effect], *, waiting: bool) -> None:
-        if self.me.beat != self._sent:
+        if self.beat != self._sent:
             self._send(now, out, waiting)
 
     def _send(self, now: float, out: list[Effect], waiting: bool) -> None:
-        beat = self._sent = self.me.beat
+        beat = self._sent = self.beat
         self._serial += 1
         self._send_at = now + self.timeouts.heartbeat_interval_s
-        requested = {digest for member in self.present() for digest in member.beat.missing_setups}
-        extras = {
-            "serial": self._serial,
-            "age_s": now - self._created_at,
-            "waiting": waiting,
-            "setups": [
-                self.setups.encoded(each) for each in sorted(requested & {beat.setup, beat.run_setup})
-            ],
-        }
-        out.append(SendHeartbeat(beat.model_copy(update=extras)))
+        requested = {digest for member in self.present() for digest in member.beat.experiment.missing_setups}
+        requested &= {beat.experiment.setup, beat.experiment.run_setup}
+        setups = [self.setups.encoded(digest) for digest in sorted(requested)]
+        envelope = Envelope(self._serial, now - self._created_at, waiting, setups)
+        out.append(SendHeartbeat(beat.with_parts(envelope)))
 
 
 def _order(beat: Heartbeat) -> tuple[int, bool]:
     """Order the heartbeats of one member. A final heartbeat repeats the serial of the one before it."""
-    return beat.serial, beat.phase in GONE_PHASES
+    return beat.envelope.serial, beat.status.phase in GONE_PHASES

@@ -14,7 +14,7 @@ from pydantic import ValidationError
 
 from frogzmq.team.schedule import name_of
 from frogzmq.wire.limits import NAME_CHARS, TEAM_SETUP_BYTES, clip
-from frogzmq.wire.messages.heartbeats import Heartbeat
+from frogzmq.wire.messages.heartbeats import Experiment
 from frogzmq.wire.team import Setup
 
 PROBE_ABSOLUTE_TOLERANCE = 0.01
@@ -203,18 +203,18 @@ class SetupRegistry:
     def encoded(self, digest: str) -> bytes:
         return self._encoded[digest]
 
-    def missing(self, beat: Heartbeat) -> list[str]:
+    def missing(self, run: Experiment) -> list[str]:
         """Return the digests in a heartbeat whose setups are not known."""
-        return [digest for digest in (beat.setup, beat.run_setup) if digest and digest not in self._setups]
+        return [digest for digest in (run.setup, run.run_setup) if digest and digest not in self._setups]
 
-    def retain(self, beats: Iterable[Heartbeat]) -> None:
+    def retain(self, experiments: Iterable[Experiment]) -> None:
         """Forget the setups that none of these heartbeats refers to."""
-        used = {digest for beat in beats for digest in (beat.setup, beat.run_setup)}
+        used = {digest for each in experiments for digest in (each.setup, each.run_setup)}
         for digest in self._setups.keys() - used:
             del self._setups[digest], self._encoded[digest]
         self._differences.clear()
 
-    def conflict(self, ours: Heartbeat, theirs: Heartbeat) -> Conflict | None:
+    def conflict(self, ours: Experiment, theirs: Experiment) -> Conflict | None:
         """Compare two members whose setups are known.
 
         Members that began at step 0 with matching scripts always merge, even from different initial weights.

@@ -36,7 +36,7 @@ class StallDetector:
     def check(self, waiting: list[MemberInfo], now: float) -> str:
         """Return why this member must withdraw, or an empty string. ``waiting`` are the waiting teammates."""
         self._awaited_since = min(self._awaited_since, now) if waiting else math.inf
-        timeout_s = min((member.beat.timeout_s for member in waiting), default=math.inf)
+        timeout_s = min((member.beat.startup.timeout_s for member in waiting), default=math.inf)
         grace_s = min(self._loading_grace_s, timeout_s)
         if now - max(self._loading_since, self._awaited_since) > grace_s:
             return f"it has been loading a batch for more than {grace_s:g} s. Check its dataset's storage."

@@ -16,6 +16,7 @@ from frogzmq.wire.messages.base import (
     Count,
     HexDigest,
     HexGroup,
+    HexId,
     Identity,
     LongText,
     Name,
@@ -49,11 +50,20 @@ class GroupReady(GroupControl, kind=7):
     settled: bool  #: Whether the sender has received ``GroupReady`` from every other machine.
 
 
+class Loss(WireModel):
+    """The departure that made a group fail."""
+
+    rank: Rank | None = None  #: The rank that left or failed.
+    peer: HexId | None = None  #: The machine that was declared failed.
+    reason: Text = ""  #: Why that machine was declared failed.
+
+
 class GroupFailed(OpControl, kind=8):
     """The group has failed, starting with operation ``seq``."""
 
     code: Name  #: Name of an error class.
     text: Text
+    loss: Loss | None = None  #: Set if the cause is a departure.
 
 
 class RankGone(GroupControl, kind=9):
@@ -122,6 +132,7 @@ class GroupAnswer(QueryAnswer):
 
     gone: Annotated[list[Count], Field(max_length=RANKS)]  #: Ranks that have left or failed.
     error: LongText  #: Why the group's operations fail; empty if they do not.
+    lost_rank: Rank | None = None  #: The rank whose departure ``error`` describes.
 
 
 class LocalJoin(JoinGroup):

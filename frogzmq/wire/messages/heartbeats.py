@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Annotated
+from typing import Annotated, TypeAlias
 
+from annotated_types import MaxLen  # in a data class, pydantic 2.9 rejects Field with a default_factory
 from pydantic import Field
 
 from frogzmq.compat import StrEnum
@@ -24,12 +26,14 @@ from frogzmq.wire.messages.base import (
 from frogzmq.wire.messages.jobs import JobJson
 
 MemberId = Annotated[str, Field(pattern=r"^[0-9a-f]{16}$")]
-SampleSpans = Annotated[list[tuple[U63, U63]], Field(max_length=limits.TEAM_SPANS)]
+Losses = Annotated[list[tuple[MemberId, U63]], MaxLen(limits.TEAM_LOSSES)]
+EncodedSetup = Annotated[bytes, MaxLen(limits.TEAM_SETUP_BYTES)]
+SampleSpans = Annotated[list[tuple[U63, U63]], MaxLen(limits.TEAM_SPANS)]
 """Half-open ``(start, stop)`` ranges of positions in an epoch's sample order, ascending."""
-SampleRanges = Annotated[list[tuple[U63, U63, U63]], Field(max_length=limits.TEAM_SUSPECT_RANGES)]
+SampleRanges = Annotated[list[tuple[U63, U63, U63]], MaxLen(limits.TEAM_SUSPECT_RANGES)]
 """``(epoch, start, stop)`` ranges of positions in the sample orders of several epochs."""
 SampleIndex = Annotated[int, Field(ge=-1, lt=1 << 63)]  #: A dataset index; -1 for none.
-BadSamples = Annotated[list[U63], Field(max_length=limits.TEAM_BAD_SAMPLES)]
+BadSamples = Annotated[list[U63], MaxLen(limits.TEAM_BAD_SAMPLES)]
 """Dataset indices of the samples that are skipped because loading them crashes."""
 
 
@@ -56,68 +60,134 @@ class StopRequest(IntEnum):
     FINISH = 2  #: From ``Team.stop()``. The run stays finished.
 
 
-class Heartbeat(WireModel):
-    """The state that a member reports to its team. A *view* is one agreed membership of the team."""
+@dataclass(frozen=True)
+class Envelope:
+    """The part of a heartbeat that is filled in when it is sent."""
 
-    id: MemberId  #: Random ID that is fixed while the process is a member.
-    pid: U32
-    setup: Name  #: Digest of the member's ``Setup``, which describes what its script trains.
-    script: Name = ""  #: Digest of the main script; empty if unknown. A mismatch causes only a warning.
     serial: U63 = 0  #: Sequence number of the heartbeat. The highest one wins.
+    age_s: float = 0.0  #: Seconds since ``started_at``. Members use it to correct that for clock errors.
+    waiting: bool = False  #: Whether the member is waiting for other members.
+    setups: Annotated[list[EncodedSetup], MaxLen(2)] = field(default_factory=list)
+    """The JSON of ``setup`` or ``run_setup``, if another member has listed it in ``missing_setups``."""
+
+
+@dataclass(frozen=True)
+class Startup:
+    """How and when a member was started."""
+
+    script: Name = ""  #: Digest of the main script; empty if unknown. A mismatch causes only a warning.
     started_at: float = 0.0  #: Unix time at which the member started. The earliest start wins at step 0.
-    age_s: float = 0.0  #: Seconds since then. Members use it to correct ``started_at`` for clock errors.
     timeout_s: float = 0.0  #: How long the member waits for a step.
     machines: tuple[Count, Count] | None = None  #: The member's ``nnodes``; None if it accepts the team's.
-    phase: TeamPhase = Field(default=TeamPhase.JOINING, strict=False)
-    waiting: bool = False  #: Whether the member is waiting for other members.
-    step: U63 = 0  #: Number of steps whose result the member has.
-    evaluations: U63 = 0  #: Number of shared evaluations whose result the member has.
-    lineage: MaybeRound = ""  #: Digest of those steps and evaluations. Equal lineages imply equal states.
+    imported: bool = False  #: Whether the initial state was written by ``torch.distributed.checkpoint``.
+
+
+@dataclass(frozen=True)
+class Experiment:
+    """Identifies what a member trains, and the run that its state belongs to."""
+
+    setup: Name = ""  #: Digest of the member's ``Setup``, which describes what its script trains.
     origin: MaybeRound = ""  #: ``Position.origin``
     run_setup: Name = ""  #: Digest of ``Position.setup``.
     resumed: bool = False  #: ``Position.resumed``
-    imported: bool = False  #: Whether the initial state was written by ``torch.distributed.checkpoint``.
-    stop: StopRequest = Field(default=StopRequest.NONE, strict=False)
+    missing_setups: Annotated[list[Name], MaxLen(limits.TEAM_DONORS)] = field(default_factory=list)
+    """Digests of other members' setups that it needs."""
+
+
+@dataclass(frozen=True)
+class Status:
+    """A member's part in the agreement on views. A *view* is one agreed membership of the team."""
+
+    phase: Annotated[TeamPhase, Field(strict=False)] = TeamPhase.JOINING
+    text: Name = ""  #: Why the member has left, failed or stalled, or why it is on standby.
+    view: MaybeRound = ""  #: The view in which it trains, or that it proposes while it is ``ready``.
+    attempt: U63 = 0  #: Number of views that the member has left. It ensures that no view is repeated.
+    since: Annotated[int, Field(ge=-1, lt=1 << 63)] = -1  #: The first step that it took part in; -1 for none.
+    held: SampleSpans = field(default_factory=list)  #: Samples of an interrupted step whose gradient it has.
+    stop: Annotated[StopRequest, Field(strict=False)] = StopRequest.NONE
     done: bool = False  #: Whether the member has finished the last step.
     leader: bool = False  #: Whether the member has finished as the leader.
-    attempt: U63 = 0  #: Number of views that the member has left. It ensures that no view is repeated.
-    view: MaybeRound = ""
-    """The view in which the member trains, or the view that it proposes while it is ``ready``."""
+
+
+@dataclass(frozen=True)
+class Progress:
+    """The steps and evaluations whose results a member has."""
+
+    step: U63 = 0  #: Number of steps.
+    evaluations: U63 = 0  #: Number of shared evaluations.
+    lineage: MaybeRound = ""  #: Digest of those steps and evaluations. Equal lineages imply equal states.
     last_view: MaybeRound = ""  #: The view in which the member finished its last step.
     size: Count = 0  #: Number of members in that view.
-    since: Annotated[int, Field(ge=-1, lt=1 << 63)] = -1
-    """The first step in which the member took part; -1 if it has not taken part in any."""
-    held: SampleSpans = []  #: Samples of an interrupted step whose gradient the member still holds.
+    dropped: U63 = 0  #: Total steps that the member rolled back to adopt the state of another partition.
+
+
+@dataclass(frozen=True)
+class Performance:
+    """A member's measurements."""
+
     share: U32 = 0  #: Number of samples that the member processed in its last step.
     speed: PerSecond = 0.0  #: Samples per second; 0 if unknown.
     uplink: PerSecond = 0.0  #: Upload bandwidth in bits per second.
-    fetch: MaybeRound = ""
-    """ID of the member's state transfer. Its donors keep what they have offered while this is unchanged."""
-    donors: Annotated[list[MemberId], Field(max_length=limits.TEAM_DONORS)] = []
-    """The members from which it fetches the training state."""
-    lost: Annotated[list[tuple[MemberId, U63]], Field(max_length=limits.TEAM_LOSSES)] = []
-    """``(member ID, last serial received)`` of the members that it most recently declared failed."""
-    reaches: Annotated[list[MemberId], Field(max_length=limits.TEAM_MEMBERS)] = []
+    metrics: Annotated[bytes, MaxLen(limits.TEAM_METRICS_BYTES)] = b""
+    """JSON of the logged metrics that no step carries to the other members."""
+
+
+@dataclass(frozen=True)
+class Download:
+    """The transfer with which a member catches up."""
+
+    id: MaybeRound = ""  #: Empty if there is none. Donors keep what they have offered while it is unchanged.
+    donors: Annotated[list[MemberId], MaxLen(limits.TEAM_DONORS)] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class Connections:
+    """Which teammates a member can reach."""
+
+    reaches: Annotated[list[MemberId], MaxLen(limits.TEAM_MEMBERS)] = field(default_factory=list)
     """The members of its team whose heartbeats it receives."""
+    lost: Losses = field(default_factory=list)
+    """``(member ID, last serial received)`` of the members that it most recently declared failed."""
     clique_score: Name = ""
     """Score of the best fully connected set that contains the member. Scores are compared as strings. Empty
     unless the member knows of two members that cannot reach each other.
     """
-    missing_setups: Annotated[list[Name], Field(max_length=limits.TEAM_DONORS)] = []
-    """Digests of other members' setups that it needs."""
-    setups: Annotated[
-        list[Annotated[bytes, Field(max_length=limits.TEAM_SETUP_BYTES)]], Field(max_length=2)
-    ] = []
-    """The JSON of ``setup`` or ``run_setup``, if another member has listed it in ``missing_setups``."""
-    loading: SampleRanges = []
+
+
+@dataclass(frozen=True)
+class Crashes:
+    """The samples that may have crashed members."""
+
+    loading: SampleRanges = field(default_factory=list)
     """Only in the final heartbeat, which the peer sends: the ranges of its last ``LoadingSamples``."""
     testing: SampleIndex = -1  #: Likewise, the ``testing`` of its last ``LoadingSamples``.
-    suspects: SampleRanges = []  #: Samples that a member was loading when it crashed.
-    bad_samples: BadSamples = []
-    metrics: Annotated[bytes, Field(max_length=limits.TEAM_METRICS_BYTES)] = b""
-    """JSON of the logged metrics that no step carries to the other members."""
-    dropped: U63 = 0  #: Total steps that the member rolled back to adopt the state of another partition.
-    text: Name = ""  #: Why the member has left, failed or stalled, or why it is on standby.
+    suspects: SampleRanges = field(default_factory=list)  #: What members were loading when they crashed.
+    bad_samples: BadSamples = field(default_factory=list)
+
+
+HeartbeatPart: TypeAlias = (
+    Envelope | Startup | Experiment | Status | Progress | Performance | Download | Connections | Crashes
+)
+
+
+class Heartbeat(WireModel):
+    """The state that a member reports to its team. The field of each part is named after its class."""
+
+    id: MemberId  #: Random ID that is fixed while the process is a member.
+    pid: U32
+    envelope: Envelope = Envelope()
+    startup: Startup = Startup()
+    experiment: Experiment = Experiment()
+    status: Status = Status()
+    progress: Progress = Progress()
+    performance: Performance = Performance()
+    download: Download = Download()
+    connections: Connections = Connections()
+    crashes: Crashes = Crashes()
+
+    def with_parts(self, *parts: HeartbeatPart) -> Heartbeat:
+        """Return a copy in which these parts are replaced."""
+        return self.model_copy(update={type(part).__name__.lower(): part for part in parts})
 
 
 class TeamHeartbeat(Control, kind=55):

@@ -49,11 +49,11 @@ class Participant(WireModel):
 
     id: U32  #: Number of the participant on its machine.
     pid: U32
-    slots: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]  #: Number of ranks that it provides.
-    place: Annotated[int, Field(ge=-1, lt=limits.GROUP_RANKS)]
+    num_ranks: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]  #: Number of ranks that it provides.
+    node_rank: Annotated[int, Field(ge=-1, lt=limits.GROUP_RANKS)]
     """The position that the participant requires in the list of participants; -1 for any."""
-    low: Count  #: Minimum number of participants that it accepts for the job.
-    high: Count  #: Maximum number of participants that it accepts for the job.
+    min_size: Count  #: Minimum number of participants that it accepts for the job.
+    max_size: Count  #: Maximum number of participants that it accepts for the job.
     state: ParticipantState = Field(strict=False)
     round: MaybeRound  #: Its current or most recent round.
     waited_s: Seconds  #: Seconds that it has been waiting.
@@ -74,7 +74,7 @@ class JobRecordMessage(Control, kind=48):
     version: U63  #: Taken from one counter per machine. The highest version wins.
     lifetime_s: Annotated[float, Field(ge=0, le=limits.JOB_LIFETIME_S)]
     """Remaining lifetime when the record was sent."""
-    parties: Annotated[list[Participant], Field(max_length=limits.PARTICIPANTS)]
+    participants: Annotated[list[Participant], Field(max_length=limits.PARTICIPANTS)]
     """The machine's participants in the job."""
     denies: Annotated[list[HexId], Field(max_length=limits.JOB_DENIALS)]
     """Machines that the user has denied on the record's machine. They are excluded from the job while that
@@ -89,7 +89,7 @@ class RoundPropose(Control, kind=50):
     round: HexGroup
     peers: Annotated[list[HexId], Field(max_length=limits.ROUND_PEERS)]
     """The machines in the round."""
-    seats: Annotated[list[tuple[Count, U32, Count]], Field(max_length=limits.GROUP_RANKS)]
+    participants: Annotated[list[tuple[Count, U32, Count]], Field(max_length=limits.GROUP_RANKS)]
     """The participants in rank order, each as ``(index into peers, participant ID, number of ranks)``."""
 
 
@@ -107,7 +107,7 @@ class RoundDecide(Control, kind=52):
 
     job: JobName
     round: HexGroup
-    go: bool  #: True if every machine voted yes and the round starts; false if it is aborted.
+    commit: bool  #: True if every machine voted yes and the round starts; false if it is aborted.
 
 
 class RoundQuery(Query):
@@ -130,19 +130,19 @@ class JobJoin(JobJson):
     """Joins a job as a ``Participant``. A connection can take part in only one job at a time."""
 
     job: JobName
-    slots: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]
+    num_ranks: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]
     """Number of ranks that the participant provides."""
-    place: Annotated[int, Field(ge=-1, lt=limits.GROUP_RANKS)]
+    node_rank: Annotated[int, Field(ge=-1, lt=limits.GROUP_RANKS)]
     """The position that the participant requires in the list of participants; -1 for any."""
-    low: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]  #: Minimum number of participants.
-    high: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]  #: Maximum number of participants.
+    min_size: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]  #: Minimum number of participants.
+    max_size: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]  #: Maximum number of participants.
     last_call_s: Seconds
-    """How long to wait for another participant once ``low`` have joined and more are allowed."""
+    """How long to wait for another participant once ``min_size`` have joined and more are allowed."""
     timeout_s: Seconds
-    at: Annotated[list[Endpoint], Field(max_length=limits.MAX_JOB_ADDRESSES)] = Field(default=[])
+    endpoints: Annotated[list[Endpoint], Field(max_length=limits.MAX_JOB_ADDRESSES)] = Field(default=[])
     """Additional ``tcp://address:port`` addresses at which machines of the job may be found."""
-    stays: bool = False
-    """Whether to wait on standby, without a timeout, while the job is full (``high`` participants are
+    standby: bool = False
+    """Whether to wait on standby, without a timeout, while the job is full (``max_size`` participants are
     running)."""
     member: bool = False
     """Whether this is a team member. A member receives the team's heartbeats and does not wait for a
@@ -160,7 +160,7 @@ class RoundParticipant(WireModel):
     peer: HexId
     name: Name  #: Name of its machine.
     address: Endpoint  #: Address of that machine; empty if it cannot be reached from outside.
-    slots: Count  #: Number of ranks that it provides.
+    num_ranks: Count  #: Number of ranks that it provides.
     pid: U32
 
 
@@ -168,8 +168,8 @@ class JobFormed(JobJson):
     """A rendezvous round has started."""
 
     round: HexGroup
-    here: Count  #: Index of this participant in ``seats``.
-    seats: Annotated[list[RoundParticipant], Field(max_length=limits.GROUP_RANKS)]
+    node_rank: Count  #: Index of the receiver in ``participants``.
+    participants: Annotated[list[RoundParticipant], Field(max_length=limits.GROUP_RANKS)]
     """All participants, in rank order."""
 
 
@@ -189,7 +189,7 @@ class JobFailed(JobJson):
 class ParticipantGone(JobJson):
     """Another participant of the round has left or failed."""
 
-    seat: Count  #: Index of that participant in the ``seats`` of ``JobFormed``.
+    node_rank: Count  #: Index of that participant in the ``participants`` of ``JobFormed``.
     clean: bool  #: Whether it finished normally.
     text: LongText
 

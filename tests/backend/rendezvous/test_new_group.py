@@ -10,14 +10,17 @@ import random
 import threading
 from collections.abc import Callable
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from torch._C._distributed_c10d import HashStore
 
 from frogzmq import errors
+from frogzmq.backend.create import PeerLiveness
 from frogzmq.backend.rendezvous import new_group
 from frogzmq.backend.rendezvous.new_group import Liveness, RankRendezvous, ThisProcess
+from frogzmq.wire.messages.groups import GroupAnswer
 
 KERNELS = ["here", "there"]
 
@@ -331,3 +334,14 @@ def test_error_names_the_departed_rank_even_if_another_rank_left_because_of_it(s
     for process in (first, late):
         assert isinstance(process.result, errors.RankLost)
         assert "Rank 2 can no longer join group 'g': rank 2 exited unexpectedly." in str(process.result)
+
+
+def test_only_the_rank_that_broke_the_default_group_is_reported_with_its_error() -> None:
+    answer = GroupAnswer(req=1, gone=[1, 2], error="It ran out of memory.", lost_rank=2)
+    client = SimpleNamespace(queries=SimpleNamespace(group=lambda gid: answer))
+    error = errors.RankLost(answer.error)
+    world = SimpleNamespace(gid="", pump=lambda: None, error=lambda: error, rank_text="rank {}".format)
+    assert PeerLiveness(client, [0, 1, 2])._departed_from_world(world) == {
+        1: "rank 1 has left the default group.",
+        2: "It ran out of memory.",
+    }

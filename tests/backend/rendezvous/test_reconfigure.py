@@ -250,7 +250,9 @@ def test_each_round_includes_the_survivors_and_the_waiting_processes(pool: Pool,
 
 
 def under_a_launcher(me: int, size: int) -> None:
-    join = JobJoin(job="launched", slots=1, place=-1, low=1, high=2, last_call_s=0.0, timeout_s=40.0)
+    join = JobJoin(
+        job="launched", num_ranks=1, node_rank=-1, min_size=1, max_size=2, last_call_s=0.0, timeout_s=40.0
+    )
     first = Client()
     second = Client()
     store = store_variable(first.jobs.join(join).round, 1, "127.0.0.1", 1)

@@ -41,7 +41,13 @@ class Pair:
 
         def join(number: int) -> None:
             request = JobJoin(
-                job="pair", slots=1, place=number, low=2, high=2, last_call_s=0.0, timeout_s=60.0
+                job="pair",
+                num_ranks=1,
+                node_rank=number,
+                min_size=2,
+                max_size=2,
+                last_call_s=0.0,
+                timeout_s=60.0,
             )
             rounds[number] = self.clients[number].jobs.join(request)
 

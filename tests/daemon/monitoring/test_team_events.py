@@ -12,6 +12,7 @@ from support.fake_members import FakeMember
 from support.fleet import Fleet, PeerProcess
 
 from frogzmq.client.progress import TrainingProgress
+from frogzmq.wire.messages.heartbeats import Progress
 
 pytestmark = pytest.mark.integration
 
@@ -32,7 +33,7 @@ def events(peer: PeerProcess, text: str) -> list[str]:
 def test_each_departure_is_logged_once_even_if_no_member_remains(peer: PeerProcess, kind: str) -> None:
     members = [FakeMember(peer, JOB) for _ in range(3)]
     for step, member in enumerate(members):
-        member.announce(step=step)
+        member.announce(Progress(step=step))
         member.client.peek()  # the peer has now handled the heartbeat
     for member in members:
         if kind == "left":

@@ -30,12 +30,16 @@ def test_group_query_names_the_failed_rank(fleet: Fleet) -> None:
         assert client.queries.process(os.getpid()).groups == 2
         ranks[1].close()
         assert wait_until(lambda: client.queries.group("ab" * 16).gone, "the rank to leave") == [1]
-        assert "rank 1" in client.queries.group("ab" * 16).error
+        answer = client.queries.group("ab" * 16)
+        assert "rank 1" in answer.error
+        assert answer.lost_rank == 1
 
 
 def test_round_query_counts_waiting_launchers(fleet: Fleet) -> None:
     peer = fleet.start(config=LOOPBACK)
-    join = JobJoin(job="digits", slots=1, place=-1, low=1, high=2, last_call_s=0.0, timeout_s=60.0)
+    join = JobJoin(
+        job="digits", num_ranks=1, node_rank=-1, min_size=1, max_size=2, last_call_s=0.0, timeout_s=60.0
+    )
     with closing(Client(peer.runtime_dir)) as launcher, closing(Client(peer.runtime_dir)) as rank:
         round_id = launcher.jobs.join(join).round
         assert rank.queries.round(round_id).waiting == 0

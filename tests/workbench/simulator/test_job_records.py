@@ -83,9 +83,9 @@ def test_owner_refutes_a_stale_record_that_it_dropped_long_ago() -> None:
     cluster.world.advance(100)
     assert not holders(cluster, "train", "A")
     deliver(cluster, "D", "C", stale)  # Simulate D having been suspended in the meantime.
-    assert record(cluster, "C", "train", "A").parties
+    assert record(cluster, "C", "train", "A").participants
     cluster.world.advance(1)
-    assert not record(cluster, "C", "train", "A").parties
+    assert not record(cluster, "C", "train", "A").participants
     cluster.run_job("train", "CD")
 
 
@@ -238,7 +238,7 @@ def test_denied_machine_does_not_displace_the_machine_that_denied_it(
     cluster = PairedCluster(3)
     deny(cluster, denier, denied)
     requested_rank = 0 if same_rank else -1
-    excluded, admitted = cluster.launch("train", [denied, denier], size=2, place=requested_rank)
+    excluded, admitted = cluster.launch("train", [denied, denier], size=2, node_rank=requested_rank)
     cluster.world.advance(3)
     (other,) = cluster.launch("train", [third], size=2)
     cluster.world.advance(8)

@@ -19,19 +19,19 @@ CHAIN = [("A", "B"), ("B", "C"), ("C", "D"), ("D", "E")]
 def test_round_forms_if_each_machine_knows_only_one_other() -> None:
     jobs = JobCluster(5, CHAIN)
     for name in "EACBD":
-        jobs.join(name, low=5, high=5)
+        jobs.join(name, min_size=5, max_size=5)
         jobs.world.advance(0.7)
     jobs.world.run(lambda: jobs.in_one_round("ABCDE"), limit_s=15)
     formed = jobs.formed("C")
     assert formed is not None
-    assert [participant.name for participant in formed.seats] == list("ABCDE")
-    assert formed.here == 2
+    assert [participant.name for participant in formed.participants] == list("ABCDE")
+    assert formed.node_rank == 2
 
 
 def test_machine_outside_the_job_forwards_its_records() -> None:
     jobs = JobCluster(3, [("A", "B"), ("C", "B")])
-    jobs.join("A", low=2, high=2)
-    jobs.join("C", low=2, high=2)
+    jobs.join("A", min_size=2, max_size=2)
+    jobs.join("C", min_size=2, max_size=2)
     jobs.world.run(lambda: jobs.in_one_round("AC"), limit_s=10)
 
 
@@ -42,17 +42,17 @@ def test_round_lists_the_new_address_of_a_machine_that_moved() -> None:
     identity = moved.me.model_copy(update={"endpoints": ["tcp://A:2"]})
     moved.run_action(lambda: moved.driver.execute(moved.core.update_identity(identity, jobs.world.now)))
     for name in "AB":
-        jobs.join(name, low=2, high=2)
+        jobs.join(name, min_size=2, max_size=2)
     jobs.world.run(lambda: jobs.in_one_round("AB"), limit_s=15)
     formed = jobs.formed("B")
     assert formed is not None
-    assert formed.seats[0].address == "tcp://A:2"
+    assert formed.participants[0].address == "tcp://A:2"
 
 
 def test_waiting_participant_is_notified_of_missing_and_mismatched_participants() -> None:
     jobs = JobCluster(3, CHAIN[:2])
-    jobs.join("A", low=3, high=3)
-    jobs.join("B", low=2, high=2)
+    jobs.join("A", min_size=3, max_size=3)
+    jobs.join("B", min_size=2, max_size=2)
     jobs.world.advance(8)
     notes = [m.text for m in jobs.messages["A", 1] if isinstance(m, JobNote)]
     assert "1 of 3 participants: A." in notes[-1]
@@ -62,7 +62,7 @@ def test_waiting_participant_is_notified_of_missing_and_mismatched_participants(
 def test_second_process_to_claim_a_rank_is_rejected_and_both_are_named() -> None:
     jobs = JobCluster(2, CHAIN[:1])
     for name, conn, rank in (("A", 1, 0), ("A", 2, 1), ("B", 1, 0), ("B", 2, 1)):
-        jobs.join(name, conn, low=4, high=4, place=rank)
+        jobs.join(name, conn, min_size=4, max_size=4, node_rank=rank)
     jobs.world.advance(5)
     failed = {
         key: m.text for key, messages in jobs.messages.items() for m in messages if isinstance(m, JobFailed)
@@ -83,7 +83,7 @@ def test_duplicate_ranks_do_not_start_a_round_with_too_few_processes(order: str)
     for name in order:
         jobs.world.advance(1)
         for rank in (0, 1):
-            jobs.join(name, rank + 1, low=4, high=4, place=rank)
+            jobs.join(name, rank + 1, min_size=4, max_size=4, node_rank=rank)
     jobs.world.advance(5)
     message_types = [type(message) for messages in jobs.messages.values() for message in messages]
     assert JobFormed not in message_types
@@ -93,21 +93,21 @@ def test_duplicate_ranks_do_not_start_a_round_with_too_few_processes(order: str)
 def test_new_rounds_form_after_a_machine_fails_and_after_it_returns() -> None:
     jobs = JobCluster(3, CHAIN[:2])
     for name in "ABC":
-        jobs.join(name, low=2, high=3)
+        jobs.join(name, min_size=2, max_size=3)
     jobs.world.run(lambda: jobs.in_one_round("ABC"), limit_s=10)
     jobs.peers["B"].kill()
     jobs.world.run(lambda: any(isinstance(m, ParticipantGone) for m in jobs.messages["A", 1]), limit_s=5)
     for name in "AC":  # torchrun leaves and rejoins when its workers fail.
         jobs.leave(name)
-        jobs.join(name, low=2, high=3)
+        jobs.join(name, min_size=2, max_size=3)
     jobs.world.run(lambda: jobs.in_one_round("AC"), limit_s=5)
     jobs.restart("B")
-    jobs.join("B", low=2, high=3)
+    jobs.join("B", min_size=2, max_size=3)
     jobs.world.advance(6)
     assert not jobs.in_one_round("ABC")  # A joining machine does not interrupt a running round.
     for name in "AC":
         jobs.leave(name)
-        jobs.join(name, low=2, high=3)
+        jobs.join(name, min_size=2, max_size=3)
     jobs.world.run(lambda: jobs.in_one_round("ABC"), limit_s=10)
 
 
@@ -116,7 +116,7 @@ def test_survivors_agree_on_their_rounds_after_a_failure_during_rendezvous(seed:
     rng = random.Random(seed)
     jobs = JobCluster(5, CHAIN, str(seed))
     for name in rng.sample("ABCDE", 5):
-        jobs.join(name, low=3, high=5)
+        jobs.join(name, min_size=3, max_size=5)
         jobs.world.advance(rng.uniform(0, 0.5))
     jobs.world.advance(rng.uniform(0, 3.5))
     victim = rng.choice("ABCDE")
@@ -127,7 +127,7 @@ def test_survivors_agree_on_their_rounds_after_a_failure_during_rendezvous(seed:
     for name in survivors:
         formed = jobs.formed(name)
         assert formed is not None
-        rounds.setdefault(formed.round, (formed.seats, []))[1].append(name)
+        rounds.setdefault(formed.round, (formed.participants, []))[1].append(name)
     for participants, members in rounds.values():
         # The survivors that were notified of a round are exactly the ones listed in it.
         assert sorted(members) == [
@@ -144,7 +144,7 @@ def rejoin_if_needed(jobs: JobCluster, name: str) -> None:
         round_ is not None and (round_.departed or len(core._candidates(participant)))
     ):
         jobs.leave(name)
-        jobs.join(name, low=2, high=5)
+        jobs.join(name, min_size=2, max_size=5)
 
 
 class FaultInjector:
@@ -156,7 +156,7 @@ class FaultInjector:
         self.partitions = list[tuple[str, str]]()
         self.jobs = JobCluster(5, CHAIN, f"storm {seed}")
         for name in "ABCDE":
-            self.jobs.join(name, low=2, high=5)
+            self.jobs.join(name, min_size=2, max_size=5)
 
     def random_action(self) -> None:
         action = self.rng.randrange(5)
@@ -187,7 +187,7 @@ class FaultInjector:
         rounds: dict[str, object] = {}
         formed = (m for messages in self.jobs.messages.values() for m in messages if isinstance(m, JobFormed))
         for message in formed:
-            assert rounds.setdefault(message.round, message.seats) == message.seats
+            assert rounds.setdefault(message.round, message.participants) == message.participants
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -211,7 +211,7 @@ def test_all_machines_converge_to_one_round_after_random_faults(seed: int) -> No
 def test_participant_lost_while_the_round_forms_is_reported_as_gone() -> None:
     jobs = JobCluster(3, CHAIN[:2])
     for name in "ABC":
-        jobs.join(name, low=3, high=3)
+        jobs.join(name, min_size=3, max_size=3)
     member = max(jobs.peers.values(), key=lambda peer: peer.id)  # The lowest id is the coordinator.
     lost = next(
         peer
@@ -224,9 +224,9 @@ def test_participant_lost_while_the_round_forms_is_reported_as_gone() -> None:
     messages = jobs.messages[member.name, 1]
     formed = jobs.formed(member.name)
     assert formed is not None
-    assert [participant.name for participant in formed.seats] == ["A", "B", "C"]
+    assert [participant.name for participant in formed.participants] == ["A", "B", "C"]
     (notice,) = [message for message in messages if isinstance(message, ParticipantGone)]
-    assert formed.seats[notice.seat].name == lost.name
+    assert formed.participants[notice.node_rank].name == lost.name
     assert not notice.clean
     (key,) = keys_owned_by(jobs, member.name, lost.name, 1)
     req = jobs.store_request(member.name, KeyValueOp.GET, key)
@@ -237,7 +237,7 @@ def keys_owned_by(jobs: JobCluster, requester: str, owner: str, count: int) -> l
     """Return ``count`` keys that ``owner`` stores in the requester's round."""
     formed = jobs.formed(requester)
     assert formed is not None
-    peers = [PeerId(participant.peer) for participant in formed.seats]
+    peers = [PeerId(participant.peer) for participant in formed.participants]
     names = (f"k{number}" for number in range(10_000))
     return [key for key in names if owner_of(key, peers) == jobs.peers[owner].id][:count]
 
@@ -245,7 +245,7 @@ def keys_owned_by(jobs: JobCluster, requester: str, owner: str, count: int) -> l
 def test_store_update_is_applied_exactly_once_despite_disconnects() -> None:
     jobs = JobCluster(2, CHAIN[:1])
     for name in "AB":
-        jobs.join(name, low=2, high=2)
+        jobs.join(name, min_size=2, max_size=2)
     jobs.world.run(lambda: jobs.in_one_round("AB"), limit_s=10)
     (key,) = keys_owned_by(jobs, "A", "B", 1)
     rng = random.Random(3)
@@ -269,7 +269,7 @@ def test_store_update_is_applied_exactly_once_despite_disconnects() -> None:
 def test_keys_on_a_failed_machine_return_errors_and_other_keys_remain_available() -> None:
     jobs = JobCluster(3, CHAIN[:2])
     for name in "ABC":
-        jobs.join(name, low=3, high=3)
+        jobs.join(name, min_size=3, max_size=3)
     jobs.world.run(lambda: jobs.in_one_round("ABC"), limit_s=10)
     key_on_b = keys_owned_by(jobs, "A", "B", 1)[0]
     key_on_c = keys_owned_by(jobs, "A", "C", 1)[0]
@@ -298,7 +298,7 @@ def test_keys_on_a_failed_machine_return_errors_and_other_keys_remain_available(
 def test_round_ends_and_timers_stop_once_all_participants_have_left() -> None:
     jobs = JobCluster(3, CHAIN[:2])
     for name in "ABC":
-        jobs.join(name, low=3, high=3)
+        jobs.join(name, min_size=3, max_size=3)
     jobs.world.run(lambda: jobs.in_one_round("ABC"), limit_s=10)
     jobs.leave("A", clean=True)
     jobs.world.advance(30)
@@ -315,13 +315,13 @@ def test_round_ends_and_timers_stop_once_all_participants_have_left() -> None:
 def test_failure_of_a_machine_outside_the_job_does_not_affect_it(victim: str) -> None:
     jobs = JobCluster(5, [(name, "A") for name in "BCDE"])  # The other machines know only A's address.
     for name in "ABCDE":
-        jobs.join(name, low=5, high=5)
+        jobs.join(name, min_size=5, max_size=5)
     jobs.world.run(lambda: jobs.in_one_round("ABCDE"), limit_s=10)
     for name in "ABCDE":
         jobs.leave(name, clean=True)
     others = [name for name in "ABCDE" if name != victim]
     for name in others[:3]:
-        jobs.join(name, low=3, high=3)
+        jobs.join(name, min_size=3, max_size=3)
     jobs.world.run(lambda: jobs.in_one_round("".join(others[:3])), limit_s=10)
     requests = [jobs.store_request(others[0], KeyValueOp.ADD, f"k{number}", amount=1) for number in range(20)]
     jobs.peers[victim].kill()
@@ -334,7 +334,7 @@ def test_failure_of_a_machine_outside_the_job_does_not_affect_it(victim: str) ->
     for name in others[:3]:
         jobs.leave(name, clean=True)
     for name in others:
-        jobs.join(name, low=4, high=4)
+        jobs.join(name, min_size=4, max_size=4)
     jobs.world.run(lambda: jobs.in_one_round("".join(others)), limit_s=10)
 
 
@@ -342,7 +342,7 @@ def test_last_participant_to_time_out_still_counts_those_that_timed_out_earlier(
     """The others left just before, but the error must blame the participant that never arrived."""
     jobs = JobCluster(3, [("B", "A"), ("C", "A")])
     for number, name in enumerate("ABC"):
-        jobs.join(name, low=4, high=4, place=number, timeout_s=10.0 + number)
+        jobs.join(name, min_size=4, max_size=4, node_rank=number, timeout_s=10.0 + number)
     jobs.world.advance(20.0)
     for name in "ABC":
         failed = jobs.messages[name, 1][-1]

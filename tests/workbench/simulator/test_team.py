@@ -82,7 +82,7 @@ def finish(team: SimTeam) -> None:
     team.world.run(lambda: not team.running(), 3000)
     team.check_finished()
     assert all(isinstance(each.outcome, events.Finish) for each in team.members.values())
-    assert sum(each.machine.roster.me.beat.leader for each in team.members.values()) == 1
+    assert sum(each.machine.roster.status.leader for each in team.members.values()) == 1
 
 
 def test_the_largest_fully_connected_set_continues() -> None:
@@ -90,7 +90,7 @@ def test_the_largest_fully_connected_set_continues() -> None:
     team.cut([("A", "B"), ("A", "C")], 40)
     team.world.advance(30)
     assert view_of(team, "D") == "BCDE"
-    assert team.on_host("A").machine.roster.me.beat.phase == TeamPhase.SPARE
+    assert team.on_host("A").machine.roster.status.phase == TeamPhase.SPARE
     team.world.advance(20)
     assert view_of(team, "D") == "ABCDE"
     finish(team)
@@ -108,7 +108,7 @@ def test_a_stuck_loader_is_dropped_after_a_minute_and_rejoins() -> None:
     stuck = team.on_host("A")
     team.stall(stuck, 80)
     team.world.advance(58)
-    assert stuck.machine.roster.me.beat.phase == TeamPhase.TRAINING
+    assert stuck.machine.roster.status.phase == TeamPhase.TRAINING
     team.world.advance(7)
     assert view_of(team, "B") == "BC"
     team.world.advance(25)

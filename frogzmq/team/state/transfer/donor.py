@@ -153,7 +153,7 @@ class Donor:
                 is_full = len(self._log) > MAX_KEPT_STEPS and sum(sizes) > MAX_KEPT_BYTES
                 pause_s = started_at + YIELDED_FRACTION * exchange_s - time.monotonic()
                 if not (is_full or pause_s > 0) or not any(
-                    m.beat.fetch in self._needed_after for m in joining
+                    m.beat.download.id in self._needed_after for m in joining
                 ):
                     return
                 self._changed.wait(self._poll_interval_s if is_full else min(pause_s, self._poll_interval_s))
@@ -305,7 +305,7 @@ class Donor:
         with self._changed:
             step = self._position.step
             times = list(self._step_times)
-        if not times or self._driver.machine.roster.me.beat.phase != TeamPhase.TRAINING:
+        if not times or self._driver.machine.roster.status.phase != TeamPhase.TRAINING:
             return step
         steps_per_s = (len(times) - 1) / max(time.monotonic() - times[0], 1e-3)
         return step + int(self._driver.timeouts.request_latency_s * steps_per_s)

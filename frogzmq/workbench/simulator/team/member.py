@@ -18,7 +18,7 @@ from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.team.schedule import Spans, name_of
 from frogzmq.types import PeerId
 from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.heartbeats import Heartbeat, StopRequest
+from frogzmq.wire.messages.heartbeats import Heartbeat, Startup, StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, Position, Setup
 from frogzmq.workbench.simulator.team.records import Contribution, History, Snapshot, require
 from frogzmq.workbench.simulator.team.scenario import TeamScenario
@@ -66,14 +66,8 @@ class SimMember:
         self.host = host
         self.id = f"{number:016x}"
         self.who = Identity(peer=PeerId(name_of(host)[:16]), instance=str(number), name=host, endpoints=[])
-        beat = Heartbeat(
-            id=self.id,
-            pid=number,
-            setup="",
-            started_at=team.world.now,
-            timeout_s=scenario.timeout_s,
-            machines=scenario.machines,
-        )
+        startup = Startup(started_at=team.world.now, timeout_s=scenario.timeout_s, machines=scenario.machines)
+        beat = Heartbeat(id=self.id, pid=number, startup=startup)
         rules = Rules("sim", scenario.is_complete, MachineRange(majority=scenario.majority))
         setup = Setup(settings={"lr": "0.1"}, seed=number % 2)
         self.machine = MemberMachine(MemberInfo(self.who, beat), setup, start.position, rules, team.world.now)

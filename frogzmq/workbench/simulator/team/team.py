@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -123,7 +124,7 @@ class SimTeam:
                 receiver.inbox.setdefault(key, {})[sender.id] = value
 
         def transmit() -> None:
-            view = receiver.machine.roster.me.beat.view
+            view = receiver.machine.roster.status.view
             if not delivered and sender.alive and receiver.alive and view == key[0]:
                 self._transmit(sender, receiver, deliver)
                 self.world.after(RETRANSMIT_INTERVAL_S, transmit)
@@ -138,7 +139,7 @@ class SimTeam:
         member.alive = False
         if member.last_beat is not None:
             phase = TeamPhase.LEFT if clean else TeamPhase.LOST
-            self.broadcast(member, member.last_beat.model_copy(update={"phase": phase}))
+            self.broadcast(member, member.last_beat.with_parts(replace(member.last_beat.status, phase=phase)))
 
     # ---------------------------------------------------------------------------------------- invariants
     def record_step(self, view: View, position: Position, step: History) -> History:
