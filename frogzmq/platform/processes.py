@@ -1,4 +1,4 @@
-"""Facts about running processes, and the resource limits of this one.
+"""Facts about running processes, a way to terminate them, and the resource limits of this one.
 
 Functions that take a pid never raise if the process has exited or belongs to another user.
 """
@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import os
 import shlex
+import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import psutil
 
-from frogzmq.platform import PORTABLE
+from frogzmq.platform import PORTABLE, signals
 
 if sys.platform != "win32":
     import resource
@@ -120,6 +121,27 @@ def start_ticks(pid: int) -> int:
     Returns 0 if the process has exited, and -1 if it exists but is hidden from this user.
     """
     return _implementation.start_ticks(pid) if pid > 0 else 0
+
+
+def terminate(targets: Iterable[int | subprocess.Popen[Any]], grace_s: float) -> None:
+    """Send SIGTERM to processes, then SIGKILL to those that are still running after ``grace_s``.
+
+    Returns when all have exited, or ``grace_s`` after SIGKILL. A target is a pid or a ``Popen``, which is
+    also reaped. A process that takes over the pid of a target during the wait is left alone.
+    """
+    started = {target: start_ticks(target) if isinstance(target, int) else 0 for target in targets}
+
+    def is_running(target: int | subprocess.Popen[Any]) -> bool:
+        if isinstance(target, int):
+            return start_ticks(target) == started[target] != 0
+        return target.poll() is None
+
+    for signum in (signal.SIGTERM, signals.KILL):
+        for target in filter(is_running, started):
+            signals.send(target if isinstance(target, int) else target.pid, signum)
+        deadline = time.monotonic() + grace_s
+        while any(map(is_running, started)) and time.monotonic() < deadline:
+            time.sleep(0.02)
 
 
 # --------------------------------------------------------------------------------------- this process

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import importlib
 import os
+import signal
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -15,6 +18,7 @@ from frogzmq import platform
 from frogzmq.platform import processes
 
 WAITING = "import os; print(os.getpid(), flush=True); input()"
+IGNORING_SIGTERM = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); {WAITING}"
 
 
 @pytest.fixture(autouse=True, params=sorted({platform.NAME, "portable"}))
@@ -66,6 +70,47 @@ def test_another_process_computes_the_same_kernel_id_and_start_time() -> None:
     output = subprocess.check_output([sys.executable, "-c", code], stdin=subprocess.DEVNULL, text=True)
     assert processes.kernel_id()
     assert output.strip() == f"{processes.kernel_id()} {processes.start_ticks(os.getpid())}"
+
+
+@pytest.fixture
+def start() -> Iterator[Callable[[str], subprocess.Popen[bytes]]]:
+    """A function that runs Python code in a child process, and returns once that has printed a line."""
+    if sys.platform == "win32":
+        pytest.skip("a process cannot ignore SIGTERM on Windows")
+    with ExitStack() as stack:
+
+        def start(code: str) -> subprocess.Popen[bytes]:
+            command = [sys.executable, "-S", "-c", code]
+            child = stack.enter_context(
+                subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            )
+            stack.callback(child.kill)
+            child.stdout.readline()
+            return child
+
+        yield start
+
+
+@pytest.mark.integration
+def test_terminate_returns_once_its_targets_have_exited(start) -> None:
+    by_object, by_pid = start(WAITING), start(WAITING)
+    processes.terminate([by_object, by_pid.pid, 0], grace_s=3600)  # by_pid stays a zombie meanwhile
+    assert by_object.returncode == by_pid.wait() == -signal.SIGTERM
+
+
+@pytest.mark.integration
+def test_terminate_kills_processes_that_ignore_sigterm(start) -> None:
+    by_object, by_pid = start(IGNORING_SIGTERM), start(IGNORING_SIGTERM)
+    processes.terminate([by_object, by_pid.pid], grace_s=0.05)
+    assert by_object.wait() == by_pid.wait() == -signal.SIGKILL
+
+
+def test_terminate_leaves_a_reused_pid_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    sent: list[int] = []
+    monkeypatch.setattr(processes.signals, "send", lambda pid, signum: sent.append(signum))
+    monkeypatch.setattr(processes, "start_ticks", lambda pid: 200 if sent else 100)
+    processes.terminate([1234], grace_s=3600)
+    assert sent == [signal.SIGTERM]
 
 
 def test_own_usage_and_limits() -> None:

@@ -30,7 +30,7 @@ from frogzmq.config import environment
 from frogzmq.errors import FrogError
 from frogzmq.platform import children, signals, terminal
 from frogzmq.platform.probes import GLOO_ON_LOOPBACK, private_bytes
-from frogzmq.platform.processes import descendants_of, is_alive
+from frogzmq.platform.processes import descendants_of, is_alive, terminate
 from frogzmq.workbench.bench import probes
 from frogzmq.workbench.bench.measure import (
     BackendStats,
@@ -205,7 +205,7 @@ class Ranks:
             running = [process.pid for process in self.processes if process.poll() is None]
             # A peer that is still starting does not respond yet, but it can be found as a child of a rank.
             self._peer_pids.update(child for pid in running for child in descendants_of(pid))
-            _terminate(running, self.processes)
+            terminate(self.processes, _GRACE_S)
             self._stop_peers()
             self._join_readers()
             for process in self.processes:
@@ -219,7 +219,7 @@ class Ranks:
         deadline = time.monotonic() + _GRACE_S
         while any(is_alive(pid) for pid in self._peer_pids) and time.monotonic() < deadline:
             time.sleep(0.05)
-        _terminate([pid for pid in self._peer_pids if is_alive(pid)], [])
+        terminate(self._peer_pids, _GRACE_S)
 
 
 @contextlib.contextmanager
@@ -236,20 +236,6 @@ def _signals_ignored() -> Iterator[None]:
     finally:
         for signum, handler in previous_handlers.items():
             signal.signal(signum, handler)
-
-
-def _terminate(pids: Sequence[int], to_reap: Sequence[subprocess.Popen[str]]) -> None:
-    """Send SIGTERM, then SIGKILL after a grace period, and reap the child processes in ``to_reap``."""
-    for signum in (signal.SIGTERM, signals.KILL):
-        for pid in pids:
-            if is_alive(pid):
-                signals.send(pid, signum)
-        deadline = time.monotonic() + _GRACE_S
-        while any(is_alive(pid) for pid in pids) and time.monotonic() < deadline:
-            time.sleep(0.02)
-    for process in to_reap:
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(1.0)
 
 
 # ----------------------------------------------------------------------------------------------------

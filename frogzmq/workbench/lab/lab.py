@@ -14,7 +14,6 @@ import secrets
 import shutil
 import signal
 import subprocess
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
@@ -25,7 +24,8 @@ from typing import cast
 from frogzmq.config import as_settings
 from frogzmq.errors import ConfigError
 from frogzmq.files import read_json, write_atomic
-from frogzmq.platform import IS_LINUX
+from frogzmq.platform import IS_LINUX, signals
+from frogzmq.platform.processes import command_line_of, terminate
 from frogzmq.workbench.lab.emulator import Emulator, LabError
 from frogzmq.workbench.lab.layout import MTU, Congestion, Layout
 
@@ -280,8 +280,7 @@ class Lab:
 
     def _signal(self, host_index: int, signum: int) -> None:
         for pid in self.pids(host_index):
-            with suppress(ProcessLookupError):
-                os.kill(pid, signum)
+            signals.send(pid, signum)
 
     def command(self, host_index: int, command: Sequence[str]) -> list[str]:
         """Wrap ``command`` so that it runs on a machine. The wrapper execs it, so the pid stays the same."""
@@ -340,8 +339,8 @@ def take_down(manifest: LabManifest) -> None:
     for namespace in manifest.namespaces:
         terminate_namespace(namespace)
     for control_path, pid in manifest.emulators:
-        if pid and _is_emulator(control_path, pid):
-            _terminate([pid])
+        if os.fspath(control_path) in command_line_of(pid):  # The pid may have been reused.
+            terminate([pid], TERMINATE_GRACE_S)
         elif control_path.exists():  # The command was killed before it recorded the pid.
             with suppress(LabError):
                 Emulator(control_path).quit()
@@ -355,16 +354,7 @@ def take_down(manifest: LabManifest) -> None:
 
 def terminate_namespace(namespace: str) -> None:
     """Terminate all processes in a network namespace."""
-    _terminate(_pids(namespace))
-
-
-def _is_emulator(control_path: Path, pid: int) -> bool:
-    """Return whether ``pid`` still belongs to the emulator with this control socket. Pids can be reused."""
-    try:
-        argv = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-    except OSError:
-        return False
-    return os.fsencode(control_path) in argv
+    terminate(_pids(namespace), TERMINATE_GRACE_S)
 
 
 def _pids(namespace: str) -> list[int]:
@@ -376,29 +366,6 @@ def _pids(namespace: str) -> list[int]:
         check=False,
     )
     return [int(word) for word in result.stdout.split()]
-
-
-def _terminate(pids: Sequence[int]) -> None:
-    """Send SIGTERM, then SIGKILL to any process that is still running after ``TERMINATE_GRACE_S``."""
-    for signum in (signal.SIGTERM, signal.SIGKILL):
-        for pid in pids:
-            try:
-                os.kill(pid, signum)
-            except ProcessLookupError:
-                pass
-        deadline = time.monotonic() + TERMINATE_GRACE_S
-        while time.monotonic() < deadline:
-            pids = [pid for pid in pids if _is_running(pid)]
-            if not pids:
-                return
-            time.sleep(0.02)
-
-
-def _is_running(pid: int) -> bool:
-    try:  # A zombie has already exited and only waits for its parent to reap it.
-        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
-    except OSError:
-        return False
 
 
 def run_command(*command: str) -> None:

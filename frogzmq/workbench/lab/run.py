@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from frogzmq.config import environment
+from frogzmq.platform.processes import terminate
 from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab
 
 MASTER_PORT = 29500
@@ -68,22 +69,9 @@ def run(
                 readers.append(reader)
             return _wait(processes, timeout_s)
         finally:
-            terminate_processes(processes)
+            terminate(processes, TERMINATE_GRACE_S)
             for reader in readers:
                 reader.join(TERMINATE_GRACE_S)
-
-
-def terminate_processes(processes: Sequence[subprocess.Popen[str]]) -> None:
-    """Terminate the processes that are still running, and kill any that outlast ``TERMINATE_GRACE_S``."""
-    for process in processes:
-        if process.poll() is None:
-            process.terminate()
-    for process in processes:
-        try:
-            process.wait(TERMINATE_GRACE_S)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
 
 
 def common_environment(lab: Lab) -> dict[str, str]:

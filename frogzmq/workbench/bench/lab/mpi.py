@@ -20,8 +20,9 @@ from pathlib import Path
 from frogzmq.compat import SAFE_PATH
 from frogzmq.errors import ConfigError
 from frogzmq.platform import children
+from frogzmq.platform.processes import terminate
 from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab
-from frogzmq.workbench.lab.run import common_environment, terminate_processes
+from frogzmq.workbench.lab.run import TERMINATE_GRACE_S, common_environment
 
 
 def find_mpirun() -> str:
@@ -81,7 +82,7 @@ def launch(
                 on_line(line.rstrip("\n"))
         return process.wait()
     finally:
-        terminate_processes([process])
+        terminate([process], TERMINATE_GRACE_S)
 
 
 def on_machine(machine: str, command: Sequence[str]) -> list[str]:
