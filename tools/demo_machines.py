@@ -17,12 +17,12 @@ from frogzmq.core.connections.contact import State
 from frogzmq.keys import keys
 from frogzmq.workbench.bench.launch import free_port
 from frogzmq.workbench.bench.probes import query_peer
+from frogzmq.workbench.lab import namespaces
 from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab
 
 NAMES = ("home-1", "home-2", "home-3", "home-4")
 TIMEOUT_S = 120.0  # for anything that normally takes a few seconds
 POLL_INTERVAL_S = 0.05
-CLONE_NEWNET = 0x40000000
 PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None)
 
@@ -135,9 +135,7 @@ class Machines:
             os.dup2(log.fileno(), sys.stdout.fileno())
             os.dup2(log.fileno(), sys.stderr.fileno())
         if self.lab:
-            with open(f"/run/netns/{self.lab.manifest.namespaces[host]}") as namespace:
-                if _libc.setns(namespace.fileno(), CLONE_NEWNET):
-                    raise DemoError(f"Cannot enter the network namespace of {NAMES[host]}.")
+            namespaces.enter(self.lab.manifest.namespaces[host])
         os.environ.update(self._environment(host))
         function()
 

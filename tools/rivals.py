@@ -272,9 +272,7 @@ class KillTest:
     def kill(self, host: int) -> None:
         process, pipe = self.running.pop(host)
         pids = self.lab.pids(host)
-        for pid in pids:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        self.lab.kill(host)
         process.kill()
         pipe.close()
         for pid in pids:

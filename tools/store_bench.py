@@ -24,13 +24,12 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+from frogzmq.platform.processes import terminate
+from frogzmq.workbench.lab import namespaces
+
 MACHINES = 4
 FROGZMQ = (sys.executable, "-m", "frogzmq")
 STARTUP_TIMEOUT_S = 60.0
-
-
-def system(command: str) -> None:
-    subprocess.run(command.split(), check=True)
 
 
 class Machine:
@@ -44,7 +43,7 @@ class Machine:
         self.env |= {"FROGZMQ_RUNTIME_DIR": str(self.directory / "run")}
 
     def start(self, *command: object, **options: Any) -> subprocess.Popen[str]:
-        arguments = ["ip", "netns", "exec", self.namespace, *map(str, command)]
+        arguments = namespaces.command_in(self.namespace, [str(word) for word in command])
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         return subprocess.Popen(arguments, env=self.env, encoding="utf-8", **(pipes | options))
 
@@ -65,8 +64,7 @@ class Machine:
             try:
                 yield
             finally:
-                process.terminate()
-                process.wait(STARTUP_TIMEOUT_S)
+                terminate([process], STARTUP_TIMEOUT_S)
 
 
 def output_of(process: subprocess.Popen[str]) -> str:
@@ -87,18 +85,16 @@ def wait_until(condition: Callable[[], object], subject: str) -> None:
 def build_network(machines: Sequence[Machine], mbit: float, stack: ExitStack) -> None:
     switch = f"storebench{os.getpid()}switch"
     for namespace in (switch, *(machine.namespace for machine in machines)):
-        system(f"ip netns add {namespace}")
-        stack.callback(system, f"ip netns delete {namespace}")
-    system(f"ip -n {switch} link add br0 up type bridge")
+        stack.callback(namespaces.delete, namespace)
+        namespaces.create(namespace)
+    namespaces.ip(switch, "link add br0 up type bridge")
+    limit = f"tbf rate {mbit}mbit burst 128kb latency 20ms"
     for machine in machines:
-        namespace = machine.namespace
-        system(f"ip link add {machine.name} netns {switch} type veth peer name eth0 netns {namespace}")
-        system(f"ip -n {switch} link set {machine.name} master br0 up")
-        system(f"ip -n {namespace} address add {machine.address}/24 dev eth0")
-        system(f"ip -n {namespace} link set lo up")
-        system(f"ip -n {namespace} link set eth0 up")
-        for owner, device in ((namespace, "eth0"), (switch, machine.name)):
-            system(f"tc -n {owner} qdisc add dev {device} root tbf rate {mbit}mbit burst 128kb latency 20ms")
+        namespaces.connect(switch, machine.name, machine.namespace, "eth0")
+        namespaces.ip(switch, f"link set {machine.name} master br0 up")
+        namespaces.bring_up(machine.namespace, "eth0", f"{machine.address}/24")
+        for owner, device in ((machine.namespace, "eth0"), (switch, machine.name)):
+            namespaces.run_command(*f"tc -n {owner} qdisc add dev {device} root {limit}".split())
 
 
 def start_paired_peers(machines: Sequence[Machine], stack: ExitStack) -> None:

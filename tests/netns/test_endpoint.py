@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 from support.launchers import Machine, diagnose
 from support.leftovers import wait_until_exited
-from support.netns import Lan, _ip, netns_unavailable_reason
+from support.netns import Lan, netns_unavailable_reason
 from support.waiting import wait_until
+
+from frogzmq.workbench.lab import namespaces
 
 pytestmark = [
     pytest.mark.integration,
@@ -37,7 +39,7 @@ def lan() -> Iterator[Lan]:
     if netns_unavailable_reason():
         pytest.skip(netns_unavailable_reason())
     with Lan(2) as lan:
-        _ip("-n", lan.name(0), "address", "add", f"{SECOND_ADDRESS}/24", "dev", "eth0")
+        namespaces.bring_up(lan.name(0), "eth0", f"{SECOND_ADDRESS}/24")
         lan.names[lan.address(0)] = "spare-box.tail1234.example.net spare-box"
         yield lan
 

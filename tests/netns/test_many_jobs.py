@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import random
 import shutil
@@ -11,15 +10,16 @@ import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
-from pathlib import Path
+from functools import partial
 
 import psutil
 import pytest
 from support.accounts import Account, account
-from support.netns import CLONE_NEWNET, Lan, netns_unavailable_reason
+from support.netns import Lan, netns_unavailable_reason
 from support.waiting import wait_until
 
 from frogzmq.cli.query import PeerQuery
+from frogzmq.workbench.lab import namespaces
 
 pytestmark = [pytest.mark.netns, pytest.mark.cold_start]
 
@@ -45,14 +45,10 @@ MEMORY_GROWTH_BYTES = 4 << 20
 class PairedMachine:
     def __init__(self, user: Account, lan: Lan, number: int) -> None:
         self.user = user
-        self._namespace = Path("/run/netns", lan.name(number))
+        self._enter = partial(namespaces.enter, lan.name(number))
         user.config.write_text(f'name = "machine{number}"\ndiscover = false\n')
         (user.root / "script.py").write_text("")
         self.participant = self.python("-c", PARTICIPANT)
-
-    def _enter(self) -> None:
-        with self._namespace.open() as namespace:
-            assert ctypes.CDLL(None).setns(namespace.fileno(), CLONE_NEWNET) == 0
 
     def python(self, *arguments: str) -> subprocess.Popen[str]:
         return self.user.python(self.user.login, *arguments, preexec_fn=self._enter)

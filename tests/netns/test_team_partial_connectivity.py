@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,6 +11,8 @@ import pytest
 from support.launchers import Machine, diagnose
 from support.netns import Lan
 from support.waiting import wait_until
+
+from frogzmq.workbench.lab import namespaces
 
 pytestmark = [pytest.mark.netns, pytest.mark.torch, pytest.mark.soak, pytest.mark.timeout(400)]
 
@@ -46,19 +47,7 @@ def machines(lan: Lan, tmp_path: Path) -> Iterator[list[Machine]]:
 def set_link(lan: Lan, isolated: str) -> None:
     """Cut or restore the link between machines 1 and 2. Isolated bridge ports do not reach each other."""
     for port in ("p1", "p2"):
-        command = [
-            "ip",
-            "-n",
-            f"{lan.prefix}s",
-            "link",
-            "set",
-            port,
-            "type",
-            "bridge_slave",
-            "isolated",
-            isolated,
-        ]
-        subprocess.run(command, check=True, timeout=20)
+        namespaces.ip(lan.switch, f"link set {port} type bridge_slave isolated {isolated}")
 
 
 def recent_sizes(machine: Machine) -> list[str]:

@@ -12,15 +12,22 @@ import secrets
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
-from types import TracebackType
 
-CLONE_NEWNET = 0x40000000
+from frogzmq.workbench.lab import namespaces
+from frogzmq.workbench.lab.emulator import LabError
 
 
-def _ip(*arguments: str) -> None:
-    result = subprocess.run(["ip", *arguments], capture_output=True, text=True, timeout=20, check=False)
-    if result.returncode:
-        raise OSError(f"ip {' '.join(arguments)}: {result.stderr.strip()}")
+def setns_code(namespace: str) -> str:
+    """Return Python code that does what ``namespaces.enter`` does, for ``Fleet.start(before=...)``.
+
+    It must not import frogzmq, because the fleet would then start a new interpreter instead of forking.
+    """
+    return (
+        "import ctypes, os\n"
+        f"fd = os.open('/run/netns/{namespace}', os.O_RDONLY)\n"
+        f"assert ctypes.CDLL(None, use_errno=True).setns(fd, {namespaces.CLONE_NEWNET}) == 0\n"
+        "os.close(fd)"
+    )
 
 
 @functools.cache
@@ -30,8 +37,8 @@ def netns_unavailable_reason() -> str:
         return "network namespaces need root"
     try:
         with Lan(1) as lan:
-            subprocess.run(lan.command(0, ["true"]), check=True, capture_output=True, timeout=20)
-    except (OSError, subprocess.SubprocessError) as error:
+            namespaces.run_command(*lan.command(0, ["true"]))
+    except (LabError, OSError, subprocess.SubprocessError) as error:
         return f"cannot create network namespaces: {error}"
     return ""
 
@@ -41,6 +48,8 @@ class Lan:
 
     def __init__(self, count: int) -> None:
         self.prefix = f"frog{os.getpid()}{secrets.token_hex(2)}"
+        self.switch = f"{self.prefix}s"
+        """The namespace of the bridge. Machine n is connected to its port ``p<n>``."""
         self.count = count
         self.names: dict[str, str] = {}
         """Extra entries for the machines' hosts files, as a map from address to space-separated names."""
@@ -54,39 +63,23 @@ class Lan:
             raise
         return self
 
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def _build(self) -> None:
-        switch = self._namespace("s")
-        _ip("-n", switch, "link", "add", "br0", "type", "bridge")
-        _ip("-n", switch, "link", "set", "br0", "up")
+        for namespace in (self.switch, *map(self.name, range(self.count))):
+            self._namespaces.append(namespace)
+            namespaces.create(namespace)
+        namespaces.ip(self.switch, "link add br0 up type bridge")
         for number in range(self.count):
-            name = self._namespace(str(number))
-            port = f"p{number}"
-            _ip("link", "add", port, "netns", switch, "type", "veth", "peer", "name", "eth0", "netns", name)
-            _ip("-n", switch, "link", "set", port, "master", "br0", "up")
-            _ip("-n", name, "address", "add", f"{self.address(number)}/24", "dev", "eth0")
-            _ip("-n", name, "link", "set", "lo", "up")
-            _ip("-n", name, "link", "set", "eth0", "up")
-
-    def _namespace(self, suffix: str) -> str:
-        name = self.prefix + suffix
-        self._namespaces.append(name)
-        _ip("netns", "add", name)
-        return name
+            namespaces.connect(self.switch, f"p{number}", self.name(number), "eth0")
+            namespaces.ip(self.switch, f"link set p{number} master br0 up")
+            namespaces.bring_up(self.name(number), "eth0", f"{self.address(number)}/24")
 
     def close(self) -> None:
         """Remove the namespaces, which also removes their interfaces and the bridge."""
         while self._namespaces:
-            subprocess.run(
-                ["ip", "netns", "delete", self._namespaces.pop()], capture_output=True, check=False
-            )
+            namespaces.delete(self._namespaces.pop())
 
     def name(self, number: int) -> str:
         """Return the name of a machine's namespace."""
@@ -108,22 +101,16 @@ class Lan:
         If ``directory`` is given, a hosts file is written there. The command then sees the machine's own host
         name and can resolve the entries in ``names``.
         """
-        prefix = ["ip", "netns", "exec", self.name(number)]
         if directory is None:
-            return [*prefix, *command]
+            return namespaces.command_in(self.name(number), command)
         hosts = directory / f"hosts{number}"
         host = self.host(number)
         extra_entries = "".join(f"{address} {names}\n" for address, names in self.names.items())
         hosts.write_text(f"127.0.0.1 localhost\n127.0.1.1 {host}\n{extra_entries}")
-        script = 'mount --bind "$0" /etc/hosts && hostname "$1" && shift && exec "$@"'
-        private = ["unshare", "--uts", "--mount", "--propagation", "private"]
-        return [*prefix, *private, "sh", "-c", script, os.fspath(hosts), host, *command]
+        script = 'mount --bind "$0" /etc/hosts && exec "$@"'
+        private = ["unshare", "--mount", "--propagation", "private", "sh", "-c", script, os.fspath(hosts)]
+        return namespaces.command_in(self.name(number), [*private, *command], hostname=host)
 
     def setns_code(self, number: int) -> str:
         """Return Python code that moves its process onto a machine, for ``Fleet.start(before=...)``."""
-        return (
-            "import ctypes, os\n"
-            f"fd = os.open('/run/netns/{self.name(number)}', os.O_RDONLY)\n"
-            f"assert ctypes.CDLL(None, use_errno=True).setns(fd, {CLONE_NEWNET}) == 0\n"
-            "os.close(fd)"
-        )
+        return setns_code(self.name(number))

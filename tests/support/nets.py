@@ -11,11 +11,13 @@ import secrets
 import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
-from types import TracebackType
 
 import pytest
-from support.netns import CLONE_NEWNET, _ip, netns_unavailable_reason
+from support.netns import netns_unavailable_reason, setns_code
 from support.waiting import wait_until
+
+from frogzmq.workbench.lab import namespaces
+from frogzmq.workbench.lab.emulator import LabError
 
 
 @functools.cache
@@ -29,7 +31,7 @@ def nets_unavailable_reason() -> str:
         net.machine("m")
         try:
             net.nft("m", "add table ip t; add chain ip t c { type nat hook postrouting priority 100; }")
-        except OSError as error:
+        except LabError as error:
             return f"this kernel does not support NAT in network namespaces: {error}"
     return ""
 
@@ -45,16 +47,9 @@ class Net:
     def __enter__(self) -> Net:
         return self
 
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         while self._namespaces:
-            subprocess.run(
-                ["ip", "netns", "delete", self._namespaces.pop()], capture_output=True, check=False
-            )
+            namespaces.delete(self._namespaces.pop())
 
     def namespace(self, machine: str) -> str:
         """Return the name of a machine's namespace."""
@@ -65,10 +60,9 @@ class Net:
         for name in names:
             namespace = self.namespace(name)
             self._namespaces.append(namespace)
-            _ip("netns", "add", namespace)
+            namespaces.create(namespace)
             if not ipv6:
                 self.run(name, ["sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1"])
-            _ip("-n", namespace, "link", "set", "lo", "up")
 
     def wire(self, a: str, addresses_a: str, b: str, addresses_b: str) -> None:
         """Connect two machines, each with a space-separated list of addresses in CIDR notation.
@@ -78,25 +72,9 @@ class Net:
         self._num_wires += 1
         ends = [(a, addresses_a, f"w{self._num_wires}a"), (b, addresses_b, f"w{self._num_wires}b")]
         (first, _, name), (second, _, other) = ends
-        _ip(
-            "link",
-            "add",
-            name,
-            "netns",
-            self.namespace(first),
-            "type",
-            "veth",
-            "peer",
-            "name",
-            other,
-            "netns",
-            self.namespace(second),
-        )
+        namespaces.connect(self.namespace(first), name, self.namespace(second), other)
         for machine, addresses, interface in ends:
-            for address in addresses.split():
-                flags = ["nodad"] if ":" in address else []
-                _ip("-n", self.namespace(machine), "address", "add", address, "dev", interface, *flags)
-            _ip("-n", self.namespace(machine), "link", "set", interface, "up")
+            namespaces.bring_up(self.namespace(machine), interface, *addresses.split())
         wait_until(  # The kernel may take a second to detect the carrier.
             lambda: all(
                 "LOWER_UP" in self._link_status(machine, interface) for machine, _, interface in ends
@@ -105,22 +83,21 @@ class Net:
         )
 
     def _link_status(self, machine: str, interface: str) -> str:
-        command = ["ip", "-n", self.namespace(machine), "link", "show", interface]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True)
-        return result.stdout if "state UP" in result.stdout else ""
+        status = namespaces.ip(self.namespace(machine), f"link show {interface}")
+        return status if "state UP" in status else ""
 
     def switch(self, name: str, ends: dict[str, str]) -> None:
         """Connect machines to a new switch. ``ends`` maps each machine's name to its addresses."""
         self.machine(name)
-        _ip("-n", self.namespace(name), "link", "add", "br0", "type", "bridge")
-        _ip("-n", self.namespace(name), "link", "set", "br0", "up")
+        namespaces.ip(self.namespace(name), "link add br0 up type bridge")
         for machine, addresses in ends.items():
             self.wire(name, "", machine, addresses)
-            _ip("-n", self.namespace(name), "link", "set", f"w{self._num_wires}a", "master", "br0")
+            namespaces.ip(self.namespace(name), f"link set w{self._num_wires}a master br0")
 
     def route(self, machine: str, via: str, to: str = "default") -> None:
         """Add a route."""
-        _ip("-n", self.namespace(machine), *(["-6"] if ":" in via else []), "route", "add", to, "via", via)
+        family = "-6" if ":" in via else ""
+        namespaces.ip(self.namespace(machine), f"{family} route add {to} via {via}")
 
     def enable_forwarding(self, machine: str) -> None:
         """Enable IPv4 forwarding, which makes the machine a router."""
@@ -156,14 +133,11 @@ class Net:
 
     def nft(self, machine: str, rules: str) -> None:
         """Run ``nft`` commands on a machine."""
-        command = ["ip", "netns", "exec", self.namespace(machine), "nft", rules]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
-        if result.returncode:
-            raise OSError(f"nft {rules}: {result.stderr.strip()}")
+        namespaces.run_command(*self.command(machine, ["nft", rules]))
 
     def command(self, machine: str, command: Sequence[str]) -> list[str]:
         """Wrap ``command`` so that it runs on a machine."""
-        return ["ip", "netns", "exec", self.namespace(machine), *command]
+        return namespaces.command_in(self.namespace(machine), command)
 
     def run(self, machine: str, command: Sequence[str]) -> str:
         """Run a command on a machine and return its standard output."""
@@ -174,12 +148,7 @@ class Net:
 
     def setns_code(self, machine: str) -> str:
         """Return Python code that moves its process onto a machine, for ``Fleet.start(before=...)``."""
-        return (
-            "import ctypes, os\n"
-            f"fd = os.open('/run/netns/{self.namespace(machine)}', os.O_RDONLY)\n"
-            f"assert ctypes.CDLL(None, use_errno=True).setns(fd, {CLONE_NEWNET}) == 0\n"
-            "os.close(fd)"
-        )
+        return setns_code(self.namespace(machine))
 
 
 def lan_of_three(prefix: str) -> Iterator[Net]:

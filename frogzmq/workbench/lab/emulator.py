@@ -91,22 +91,18 @@ def build() -> Path:
 
 
 class Emulator:
-    """A client for the control socket of a running emulator."""
+    """Starts an emulator, or controls a running one through the socket ``control_path``."""
 
     def __init__(self, control_path: Path) -> None:
         self.control_path = control_path
 
-    @classmethod
-    def start(
-        cls, control_path: Path, namespaces: Sequence[str], seed: int, log: Path, network: int = 0
-    ) -> tuple[Emulator, subprocess.Popen[bytes]]:
-        """Start an emulator, which creates a TUN device in each namespace. Return its client and process.
+    def start(self, namespaces: Sequence[str], seed: int, log: Path, network: int) -> subprocess.Popen[bytes]:
+        """Start the emulator, which creates a TUN device in each namespace, and return its process.
 
         ``network`` is the network's index, which appears in its IP addresses and device names. A namespace
         of ``"-"`` marks a machine that is not on this network.
         """
-        program = build()
-        command = [os.fspath(program), os.fspath(control_path), str(seed), str(network), *namespaces]
+        command = [os.fspath(build()), os.fspath(self.control_path), str(seed), str(network), *namespaces]
         with open(log, "wb") as log_file:
             process = subprocess.Popen(
                 command,
@@ -121,7 +117,7 @@ class Emulator:
         if line != b"ready\n":
             process.wait(START_TIMEOUT_S)
             raise LabError(f"The link emulator did not start: {log.read_text().strip()}")
-        return cls(control_path), process
+        return process
 
     def send_command(self, command: str) -> str:
         """Send one command and return the text that follows "ok" in the reply.

@@ -6,7 +6,6 @@ can clean up after a command that was killed.
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
 import re
@@ -26,19 +25,16 @@ from frogzmq.errors import ConfigError
 from frogzmq.files import read_json, write_atomic
 from frogzmq.platform import IS_LINUX, signals
 from frogzmq.platform.processes import command_line_of, terminate
+from frogzmq.workbench.lab import namespaces
 from frogzmq.workbench.lab.emulator import Emulator, LabError
 from frogzmq.workbench.lab.layout import MTU, Congestion, Layout
+from frogzmq.workbench.lab.namespaces import TERMINATE_GRACE_S
 
-CLONE_NEWNET = 0x40000000
 STATE_DIR = Path("/run/frogzmq-lab")
-COMMAND_TIMEOUT_S = 20.0
-TERMINATE_GRACE_S = 3.0
 INTERFACE_NAME = "frog0"
 """Each machine's device on the primary network. The emulator names those of further networks "frog1", ..."""
 NETNS_ETC_DIR = Path("/etc/netns")
 """Holds one directory per namespace, whose files ``ip netns exec`` mounts over those in /etc."""
-WITH_HOSTNAME = ("unshare", "--uts", "sh", "-c", 'echo "$0" > /proc/sys/kernel/hostname && exec "$@"')
-"""A command prefix. Followed by a hostname and a command, it runs the command under that hostname."""
 _ALLOWED_CONGESTION_FILE = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")
 _DEFAULT_CONGESTION_FILE = Path("/proc/sys/net/ipv4/tcp_congestion_control")
 _NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9-]{0,39}")
@@ -196,49 +192,35 @@ class Lab:
         self.manifest.write()
         allow_congestion_control(self.congestion)
         for namespace in self.manifest.namespaces:
-            run_command("ip", "netns", "add", namespace)
-            run_command("ip", "-n", namespace, "link", "set", "lo", "up")
+            namespaces.create(namespace)
             setting = f"net.ipv4.tcp_congestion_control={self.congestion}"
-            run_command("ip", "netns", "exec", namespace, "sysctl", "-q", "-w", setting)
-        self.emulator, self.manifest.emulator = self._start_network(
+            namespaces.run_command(*namespaces.command_in(namespace, ["sysctl", "-q", "-w", setting]))
+        self.manifest.emulator = self._start_network(
             0, self.manifest.control_path, MTU, self.manifest.namespaces
         )
         for index, network in enumerate(self.layout.networks, 1):
             membership = zip(self.manifest.namespaces, self.layout.hosts_on(network.name), strict=True)
-            namespaces = [namespace if attached else "-" for namespace, attached in membership]
+            members = [namespace if attached else "-" for namespace, attached in membership]
             control_path = self.manifest.control_path_for(network.name)
-            _, self.manifest.networks[network.name] = self._start_network(
-                index, control_path, network.mtu, namespaces
+            self.manifest.networks[network.name] = self._start_network(
+                index, control_path, network.mtu, members
             )
         self.manifest.write()
         if self._hosts_files:
             self._write_hosts_files()
         self.manifest.apply_layout(self.layout)
 
-    def _start_network(
-        self, network_index: int, control_path: Path, mtu: int, namespaces: Sequence[str]
-    ) -> tuple[Emulator, int]:
-        """Start a network's emulator and configure the devices. Return the emulator and its pid."""
+    def _start_network(self, network_index: int, control_path: Path, mtu: int, members: Sequence[str]) -> int:
+        """Start a network's emulator and configure the devices. Return the emulator's pid."""
         log = self.manifest.directory / f"{control_path.name.replace('control', 'emulator')}.log"
-        emulator, process = Emulator.start(control_path, namespaces, self.seed, log, network_index)
+        process = Emulator(control_path).start(members, self.seed, log, network_index)
         self._processes.append(process)
-        for host, namespace in enumerate(namespaces):
+        device = f"frog{network_index}"
+        for host, namespace in enumerate(members):
             if namespace != "-":
-                device = f"frog{network_index}"
-                run_command(
-                    "ip", "-n", namespace, "link", "set", device, "mtu", str(mtu), "txqueuelen", "10000", "up"
-                )
-                run_command(
-                    "ip",
-                    "-n",
-                    namespace,
-                    "address",
-                    "add",
-                    f"10.77.{network_index}.{host + 1}/24",
-                    "dev",
-                    device,
-                )
-        return emulator, process.pid
+                namespaces.ip(namespace, f"link set {device} mtu {mtu} txqueuelen 10000")
+                namespaces.bring_up(namespace, device, f"10.77.{network_index}.{host + 1}/24")
+        return process.pid
 
     def _write_hosts_files(self) -> None:
         """Write each machine's /etc/hosts, with names such as ``seattle-1`` and ``seattle-1.vpn``."""
@@ -264,7 +246,7 @@ class Lab:
 
     def pids(self, host_index: int) -> list[int]:
         """Return the pids of all processes on a machine."""
-        return _pids(self.manifest.namespaces[host_index])
+        return namespaces.pids(self.manifest.namespaces[host_index])
 
     def pause(self, host_index: int) -> None:
         """Suspend all processes on a machine, as if it had gone to sleep."""
@@ -285,15 +267,13 @@ class Lab:
     def command(self, host_index: int, command: Sequence[str]) -> list[str]:
         """Wrap ``command`` so that it runs on a machine. The wrapper execs it, so the pid stays the same."""
         name = self.layout.hosts[host_index].name
-        return ["ip", "netns", "exec", self.manifest.namespaces[host_index], *WITH_HOSTNAME, name, *command]
+        return namespaces.command_in(self.manifest.namespaces[host_index], command, hostname=name)
 
 
 def enter_machine(netns_name: str) -> None:
     """Move this process into a machine's network namespace, and out of the reach of Ctrl-C."""
     os.setsid()
-    with open(f"/run/netns/{netns_name}") as namespace:
-        if ctypes.CDLL(None).setns(namespace.fileno(), CLONE_NEWNET):
-            raise LabError(f"Cannot enter the network namespace {netns_name}.")
+    namespaces.enter(netns_name)
 
 
 def interrupt_on_signals() -> None:
@@ -337,7 +317,7 @@ def allow_congestion_control(congestion: str) -> None:
 def take_down(manifest: LabManifest) -> None:
     """Terminate all processes in a lab and remove it. Resources that are already gone are skipped."""
     for namespace in manifest.namespaces:
-        terminate_namespace(namespace)
+        namespaces.terminate_processes(namespace)
     for control_path, pid in manifest.emulators:
         if os.fspath(control_path) in command_line_of(pid):  # The pid may have been reused.
             terminate([pid], TERMINATE_GRACE_S)
@@ -345,30 +325,6 @@ def take_down(manifest: LabManifest) -> None:
             with suppress(LabError):
                 Emulator(control_path).quit()
     for namespace in manifest.namespaces:
-        subprocess.run(
-            ["ip", "netns", "delete", namespace], capture_output=True, timeout=COMMAND_TIMEOUT_S, check=False
-        )
+        namespaces.delete(namespace)
         shutil.rmtree(NETNS_ETC_DIR / namespace, ignore_errors=True)
     shutil.rmtree(manifest.directory, ignore_errors=True)
-
-
-def terminate_namespace(namespace: str) -> None:
-    """Terminate all processes in a network namespace."""
-    terminate(_pids(namespace), TERMINATE_GRACE_S)
-
-
-def _pids(namespace: str) -> list[int]:
-    result = subprocess.run(
-        ["ip", "netns", "pids", namespace],
-        capture_output=True,
-        text=True,
-        timeout=COMMAND_TIMEOUT_S,
-        check=False,
-    )
-    return [int(word) for word in result.stdout.split()]
-
-
-def run_command(*command: str) -> None:
-    result = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False)
-    if result.returncode:
-        raise LabError(f"The command `{' '.join(command)}` failed: {result.stderr.strip()}")

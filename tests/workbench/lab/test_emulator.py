@@ -21,6 +21,7 @@ from frogzmq.workbench.lab.emulator import LabError
 from frogzmq.workbench.lab.lab import Lab, list_labs, take_down, unavailable_reason
 from frogzmq.workbench.lab.layout import Layout
 from frogzmq.workbench.lab.main import app
+from frogzmq.workbench.lab.namespaces import command_in
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns, pytest.mark.timeout(120)]
 ROOT = Path(__file__).resolve().parents[3]
@@ -312,9 +313,9 @@ def test_detached_lab_runs_until_it_is_taken_down() -> None:
         assert f"Stop it with `frogzmq lab down {name}`" in result.stdout
         (manifest,) = [manifest for manifest in list_labs() if manifest.name == name]
         assert all((Path("/run/netns") / namespace).exists() for namespace in manifest.namespaces)
-        ping = ["ip", "netns", "exec", manifest.namespaces[0], sys.executable, "-c", PROBE]
+        ping = command_in(manifest.namespaces[0], [sys.executable, "-c", PROBE])
         echo = subprocess.Popen(
-            ["ip", "netns", "exec", manifest.namespaces[3], sys.executable, "-c", PROBE, "echo", "-"],
+            command_in(manifest.namespaces[3], [sys.executable, "-c", PROBE, "echo", "-"]),
             stdout=subprocess.PIPE,
             text=True,
         )

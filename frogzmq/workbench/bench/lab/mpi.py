@@ -22,6 +22,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.platform import children
 from frogzmq.platform.processes import terminate
 from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab
+from frogzmq.workbench.lab.namespaces import command_in
 from frogzmq.workbench.lab.run import TERMINATE_GRACE_S, common_environment
 
 
@@ -67,7 +68,7 @@ def launch(
         *command,
     ]
     process = children.start_detached(
-        on_machine(machines[0], argv),
+        command_in(machines[0], argv, hostname=machines[0]),
         env=common_environment(lab),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
@@ -85,12 +86,6 @@ def launch(
         terminate([process], TERMINATE_GRACE_S)
 
 
-def on_machine(machine: str, command: Sequence[str]) -> list[str]:
-    """Wrap ``command`` so that it runs in the network namespace ``machine``, with that name as hostname."""
-    script = 'hostname "$0" && exec "$@"'
-    return ["ip", "netns", "exec", machine, "unshare", "--uts", "sh", "-c", script, machine, *command]
-
-
 if __name__ == "__main__":
-    mpi_daemon_argv = on_machine(sys.argv[1], ["sh", "-c", " ".join(sys.argv[2:])])
+    mpi_daemon_argv = command_in(sys.argv[1], ["sh", "-c", " ".join(sys.argv[2:])], hostname=sys.argv[1])
     os.execvp(mpi_daemon_argv[0], mpi_daemon_argv)

@@ -17,8 +17,9 @@ from pathlib import Path
 from frogzmq.config import environment
 from frogzmq.workbench.bench.lan.spec import LanSpec, Measurement, RoundResult
 from frogzmq.workbench.bench.spec import RESULT_PREFIX
+from frogzmq.workbench.lab import namespaces
 from frogzmq.workbench.lab.emulator import LabError
-from frogzmq.workbench.lab.lab import INTERFACE_NAME, run_command, terminate_namespace
+from frogzmq.workbench.lab.lab import INTERFACE_NAME
 from frogzmq.workbench.lab.pairing import pair_machines
 from frogzmq.workbench.lab.run import MASTER_PORT
 
@@ -35,19 +36,13 @@ SHOWN_LOG_LINES = 15
 
 def create_link(rate_bps: float) -> None:
     burst_bytes = min(max(int(rate_bps / 8 * BURST_S), MIN_BURST_BYTES), MAX_BURST_BYTES)
-    device = INTERFACE_NAME
-    commands = [f"ip netns add {name}" for name in NAMES]
-    commands.append(f"ip link add {device} netns {NAMES[0]} type veth peer name {device} netns {NAMES[1]}")
+    limit = f"tbf rate {rate_bps:.0f}bit burst {burst_bytes} latency 20ms"
+    for name in NAMES:
+        namespaces.create(name)
+    namespaces.connect(NAMES[0], INTERFACE_NAME, NAMES[1], INTERFACE_NAME)
     for name, address in zip(NAMES, ADDRESSES, strict=True):
-        commands += [
-            f"ip -n {name} address add {address}/24 dev {device}",
-            f"ip -n {name} link set {device} up",
-            f"ip -n {name} link set lo up",
-            f"tc -n {name} qdisc add dev {device} root tbf rate {rate_bps:.0f}bit burst {burst_bytes} "
-            "latency 20ms",
-        ]
-    for command in commands:
-        run_command(*command.split())
+        namespaces.bring_up(name, INTERFACE_NAME, f"{address}/24")
+        namespaces.run_command(*f"tc -n {name} qdisc add dev {INTERFACE_NAME} root {limit}".split())
 
 
 def choose_cores() -> tuple[int, int]:
@@ -74,7 +69,7 @@ def _start_rank(spec: LanSpec, system: str, rank: int, runtime_dir: Path) -> sub
             "MASTER_PORT": str(MASTER_PORT),
             "GLOO_SOCKET_IFNAME": INTERFACE_NAME,
         }
-    machine = ["ip", "netns", "exec", NAMES[rank], "taskset", "-c", str(choose_cores()[rank])]
+    machine = namespaces.command_in(NAMES[rank], ["taskset", "-c", str(choose_cores()[rank])])
     worker = [sys.executable, "-m", "frogzmq.workbench.bench.lan.worker", spec.model_dump_json(), system]
     with (runtime_dir / "rank.log").open("wb") as log:
         return subprocess.Popen([*machine, *worker], env=env, stdout=log, stderr=log)
@@ -107,7 +102,7 @@ def run_job(spec: LanSpec, system: str, directory: Path) -> list[RoundResult]:
                 raise LabError(f"Rank {rank} of the {system} job {problem}")
         time.sleep(POLL_INTERVAL_S)
     for name in NAMES:
-        terminate_namespace(name)
+        namespaces.terminate_processes(name)
     one, two = (
         [Measurement.model_validate_json(line[1:]) for line in log if line.startswith(RESULT_PREFIX)]
         for log in map(_read_log, runtime_dirs)
