@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import os
-import platform
-import time
 from collections.abc import Iterable, Mapping
-from contextlib import closing
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import frogzmq
-from frogzmq.errors import WireError
-from frogzmq.platform import local_socket
+from frogzmq.config import environment
+from frogzmq.errors import FrogError
 from frogzmq.platform.probes import tcp_sockets
-from frogzmq.wire import limits, local, messages
-from frogzmq.wire.messages.monitoring import Peek, PeekReply
-from frogzmq.wire.messages.session import Error, LocalHello, LocalWelcome, Stop
+from frogzmq.runtime.control import ControlConnection
 
 # ----------------------------------------------------------------------------------------------------
 # The size of the arena, and the bytes that a rank has sent over TCP.
@@ -51,15 +46,12 @@ def arena_files(directories: Iterable[str]) -> list[Path]:
 # ----------------------------------------------------------------------------------------------------
 # Querying a local peer for its status over its local socket, as the command-line tools do.
 
-SOCKET_NAME = "peer.sock"
-
 
 @dataclass(frozen=True)
 class PeerStatus:
     """A peer's identity and its status at one point in time."""
 
     pid: int
-    name: str
     arena: tuple[str, ...]
     """The directories of the peer's arena."""
     snapshot: dict[str, Any]
@@ -69,40 +61,12 @@ class PeerStatus:
 def query_peer(runtime_dir: Path, *, stop: bool = False, timeout_s: float = 2.0) -> PeerStatus | None:
     """Return the status of the peer that serves ``runtime_dir``, or None if it does not respond in time.
 
-    If ``stop`` is true, ask the peer to stop instead and return None.
+    If ``stop`` is true, ask the peer to stop instead and return None, without waiting for its exit.
     """
-    deadline = time.monotonic() + timeout_s
-    try:
-        with closing(local_socket.connect(runtime_dir / SOCKET_NAME, timeout_s)) as connection:
-            hello = LocalHello(
-                protocol=messages.PROTOCOL,
-                pid=os.getpid(),
-                version=frogzmq.__version__,
-                torch="",
-                python=platform.python_version(),
-            )
-            for message in (hello, Stop() if stop else Peek()):
-                for datagram in local.encode_json(message):
-                    connection.send(datagram)
-            return None if stop else _read_snapshot(connection, deadline)
-    except (OSError, WireError):
-        return None
-
-
-def _read_snapshot(connection: local_socket.Connection, deadline: float) -> PeerStatus | None:
-    assembler = local.Assembler(local.FROM_PEER)
-    welcome: LocalWelcome | None = None
-    while time.monotonic() < deadline:
-        datagram = connection.recv(limits.DATAGRAM_BYTES)
-        if not datagram:
-            return None
-        message = assembler.feed(datagram)
-        if isinstance(message, LocalWelcome):
-            welcome = message
-        elif isinstance(message, PeekReply) and welcome is not None:
-            return PeerStatus(welcome.pid, welcome.who.name, tuple(welcome.arena), dict(message.snapshot))
-        elif isinstance(message, Error):
-            return None
+    with suppress(FrogError, OSError), ControlConnection(runtime_dir, environment(), timeout_s) as peer:
+        if not stop:
+            return PeerStatus(peer.welcome.pid, tuple(peer.welcome.arena), peer.peek())
+        peer.stop(timeout_s=0.0)
     return None
 
 
