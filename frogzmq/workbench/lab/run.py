@@ -64,7 +64,7 @@ def run(
                 processes.append(process)
                 origin = f"{lab.layout.hosts[rank // ranks_per_host].name}.{rank}"
                 handle_line = partial(print_line, origin) if on_line is None else partial(on_line, rank)
-                reader = threading.Thread(target=_read_output, args=(process, handle_line), daemon=True)
+                reader = threading.Thread(target=read_output, args=(process, handle_line), daemon=True)
                 reader.start()
                 readers.append(reader)
             return _wait(processes, timeout_s)
@@ -111,8 +111,13 @@ def _start_rank(
         config = run_dir / f"{host}.toml"
         config.write_text(f'uplink = "{link.up:.0f}bit"\ndownlink = "{link.down:.0f}bit"\n')
         env["FROGZMQ_CONFIG"] = os.fspath(config)
+    return start_process(lab.command(host, command), env)
+
+
+def start_process(command: Sequence[str], env: dict[str, str]) -> subprocess.Popen[str]:
+    """Start a process that Ctrl-C does not reach. Pass it to ``read_output``."""
     return subprocess.Popen(
-        lab.command(host, command),
+        command,
         env=env,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
@@ -123,7 +128,7 @@ def _start_rank(
     )
 
 
-def _read_output(process: subprocess.Popen[str], handle_line: Callable[[str], None]) -> None:
+def read_output(process: subprocess.Popen[str], handle_line: Callable[[str], None]) -> None:
     assert process.stdout is not None
     with process.stdout:
         for line in process.stdout:

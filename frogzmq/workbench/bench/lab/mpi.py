@@ -12,18 +12,16 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from frogzmq.compat import SAFE_PATH
 from frogzmq.errors import ConfigError
-from frogzmq.platform import children
 from frogzmq.platform.processes import terminate
 from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab
 from frogzmq.workbench.lab.namespaces import command_in
-from frogzmq.workbench.lab.run import TERMINATE_GRACE_S, common_environment
+from frogzmq.workbench.lab.run import TERMINATE_GRACE_S, common_environment, read_output, start_process
 
 
 def find_mpirun() -> str:
@@ -67,20 +65,9 @@ def launch(
         " ".join([sys.executable, *SAFE_PATH, "-m", "frogzmq.workbench.bench.lab.mpi"]),
         *command,
     ]
-    process = children.start_detached(
-        command_in(machines[0], argv, hostname=machines[0]),
-        env=common_environment(lab),
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        errors="replace",
-    )
+    process = start_process(command_in(machines[0], argv, hostname=machines[0]), common_environment(lab))
     try:
-        assert process.stdout is not None
-        with process.stdout:
-            for line in process.stdout:
-                on_line(line.rstrip("\n"))
+        read_output(process, on_line)
         return process.wait()
     finally:
         terminate([process], TERMINATE_GRACE_S)
