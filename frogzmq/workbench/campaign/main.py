@@ -32,7 +32,7 @@ from frogzmq.workbench.campaign.systems import (
 from frogzmq.workbench.lab.emulator import build
 from frogzmq.workbench.lab.lab import interrupt_on_signals, unavailable_reason
 from frogzmq.workbench.lab.layout import Layout, load_layout
-from frogzmq.workbench.lab.main import LayoutArgument, resolve_congestion
+from frogzmq.workbench.lab.main import DeclareOption, LayoutArgument, resolve_congestion
 
 app = new_app(
     "Compare Gloo and frogzmq by running the same training workload with each over emulated links. "
@@ -65,9 +65,6 @@ StepsOption = Annotated[
 ]
 CongestionOption = Annotated[
     str, typer.Option(help="TCP congestion control: bbr or cubic. Defaults to the layout's setting.")
-]
-DeclareOption = Annotated[
-    bool, typer.Option("--declare", help="Set each peer's uplink and downlink settings from the layout.")
 ]
 TimeoutOption = Annotated[
     float,

@@ -225,13 +225,7 @@ class Lab:
     def _write_hosts_files(self) -> None:
         """Write each machine's /etc/hosts, with names such as ``seattle-1`` and ``seattle-1.vpn``."""
         entries = ["127.0.0.1 localhost"]
-        for index, host in enumerate(self.layout.hosts):
-            names = {self.address(index): host.name}
-            names |= {
-                self.address(index, network): f"{host.name}.{network}"
-                for network in self.manifest.networks
-                if self.layout.hosts_on(network)[index]
-            }
+        for names in map(self.hostnames, range(len(self.layout.hosts))):
             entries += [f"{address} {name}" for address, name in names.items()]
             # torch's store also looks up the IPv4-mapped IPv6 addresses.
             entries += [f"::ffff:{address} {name}.lab" for address, name in names.items()]
@@ -243,6 +237,15 @@ class Lab:
         """Return a machine's IP address on ``network``, or on the primary network by default."""
         network_index = list(self.manifest.networks).index(network) + 1 if network else 0
         return f"10.77.{network_index}.{host_index + 1}"
+
+    def hostnames(self, host_index: int) -> dict[str, str]:
+        """Return a machine's name on each of its networks, keyed by its address there."""
+        name = self.layout.hosts[host_index].name
+        return {self.address(host_index): name} | {
+            self.address(host_index, network): f"{name}.{network}"
+            for network in self.manifest.networks
+            if self.layout.hosts_on(network)[host_index]
+        }
 
     def pids(self, host_index: int) -> list[int]:
         """Return the pids of all processes on a machine."""

@@ -7,7 +7,7 @@ import shlex
 import signal
 from contextlib import ExitStack
 from dataclasses import asdict
-from typing import Annotated
+from typing import Annotated, cast
 
 import typer
 
@@ -34,6 +34,9 @@ CongestionOption = Annotated[
         "--cc", metavar="NAME", help="TCP congestion control: bbr or cubic. Defaults to the layout's setting."
     ),
 ]
+DeclareOption = Annotated[
+    bool, typer.Option("--declare", help="Set each peer's uplink and downlink settings from the layout.")
+]
 SeedOption = Annotated[int, typer.Option(help="Random seed for packet loss and jitter.")]
 NameOption = Annotated[
     str, typer.Option("--name", help="Name of the lab. Defaults to the name of the layout.")
@@ -47,8 +50,20 @@ def resolve_congestion(name: str, layout: Layout) -> Congestion:
     raise ConfigError(f"Unknown congestion control {name!r} for --cc. Use bbr or cubic.")
 
 
-def _default_name(layout: str) -> str:
-    return layout.lower().removesuffix(".toml").rsplit("/", 1)[-1]
+def parse_bytes(text: str, option: str) -> int:
+    """Parse a size such as 8MB. Raises ``ConfigError``, which names ``option``, if it is invalid."""
+    try:
+        return cast(int, as_bytes(text))
+    except ValueError as error:
+        raise ConfigError(f"Invalid value {text!r} for {option}. It must be {error}.") from None
+
+
+def _new_lab(layout: str, cc: str, name: str, seed: int) -> Lab:
+    """Return the lab that the options describe. From now on, signals interrupt the command."""
+    loaded_layout = load_layout(layout)
+    interrupt_on_signals()
+    name = name or layout.lower().removesuffix(".toml").rsplit("/", 1)[-1]
+    return Lab(loaded_layout, name, congestion=resolve_congestion(cc, loaded_layout), seed=seed)
 
 
 @app.command("list")
@@ -78,24 +93,10 @@ def up(
 
     Prints each machine's addresses and a command that opens a shell on it.
     """
-    loaded_layout = load_layout(layout)
-    interrupt_on_signals()
     with ExitStack() as stack:
-        lab = stack.enter_context(
-            Lab(
-                loaded_layout,
-                name or _default_name(layout),
-                congestion=resolve_congestion(cc, loaded_layout),
-                seed=seed,
-            )
-        )
-        for index, host in enumerate(loaded_layout.hosts):
-            extra_addresses = [
-                lab.address(index, name)
-                for name in lab.manifest.networks
-                if loaded_layout.hosts_on(name)[index]
-            ]
-            addresses = " ".join([lab.address(index), *extra_addresses])
+        lab = stack.enter_context(_new_lab(layout, cc, name, seed))
+        for index, host in enumerate(lab.layout.hosts):
+            addresses = " ".join(lab.hostnames(index))
             print(f"{host.name:16} {addresses:12} {shlex.join(lab.command(index, ['bash']))}")
         if detach:
             stack.pop_all()
@@ -130,14 +131,7 @@ def run(
         )
     from frogzmq.workbench.lab.run import run as run_ranks
 
-    loaded_layout = load_layout(layout)
-    interrupt_on_signals()
-    with Lab(
-        loaded_layout,
-        name or _default_name(layout),
-        congestion=resolve_congestion(cc, loaded_layout),
-        seed=seed,
-    ) as lab:
+    with _new_lab(layout, cc, name, seed) as lab:
         code = run_ranks(lab, command, ranks_per_host, timeout_s=timeout)
     raise typer.Exit(code if 0 <= code < 128 else 1)
 
@@ -203,11 +197,7 @@ def floor(
     size: Annotated[str, typer.Option(help="Size of the tensor, such as 8MB or 64MiB.")] = "8MB",
 ) -> None:
     """Print lower bounds on the time of an all_reduce in a layout, per machine and overall."""
-    try:
-        nbytes = as_bytes(size)
-    except ValueError as error:
-        raise ConfigError(f"Invalid value {size!r} for --size. It must be {error}.") from None
-    assert isinstance(nbytes, int)
+    nbytes = parse_bytes(size, "--size")
     loaded_layout = load_layout(layout)
     for host, seconds in zip(loaded_layout.hosts, loaded_layout.host_lower_bounds_s(nbytes), strict=True):
         print(f"{host.name:16} up {host.up / 1e6:g} down {host.down / 1e6:g} Mbit/s: {seconds:.3f} s")

@@ -23,12 +23,13 @@ from rich.table import Table
 
 from frogzmq.commands import console
 from frogzmq.compat import module_command
-from frogzmq.config import as_bytes, environment
+from frogzmq.config import environment
 from frogzmq.errors import ConfigError
 from frogzmq.files import check_parent_dir, expand_path, write_atomic
 from frogzmq.workbench.bench.lab.mpi import find_mpirun, launch
 from frogzmq.workbench.lab.lab import Lab, interrupt_on_signals
 from frogzmq.workbench.lab.layout import Congestion, Layout, load_layout
+from frogzmq.workbench.lab.main import DeclareOption, parse_bytes
 from frogzmq.workbench.lab.run import print_line, run
 
 if TYPE_CHECKING:
@@ -173,10 +174,7 @@ def bench(
         int, typer.Option(min=1, help="Number of rounds. Each backend runs once per round.")
     ] = 3,
     ops: Annotated[int, typer.Option(min=1, help="Number of timed all_reduces per backend and round.")] = 2,
-    declare: Annotated[
-        bool,
-        typer.Option("--declare", help="Set each peer's uplink and downlink settings from the layout."),
-    ] = False,
+    declare: DeclareOption = False,
     also: Annotated[
         str, typer.Option(metavar="SYSTEMS", help="Additional systems to measure: pccl, mpi or pccl,mpi.")
     ] = "",
@@ -207,11 +205,7 @@ def bench(
 
 
 def _parse_size(text: str) -> int:
-    try:
-        nbytes = as_bytes(text)
-    except ValueError as error:
-        raise ConfigError(f"Invalid value {text!r} for --sizes. It must be {error}.") from None
-    assert isinstance(nbytes, int)
+    nbytes = parse_bytes(text, "--sizes")
     if nbytes < 4 or nbytes % 4:
         raise ConfigError(
             f"Invalid value {text!r} for --sizes. A float32 tensor needs a positive multiple of 4 bytes."
