@@ -20,10 +20,9 @@ import tempfile
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 from frogzmq.config import environment
@@ -68,7 +67,6 @@ class Ranks:
         layout: The number of ranks and peers.
         command: The command that each rank runs.
         on_line: Called from a reader thread with the rank and each line of its stdout or stderr.
-        env: Additional environment variables for the ranks.
     """
 
     def __init__(
@@ -77,7 +75,6 @@ class Ranks:
         command: Sequence[str],
         *,
         on_line: Callable[[int, str], None] | None = None,
-        env: Mapping[str, str] | None = None,
     ) -> None:
         self.layout = layout
         self.command = list(command)
@@ -86,7 +83,6 @@ class Ranks:
         self.runtime_dirs = [self.directory / f"machine-{host}" for host in range(layout.peers)]
         self.processes: list[subprocess.Popen[str]] = []
         self._on_line = on_line
-        self._env = dict(env or {})
         self._tails: list[list[str]] = [[] for _ in range(layout.ranks)]
         self._readers: list[threading.Thread] = []
         self._peer_pids: set[int] = set()
@@ -103,12 +99,7 @@ class Ranks:
             raise
         return self
 
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def _start(self, rank: int, port: str) -> None:
@@ -129,7 +120,7 @@ class Ranks:
             "PYTHONUNBUFFERED": "1",
             **GLOO_ON_LOOPBACK,
             **terminal.UTF8_ENVIRONMENT,
-        } | self._env
+        }
         # Detach the rank so that Ctrl-C reaches only this process, which then shuts the ranks down.
         process = children.start_detached(
             self.command,

@@ -236,8 +236,8 @@ class Layout(_LayoutModel):
         """Return a copy of the layout with new settings for one machine, network or path.
 
         Args:
-            what: The name of a machine or network, ``"a:b"`` for both directions of a path, or ``"a>b"`` for
-                one direction.
+            target: The name of a machine or network, ``"a:b"`` for both directions of a path, or ``"a>b"``
+                for one direction.
             changes: Keys and values, written as in a layout file.
 
         Raises:
@@ -286,11 +286,6 @@ class Layout(_LayoutModel):
         if name.lower() not in names:
             raise ConfigError(f"The layout has no machine named {name!r}. Its machines: {', '.join(names)}.")
         return names.index(name.lower())
-
-    def rtt_s(self) -> float:
-        """Return the largest RTT between any two machines, excluding queueing delay."""
-        hosts = range(len(self.hosts))
-        return max(self.path(i, j).delay + self.path(j, i).delay for i in hosts for j in hosts if i != j)
 
     def slowest_link_bound_s(self, nbytes: int) -> float:
         """Return a lower bound on the time of an all_reduce: the largest of ``host_lower_bounds_s``."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -33,10 +34,11 @@ def test_every_built_in_layout_has_an_expected_lower_bound() -> None:
 def test_lower_bound_of_a_built_in_layout_comes_from_its_slowest_link(name: str) -> None:
     layout = load_layout(name)
     assert layout.about
+    longest_delay_s = max(layout.path(i, j).delay for i, j in permutations(range(len(layout.hosts)), 2))
     assert (
         LOWER_BOUNDS_S[name]
         < layout.slowest_link_bound_s(8_000_000)
-        <= LOWER_BOUNDS_S[name] + layout.rtt_s() / 2
+        <= LOWER_BOUNDS_S[name] + longest_delay_s
     )
 
 
@@ -93,7 +95,6 @@ def test_layout_file_is_parsed(tmp_path: Path) -> None:
     assert layout.path(0, 1).delay == layout.path(1, 0).delay == 0.003
     assert (layout.path(0, 2).delay, layout.path(2, 0).loss, layout.path(1, 2).loss) == (0.04, 0.01, 0.01)
     assert (layout.path(2, 1).delay, layout.path(2, 1).jitter, layout.path(2, 1).loss) == (0.04, 5e-4, 0.0)
-    assert layout.rtt_s() == 0.08
     assert layout.host_lower_bounds_s(1_000_000) == pytest.approx([1.003, 16.003, 0.12])
     assert [layout.host_index(name) for name in "abc"] == [0, 1, 2]
     with pytest.raises(ConfigError, match="no machine named 'd'. Its machines: a, b, c"):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import statistics
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -74,12 +73,7 @@ def check_third_party(names: Sequence[str]) -> None:
             find_mpirun()
 
 
-def third_party_all_reduce(name: str, rank: int, world_size: int, barrier: Callable[[], object]) -> AllReduce:
-    """Set up a third-party system and return its all_reduce. All ranks must call this together."""
-    return Pccl(rank, world_size, barrier) if name == "pccl" else _mpi_all_reduce()
-
-
-def _mpi_all_reduce() -> AllReduce:
+def mpi_all_reduce() -> AllReduce:
     mpi: Any = import_module("mpi4py.MPI")
     return lambda tensor: mpi.COMM_WORLD.Allreduce(mpi.IN_PLACE, tensor.numpy())
 
@@ -315,14 +309,3 @@ def table(rows: list[dict[str, Any]]) -> Table:
             f"{max(row['sent']) / row['nbytes']:.2f} x",
         )
     return results
-
-
-def summary(label: str, nbytes: int, times: list[float], sent: list[float]) -> dict[str, Any]:
-    """Return a result row from each operation's slowest-rank time and each machine's bytes per operation."""
-    return {
-        "backend": label,
-        "nbytes": nbytes,
-        "times_s": times,
-        "median_s": statistics.median(times),
-        "sent": sent,
-    }

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import os
+import statistics
 import sys
 import time
 from datetime import timedelta
@@ -26,8 +27,7 @@ from frogzmq.workbench.bench.lab.main import (
     RESULT_PREFIX,
     AllReduce,
     Pccl,
-    summary,
-    third_party_all_reduce,
+    mpi_all_reduce,
 )
 from frogzmq.workbench.lab.emulator import Emulator
 
@@ -52,9 +52,10 @@ class LabBenchRank:
         time.sleep(SETTLE_S if "frogzmq" in systems else 0.0)
 
     def _make_all_reduce(self, name: str) -> AllReduce:
+        """Set up a system and return its all_reduce. All ranks must call this together."""
         if name in BACKENDS:
             return partial(dist.all_reduce, group=dist.new_group(backend=name))
-        return third_party_all_reduce(name, self.rank, self.world_size, dist.barrier)
+        return Pccl(self.rank, self.world_size, dist.barrier) if name == "pccl" else mpi_all_reduce()
 
     def close(self) -> None:
         """Close the systems that need an explicit shutdown."""
@@ -115,9 +116,9 @@ class LabBenchRank:
                 sent[label] = sent_per_op
         if self.rank == 0:
             for label in self.systems:
-                print(
-                    RESULT_PREFIX + json.dumps(summary(label, nbytes, times[label], sent[label])), flush=True
-                )
+                row = {"backend": label, "nbytes": nbytes, "times_s": times[label]}
+                row |= {"median_s": statistics.median(times[label]), "sent": sent[label]}
+                print(RESULT_PREFIX + json.dumps(row), flush=True)
 
 
 def main(systems: str, control_path: str, sizes: str, rounds: str, ops: str) -> None:
