@@ -123,6 +123,15 @@ def read_json(path: Path, description: str) -> Any:
     return parse_json(_read_limited(path, description, MAX_JSON_BYTES), path, description)
 
 
+def file_version(path: Path) -> tuple[int, int, int] | None:
+    """Return ``(inode, mtime, size)``, which changes whenever the file does, or None if it is missing."""
+    try:
+        info = path.stat()
+    except OSError:
+        return None
+    return info.st_ino, info.st_mtime_ns, info.st_size
+
+
 def parse_json(data: bytes, path: Path, description: str) -> Any:
     try:
         return _parse_limited(json.loads, decode(data), path)
@@ -256,20 +265,6 @@ def write_atomic(path: Path, text: str, description: str, *, private: bool = Fal
         raise ConfigError(
             f"Cannot write the {description} to {path}: {describe_os_error(error, path)}."
         ) from None
-
-
-def format_bytes(value: object) -> str:
-    """Format a number of bytes in binary units, as in ``1.5 MiB``."""
-    if not isinstance(value, (int, float)):
-        return "-"
-    if abs(value) < 1024:
-        return f"{value:.0f} B"
-    amount = value / 1024
-    for unit in ("KiB", "MiB", "GiB"):
-        if abs(amount) < 1024:
-            return f"{amount:.1f} {unit}"
-        amount /= 1024
-    return f"{amount:.1f} TiB"
 
 
 class Disk(NamedTuple):

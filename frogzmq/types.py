@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from abc import ABC, abstractmethod
 from collections.abc import Collection
 from dataclasses import dataclass
 from enum import IntEnum
@@ -12,7 +13,7 @@ from typing import NewType
 
 from blake3 import blake3
 
-from frogzmq.compat import StrEnum
+from frogzmq.compat import Self, StrEnum
 from frogzmq.errors import WireError
 
 PeerId = NewType("PeerId", str)  # 16 hex characters derived from the peer's public key
@@ -322,3 +323,16 @@ def unsupported_reduce_reason(reduce: ReduceOp, dtype: DType) -> str | None:
         return f"{dtype.name} cannot be reduced with {reduce.name} or any other op. {hint}"
     names = ", ".join(op.name for op in sorted(supported))
     return f"{reduce.name} is not supported for {dtype.name}. Supported ops: {names}.{_HINTS.get(reduce, '')}"
+
+
+class Closable(ABC):
+    """A context manager that calls ``close`` on exit."""
+
+    @abstractmethod
+    def close(self) -> None: ...
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

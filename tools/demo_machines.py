@@ -15,7 +15,7 @@ from pathlib import Path
 
 from frogzmq.core.connections.contact import State
 from frogzmq.keys import keys
-from frogzmq.workbench.bench.launch import free_port
+from frogzmq.platform.network import free_port
 from frogzmq.workbench.bench.probes import query_peer
 from frogzmq.workbench.lab import namespaces
 from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab

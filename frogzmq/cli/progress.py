@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeAlias
 
 from frogzmq.compat import Self
-from frogzmq.files import format_bytes
+from frogzmq.text import format_bytes
 
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID

@@ -8,13 +8,11 @@ from typing import Any
 from frogzmq.config import environment
 from frogzmq.platform import polling
 from frogzmq.runtime import upgrade
-from frogzmq.runtime.control import ANSWER_TIMEOUT_S, STOP_TIMEOUT_S, ControlConnection
+from frogzmq.runtime.control import ANSWER_TIMEOUT_S, ControlConnection
 from frogzmq.types import PeerId
 from frogzmq.wire.messages import PROTOCOL
 from frogzmq.wire.messages.connections import PathCheckReply, PathCheckRequest
 from frogzmq.wire.messages.monitoring import Peek, PeekReply
-
-STOP_S = STOP_TIMEOUT_S  # default timeout of ``PeerQuery.stop``
 
 
 class PeerQuery(ControlConnection):
@@ -56,9 +54,6 @@ class PeerQuery(ControlConnection):
         After True, the next query raises an error with the reason for the exit.
         """
         return polling.wait_for(self._socket.fileno(), polling.READ, seconds)
-
-    def stop(self, timeout_s: float | None = None) -> None:
-        super().stop(STOP_S if timeout_s is None else timeout_s)
 
     def _require_same_protocol(self) -> None:
         if self.protocol != PROTOCOL:

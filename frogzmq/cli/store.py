@@ -20,11 +20,11 @@ from frogzmq.client.store import CatalogRow, StoreClient
 from frogzmq.commands import console, new_app
 from frogzmq.config import locate_runtime_dir
 from frogzmq.errors import ConfigError
-from frogzmq.files import format_bytes
 from frogzmq.runtime.directories import is_listening
 from frogzmq.store.checkout import is_intact
 from frogzmq.store.disk import Store, StoreEntry, match_prefix
 from frogzmq.store.importing import add_path
+from frogzmq.text import format_bytes
 
 app = new_app("Share files, directories and models between machines, by the digest of their content.")
 

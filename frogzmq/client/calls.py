@@ -13,10 +13,9 @@ from pathlib import Path
 from typing import TypeAlias
 
 from frogzmq.client.local_connection import LocalConnection
-from frogzmq.compat import Self
 from frogzmq.errors import FrogError, PeerUnreachable, WireError, from_code
 from frogzmq.platform import forks
-from frogzmq.types import PeerId
+from frogzmq.types import Closable, PeerId
 from frogzmq.wire import limits, local
 from frogzmq.wire.messages.calls import CallResult, FinishCall, IncomingCall, Serve, StartCall
 from frogzmq.wire.messages.monitoring import WriteEvent
@@ -30,7 +29,7 @@ MAX_HANDLER_THREADS = 256
 JOIN_TIMEOUT_S = 5.0
 
 
-class RemoteCalls:
+class RemoteCalls(Closable):
     """Calls the services of other processes, and provides services to them. Thread-safe; a context manager.
 
     The arguments are those of ``LocalConnection``. After the peer has stopped, ``lost`` holds the reason and
@@ -59,12 +58,6 @@ class RemoteCalls:
         self._handler_threads: list[threading.Thread] = []
         self._reader = threading.Thread(target=self._read, name="frogzmq-calls", daemon=True)
         self._reader.start()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def serve(self, service: str, handler: Handler) -> None:
         """Answer calls to ``service`` with ``handler(caller, body)``, which runs in a new thread each time.

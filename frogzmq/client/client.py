@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import logging
-import os
 import sys
 import time
 from collections.abc import Mapping
 from pathlib import Path
 
-import frogzmq
 from frogzmq.client import lifecycle
 from frogzmq.client.connection import PeerConnection
 from frogzmq.client.group import GroupHandle
@@ -31,12 +29,12 @@ from frogzmq.errors import (
 from frogzmq.memory import shared_buffer
 from frogzmq.memory.arena import remove_stale_arena
 from frogzmq.memory.client import ArenaMap, BlocksInUse, LeasePool
+from frogzmq.runtime.control import hello
 from frogzmq.runtime.upgrade import is_older_release
 from frogzmq.wire import local
 from frogzmq.wire.limits import clip
-from frogzmq.wire.messages import PROTOCOL
 from frogzmq.wire.messages.groups import Failed, JoinGroup, LocalJoin, LocalJoined, LocalNote
-from frogzmq.wire.messages.session import Error, LocalBye, LocalHello, LocalWelcome, PeerStopping
+from frogzmq.wire.messages.session import Error, LocalBye, LocalWelcome, PeerStopping
 
 logger = logging.getLogger("frogzmq")
 
@@ -151,16 +149,7 @@ class Client(PeerSession):
     def _handshake(self, directory: Path) -> LocalWelcome:
         # Never empty, because an empty torch version identifies a command-line tool rather than a rank.
         torch_version = str(getattr(sys.modules.get("torch"), "__version__", "none"))
-        python_version = ".".join(map(str, sys.version_info[:3]))
-        self.connection.send_json(
-            LocalHello(
-                protocol=PROTOCOL,
-                pid=os.getpid(),
-                version=frogzmq.__version__,
-                torch=torch_version,
-                python=python_version,
-            )
-        )
+        self.connection.send_json(hello(torch_version))
         if not self.connection.wait_for(self._handshake_reply, time.monotonic() + HANDSHAKE_TIMEOUT_S):
             raise self.connection.lost or PeerUnreachable(
                 f"This machine's peer ({directory}) did not answer. It may be suspended or overloaded."

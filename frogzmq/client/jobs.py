@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from frogzmq.addresses import DEFAULT_PORT, as_endpoint, is_dialable, tcp_endpoint
 from frogzmq.client.handles import PendingReply, copy_error
@@ -111,6 +111,9 @@ def derive_job_name(kind: str, name: str) -> str:
         return f"{printable[:40]} {hashlib.sha256(name.encode(errors='surrogatepass')).hexdigest()[:16]}"
 
 
+ReplyT = TypeVar("ReplyT")
+
+
 class JobCalls:
     """The job and store calls of a ``Client``. The callbacks run in whichever thread is reading the socket.
 
@@ -189,26 +192,24 @@ class JobCalls:
 
     def num_waiting(self) -> int:
         """Return how many participants are waiting to join this process's job."""
-        req, reply = self._send(JobStatusRequest(req=self._allocate_req()))
-        try:
-            self._wait(reply, QUERY_TIMEOUT_S)
-        finally:
-            self._replies.pop(req, None)
-        assert isinstance(reply.value, JobStatusReply)
-        self.has_team |= reply.value.team
-        return reply.value.waiting
+        status = self._query(JobStatusRequest(req=self._allocate_req()), JobStatusReply)
+        self.has_team |= status.team
+        return status.waiting
 
     def stop_team(self, job: str) -> TeamStopReply:
         """Ask the members of a team to write a checkpoint and stop, and return the members that remain.
 
         Delivery is not guaranteed, so repeat the call until they have left.
         """
-        req, reply = self._send(TeamStopRequest(req=self._allocate_req(), job=job))
+        return self._query(TeamStopRequest(req=self._allocate_req(), job=job), TeamStopReply)
+
+    def _query(self, request: JobStatusRequest | TeamStopRequest, reply_type: type[ReplyT]) -> ReplyT:
+        req, reply = self._send(request)
         try:
             self._wait(reply, QUERY_TIMEOUT_S)
         finally:
             self._replies.pop(req, None)
-        assert isinstance(reply.value, TeamStopReply)
+        assert isinstance(reply.value, reply_type)
         return reply.value
 
     # ------------------------------------------------------------------------- store

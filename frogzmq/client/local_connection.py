@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import os
-import platform
 import socket
 import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-import frogzmq
 from frogzmq.client import lifecycle
 from frogzmq.config import runtime_dir as find_runtime_dir
 from frogzmq.errors import PeerUnreachable, VersionMismatch, from_code
 from frogzmq.platform import forks, local_socket
+from frogzmq.runtime.control import hello
 from frogzmq.wire import limits, local
-from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.messages.session import Error, KeepRunning, LocalHello, LocalWelcome, PeerStopping
+from frogzmq.wire.messages.session import Error, KeepRunning, LocalWelcome, PeerStopping
 
 HANDSHAKE_TIMEOUT_S = 30.0
 RECONNECT_INTERVAL_S = 0.05
@@ -69,14 +66,7 @@ class LocalConnection:
     def _handshake(self, persistent: bool, deadline: float) -> LocalWelcome:
         self._assembler = local.Assembler(local.FROM_PEER)
         local_socket.set_timeouts(self._socket, RECEIVE_SLICE_S, SEND_TIMEOUT_S)
-        hello = LocalHello(
-            protocol=PROTOCOL,
-            pid=os.getpid(),
-            version=frogzmq.__version__,
-            torch="",
-            python=platform.python_version(),
-        )
-        self.send(hello)
+        self.send(hello())
         welcome = self.receive(deadline - time.monotonic())
         if isinstance(welcome, LocalWelcome):
             if not welcome.ephemeral:

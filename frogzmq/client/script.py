@@ -14,6 +14,7 @@ from collections.abc import Iterable, Sequence
 from importlib.machinery import PathFinder
 
 from frogzmq.config import environment
+from frogzmq.text import list_some
 
 DIGEST_CHARS = 12
 MAX_NAMED_MACHINES = 8
@@ -44,9 +45,7 @@ def describe_difference(own_digest: str, others: Iterable[tuple[str, str]]) -> s
     ]
     if not own_digest or not different:
         return ""
-    names = ", ".join(different[:MAX_NAMED_MACHINES])
-    if len(different) > MAX_NAMED_MACHINES:
-        names += f" and {len(different) - MAX_NAMED_MACHINES} more"
+    names = list_some(different, MAX_NAMED_MACHINES)
     return (
         f"The script here (digest {own_digest}) differs from the script on {names}. "
         "If this is not intended, copy the same version to every machine and restart the job."

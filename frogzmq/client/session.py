@@ -113,13 +113,7 @@ class PeerSession:
     def is_past(self, handle: int, seq: int, timeout_s: float = 1.0) -> bool:
         """Ask the peer whether every rank has either called a matching operation or left the group.
 
-        Args:
-            handle: The group's number on this connection (`GroupHandle.handle`).
-            seq: The operation's sequence number.
-            timeout_s: How long to wait for the reply, in seconds.
-
-        Returns:
-            The peer's answer, or True if the peer did not reply in time.
+        The arguments are those of `explain`. Returns True if the peer did not reply in time.
         """
         answer = self._request_explanation(handle, seq, timeout_s)
         return answer is None or answer.past

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import NamedTuple, TypeAlias, TypeVar
 
 from frogzmq.client.local_connection import LocalConnection
-from frogzmq.compat import Self
 from frogzmq.digests import Buffer
 from frogzmq.errors import (
     ConfigError,
@@ -26,7 +25,7 @@ from frogzmq.errors import (
 from frogzmq.platform import forks
 from frogzmq.store.chunk_files import DIGEST
 from frogzmq.store.disk import MissingChunks, Store
-from frogzmq.types import PeerId
+from frogzmq.types import Closable, PeerId
 from frogzmq.wire import limits, local
 from frogzmq.wire.content import ChunkRef, ContentKind, ContentManifest, page_refs, parse_manifest
 from frogzmq.wire.messages.store import (
@@ -79,7 +78,7 @@ class FetchReport:
     corrupt: set[PeerId]  #: The machines that sent chunks with wrong digests.
 
 
-class Offer:
+class Offer(Closable):
     """Serves chunks from this process's memory on a thread, until it is closed or the peer stops."""
 
     def __init__(self, connection: LocalConnection, read_chunk: ChunkReader) -> None:
@@ -97,12 +96,6 @@ class Offer:
         self._connection.shutdown()
         if threading.current_thread() is not self._thread:
             self._thread.join(REPLY_TIMEOUT_S)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def _serve(self) -> None:
         with closing(self._connection), suppress(FrogError):
@@ -122,7 +115,7 @@ class Offer:
             self._connection.send(local.encode_offered_fragment(digest, len(data), offset, dtype, part))
 
 
-class StoreClient:
+class StoreClient(Closable):
     """Fetches and offers content through this machine's peer, and starts a peer if none is running.
 
     All methods are thread-safe. Each call uses a separate connection, so the client also works after the
@@ -154,12 +147,6 @@ class StoreClient:
             self._anchor.close()
         for offer in offers:
             offer.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def _connect(self) -> LocalConnection:
         with self._lock:

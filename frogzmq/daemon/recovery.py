@@ -18,7 +18,7 @@ from frogzmq.daemon.claim import PeerClaim
 from frogzmq.daemon.ranks.server import RankServer
 from frogzmq.daemon.transport.reactor import Sockets
 from frogzmq.errors import DuplicateIdentity, FrogError
-from frogzmq.files import write_atomic
+from frogzmq.files import file_version, write_atomic
 from frogzmq.keys.keys import KEY_FILE
 from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.memory.arena import PREFIX, ArenaDirectory
@@ -149,7 +149,7 @@ class DirectoryRecovery:
         claim = self._claim
         if claim.state_dir not in (claim.directory, claim.directory.parent):
             return
-        version = self._hosts.fingerprint()
+        version = file_version(self._hosts.path)
         if version != self._hosts_version or not self._identity_files:
             self._hosts_version = version
             for path in (self._hosts.path, claim.state_dir / KEY_FILE):

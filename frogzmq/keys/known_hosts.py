@@ -219,14 +219,6 @@ class KnownHosts:
         self.path = directory / "keys" / "known.json"
         self._lock_timeout_s = lock_timeout_s
 
-    def fingerprint(self) -> tuple[int, int, int] | None:
-        """Return ``(inode, mtime, size)``, which changes whenever the file does, or None if it is missing."""
-        try:
-            info = self.path.stat()
-        except OSError:
-            return None
-        return info.st_ino, info.st_mtime_ns, info.st_size
-
     def read(self) -> KnownHostsData:
         if not os.path.lexists(self.path):
             return KnownHostsData()

@@ -12,7 +12,6 @@ import json
 import math
 import os
 import signal
-import socket
 import sys
 import time
 from collections import deque
@@ -35,6 +34,7 @@ from frogzmq.local_launcher.output import print_status
 from frogzmq.local_launcher.processes import TERMINATING_SIGNALS, RankProcesses, Shutdown, handle_signals
 from frogzmq.local_launcher.stragglers import Straggler, describe_stragglers, local_wait_shares
 from frogzmq.platform import signals, terminal
+from frogzmq.platform.network import free_port
 from frogzmq.runtime.control import ANSWER_TIMEOUT_S, ControlConnection
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import VALUE_BYTES
@@ -244,12 +244,12 @@ class Launcher:
 
     # ------------------------------------------------------------------------- ranks
     def _start(self, ranks: RankProcesses) -> None:
-        """Agree on MASTER_PORT through the store, and start the local ranks."""
+        """Agree on MASTER_PORT through the store, for the script's own use, and start the local ranks."""
         formed = self._formed
         nproc = self.spec.nproc
         address = host_of(formed.participants[0].address) or "127.0.0.1"
         if formed.node_rank == 0:
-            self._key_value_call(KeyValueOp.SET, "master port", value=str(_free_port()).encode())
+            self._key_value_call(KeyValueOp.SET, "master port", value=str(free_port()).encode())
         port = int(self._key_value_call(KeyValueOp.GET, "master port"))
         machines = len({machine.peer for machine in formed.participants})
         shared = {
@@ -444,10 +444,3 @@ class Launcher:
     def _key_value_call(self, op: KeyValueOp, key: str, value: bytes = b"", wait_s: float = 60.0) -> bytes:
         call = KeyValueCall(op=op, key=key, value=value, wait_s=wait_s)
         return self.client.jobs.store(self._formed.round, call).value
-
-
-def _free_port() -> int:
-    """Return an unused TCP port for MASTER_PORT. frogzmq does not listen on it, but the script may."""
-    with socket.socket() as sock:
-        sock.bind(("", 0))
-        return int(sock.getsockname()[1])

@@ -1,4 +1,4 @@
-"""The identity of this machine's network, ZeroMQ's Unix sockets, and AES instructions."""
+"""The identity of this machine's network, free ports, ZeroMQ's Unix sockets, and AES instructions."""
 
 from __future__ import annotations
 
@@ -27,6 +27,13 @@ def netns_id() -> str:
 def has_aes_instructions() -> bool:
     """Return whether the CPU has AES instructions. Without them, AES-GCM is slower than CURVE."""
     return _implementation.has_aes_instructions()
+
+
+def free_port() -> int:
+    """Return a TCP port that is currently unused. The port is not reserved."""
+    with socket.socket() as sock:
+        sock.bind(("", 0))
+        return int(sock.getsockname()[1])
 
 
 def ipc_address(path: Path) -> str:

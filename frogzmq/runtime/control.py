@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import frogzmq
-from frogzmq.compat import Self
 from frogzmq.errors import DeadlineExceeded, PeerUnreachable, VersionMismatch, WireError, from_code
 from frogzmq.platform import local_socket, processes
 from frogzmq.runtime import directories, last_failure
+from frogzmq.types import Closable
 from frogzmq.wire import limits, local
 from frogzmq.wire.messages import PROTOCOL
 from frogzmq.wire.messages.base import Identity
@@ -53,7 +53,13 @@ class PeerUsage(NamedTuple):
     has_job_state: bool  # whether it has process groups or store keys, which other machines may still need
 
 
-class ControlConnection:
+def hello(torch_version: str = "", protocol: int = PROTOCOL) -> LocalHello:
+    """Return this process's first message to a peer. It is not validated, so it may name any protocol."""
+    versions: dict[str, Any] = {"version": frogzmq.__version__, "python": platform.python_version()}
+    return LocalHello.model_construct(protocol=protocol, pid=os.getpid(), torch=torch_version, **versions)
+
+
+class ControlConnection(Closable):
     """A connection to the peer in ``directory``; a context manager.
 
     ``protocol`` is the peer's protocol number. ``pid`` is its process id, or 0 if it is in another pid
@@ -84,12 +90,6 @@ class ControlConnection:
             self.protocol = others.pop()
             self.welcome = self._open()
         self._is_ephemeral = self.welcome.ephemeral
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def close(self) -> None:
         self._socket.close()
@@ -136,16 +136,9 @@ class ControlConnection:
     def _open(self) -> LocalWelcome:
         self._assembler = local.Assembler(local.FROM_PEER)
         self._socket = self._connect()
-        hello = LocalHello.model_construct(
-            protocol=self.protocol,
-            pid=os.getpid(),
-            version=frogzmq.__version__,
-            torch="",
-            python=platform.python_version(),
-        )
         try:
             self.pid = local_socket.credentials(self._socket).pid
-            return self._request(hello, LocalWelcome)
+            return self._request(hello(protocol=self.protocol), LocalWelcome)
         except BaseException:
             self._socket.close()
             raise

@@ -15,13 +15,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from frogzmq.errors import ConfigError, StoreFull, WireError
-from frogzmq.files import DISK_FULL_ERRNOS, describe_os_error, disk_of, format_bytes
+from frogzmq.files import DISK_FULL_ERRNOS, describe_os_error, disk_of
 from frogzmq.platform import files
 from frogzmq.store import listing, staging, states
 from frogzmq.store.disk import MissingChunks, Store
 from frogzmq.store.importing import absolute_path
 from frogzmq.store.listing import FileEntry
 from frogzmq.store.spans import FileState, Location, Span, stamp_of
+from frogzmq.text import format_bytes
 from frogzmq.wire.content import ChunkRef, ContentManifest
 from frogzmq.wire.team import StateManifest
 

@@ -18,7 +18,6 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from frogzmq.compat import Self
 from frogzmq.config import DEFAULT_STORE_BYTES
 from frogzmq.digests import Buffer
 from frogzmq.errors import ConfigError, FrogError, IntegrityError, WireError
@@ -35,6 +34,7 @@ from frogzmq.store.spans import (
     read_spans,
     stamp_of,
 )
+from frogzmq.types import Closable
 from frogzmq.wire.content import (
     MAX_CHUNK_BYTES,
     ChunkRef,
@@ -75,7 +75,7 @@ class GcReport(NamedTuple):
     freed_bytes: int
 
 
-class Store:
+class Store(Closable):
     """Chunks and manifests by digest, in ``directory``, which is created on first use.
 
     ``max_bytes`` limits the owned chunks. ``private_dirs`` are never added to the store, even if they lie
@@ -106,12 +106,6 @@ class Store:
         for digest in list(self._writing):
             self.abandon(digest)
         self.index.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     # -------------------------------------------------------------------------- chunks
     def read_chunk(self, digest: str) -> bytes | None:

@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from frogzmq.errors import StoreFull
-from frogzmq.files import disk_of, format_bytes
+from frogzmq.files import disk_of
 from frogzmq.store import holds, tables
 from frogzmq.store.index import Database
+from frogzmq.text import format_bytes
 
 GRACE_S = 60.0  # for which a new chunk is kept without an entry, and a temporary file is kept
 RESERVED_DISK_BYTES = 4 << 20  # left free for the index and the peer's logs

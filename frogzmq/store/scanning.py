@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import format_bytes
 from frogzmq.store import listing
 from frogzmq.store.listing import FileEntry
 from frogzmq.store.spans import FileState
+from frogzmq.text import format_bytes
 from frogzmq.wire.content import MAX_CONTENT_BYTES
 
 _PRIVATE = "it belongs to the store or holds the peer's key"

@@ -34,6 +34,7 @@ from frogzmq.team.scaler import LossScaling, find_enabled_scaler
 from frogzmq.team.schedule import Spans
 from frogzmq.team.signals import SignalGuard
 from frogzmq.team.state.shared import SharedState
+from frogzmq.text import list_some
 from frogzmq.wire.messages.heartbeats import StopRequest
 from frogzmq.wire.team import RUN_ID_BYTES, UNBOUNDED_END, MetricTotals, Position
 
@@ -70,8 +71,7 @@ class LoopPlan:
 
 
 def format_indices(indices: list[int]) -> str:
-    more = len(indices) - LOGGED_INDICES
-    return ", ".join(map(str, indices[:LOGGED_INDICES])) + (f" and {more} more" if more > 0 else "")
+    return list_some(indices, LOGGED_INDICES)
 
 
 class TrainingLoop(ABC):

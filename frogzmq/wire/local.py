@@ -365,6 +365,11 @@ _post_body = struct.Struct("<x" + _CODES[Post]).unpack_from
 _result_body = struct.Struct("<x" + _CODES[Result]).unpack_from
 
 
+def _inline_error(name: str, ready: int, total: int, carried: int) -> WireError:
+    declared = f"An inline {name} declares {ready} of {total} bytes ready and carries {carried}."
+    return WireError(f"{declared} All three must be equal and at most {INLINE_BYTES}.")
+
+
 def _decode_post(datagram: Buffer) -> Post:
     handle, seq, flags, seg, off, nbytes, ready, length = _post_body(datagram)
     end = _POST_BYTES + length
@@ -379,11 +384,7 @@ def _decode_post(datagram: Buffer) -> Post:
     descriptor = bytes(datagram[_POST_BYTES:end])
     if flags == INLINE:
         if not trailing_bytes == nbytes == ready <= INLINE_BYTES:
-            declared = f"An inline Post declares {ready} of {nbytes} bytes ready"
-            raise WireError(
-                f"{declared} and carries {trailing_bytes}. "
-                f"All three must be equal and at most {INLINE_BYTES}."
-            )
+            raise _inline_error("Post", ready, nbytes, trailing_bytes)
         payload = memoryview(datagram)[end:]
         return _new(Post, (handle, seq, flags, seg, off, nbytes, ready, descriptor, payload))
     if trailing_bytes or flags not in (0, NODATA):
@@ -404,11 +405,7 @@ def _decode_result(datagram: Buffer) -> Result:
         )
     if flags == INLINE | FINAL:
         if not trailing_bytes == total == ready <= INLINE_BYTES:
-            declared = f"An inline Result declares {ready} of {total} bytes ready"
-            raise WireError(
-                f"{declared} and carries {trailing_bytes}. "
-                f"All three must be equal and at most {INLINE_BYTES}."
-            )
+            raise _inline_error("Result", ready, total, trailing_bytes)
         return _new(Result, (*fields, memoryview(datagram)[_RESULT_BYTES:]))
     if flags & ~FINAL == MAPPED:
         payload = memoryview(datagram)[_RESULT_BYTES:]

@@ -177,12 +177,11 @@ def test_stop_waits_until_the_process_exits(
 
 
 @pytest.mark.integration
-def test_stop_timeout_suggests_killing_the_peer(peer: FakePeer, directory: Path, monkeypatch) -> None:
-    monkeypatch.setattr(query, "STOP_S", 0.1)
+def test_stop_timeout_suggests_killing_the_peer(peer: FakePeer, directory: Path) -> None:
     with query.PeerQuery(directory) as connection:
         peer.mute = True
         with pytest.raises(DeadlineExceeded, match=f"is still running .* kill -9 {peer.pid}"):
-            connection.stop()
+            connection.stop(0.1)
 
 
 # ---------------------------------------------------------------------- commands

@@ -11,6 +11,7 @@ import zmq
 
 from frogzmq.config import state_dir
 from frogzmq.errors import ConfigError
+from frogzmq.files import file_version
 from frogzmq.keys import known_hosts
 from frogzmq.keys.keys import format_key, peer_id_of, read_key
 from frogzmq.keys.known_hosts import KnownHosts, KnownHostsData
@@ -24,15 +25,15 @@ def new_key() -> str:
 def test_entries_round_trip_through_a_private_file(tmp_path: Path) -> None:
     hosts = KnownHosts(tmp_path)
     bob = new_key()
-    assert hosts.fingerprint() is None
+    assert file_version(hosts.path) is None
     assert hosts.read().machines == []
     with hosts.edit() as contents:
         contents.allow(bob, "bob", ["tcp://10.0.0.2:29650"], "by hand")
-    first = hosts.fingerprint()
+    first = file_version(hosts.path)
     assert access_of(hosts.path).is_private
     with hosts.edit() as contents:
         contents.allow(bob)
-    assert hosts.fingerprint() == first
+    assert file_version(hosts.path) == first
     (row,) = hosts.read().machines
     assert (row.key, row.peer, row.addresses) == (bob, peer_id_of(bob), ["tcp://10.0.0.2:29650"])
 
@@ -60,7 +61,7 @@ def test_failed_edit_changes_nothing(tmp_path: Path) -> None:
 
     with pytest.raises(ConfigError):
         failing_edit()
-    assert hosts.fingerprint() is None
+    assert file_version(hosts.path) is None
 
 
 def test_concurrent_edits_are_all_kept(tmp_path: Path) -> None:

@@ -64,6 +64,7 @@ import frogzmq
 from frogzmq import errors
 from frogzmq.client.lifecycle import summarize_error
 from frogzmq.platform import forks, processes
+from frogzmq.text import list_some
 from frogzmq.wire import messages
 from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.messages.groups import Member
@@ -946,5 +947,4 @@ def _machine_name(record: Mapping[str, object]) -> str:
 def _format_ranks(ranks: Iterable[int]) -> str:
     """Format ranks as ``rank 2`` or ``ranks 2, 3``. A list of more than 20 is truncated."""
     numbers = sorted(ranks)
-    suffix = f" and {len(numbers) - 20} more" if len(numbers) > 20 else ""
-    return f"rank{'s' * (len(numbers) != 1)} {', '.join(map(str, numbers[:20]))}{suffix}"
+    return f"rank{'s' * (len(numbers) != 1)} {list_some(numbers)}"

@@ -11,16 +11,16 @@ from pathlib import Path
 from rich.table import Table
 from rich.text import Text
 
-from frogzmq.cli.jobs.stop import DISCOVERY_S, MAX_LISTED
+from frogzmq.cli.jobs.stop import DISCOVERY_S
 from frogzmq.cli.query import PeerQuery
 from frogzmq.client.jobs import derive_job_name
 from frogzmq.client.store import StoreClient
 from frogzmq.commands import console
 from frogzmq.config import locate_runtime_dir
 from frogzmq.errors import ConfigError
-from frogzmq.files import format_bytes
 from frogzmq.store.checkpoint_entries import CheckpointLabel, forget_deleted
 from frogzmq.store.disk import Store
+from frogzmq.text import format_bytes, list_some
 from frogzmq.types import PeerId
 
 POLL_INTERVAL_S = 0.2
@@ -103,7 +103,7 @@ class CheckpointCatalog:
         runs = self.runs()
         named = [run for run in runs if jobs & {run[0].label.job, _WORKER_SUFFIX.sub("", run[0].label.job)}]
         if not named:
-            known = _join([repr(job) for job in dict.fromkeys(run[0].label.job for run in runs)])
+            known = list_some([repr(job) for job in dict.fromkeys(run[0].label.job for run in runs)])
             text = f"Jobs with checkpoints: {known}." if known else "No reachable machine has a checkpoint."
             raise ConfigError(
                 f"{name!r} is neither a job with a checkpoint nor a checkpoint directory. {text} "
@@ -111,14 +111,9 @@ class CheckpointCatalog:
             )
         matching = [run for run in named if run[0].label.run.startswith(run_id.lower())]
         if not matching:
-            known = _join([f"{run[0].run} (step {run[0].label.step}, {run[0].saved_at})" for run in named])
+            known = list_some([f"{run.run} (step {run.label.step}, {run.saved_at})" for run, *_ in named])
             raise ConfigError(f"Job {name!r} has no run {run_id!r}. Its runs are: {known}.")
         return matching
-
-
-def _join(items: list[str]) -> str:
-    hidden = len(items) - MAX_LISTED
-    return ", ".join(items[:MAX_LISTED]) + (f" and {hidden} more" if hidden > 0 else "")
 
 
 def show_checkpoints(runtime: Path | None) -> None:

@@ -14,10 +14,11 @@ from frogzmq.client.store import StoreClient
 from frogzmq.config import environment
 from frogzmq.digests import digest_chunk
 from frogzmq.errors import ConfigError, FrogError, IntegrityError, WireError
-from frogzmq.files import check_parent_dir, expand_path, format_bytes
+from frogzmq.files import check_parent_dir, expand_path
 from frogzmq.store import states
 from frogzmq.store.checkpoints import CheckpointFiles
 from frogzmq.store.disk import Store
+from frogzmq.text import format_bytes
 from frogzmq.wire.content import ChunkRef
 from frogzmq.wire.team import METADATA_KEY, OMITTED_KEY, StateManifest, TensorEntry
 

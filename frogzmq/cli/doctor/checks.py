@@ -33,13 +33,14 @@ from frogzmq.config import environment, load_config, runtime_dir, state_dir, unk
 from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.names import base_name
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.files import disk_of, format_bytes
+from frogzmq.files import disk_of
 from frogzmq.keys.keys import KEY_FILE, load, peer_id_of
 from frogzmq.platform import system
 from frogzmq.platform.processes import is_alive
 from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_with_other_protocol
 from frogzmq.runtime import directories, last_failure
 from frogzmq.runtime.control import NoPeerRunning
+from frogzmq.text import format_bytes
 from frogzmq.wire import limits
 from frogzmq.wire.messages import PROTOCOL
 

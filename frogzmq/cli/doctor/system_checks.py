@@ -8,9 +8,10 @@ from pathlib import Path
 from frogzmq import platform
 from frogzmq.addresses import candidate_addresses
 from frogzmq.cli.doctor.findings import Finding
-from frogzmq.files import disk_of, format_bytes
+from frogzmq.files import disk_of
 from frogzmq.memory.arena import arena_directories, remove_stale_arena, remove_stale_arenas
 from frogzmq.platform import files, processes, shared_memory, system, wsl
+from frogzmq.text import format_bytes
 
 MIN_OPEN_FILES = 4096  # a lower open-file limit is reported
 MIN_SHM_BYTES = 1 << 30  # less space for shared memory is reported

@@ -9,9 +9,9 @@ from collections.abc import Iterable, Sequence
 from typing import TextIO
 
 from frogzmq.compat import Self
-from frogzmq.files import format_bytes
 from frogzmq.local_launcher.output import Log, Terminal, open_display
 from frogzmq.local_launcher.screen import RankScreen, Row
+from frogzmq.text import format_bytes
 from frogzmq.wire.reports import printable
 
 PROGRESS_INTERVAL_S = 0.1

@@ -17,7 +17,6 @@ from frogzmq.cli.jobs.session import JobSession
 from frogzmq.client.store import StoreClient
 from frogzmq.config import as_range, environment, state_dir
 from frogzmq.errors import ConfigError
-from frogzmq.files import format_bytes
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.remote.launcher.contents import CommandLine, Contents, check_contents
 from frogzmq.remote.launcher.follower import Follower
@@ -30,6 +29,7 @@ from frogzmq.remote.launcher.supervisor import Supervisor
 from frogzmq.remote.sealing import seal_order
 from frogzmq.remote.worker.validation import check_spec
 from frogzmq.store.disk import Store
+from frogzmq.text import format_bytes
 from frogzmq.wire.launch import JobSpec
 
 ALL = "all"

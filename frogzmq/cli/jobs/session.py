@@ -16,7 +16,6 @@ from frogzmq.client.downloads import download
 from frogzmq.client.store import StoreClient
 from frogzmq.commands import EXIT_ERROR
 from frogzmq.config import state_dir
-from frogzmq.files import format_bytes
 from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.follower import Absent, Follower, Report
 from frogzmq.remote.launcher.listing import Job
@@ -25,6 +24,7 @@ from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.results import Delivery
 from frogzmq.remote.launcher.supervisor import Notice, Outcome, Participant, Supervisor, describe, detail_of
 from frogzmq.store.disk import Store
+from frogzmq.text import format_bytes
 from frogzmq.wire.launch import JobState
 
 POLL_INTERVAL_S = 0.1

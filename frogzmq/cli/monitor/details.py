@@ -38,7 +38,7 @@ from frogzmq.cli.formatting import (
     state_text,
     table,
 )
-from frogzmq.files import format_bytes
+from frogzmq.text import format_bytes
 from frogzmq.wire.reports import printable
 
 # Limits on the number of rows shown.

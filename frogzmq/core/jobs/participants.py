@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.jobs.directory import ACTIVE_STATES, JobDirectory, is_active
+from frogzmq.text import list_some
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.messages.base import Identity
@@ -136,7 +137,7 @@ def waiting_status_text(
         details += _describe_disconnected(peers, records.keys())
     text = (
         f"Job {join.job!r} has {count} of {_format_size(join.min_size, join.max_size)} participants: "
-        f"{_format_names(arrived) or 'none'}."
+        f"{list_some(arrived) or 'none'}."
     )
     text = " ".join([text + _describe_missing_ranks(join, rows), *details])
     if count >= local.peak_status[0]:
@@ -162,12 +163,11 @@ def _describe_other_machines(
     ]
     if running:
         return [
-            f"The job is already running on {_format_names(running)}. New participants wait until it "
-            "restarts."
+            f"The job is already running on {list_some(running)}. New participants wait until it restarts."
         ]
     idle = [peer for peer in neighbors if states.get(peer, set()).isdisjoint(ACTIVE_STATES)]
     absent = [machine.name for machine in map(peers.identity_of, idle) if machine is not None]
-    return [f"The job has not been started on {_format_names(absent)}."] if absent else []
+    return [f"The job has not been started on {list_some(absent)}."] if absent else []
 
 
 def _describe_disconnected(peers: PeerTable, mentioned: Container[PeerId]) -> list[str]:
@@ -189,14 +189,14 @@ def _describe_disconnected(peers: PeerTable, mentioned: Container[PeerId]) -> li
     for contact in disconnected:
         by_protocol.setdefault(contact.other_protocol, []).append(contact.who.name)
     texts = [
-        other_protocol_text(protocol, "Each of " * (len(names) > 1) + _format_names(names))
+        other_protocol_text(protocol, "Each of " * (len(names) > 1) + list_some(names))
         for protocol, names in by_protocol.items()
         if protocol is not None
     ]
     unreachable = by_protocol.get(None)
     if unreachable:
         texts.append(
-            f"This machine is not connected to {_format_names(unreachable)}. "
+            f"This machine is not connected to {list_some(unreachable)}. "
             f"Run `frogzmq doctor {unreachable[0]}` to find out why."
         )
     return texts
@@ -206,12 +206,8 @@ def _describe_missing_ranks(join: JobJoin, rows: Mapping[PeerId, JobRecordMessag
     """List the unclaimed node ranks, if this process requested a specific one."""
     taken = {participant.node_rank for row in rows.values() for participant in row.participants}
     free = [str(node_rank) for node_rank in range(join.max_size) if node_rank not in taken]
-    return f" Missing ranks or node ranks: {_format_names(free)}." if free and join.node_rank >= 0 else ""
+    return f" Missing ranks or node ranks: {list_some(free)}." if free and join.node_rank >= 0 else ""
 
 
 def _format_size(min_size: int, max_size: int) -> str:
     return str(max_size) if min_size == max_size else f"{min_size} to {max_size}"
-
-
-def _format_names(names: Sequence[str]) -> str:
-    return ", ".join(names[:20]) + (f" and {len(names) - 20} more" if len(names) > 20 else "")

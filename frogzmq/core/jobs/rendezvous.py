@@ -389,22 +389,10 @@ class Jobs:
         # already left the job, publish a placeholder participant that carries the flag.
         if participant is None or participant.join.job != job:
             self._last_participant_id += 1
-            fields = {
-                "id": self._last_participant_id,
-                "pid": event.pid,
-                "state": ParticipantState.LEFT,
-                "closed": True,
-            }
-            defaults = {
-                "num_ranks": 1,
-                "node_rank": -1,
-                "min_size": 0,
-                "max_size": 0,
-                "round": "",
-                "waited_s": 0.0,
-                "text": "",
-            }
-            placeholders = [Participant.model_validate(fields | defaults)]
+            fields = {"id": self._last_participant_id, "pid": event.pid, "state": ParticipantState.LEFT}
+            sizes = {"num_ranks": 1, "node_rank": -1, "min_size": 0, "max_size": 0}
+            others = {"closed": True, "round": "", "waited_s": 0.0, "text": ""}
+            placeholders = [Participant.model_validate(fields | sizes | others)]
         text = f"Process {event.pid} on {self.me.name} closed job {job!r}: {close.reason}"
         self._close_job(job, text, now, out, event.conn, *placeholders)
 

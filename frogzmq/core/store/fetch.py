@@ -10,6 +10,7 @@ from random import Random
 from frogzmq.core.events import FetchStarted
 from frogzmq.core.store.links import Links
 from frogzmq.core.store.source import BACKGROUND_WINDOW, URGENT_WINDOW, Source
+from frogzmq.text import list_some
 from frogzmq.types import PeerId
 from frogzmq.wire.content import CUT_BYTES
 from frogzmq.wire.messages.store import Availability, ContentStatus
@@ -195,8 +196,7 @@ class Fetch:
             return "No other machine is connected."
         others.sort(key=lambda source: source.availability or (math.inf if source.named else 0), reverse=True)
         parts = [f"{links.name(source.peer)} ({_condition(source, links)})" for source in others]
-        more = f" and {len(parts) - MAX_NAMES_SHOWN} more" if len(parts) > MAX_NAMES_SHOWN else ""
-        return f"Asked: {', '.join(parts[:MAX_NAMES_SHOWN])}{more}."
+        return f"Asked: {list_some(parts, MAX_NAMES_SHOWN)}."
 
 
 def _chunks(count: int, adjective: str = "") -> str:

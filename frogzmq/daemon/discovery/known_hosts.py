@@ -18,6 +18,7 @@ from frogzmq.core.gossip.hosts import merge_records
 from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.errors import ConfigError
+from frogzmq.files import file_version
 from frogzmq.keys.keys import peer_id_of
 from frogzmq.keys.known_hosts import Invite, KnownHost, KnownHosts, KnownHostsData, valid_endpoints
 from frogzmq.types import PeerId
@@ -76,7 +77,7 @@ class KnownHostsSync:
 
     def _read(self) -> bool:
         """Read the file if it has changed, and return whether it was read."""
-        version = self.file.fingerprint()
+        version = file_version(self.file.path)
         if version == self._file_version:
             return False
         self._file_version = version

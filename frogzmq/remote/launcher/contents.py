@@ -11,12 +11,12 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import format_bytes
 from frogzmq.keys.keys import KEY_FILE
 from frogzmq.remote import huggingface, project, requirements
 from frogzmq.remote.launcher.elasticity import find_elastic_api, module_files
 from frogzmq.remote.launcher.merging import OTHER_VERSIONS
 from frogzmq.store.listing import STAGING_SUFFIX, path_problem
+from frogzmq.text import format_bytes
 from frogzmq.wire import limits
 
 LARGE_PROJECT_BYTES = 100 << 20

@@ -17,7 +17,7 @@ from pydantic import BaseModel, ConfigDict
 
 from frogzmq.config import as_settings
 from frogzmq.errors import ConfigError
-from frogzmq.files import describe_os_error, parse_json, write_atomic
+from frogzmq.files import describe_os_error, file_version, parse_json, write_atomic
 from frogzmq.keys.keys import peer_id_of
 from frogzmq.keys.known_hosts import Key, KnownHost, KnownHosts
 from frogzmq.platform import files
@@ -75,14 +75,6 @@ class SettingsFile:
 
     def __init__(self, state: Path) -> None:
         self.path = worker_dir(state) / "settings.json"
-
-    def fingerprint(self) -> tuple[int, int, int] | None:
-        """Return a value that changes whenever the file does."""
-        try:
-            info = self.path.stat()
-        except OSError:
-            return None
-        return info.st_ino, info.st_mtime_ns, info.st_size
 
     def read(self) -> WorkerSettings:
         try:
@@ -148,7 +140,7 @@ class Policy:
 
     def refresh(self) -> None:
         """Read the files if they have changed. Each unusable version raises ``ConfigError`` once."""
-        fingerprints = self._file.fingerprint(), self._hosts.fingerprint()
+        fingerprints = file_version(self._file.path), file_version(self._hosts.path)
         if fingerprints == self._fingerprints:
             return
         self._fingerprints = fingerprints

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pydantic import ValidationError
 
 from frogzmq.team.schedule import name_of
+from frogzmq.text import list_some
 from frogzmq.wire.limits import NAME_CHARS, TEAM_SETUP_BYTES, clip
 from frogzmq.wire.messages.heartbeats import Experiment
 from frogzmq.wire.team import Setup
@@ -92,11 +93,10 @@ def _frozen_differences(ours: Setup, theirs: Setup) -> list[str]:
     names = [name for name, digest in _frozen_digests(ours).items() if there.get(name, digest) != digest]
     if not names:
         return []
-    more = f" and {len(names) - 1} more" if len(names) > 1 else ""
     return [
-        f"the base models differ in the frozen parameter {names[0]}{more} (load the same weights on all "
-        'members, or pass frozen="share" on all of them; random weights need the same seed and the same kind '
-        "of CPU and system)"
+        f"the base models differ in the frozen parameter {list_some(names, 1)} (load the same weights on "
+        'all members, or pass frozen="share" on all of them; random weights need the same seed and the same '
+        "kind of CPU and system)"
     ]
 
 

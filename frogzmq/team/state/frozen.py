@@ -19,6 +19,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.team.protocol.setups import FROZEN_MODE, frozen_fields
 from frogzmq.team.setup.settings import plain_name
 from frogzmq.tensors.digests import sample_values, tensor_digest
+from frogzmq.text import list_some
 from frogzmq.wire.team import METADATA_KEY, OMITTED_KEY
 
 logger = logging.getLogger("frogzmq")
@@ -31,11 +32,6 @@ _LOADED_FLAG = "_is_hf_initialized"
 def omitted_tensors(state: Mapping[str, Any]) -> dict[str, tuple[str, list[int]]]:
     """Return the digest and the shape of each tensor of the model that ``state`` omits, by name."""
     return dict(state.get(METADATA_KEY, {}).get(OMITTED_KEY, {}))
-
-
-def name_some(names: Collection[str]) -> str:
-    """Return a text such as ``0.weight and 3 more``."""
-    return next(iter(names)) + (f" and {len(names) - 1} more" if len(names) > 1 else "")
 
 
 def _added_by_peft(model: nn.Module) -> set[Tensor]:
@@ -196,12 +192,12 @@ class FrozenBase:
         if all(key in initial and initial[key][0] == omitted[key][0] for key in different):
             raise ConfigError(
                 f"Cannot load {source}: it needs the initial values of the frozen parameter "
-                f"{name_some(different)}, but this member has changed them. Start this member again, with "
+                f"{list_some(different, 1)}, but this member has changed them. Start this member again, with "
                 "an empty checkpoint directory if it has one."
             )
         raise ConfigError(
             f"Cannot load {source}: it was trained with a different base model. The frozen parameter "
-            f'{name_some(different)} differs, and frozen="verify" did not save its values. Load the same '
+            f'{list_some(different, 1)} differs, and frozen="verify" did not save its values. Load the same '
             "base model with the same dtype and quantization, or use a different checkpoint directory. "
             "Random values, such as resized embeddings, need the same seed and the same kind of CPU and "
             "system."
@@ -235,6 +231,6 @@ class FrozenBase:
             else 'To refuse a different base model instead, pass frozen="verify" to Team.'
         )
         return equal, [
-            f"The frozen parameter {name_some(replaced)} had different values in {source}, which replaced "
+            f"The frozen parameter {list_some(replaced, 1)} had different values in {source}, which replaced "
             f"this member's. {advice}"
         ]

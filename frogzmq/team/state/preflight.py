@@ -12,7 +12,7 @@ from torch import nn
 from frogzmq.errors import ConfigError
 from frogzmq.team.setup.settings import plain_name
 from frogzmq.team.state.content import decode, encode
-from frogzmq.team.state.frozen import name_some
+from frogzmq.text import list_some
 
 logger = logging.getLogger("frogzmq")
 
@@ -66,5 +66,5 @@ def warn_about_unsaved_parameters(model: nn.Module) -> None:
         logger.warning(
             "The trainable parameter %s is not in model.state_dict(). Unless it is saved in another form, "
             "joining members and resumed runs will not get its trained values. Add it to the state dict.",
-            name_some(unsaved),
+            list_some(unsaved, 1),
         )

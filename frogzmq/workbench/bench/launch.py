@@ -13,7 +13,6 @@ import contextlib
 import json
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -28,8 +27,10 @@ from typing import Any
 from frogzmq.config import environment
 from frogzmq.errors import FrogError
 from frogzmq.platform import children, signals, terminal
+from frogzmq.platform.network import free_port
 from frogzmq.platform.probes import GLOO_ON_LOOPBACK, private_bytes
 from frogzmq.platform.processes import descendants_of, is_alive, terminate
+from frogzmq.types import Closable
 from frogzmq.workbench.bench import probes
 from frogzmq.workbench.bench.measure import (
     BackendStats,
@@ -53,14 +54,7 @@ class RankFailed(FrogError):
     """A rank failed or timed out. The message includes the last lines that the ranks printed."""
 
 
-def free_port() -> int:
-    """Return a loopback TCP port that is currently free. The port is not reserved."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
-class Ranks:
+class Ranks(Closable):
     """A context manager that starts the rank processes of one run and cleans up after them.
 
     Args:
@@ -98,9 +92,6 @@ class Ranks:
             self.close()
             raise
         return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def _start(self, rank: int, port: str) -> None:
         host = self.layout.host_of(rank)

@@ -25,6 +25,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.files import read_json, write_atomic
 from frogzmq.platform import IS_LINUX, signals
 from frogzmq.platform.processes import command_line_of, terminate
+from frogzmq.types import Closable
 from frogzmq.workbench.lab import namespaces
 from frogzmq.workbench.lab.emulator import Emulator, LabError
 from frogzmq.workbench.lab.layout import MTU, Congestion, Layout
@@ -123,7 +124,7 @@ def list_labs() -> list[LabManifest]:
     return manifests
 
 
-class Lab:
+class Lab(Closable):
     """A context manager that creates a lab from a layout and removes it on exit, even after an error.
 
     Args:
@@ -170,9 +171,6 @@ class Lab:
             self.close()
             raise
         return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def close(self) -> None:
         """Remove everything that belongs to the lab."""
