@@ -11,16 +11,4 @@ Some terms recur throughout the package:
 - An *instance* is one run of a peer process. A restarted peer keeps its peer ID but has a new instance ID.
 - A *host index* is a machine's position in the list of a group's machines.
 - A machine's *watermark* is the lowest operation number in a group that the machine has not completed.
-
-- `peer`: `PeerCore`, the entry point for drivers.
-- `events` and `effects`: the inputs and outputs of the state machine.
-- `settings`: size limits, timeouts and counters.
-- `plan`: which machine reduces and sends which bytes of a collective.
-- `group_state`: the state that a group's collectives and messages share.
-- `names`: unique display names for machines.
-- `connections`: which machines are connected, and over which route.
-- `collectives`: process groups and their operations.
-- `messages`: point-to-point `send` and `recv`.
-- `jobs`: job participants, rendezvous rounds and their key-value store.
-- `gossip`: cluster membership and replicated tables.
 """
