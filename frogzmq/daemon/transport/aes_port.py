@@ -451,11 +451,10 @@ class AesSender:
     def _on_send_blocked(self, link: AesLink) -> None:
         """Handle a socket that is not connected or has a full queue. Logs once if it fails to connect."""
         overdue = time.monotonic() > link.opened_at + LOG_UNCONNECTED_AFTER_S
-        if overdue and not link.num_sent and not link.fallback_reason.startswith("no conn"):
-            link.fallback_reason = (
-                f"no connection to {link.address}; open that port on the other machine, or change "
-                "`bulk_port` in its settings"
-            )
+        advice = "open that port on the other machine, or change `bulk_port` in its settings"
+        reason = f"no connection to {link.address}; {advice}"
+        if overdue and not link.num_sent and link.fallback_reason != reason:
+            link.fallback_reason = reason
             self._log_fallback(link, "")
 
     def _drain_monitor(self, link: AesLink) -> bool:
