@@ -388,6 +388,16 @@ def test_failures_are_published_and_logged_once(
     assert (checkpoint.error, errors[3:]) == ("", [""])
 
 
+def test_the_pickle_of_an_earlier_release_loads() -> None:
+    written_by_a890056 = (
+        b"ccopy_reg\n_reconstructor\np0\n(cfrogzmq.team.state.checkpoint\nCheckpoint\np1\nc__builtin__\n"
+        b"object\np2\nNtp3\nRp4\n(dp5\nVfolder\np6\ncpathlib\nPosixPath\np7\n(V/\np8\nVruns\np9\nVa\np10\n"
+        b"tp11\nRp12\nsVsteps\np13\nI7\nsVseconds\np14\nNsb."
+    )
+    checkpoint = pickle.loads(written_by_a890056)
+    assert (type(checkpoint), checkpoint.folder, checkpoint.steps) == (Checkpoint, Path("/runs/a"), 7)
+
+
 def test_a_used_checkpoint_can_be_pickled_and_reused(tmp_path: Path) -> None:
     checkpoint = Checkpoint(tmp_path / "run", steps=5)
     checkpoint.on_error = lambda text: 1 / 0  # neither picklable nor working
