@@ -1,4 +1,4 @@
-"""``frogzmq jobs``, ``frogzmq logs``, and ``frogzmq stop`` for the jobs that run on workers.
+"""Argument parsing for ``frogzmq jobs`` and ``frogzmq logs``.
 
 The command's docstrings and ``help`` texts are the ``--help`` output, so they are plain text. The heavy
 modules are imported only when a command runs.
