@@ -33,6 +33,7 @@ from frogzmq.runtime.control import hello
 from frogzmq.runtime.upgrade import is_older_release
 from frogzmq.wire import local
 from frogzmq.wire.limits import clip
+from frogzmq.wire.messages import PROTOCOL
 from frogzmq.wire.messages.groups import Failed, JoinGroup, LocalJoin, LocalJoined, LocalNote
 from frogzmq.wire.messages.session import Error, LocalBye, LocalWelcome, PeerStopping
 
@@ -149,7 +150,7 @@ class Client(PeerSession):
     def _handshake(self, directory: Path) -> LocalWelcome:
         # Never empty, because an empty torch version identifies a command-line tool rather than a rank.
         torch_version = str(getattr(sys.modules.get("torch"), "__version__", "none"))
-        self.connection.send_json(hello(torch_version))
+        self.connection.send_json(hello(PROTOCOL, torch_version))
         if not self.connection.wait_for(self._handshake_reply, time.monotonic() + HANDSHAKE_TIMEOUT_S):
             raise self.connection.lost or PeerUnreachable(
                 f"This machine's peer ({directory}) did not answer. It may be suspended or overloaded."

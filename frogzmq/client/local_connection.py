@@ -14,6 +14,7 @@ from frogzmq.errors import PeerUnreachable, VersionMismatch, from_code
 from frogzmq.platform import forks, local_socket
 from frogzmq.runtime.control import hello
 from frogzmq.wire import limits, local
+from frogzmq.wire.messages import PROTOCOL
 from frogzmq.wire.messages.session import Error, KeepRunning, LocalWelcome, PeerStopping
 
 HANDSHAKE_TIMEOUT_S = 30.0
@@ -66,7 +67,7 @@ class LocalConnection:
     def _handshake(self, persistent: bool, deadline: float) -> LocalWelcome:
         self._assembler = local.Assembler(local.FROM_PEER)
         local_socket.set_timeouts(self._socket, RECEIVE_SLICE_S, SEND_TIMEOUT_S)
-        self.send(hello())
+        self.send(hello(PROTOCOL))
         welcome = self.receive(deadline - time.monotonic())
         if isinstance(welcome, LocalWelcome):
             if not welcome.ephemeral:

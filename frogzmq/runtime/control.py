@@ -53,7 +53,7 @@ class PeerUsage(NamedTuple):
     has_job_state: bool  # whether it has process groups or store keys, which other machines may still need
 
 
-def hello(torch_version: str = "", protocol: int = PROTOCOL) -> LocalHello:
+def hello(protocol: int, torch_version: str = "") -> LocalHello:
     """Return this process's first message to a peer. It is not validated, so it may name any protocol."""
     versions: dict[str, Any] = {"version": frogzmq.__version__, "python": platform.python_version()}
     return LocalHello.model_construct(protocol=protocol, pid=os.getpid(), torch=torch_version, **versions)
@@ -138,7 +138,7 @@ class ControlConnection(Closable):
         self._socket = self._connect()
         try:
             self.pid = local_socket.credentials(self._socket).pid
-            return self._request(hello(protocol=self.protocol), LocalWelcome)
+            return self._request(hello(self.protocol), LocalWelcome)
         except BaseException:
             self._socket.close()
             raise

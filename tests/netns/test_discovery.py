@@ -79,7 +79,7 @@ def test_known_host_is_dialed_at_the_addresses_from_a_launcher(net: Net, tmp_pat
             max_size=2,
             last_call_s=0.0,
             timeout_s=60.0,
-            at=["tcp://10.5.9.2:29400", "tcp://10.5.9.2:29650"],
+            endpoints=["tcp://10.5.9.2:29400", "tcp://10.5.9.2:29650"],
         )
         for peer in (a, b):  # A peer polls its known hosts.
             assert [row["state"] for row in peer.wait_for(lambda now: now["peers"])["peers"]] == ["down"]

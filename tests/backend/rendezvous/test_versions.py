@@ -27,8 +27,8 @@ from frogzmq import __version__
 from frogzmq.backend.rendezvous import new_group
 from frogzmq.client import client
 from frogzmq.errors import VersionMismatch
-from frogzmq.wire import local, messages
-from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire import messages
+from frogzmq.wire.messages import PROTOCOL, session
 
 pytestmark = pytest.mark.torch
 NEXT_PROTOCOL = PROTOCOL + 1
@@ -39,7 +39,7 @@ PATCH_PROTOCOL = f"import frogzmq.wire.messages as m; m.PROTOCOL = {NEXT_PROTOCO
 @contextmanager
 def using_protocol(number: int) -> Iterator[None]:
     """Make this rank use another protocol version with its peer and with the other ranks."""
-    modules: list[Any] = [messages, local, client]
+    modules: list[Any] = [messages, session, client]
     for module in modules:
         module.PROTOCOL = number
     try:
