@@ -171,8 +171,7 @@ class GroupHandle:
             )
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         handle: OpHandle | Series
-        limit = self.segment_bytes or self._segments.max_bytes(descriptor)
-        if needs_segments(descriptor, self.order, limit):
+        if needs_segments(descriptor, self.order, limit := self.segment_limit(descriptor)):
             handle = Series(self, list(split_descriptor(descriptor, limit)), src, sinks, timeout_s, finish)
             ops = handle.ops
         else:
@@ -195,6 +194,10 @@ class GroupHandle:
         if self._queue or self._has_demand:
             self.start_queued()
         return handle
+
+    def segment_limit(self, descriptor: Descriptor) -> int:
+        """Return the largest size of a segment of this collective, in bytes."""
+        return self.segment_bytes or self._segments.max_bytes(descriptor)
 
     def _hold(self, intranode: IntranodeOps, ops: Sequence[OpHandle], waits: bool) -> bool:
         """Mark ``ops`` as held if they should try the fast path. Return whether they are held."""
