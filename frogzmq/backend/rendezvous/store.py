@@ -114,9 +114,8 @@ class FrogStore(Store):
                 return outcome.value
             if not block:
                 raise QueueEmptyError(f"The queue {key!r} is empty.")
-            self._run_one(
-                KeyValueOp.READY, key
-            )  # Wait for an item. Another process may pop it first, so retry.
+            # Wait for an item. Another process may pop it first, so retry.
+            self._run_one(KeyValueOp.READY, key)
 
     def queue_len(self, key: str) -> int:
         return self._run_one(KeyValueOp.LENGTH, key).number

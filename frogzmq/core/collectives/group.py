@@ -173,7 +173,7 @@ class Group(GroupState):
         self.orphans: dict[int, tuple[float, int, str, Loss]] = {}
         """Operations that are missing chunks of a failed machine, which other machines still hold.
 
-        Maps the sequence number to (deadline, the failed machine's host index, error message).
+        Maps the sequence number to (deadline, the failed machine's host index, error message, its cause).
         """
         self.repair_requests: dict[tuple[int, int], tuple[float, float]] = {}
         """Maps (host, seq) to the times of the first and latest requests for already sent chunks."""
@@ -843,9 +843,8 @@ class Group(GroupState):
         if self.first_failure is not None:
             if self.broken and self.first_failure.seq <= seq:
                 return
-            seq = min(
-                seq, self.first_failure.seq
-            )  # Operations ruled out by a clean departure stay ruled out.
+            # Operations ruled out by a clean departure stay ruled out.
+            seq = min(seq, self.first_failure.seq)
         self.first_failure = Failure(seq, code, text, loss)
         self.broken = True
         self.defer_close = False
