@@ -255,7 +255,7 @@ class Script:
         if isinstance(packet, ChunkHeader):
             piece = f"part {packet.part} span" if packet.role == Role.PART else "result piece"
             return f"chunk: op {packet.seq} {piece} {packet.index}, {packet.size} bytes, done {packet.done}"
-        fields = packet.model_dump(exclude={"gid", "members", "options", "root", "observed"})
+        fields = packet.model_dump(exclude={"gid", "members", "options", "root", "observed", "loss"})
         if not fields.get("mail", True):
             del fields["mail"]
         return f"{type(packet).__name__} " + " ".join(f"{k}={v}" for k, v in fields.items())
