@@ -18,12 +18,12 @@ class Stepping:
         return is_busy or state in USER_STATES
 
     def is_draining(self, request: StopRequest) -> bool:
-        """Return whether a stop request makes the member finish its work, with whoever is present."""
+        """Return whether a stop request makes the member finish its work without requiring a quorum."""
         return False
 
 
 class BackgroundStepping(Stepping):
-    """A thread of its own takes the steps. The script reports its inner steps with ``BusyChanged``."""
+    """A dedicated thread takes the steps. The script reports its inner steps with ``BusyChanged``."""
 
     def runs_script(self, state: State) -> bool:
         return False
