@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-SpeedSource = Callable[[int, float], float]
+SpeedSource = Callable[[float, float], float]
 """Takes a number of samples or steps and the seconds that they took, and returns the number per second."""
 
 
-def measured_speed(count: int, seconds: float) -> float:
+def measured_speed(count: float, seconds: float) -> float:
     return count / max(seconds, 1e-6)

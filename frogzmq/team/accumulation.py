@@ -55,10 +55,14 @@ class Accumulator:
         self._part_passes = 0
         self._check_not_cleared()
         # A plain backward() cannot be scaled, so the sum so far is converted to the unit of the new part.
-        if self.unit and not self._has_explicit_weights and self.unit != count(spans):
-            scale_gradients(self._model, self.unit / count(spans))
-            self.unit = count(spans)
+        if self.unit and not self._has_explicit_weights:
+            self._convert(count(spans))
+
+    def _convert(self, unit: float) -> None:
+        if self.unit and self.unit != unit:
+            scale_gradients(self._model, self.unit / unit)
             self._watch_gradients()
+        self.unit = unit
 
     def end_part(self) -> None:
         self.in_part = False
@@ -100,6 +104,13 @@ class Accumulator:
         self.weight += weight
         self._pass_weight = weight
         return weight / self.unit if weight else 0.0
+
+    def start_unscaled_passes(self, weight: float, unit: float) -> None:
+        """Record all backward passes of a part. Their weighted gradient is their sum times ``unit``."""
+        self.start_pass(0.0)
+        self._convert(unit)
+        self.weight += weight
+        self._pass_weight = unit
 
     def end_pass(self) -> None:
         self.in_pass = False

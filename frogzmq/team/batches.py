@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Generator, Iterator
-from typing import Any
+from collections.abc import Callable, Generator, Iterator, Mapping
+from typing import Any, Protocol
+
+from torch import Tensor
 
 from frogzmq.errors import ConfigError
+from frogzmq.team.data.feed import BatchFeed
+from frogzmq.team.schedule import Spans, count, union
 
 _LIGHTNING_MODULES = ("lightning.pytorch.", "pytorch_lightning.")
 
@@ -67,15 +71,52 @@ class Batches(Generator[Any, None, None]):
         self._batches.close()
 
 
-class MicroBatches:
-    """The micro-batches of one step. They are loaded on demand, and can be iterated over once."""
+class Loop(Protocol):
+    """The parts of a ``TrainingLoop`` that an integration uses within a step."""
 
-    def __init__(self, batches: Iterator[Any], length: int) -> None:
+    feed: BatchFeed
+    counted: dict[str, Spans]
+    skipped: Spans
+
+    @property
+    def epoch(self) -> int: ...
+
+    def accumulate(self, compute: Callable[[], Tensor], weight: float, unit: float) -> None: ...
+
+    def log(self, values: Mapping[str, Any], weight: float | None = None) -> None: ...
+
+
+class MicroBatches:
+    """A member's micro-batches in one step. They are loaded on demand, and can be iterated over once.
+
+    Attributes:
+        loop: The loop that they belong to, for the integrations.
+        sizes: The number of samples in each.
+        is_whole: Whether they are micro-batches of a single process.
+    """
+
+    def __init__(self, batches: Iterator[Any], loop: Loop) -> None:
         self._batches = batches
-        self._length = length
+        self.loop = loop
+        self.sizes = [count(part) for part in loop.feed.parts]
+        self.is_whole = loop.feed.batcher.is_whole
+
+    @property
+    def total(self) -> int:
+        """The number of whole micro-batches in the step, across all members."""
+        return self.loop.feed.total
+
+    def count_consumed(self) -> int:
+        """Return how many whole micro-batches the step has used or skipped. Valid once it has its result."""
+        loop = self.loop
+        spans = union(span for spans in (loop.skipped, *loop.counted.values()) for span in spans)
+        return len(loop.feed.batcher.micro_batches(loop.epoch, spans))
 
     def __len__(self) -> int:
-        return self._length
+        return len(self.sizes)
+
+    def __bool__(self) -> bool:
+        return True  # even an empty step must be iterated over
 
     def __iter__(self) -> Iterator[Any]:
         return self._batches

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -18,11 +19,13 @@ class TeamContext:
 
     Attributes:
         create_session: Takes the name of a job, and returns a session that has not been opened.
+        clock: Times the steps, to estimate the team's speedup.
     """
 
     timeouts: Timeouts = field(default_factory=Timeouts)
     speed: SpeedSource = measured_speed
     create_session: Callable[[str], TeamSession] = TeamSession
+    clock: Callable[[], float] = time.perf_counter
 
 
 # Scripts and the trainer integrations create the ``Team``, so the context cannot be one of its arguments.

@@ -103,7 +103,7 @@ class Evaluation:
             if not missing:
                 return means(accepted)
             speeds = [report.speed for report in reports]
-            share = schedule.assign(missing, schedule.count(missing), speeds, 1)[group.rank]
+            share = schedule.assign(missing, schedule.count(missing), speeds, 0)[group.rank]
             if share:
                 self._parts = [*self._parts, (share, self._evaluate(share, notify))]
 

@@ -5,14 +5,12 @@ from __future__ import annotations
 import os
 import secrets
 from abc import ABC, abstractmethod
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass
-from itertools import chain
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from frogzmq.client.lifecycle import summarize_error
 from frogzmq.client.progress import progress
@@ -21,10 +19,12 @@ from frogzmq.team import schedule
 from frogzmq.team.accumulation import Accumulator
 from frogzmq.team.batches import MicroBatches
 from frogzmq.team.context import TeamContext
-from frogzmq.team.data.base import Source
+from frogzmq.team.data.batching import Batcher
+from frogzmq.team.data.feed import BatchFeed, LocalBatch
 from frogzmq.team.data.padding import has_padded_labels
-from frogzmq.team.data.screening import Batch, ScreenedLoader
+from frogzmq.team.data.screening import ScreenedLoader
 from frogzmq.team.data.seeding import derive_seed, seed_generators
+from frogzmq.team.division import Division
 from frogzmq.team.evaluation import Evaluation
 from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
 from frogzmq.team.metrics import MetricLog, heartbeat_means, means
@@ -48,25 +48,28 @@ class LoopPlan:
     """The arguments of ``Team`` and ``Team.batches`` that define a loop.
 
     Attributes:
+        has_micro_batches: Whether each item of the loop is an iterable of micro-batches.
         settings: The fields that must be equal on all members.
+        initial: The position of the script's own state, which applies unless there is a checkpoint.
         interrupted: The position of an earlier loop of the same ``Team`` that did not finish.
     """
 
     state: SharedState
-    source: Source
-    batch_size: int
-    micro_batch_size: int | None
+    batcher: Batcher
+    division: Division
+    has_micro_batches: bool
     epochs: int
     steps: int | None
     settings: dict[str, str]
     options: MemberOptions
     context: TeamContext
+    initial: Position
     interrupted: Position | None
 
     @property
     def total_steps(self) -> int:
         """The number of steps without failures, or 0 if that is unknown."""
-        by_epochs = self.epochs * -(-self.source.expected_length // self.batch_size)
+        by_epochs = self.epochs * self.batcher.steps_per_epoch
         return min(filter(None, (by_epochs, self.steps)), default=0)
 
 
@@ -78,6 +81,7 @@ class TrainingLoop(ABC):
     """The generator behind ``Team.batches``, and the current values of the team's attributes.
 
     Attributes:
+        feed: Loads the current local batch.
         loaded: The positions of the samples in the current local batch.
         counted: The positions that contributed to the current step, by member ID.
         skipped: The positions that the current step consumed without using them.
@@ -88,13 +92,11 @@ class TrainingLoop(ABC):
 
     def __init__(self, plan: LoopPlan) -> None:
         self.plan = plan
-        self.source = plan.source
+        self.source = plan.batcher.source
         self._model = model = plan.state.model
         self._devices = {each.device for each in model.parameters() if not each.is_cpu}
         self._scaler = find_enabled_scaler(plan.state.parts.values())
         self._loss_scaling = LossScaling(self._scaler)
-        has_batch_norm = any(isinstance(layer, _BatchNorm) for layer in model.modules())
-        self._min_batch_size = min(plan.batch_size, 2 if has_batch_norm else 1)
         self._metrics = MetricLog()
         self._accumulator = Accumulator(model, 0, 1.0)
         self._is_last_part = True
@@ -181,7 +183,8 @@ class TrainingLoop(ABC):
         plan = self.plan
         seed = derive_seed(torch.initial_seed())
         setup = make_setup(plan.settings, self.source.probe(), seed, secrets.token_hex(RUN_ID_BYTES))
-        return RunPlan(setup, data, (plan.epochs, plan.steps or UNBOUNDED_END), plan.interrupted)
+        limits = plan.epochs, plan.steps or UNBOUNDED_END
+        return RunPlan(setup, data, limits, plan.interrupted, plan.initial, plan.batcher.describe())
 
     def run(self) -> Generator[Any, None, None]:
         """Join the team, yield this member's batches, and leave."""
@@ -193,6 +196,7 @@ class TrainingLoop(ABC):
             self.source.close()
             raise
         self._loader = ScreenedLoader(self.source, member)
+        self.feed = BatchFeed(self._loader, self.plan.batcher, self._seed)
         self._signals = signals = SignalGuard(member)
         clean = True
         reason = "it exited its training loop"
@@ -251,47 +255,45 @@ class TrainingLoop(ABC):
         setup = self.position.setup
         seed_generators(derive_seed(setup.seed if setup else 0, *parts), self._devices)
 
-    def padded(self, spans: Spans) -> Spans:
-        """Repeat a single sample, which a failure can leave, if batch normalization would reject it."""
-        return spans if schedule.count(spans) >= self._min_batch_size else spans * self._min_batch_size
-
-    def _loads(self, epoch: int, spans: Spans) -> list[Batch]:
-        """Return the loader's batches for one local batch."""
-        size = self.plan.micro_batch_size
-        return [(epoch, self.padded(part)) for part in (schedule.split(spans, size) if size else [spans])]
+    @property
+    def indices(self) -> list[int]:
+        """The dataset indices of the current local batch."""
+        spans = self.loaded if self.plan.has_micro_batches else self.plan.batcher.padded(self.loaded)
+        return self.source.indices(self.epoch, spans)
 
     def _start_batch(
-        self, epoch: int, spans: Spans, upcoming: Iterator[Batch], weight_per_sample: float
+        self, batch: LocalBatch, upcoming: Iterator[LocalBatch], weight_per_sample: float
     ) -> Any:
-        """Return what the loop receives for ``spans``. ``upcoming`` forecasts the following local batches."""
-        self.loaded = spans
-        self._accumulator = accumulator = Accumulator(self._model, schedule.count(spans), weight_per_sample)
-        loads = (load for batch in upcoming for load in self._loads(*batch))
-        if self.plan.micro_batch_size:
+        """Return what the loop receives for ``batch``. ``upcoming`` forecasts the following local batches."""
+        self.loaded = batch.spans
+        accumulator = Accumulator(self._model, schedule.count(batch.spans), weight_per_sample)
+        self._accumulator = accumulator
+        self.feed.start(batch, upcoming)
+        if self.plan.has_micro_batches:
             self._is_last_part = False
-            parts = schedule.split(spans, self.plan.micro_batch_size)
-            return MicroBatches(self._micro_batches(epoch, parts, loads, accumulator), len(parts))
-        accumulator.start_part(spans)
-        return self._load((epoch, self.padded(spans)), loads)
+            return MicroBatches(self._micro_batches(accumulator, self.feed.parts), self)
+        accumulator.start_part(batch.spans)
+        return self._load(0)
 
-    def _micro_batches(
-        self, epoch: int, parts: list[Spans], upcoming: Iterator[Batch], accumulator: Accumulator
-    ) -> Iterator[Any]:
+    def _micro_batches(self, accumulator: Accumulator, parts: list[Spans]) -> Iterator[Any]:
         for index, part in enumerate(parts):
-            if accumulator is not self._accumulator or not self.is_running:
-                raise ConfigError(
-                    "These micro-batches belong to an earlier step. Use them within their step."
-                )
+            self._check_is_current(accumulator)
             self._is_last_part = index == len(parts) - 1
-            rest = ((epoch, self.padded(each)) for each in parts[index + 1 :])
             accumulator.start_part(part)
-            yield self._load((epoch, self.padded(part)), chain(rest, upcoming))
+            yield self._load(index)
             accumulator.end_part()
-        if not accumulator.is_complete:  # the loop skipped the last micro-batch
+        if not parts:
+            self._check_is_current(accumulator)
+            self._loss_scaling.initialize(next(self._model.parameters()).device)
+        if not accumulator.is_complete:  # no backward pass has ended the step
             self._complete_gradient()
 
-    def _load(self, batch: Batch, upcoming: Iterator[Batch]) -> Any:
-        loaded = self._loader.load(batch, upcoming)
+    def _check_is_current(self, accumulator: Accumulator) -> None:
+        if accumulator is not self._accumulator or not self.is_running:
+            raise ConfigError("These micro-batches belong to an earlier step. Use them within their step.")
+
+    def _load(self, index: int) -> Any:
+        loaded = self.feed.load(index)
         self._batch = loaded if self._warns_about_padding else None
         return loaded
 
@@ -310,6 +312,22 @@ class TrainingLoop(ABC):
             finally:
                 self._in_team_backward = False
         self._end_pass()
+
+    def accumulate(self, compute: Callable[[], Tensor], weight: float, unit: float) -> None:
+        """Let ``compute`` run any backward passes for the current micro-batch, and return its loss.
+
+        The gradient and the loss are multiplied by ``unit``, and divided by the team's total ``weight``.
+        They are exchanged after the last micro-batch, so ``compute`` may also modify the gradients.
+        """
+        self._check_backward_allowed()
+        self._accumulator.start_unscaled_passes(weight, unit)
+        before, self.syncs, self._in_team_backward = self.syncs, False, True
+        try:
+            self._accumulator.add_loss(compute())
+            self._in_team_backward = False
+            self._end_pass()
+        finally:
+            self.syncs, self._in_team_backward = before, False
 
     def _check_backward_allowed(self) -> None:
         if not self.is_running:
@@ -351,9 +369,11 @@ class TrainingLoop(ABC):
                 self._complete_gradient()
 
     # ---------------------------------------------------------------------------------------- metrics
-    def log(self, values: Mapping[str, Any]) -> None:
-        """Implement ``Team.log``."""
-        totals = self._metrics.check(values, max(self._metric_weight(), MIN_METRIC_WEIGHT))
+    def log(self, values: Mapping[str, Any], weight: float | None = None) -> None:
+        """Implement ``Team.log``. ``weight`` replaces the number of samples that the values stand for."""
+        samples = self._metric_weight()
+        weight = weight if samples and weight is not None else samples
+        totals = self._metrics.check(values, max(weight, MIN_METRIC_WEIGHT))
         if self.is_running:
             self._add_metrics(totals)
         else:

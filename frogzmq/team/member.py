@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
 from frogzmq.client.group import GroupHandle
@@ -29,7 +29,7 @@ from frogzmq.team.state.checkpoint.resume import ReplicatedState, find_start, se
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.transfer.donor import Donor
 from frogzmq.team.state.transfer.fetcher import StateFetcher
-from frogzmq.wire.messages.heartbeats import LoadingSamples, StopRequest
+from frogzmq.wire.messages.heartbeats import Batching, LoadingSamples, StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, Position, Setup
 
 ExchangeFunction = Callable[[View, GroupHandle], Content | None]
@@ -55,12 +55,15 @@ class RunPlan:
         data: Describes the dataset and its order. A checkpoint must have the same description.
         limits: The maximum numbers of epochs and steps.
         interrupted: The position of an earlier loop whose state is still in memory.
+        initial: The position of the script's own state.
     """
 
     setup: Setup
     data: str
     limits: tuple[int, int] = (UNBOUNDED_END, UNBOUNDED_END)
     interrupted: Position | None = None
+    initial: Position = field(default_factory=Position)
+    batching: Batching = field(default_factory=Batching)
 
 
 class TeamMember:
@@ -95,7 +98,8 @@ class TeamMember:
         if checkpoint is not None:
             checkpoint.serve_as(options.job.removeprefix("team "))
         progress.start_run(options.job)
-        self._start = start = find_start(state, plan.setup, plan.data, checkpoint, plan.interrupted)
+        initial = plan.initial.model_copy(update={"data": plan.data})
+        self._start = start = find_start(state, plan.setup, initial, checkpoint, plan.interrupted)
         stopped_with = start.position.stopped_with
         self._stays_finished = stopped_with is not None and all(
             limit <= previous for limit, previous in zip(plan.limits, stopped_with, strict=True)
@@ -104,7 +108,9 @@ class TeamMember:
 
         def make_machine(me: MemberInfo, now: float) -> MemberMachine:
             startup = replace(me.beat.startup, timeout_s=options.timeout_s, machines=options.machines)
-            me = MemberInfo(me.who, me.beat.with_parts(replace(startup, imported=start.imported)))
+            me = MemberInfo(
+                me.who, me.beat.with_parts(replace(startup, imported=start.imported), plan.batching)
+            )
             return MemberMachine(me, plan.setup, start.position, rules, now)
 
         self._driver = driver = MachineDriver(session, make_machine)

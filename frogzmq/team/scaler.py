@@ -37,6 +37,11 @@ class LossScaling:
         self._scaler = scaler
         self._known = None if scaler is None else [scaler]
 
+    def initialize(self, device: torch.device) -> None:
+        """Prepare the scaler for a step without a loss. It creates its scale when it first scales one."""
+        if self._scaler is not None:
+            self._scaler.scale(torch.zeros((), device=device))
+
     def scaled_and_unscaled(self, loss: Tensor) -> tuple[Tensor, Tensor]:
         factor = _last_factor(loss)
         if factor is not None:

@@ -80,20 +80,25 @@ def split(spans: Spans, size: int) -> list[Spans]:
     return parts
 
 
+def assumed_speeds(speeds: Sequence[float]) -> list[float]:
+    """Replace the speeds that are 0, which means unknown, with a cautious guess."""
+    guess = UNMEASURED_SPEED_FACTOR * min((speed for speed in speeds if speed), default=1.0)
+    return [speed or guess for speed in speeds]
+
+
 def shares(total: int, speeds: Sequence[float], min_share: int) -> list[int]:
     """Divide ``total`` samples so that the last member finishes as early as possible.
 
-    A speed of 0 means unknown. Every member gets at least ``min_share`` samples, so that its speed is still
-    measured. If there are too few samples for that, the slowest members get none.
+    A speed of 0 means unknown. Every member gets at least ``min_share`` samples. If there are too few samples
+    for that, the slowest members get none.
     """
     return list(_shares(total, tuple(speeds), min_share))
 
 
 @lru_cache(maxsize=16)  # most steps use the speeds of the previous one
 def _shares(total: int, speeds: tuple[float, ...], min_share: int) -> tuple[int, ...]:
-    assumed_speed = UNMEASURED_SPEED_FACTOR * min((speed for speed in speeds if speed), default=1.0)
-    rates = [speed or assumed_speed for speed in speeds]
-    workers = sorted(range(len(rates)), key=lambda rank: -rates[rank])[: max(1, total // min_share)]
+    rates = assumed_speeds(speeds)
+    workers = sorted(range(len(rates)), key=lambda rank: -rates[rank])[: max(1, total // (min_share or 1))]
     total_rate = 0.0
     for rank in workers:  # sum() rounds differently from Python 3.12 on, and members' versions may differ
         total_rate += rates[rank]
@@ -120,6 +125,32 @@ def rebalance(batch_size: int, current: list[float], measured: list[float], min_
     return measured if current_time > REBALANCE_GAIN * step_time(measured) else current
 
 
+def step_size(pool: Spans, batch_size: int, min_share: int) -> int:
+    """Return the number of samples in the next step. It is lowered if the last step would be too small."""
+    size = min(batch_size, count(pool))
+    return count(pool) - min_share if 0 < count(pool) - size < min_share < size else size
+
+
+def distribute(costs: Sequence[float], speeds: Sequence[float], first_rank: int | None = None) -> list[int]:
+    """Return a rank for each piece of work: the one that would finish it first, from the costliest down.
+
+    ``first_rank`` gets the cheapest piece, however slow it is.
+    """
+    rates = assumed_speeds(speeds)
+    loads = [0.0] * len(rates)
+    owners = [0] * len(costs)
+    order = sorted(range(len(costs)), key=lambda piece: -costs[piece])
+    if first_rank is not None:
+        cheapest = order.pop()
+        owners[cheapest] = first_rank
+        loads[first_rank] = costs[cheapest]
+    for piece in order:
+        finish_times = [(load + costs[piece]) / rate for load, rate in zip(loads, rates, strict=True)]
+        owners[piece] = rank = finish_times.index(min(finish_times))
+        loads[rank] += costs[piece]
+    return owners
+
+
 def assign(
     pool: Spans, batch_size: int, speeds: Sequence[float], min_share: int, held: Sequence[Spans] = ()
 ) -> list[Spans]:
@@ -128,9 +159,7 @@ def assign(
     ``held`` lists the samples whose gradients the members have already computed for an interrupted step. A
     member keeps them unless they overlap another member's. The samples of failed members stay in the pool.
     """
-    remaining = min(batch_size, count(pool))
-    if 0 < count(pool) - remaining < min_share < remaining:  # the last batch would be too small
-        remaining = count(pool) - min_share
+    remaining = step_size(pool, batch_size, min_share)
     sizes = shares(remaining, speeds, min_share)
     ranks = range(len(speeds))
     assigned: list[Spans] = [[] for _ in ranks]

@@ -20,8 +20,10 @@ from frogzmq.errors import ConfigError
 from frogzmq.hooks import QuantizedState, Report
 from frogzmq.team.batches import Batches
 from frogzmq.team.context import current_context
+from frogzmq.team.data.batching import Batcher
 from frogzmq.team.data.sources import make_source
 from frogzmq.team.diloco.loop import DiLoCoLoop
+from frogzmq.team.division import BatchSizes, Division, as_division, check_integer
 from frogzmq.team.evaluation import UNNAMED, Evaluation
 from frogzmq.team.gradients.loop import GradientLoop
 from frogzmq.team.loop import NOT_JOINED, LoopPlan, TrainingLoop
@@ -32,6 +34,7 @@ from frogzmq.team.setup.fields import config_settings
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.shared import SharedState
 from frogzmq.wire.messages.heartbeats import StopRequest
+from frogzmq.wire.team import UNBOUNDED_END, Position
 
 # The (thread, job) of every iterator that is still referenced. A notebook can keep an abandoned one alive.
 _iterators: WeakKeyDictionary[Batches, tuple[int, str]] = WeakKeyDictionary()
@@ -44,22 +47,6 @@ class OuterExchange(Protocol):
     report: Report
 
     def for_team(self, model: nn.Module) -> OuterSettings: ...
-
-
-def _batch_size_argument(global_batch_size: int | None, batch: int | None) -> tuple[str, int]:
-    """Return the name under which the caller of ``batches()`` passed the batch size, and its value."""
-    if global_batch_size is not None and batch is not None:
-        raise ConfigError(
-            "batches(): global_batch_size and batch are two names for the same argument. "
-            "Pass only global_batch_size."
-        )
-    if global_batch_size is not None:
-        return "global_batch_size", global_batch_size
-    if batch is not None:
-        return "batch", batch
-    raise ConfigError(
-        "batches(): global_batch_size is missing. Pass the number of samples per step across all members."
-    )
 
 
 def _check_choice(name: str, value: object, first: str, second: str) -> None:
@@ -201,8 +188,9 @@ class Team:
             self._settings["nnodes"] = "{}:{}".format(*machine_range)
         self._loop: TrainingLoop | None = None
         self._iterators: WeakSet[Batches] = WeakSet()
+        self._skipped = (0, 0, 0)  # the arguments of ``_skip_to``
 
-    def batches(
+    def batches(  # noqa: PLR0913  the options are independent keywords
         self,
         dataset: Any,
         global_batch_size: int | None = None,
@@ -212,6 +200,8 @@ class Team:
         shuffle: bool = True,
         seed: int = 0,
         micro_batch_size: int | None = None,
+        whole_batches: bool | Division = False,
+        accumulation_steps: int | None = None,
         batch: int | None = None,
         **loader: Any,
     ) -> Batches:
@@ -234,12 +224,15 @@ class Team:
         A local batch can have any size up to `global_batch_size`. A member that is catching up, or has no
         samples in a small step, gets a placeholder batch, usually of one or two samples, that does not count.
 
+        Splitting a batch gives a single process's gradient only if the loss is a plain mean. For class
+        weights, in-batch negatives or BatchNorm, pass `whole_batches=True`.
+
         Args:
             dataset: A map-style dataset or an `IterableDataset`, identical on all members. Every member reads
                 all of an iterable dataset and keeps its part, so it must yield the same order everywhere.
                 DiLoCo needs a map-style dataset.
-            global_batch_size: The number of samples per step across all members. Required. With DiLoCo, each
-                member takes its own steps on batches of this size.
+            global_batch_size: The number of samples per step across all members. It is required unless there
+                is a `batch_sampler`. With DiLoCo, each member takes its own steps on batches of this size.
             epochs: The number of epochs to train for.
             steps: The total number of steps after which to stop. With DiLoCo, this counts the batches of all
                 members.
@@ -248,11 +241,16 @@ class Team:
             seed: The seed of the sample order. The seeds of the steps derive from `torch.initial_seed()`.
             micro_batch_size: The most samples that this member computes at once. It can differ between
                 members. Each item is then an iterable of micro-batches, whose gradients are accumulated.
+            whole_batches: Whether to give members only whole micro-batches, which have the same samples as in
+                a single process, and the same random numbers on any member. `micro_batch_size` must then be
+                equal on all members, and divide `global_batch_size`. A slow member may get no micro-batch
+                in a step. Iterate over such a step as usual, and run the optimizer after it.
+            accumulation_steps: With a `batch_sampler`, the number of its batches in each step. Defaults to 1.
             batch: Alias of `global_batch_size`. Pass only one of the two.
             **loader: Options for the `DataLoader`, such as `num_workers`. A `sampler` replaces `shuffle`,
-                and draws its order from `seed`. The team does the batching, so `batch_size`,
-                `batch_sampler`, `drop_last` and `in_order` are not allowed. An iterable dataset supports
-                only `collate_fn`.
+                and draws its order from `seed`. So does a `batch_sampler`, which needs `whole_batches=True`
+                and defines the micro-batches. The team does the batching, so `batch_size`, `drop_last` and
+                `in_order` are not allowed. An iterable dataset supports only `collate_fn`.
 
         Returns:
             An iterator over this member's batches. Its `len()` is the number of steps in the whole run.
@@ -279,37 +277,39 @@ class Team:
                     print(f"Finished epoch {team.epoch} with a loss of {team.loss:.4f}.")
             ```
         """
-        size_name, batch_size = _batch_size_argument(global_batch_size, batch)
-        optional = (("epochs", epochs), ("steps", steps), ("micro_batch_size", micro_batch_size))
-        given = [(name, value, 1) for name, value in optional if value is not None]
-        for name, value, minimum in ((size_name, batch_size, 1), ("seed", seed, 0), *given):
-            if not isinstance(value, int) or value < minimum:
-                raise ConfigError(
-                    f"batches(): {name}={value!r} is not allowed. It must be an integer of at least "
-                    f"{minimum}."
-                )
+        has_batch_sampler = loader.get("batch_sampler") is not None
+        has_micro_batches = has_batch_sampler or micro_batch_size is not None
+        division = as_division(whole_batches, has_micro_batches)
+        sizes = BatchSizes(global_batch_size, batch, micro_batch_size, accumulation_steps)
+        sizes.check(division, has_batch_sampler)
+        check_integer("seed", seed, 0)
+        for name, limit in (("epochs", epochs), ("steps", steps)):
+            check_integer(name, 1 if limit is None else limit, 1)
         if self._loop is not None and self._loop.is_finished:
             raise ConfigError(
                 "batches() can be called only once, because a joining member must be able to start in any "
                 "epoch. Pass epochs=N, and put end-of-epoch work under `if team.is_epoch_end:` in the loop. "
                 "To train again, create a new Team."
             )
-        source = make_source(dataset, seed, shuffle, loader)
+        batcher = Batcher.create(make_source(dataset, seed, shuffle, loader), sizes, division, self.model)
         owner = threading.get_ident(), self._options.job
         self.leave()
         for abandoned in [each for each, other_owner in list(_iterators.items()) if other_owner == owner]:
             abandoned.close()
         arguments = {
-            "dataset": source.description,
-            "global_batch_size": batch_size,
+            "dataset": batcher.source.description,
+            "global_batch_size": batcher.batch_size,
+            "whole_batches": f"True, with {batcher.micro_batch_size} samples per micro-batch"
+            if division.is_required
+            else "not required",
             "epochs": epochs,
             "steps": steps,
         }
         plan = LoopPlan(
             state=self._state,
-            source=source,
-            batch_size=batch_size,
-            micro_batch_size=micro_batch_size,
+            batcher=batcher,
+            division=division,
+            has_micro_batches=has_micro_batches,
             epochs=epochs or steps or 1,
             steps=steps,
             settings={name: str(value) for name, value in arguments.items()}
@@ -318,6 +318,7 @@ class Team:
             | self._state.base.start(),  # not earlier, because a script may load weights until now
             options=self._options,
             context=current_context(),
+            initial=self._initial_position(batcher),
             interrupted=self._loop.resumable_position() if self._loop else None,
         )
         loop = self._loop = self._create_loop(plan)
@@ -325,6 +326,16 @@ class Team:
         self._iterators.add(iterator)
         _iterators[iterator] = owner
         return iterator
+
+    def _skip_to(self, step: int, epoch: int, micro_batches: int) -> None:
+        """For an integration: the state has had ``step`` steps, and so many micro-batches of ``epoch``."""
+        self._skipped = step, epoch, micro_batches
+
+    def _initial_position(self, batcher: Batcher) -> Position:
+        step, epoch, micro_batches = self._skipped
+        return Position(
+            step=step, epoch=epoch, pool=[(batcher.start_of(epoch, micro_batches), UNBOUNDED_END)]
+        )
 
     def _exchange_settings(self) -> dict[str, str]:
         exchange = self._exchange
@@ -514,10 +525,7 @@ class Team:
     @property
     def indices(self) -> list[int]:
         """The dataset indices of this member's current batch."""
-        loop = self._running
-        return loop.source.indices(
-            self.epoch, loop.loaded if loop.plan.micro_batch_size else loop.padded(loop.loaded)
-        )
+        return self._running.indices
 
     @property
     def global_indices(self) -> list[int]:

@@ -105,6 +105,7 @@ class ProcessReport(ReportModel):
     reason: PrintableText = ""  #: Why a member is in its state, such as on standby or stalled.
     share: U63 = 0  #: Samples that a member processed in its last step.
     speed: NonNegativeFloat = 0.0  #: A member's samples per second; 0 if unknown.
+    speedup: NonNegativeFloat = 0.0  #: Its team's speed as a multiple of the fastest member's; 0 if unknown.
     epoch: U63 | None = None
     total_steps: U63 = 0
     metrics: Annotated[list[MetricReport], Field(max_length=MAX_METRICS)] = []

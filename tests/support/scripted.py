@@ -54,6 +54,7 @@ from frogzmq.algorithms.diloco.streaming import StreamingDiLoCo
 from frogzmq.team.context import TeamContext, use_context
 from frogzmq.team.diloco.loop import DiLoCoLoop
 from frogzmq.team.evaluation import Evaluation
+from frogzmq.team.gradients.loop import GradientLoop
 from frogzmq.team.loop import TrainingLoop
 from frogzmq.team.member import TeamMember
 from frogzmq.team.protocol.roster import ACTIVE_PHASES
@@ -152,7 +153,7 @@ class ScriptedMember:
     # ------------------------------------------------------------------------------ the member's thread
     def _run(self) -> None:
         turns = self._team.turns
-        context = TeamContext(TIMEOUTS, lambda *_: float(self.speed), self._create_session)
+        context = TeamContext(TIMEOUTS, lambda *_: float(self.speed), self._create_session, lambda: 0.0)
         try:
             turns.take()
             torch.set_num_threads(1)
@@ -404,6 +405,7 @@ def scripted_team() -> Iterator[ScriptedTeam]:
         call_first(threading.Thread, "start", inheriting_the_member)
         call_first(Team, "batches", recording_the_team)
         call_first(TrainingLoop, "_start_batch", holding_the_member)
+        call_first(GradientLoop, "_sit_out", holding_the_member)
         patch.setattr(TeamMember, "_request", team.turns.released()(TeamMember._request))
         patch.setattr(StreamingDiLoCo, "wait_until", team.turns.released()(StreamingDiLoCo.wait_until))
         patch.setattr(Evaluation, "_evaluate", team.turns.taken()(Evaluation._evaluate))

@@ -320,6 +320,8 @@ def _training_fields(processes: list[Row]) -> Row:
         "loss": latest.pop(LOSS, None),
         "metrics": dict(sorted(latest.items())),
         "members": sum(row["member"] for row in processes),
+        "speedup": max((row["speedup"] for row in processes if row["state"] == "training"), default=0)
+        or None,
         "checkpoint_errors": [
             f"{_process_name(row)}: {row['checkpoint_error']}" for row in processes if row["checkpoint_error"]
         ],

@@ -113,6 +113,8 @@ def _training(job: Row, width: int) -> Iterator[Text]:
     pace = f"{format_duration(1 / rate)} per step" if 0 < rate < 0.1 else f"{rate:.2f} steps/s"
     facts = [step, *epoch, pace] if job["steps"] or job["members"] else [f"{job['ops_done']} ops done"]
     facts += [size_text, f"{format_duration(job['elapsed_s'])} elapsed"]
+    if job.get("speedup"):
+        facts.insert(-1, f"{job['speedup']:.2f}× the fastest member alone")
     if all(row["state"] == "waiting" for row in job["processes"]):
         facts = [f"waiting for more machines ({size_text} so far)"]
     if job["left_s"]:

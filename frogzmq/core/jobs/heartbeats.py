@@ -191,7 +191,7 @@ class HeartbeatRelay:
         return [
             {"job": job, "machine": heartbeat.who.name, "heard_s_ago": now - received_at, "pid": beat.pid}
             | {"phase": beat.status.phase.value, "step": beat.progress.step, "share": beat.performance.share}
-            | {"speed": beat.performance.speed, "text": beat.status.text}
+            | {"speed": beat.performance.speed, "speedup": beat.performance.speedup, "text": beat.status.text}
             for job, members in self._latest.items()
             for heartbeat, received_at in members.values()
             for beat in [heartbeat.beat]

@@ -165,6 +165,7 @@ class Reporter:
             if row["machine"] == state["me"]["name"] and row["pid"] in processes:
                 processes[row["pid"]] |= {"state": row["phase"], "reason": row["text"]}
                 processes[row["pid"]] |= {"share": row["share"], "speed": row["speed"]}
+                processes[row["pid"]]["speedup"] = row["speedup"]
         for conn in self._ranks.conns.values():
             process = processes.get(conn.reported_pid)
             if process is not None and is_stopped(conn.pid):

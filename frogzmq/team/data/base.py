@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple, Protocol
 
+from frogzmq.team.data.orders import Indices
 from frogzmq.team.schedule import Spans
 from frogzmq.wire.team import Position
 
@@ -20,14 +21,17 @@ class BatchRequest(NamedTuple):
 class Source(Protocol):
     """Turns positions in an epoch's sample order into batches."""
 
-    length: int  # samples per epoch; 0 for a stream
+    length: int  # samples in the first epoch; 0 for a stream
     expected_length: int  # for progress display only: ``length``, or a stream's ``__len__`` if it has one
     description: str  # stored in checkpoints, so its wording must not change
     has_workers: bool
     is_in_memory: bool  # loading runs no user code and no I/O, so it cannot hang or kill the process
 
     def epoch_size(self, position: Position, limit: int) -> int:
-        """Return the number of samples in the epoch of ``position``, counting no further than ``limit``."""
+        """Return the number of samples in the epoch of ``position``. A stream is counted up to ``limit``."""
+
+    def batch_ends(self, epoch: int) -> Indices | None:
+        """Return the position at which each batch of the user's batch sampler ends, if there is one."""
 
     def indices(self, epoch: int, spans: Spans) -> list[int]:
         """Return the dataset indices at the given positions."""

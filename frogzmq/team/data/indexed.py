@@ -14,7 +14,7 @@ from torch.utils.data import TensorDataset
 from frogzmq.team.data.base import BatchRequest, Source
 from frogzmq.team.data.inspection import SampleInspector, Verdict, probe_indices
 from frogzmq.team.data.loaders import BatchLoader
-from frogzmq.team.data.orders import SampleOrder
+from frogzmq.team.data.orders import Indices, SampleOrder
 from frogzmq.team.data.sandbox import InspectorProcess, StartupError
 from frogzmq.team.schedule import Spans
 from frogzmq.wire.team import Position
@@ -46,7 +46,11 @@ class IndexedSource(Source):
         self.is_in_memory = is_plain and not self.has_workers and options.get("collate_fn") is None
 
     def epoch_size(self, position: Position, limit: int) -> int:
-        return min(self.length, limit)
+        ends = self._order.batch_ends(position.epoch)
+        return self.length if ends is None else int(ends[-1])
+
+    def batch_ends(self, epoch: int) -> Indices | None:
+        return self._order.batch_ends(epoch)
 
     def indices(self, epoch: int, spans: Spans) -> list[int]:
         return self._order.indices(epoch, spans)

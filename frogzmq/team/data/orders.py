@@ -5,10 +5,11 @@ from __future__ import annotations
 import operator
 import random
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from itertools import islice
-from typing import Any, TypeAlias
+from functools import lru_cache
+from itertools import chain, islice
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -24,6 +25,7 @@ Indices: TypeAlias = npt.NDArray[np.int64]
 _MIN_CACHED_EPOCHS = 2
 _MAX_CACHED_EPOCHS = 256
 _CACHED_INDICES = 1 << 21
+_MAX_BATCHES_PER_SAMPLE = 100  # in one epoch of a batch sampler
 
 
 class SampleOrder:
@@ -40,6 +42,10 @@ class SampleOrder:
     def digest(self, epoch: int) -> int:
         """Return a 32-bit digest of the order, or 0 if the description already determines the order."""
         return 0
+
+    def batch_ends(self, epoch: int) -> Indices | None:
+        """Return the position at which each batch ends, or None if the order does not define batches."""
+        return None
 
 
 class ShuffledOrder(SampleOrder):
@@ -84,21 +90,13 @@ class SamplerOrder(ShuffledOrder):
         if epoch not in self._digests:
             if len(self._digests) >= _MAX_CACHED_EPOCHS:
                 del self._digests[next(iter(self._digests))]
-            self._digests[epoch] = zlib.crc32(self._order(epoch).astype("<i8").tobytes())
+            self._digests[epoch] = _digest(self._order(epoch))
         return self._digests[epoch]
 
     def _draw(self, epoch: int) -> Indices:
-        generator = getattr(self._sampler, "generator", None)
-        with (
-            isolated_generators(derive_seed("sampler", self._seed, epoch)),
-            _seeded(generator, derive_seed("sampler.generator", self._seed, epoch)),
-            # The order must not depend on the default device, which may differ between members.
-            torch.device(generator.device if isinstance(generator, torch.Generator) else "cpu"),
-        ):
-            if hasattr(self._sampler, "set_epoch"):
-                self._sampler.set_epoch(epoch)
+        with _drawing([self._sampler], self._seed, epoch):
             items = islice(self._sampler, self.length + 1)  # the sampler may be infinite
-            order = np.fromiter(map(self._checked_index, items), dtype=np.int64)
+            order = _checked_indices(items, self._name, self._dataset_length)
         if len(order) != self.length:
             actual = "more" if len(order) > self.length else len(order)
             raise ConfigError(
@@ -107,32 +105,113 @@ class SamplerOrder(ShuffledOrder):
             )
         return order
 
-    def _checked_index(self, item: Any) -> int:
+
+class BatchSamplerOrder(SampleOrder):
+    """The batches that the user's batch sampler yields, one after another. Epochs may differ in length."""
+
+    def __init__(self, batch_sampler: Any, dataset_length: int, seed: int) -> None:
+        self._sampler = batch_sampler
+        self._name = type(batch_sampler).__name__
+        self._dataset_length = dataset_length
+        self._seed = seed
+        self._epoch = lru_cache(_MIN_CACHED_EPOCHS + 1)(self._draw)
+        super().__init__(len(self._epoch(0).order))
+        self.description = f"{dataset_length} samples in batches from {self._name[:48]} with seed {seed}"
+
+    def indices(self, epoch: int, spans: Spans) -> list[int]:
+        order = self._epoch(epoch).order
+        return [index for start, stop in spans for index in order[start:stop].tolist()]
+
+    def digest(self, epoch: int) -> int:
+        return self._epoch(epoch).digest
+
+    def batch_ends(self, epoch: int) -> Indices:
+        return self._epoch(epoch).ends
+
+    def _draw(self, epoch: int) -> _Batches:
+        samplers = [self._sampler, getattr(self._sampler, "sampler", None)]
+        for sampler in samplers:
+            _reject_replicas(sampler)
+        limit = _MAX_BATCHES_PER_SAMPLE * self._dataset_length  # the sampler may be infinite
+        with _drawing(samplers, self._seed, epoch):
+            batches = [self._checked_batch(batch) for batch in islice(self._sampler, limit + 1)]
+        if not 0 < len(batches) <= limit:
+            raise ConfigError(
+                f"The batch sampler ({self._name}) yielded {'too many' if batches else 'no'} batches in "
+                f"epoch {epoch}. It must yield between 1 and {limit} each time that it is iterated over."
+            )
+        order = _checked_indices(chain.from_iterable(batches), self._name, self._dataset_length)
+        ends = np.cumsum([len(batch) for batch in batches], dtype=np.int64)
+        return _Batches(order, ends, _digest(np.concatenate([order, ends])))
+
+    def _checked_batch(self, batch: Any) -> list[Any]:
+        if isinstance(batch, Iterable) and (indices := list(batch)):
+            return indices
+        raise ConfigError(
+            f"The batch sampler ({self._name}) yielded {batch!r}. It must yield non-empty lists of indices."
+        )
+
+
+class _Batches(NamedTuple):
+    order: Indices
+    ends: Indices
+    digest: int
+
+
+def _digest(values: Indices) -> int:
+    return zlib.crc32(values.astype("<i8").tobytes())
+
+
+@contextmanager
+def _drawing(samplers: list[Any], seed: int, epoch: int) -> Iterator[None]:
+    """Prepare a sampler and those that it wraps, so that they yield the same order on every member."""
+    with ExitStack() as stack:
+        stack.enter_context(isolated_generators(derive_seed("sampler", seed, epoch)))
+        # The order must not depend on the default device, which may differ between members.
+        stack.enter_context(torch.device("cpu"))
+        for sampler in samplers:
+            generator = getattr(sampler, "generator", None)
+            stack.enter_context(_seeded(generator, derive_seed("sampler.generator", seed, epoch)))
+            if isinstance(generator, torch.Generator):
+                stack.enter_context(torch.device(generator.device))
+            if hasattr(sampler, "set_epoch"):
+                sampler.set_epoch(epoch)
+        yield
+
+
+def _checked_indices(items: Iterable[Any], name: str, dataset_length: int) -> Indices:
+    def checked(item: Any) -> int:
         try:
             index = operator.index(item)
         except TypeError:
             raise ConfigError(
-                f"The sampler ({self._name}) yielded a {type(item).__name__} instead of an integer index. "
-                "batches() does not accept a batch sampler, because the team does the batching. Pass a "
-                "sampler that yields one index at a time."
+                f"The sampler ({name}) yielded a {type(item).__name__} instead of an integer index. To use a "
+                "batch sampler, pass it as batch_sampler, with whole_batches=True."
             ) from None
-        if not 0 <= index < self._dataset_length:
+        if not 0 <= index < dataset_length:
             raise ConfigError(
-                f"The sampler ({self._name}) yielded index {index}, which is out of range for a dataset of "
-                f"{self._dataset_length} samples. Create the sampler for the dataset passed to batches()."
+                f"The sampler ({name}) yielded index {index}, which is out of range for a dataset of "
+                f"{dataset_length} samples. Create the sampler for the dataset passed to batches()."
             )
         return index
+
+    return np.fromiter(map(checked, items), dtype=np.int64)
+
+
+def _reject_replicas(sampler: Any) -> None:
+    replicas = getattr(sampler, "num_replicas", None) or 1
+    if replicas > 1:
+        raise ConfigError(
+            f"The sampler ({type(sampler).__name__}) splits the dataset among {replicas} replicas, but the "
+            "team already splits every batch among its members. Remove the sampler, or use one that covers "
+            "the whole dataset."
+        )
 
 
 def _checked_length(sampler: Any) -> int:
     """Return the sampler's length, after checking that it can define a whole epoch."""
     name = type(sampler).__name__
-    replicas = getattr(sampler, "num_replicas", None) or 1
-    if replicas > 1:
-        raise ConfigError(
-            f"The sampler ({name}) splits the dataset among {replicas} replicas, but the team already splits "
-            "every batch among its members. Remove the sampler, or use one that covers the whole dataset."
-        )
+    _reject_replicas(sampler)
     try:
         length = len(sampler)
     except (TypeError, NotImplementedError):

@@ -13,7 +13,7 @@ from frogzmq.team.protocol import events
 from frogzmq.team.schedule import Spans
 from frogzmq.wire.limits import TEAM_SUSPECT_RANGES
 from frogzmq.wire.messages.heartbeats import LoadingSamples
-from frogzmq.wire.team import Position
+from frogzmq.wire.team import UNBOUNDED_END, Position
 
 # Other samples to try, to tell a bad sample from broken storage or from a collate_fn that does not pad.
 CONTROL_SAMPLES = 5
@@ -62,7 +62,7 @@ class ScreenedLoader:
 
     def _controls(self, epoch: int, suspects: Spans) -> list[int]:
         """Return evenly spaced positions of samples that are presumably good."""
-        length = self._source.length
+        length = self._source.epoch_size(Position(epoch=epoch), UNBOUNDED_END)
         spaced = {length * (2 * n + 1) // (2 * CONTROL_SAMPLES) for n in range(CONTROL_SAMPLES)}
         spans = schedule.union((position, position + 1) for position in spaced)
         others = self._without_bad_samples(epoch, schedule.without(spans, suspects))

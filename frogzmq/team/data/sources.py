@@ -10,12 +10,12 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate
 from frogzmq.errors import ConfigError
 from frogzmq.team.data.base import BatchRequest, Source
 from frogzmq.team.data.indexed import IndexedSource
-from frogzmq.team.data.orders import SampleOrder, SamplerOrder, ShuffledOrder
+from frogzmq.team.data.orders import BatchSamplerOrder, SampleOrder, SamplerOrder, ShuffledOrder
 from frogzmq.team.data.streams import StreamSource
 
 __all__ = ["BatchRequest", "Source", "make_source"]
 
-_BATCHING_OPTIONS = ("batch_size", "batch_sampler", "drop_last", "in_order")
+_BATCHING_OPTIONS = ("batch_size", "drop_last", "in_order")
 
 
 def make_source(dataset: Any, seed: int, shuffle: bool, options: dict[str, Any]) -> Source:
@@ -42,11 +42,16 @@ def make_source(dataset: Any, seed: int, shuffle: bool, options: dict[str, Any])
         )
     options = dict(options)
     sampler = options.pop("sampler", None)
+    batch_sampler = options.pop("batch_sampler", None)
+    if sampler is not None and batch_sampler is not None:
+        raise ConfigError("batches() accepts sampler or batch_sampler, but not both.")
     is_map_style = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
     if not is_map_style or isinstance(dataset, IterableDataset):
-        return _make_stream_source(dataset, seed, sampler, options)
+        return _make_stream_source(dataset, seed, batch_sampler if sampler is None else sampler, options)
     order: SampleOrder
-    if sampler is not None:
+    if batch_sampler is not None:
+        order = BatchSamplerOrder(batch_sampler, len(dataset), seed)
+    elif sampler is not None:
         order = SamplerOrder(sampler, len(dataset), seed)
     elif shuffle:
         order = ShuffledOrder(len(dataset), seed)

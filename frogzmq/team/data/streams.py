@@ -75,6 +75,9 @@ class StreamSource(Source):
     def indices(self, epoch: int, spans: Spans) -> list[int]:
         return positions(spans)
 
+    def batch_ends(self, epoch: int) -> None:
+        return None
+
     def order_digest(self, epoch: int) -> int:
         return 0
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -19,6 +20,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.team import schedule
 from frogzmq.team.accumulation import scale_gradients
 from frogzmq.team.backward_hooks import BackwardHooks
+from frogzmq.team.data.feed import LocalBatch
 from frogzmq.team.data.screening import Batch
 from frogzmq.team.diloco.exchange import DiLoCoExchange, Recovery
 from frogzmq.team.diloco.member import DiLoCoMember
@@ -32,9 +34,10 @@ from frogzmq.wire.team import MetricTotals
 
 
 class DiLoCoLoop(TrainingLoop):
-    """Each member trains on whole batches at its own pace. An epoch's batches differ by at most one sample.
+    """Each member trains on global batches at its own pace.
 
-    ``previous`` is the team's interrupted loop, if there is one.
+    An epoch's batches differ by at most one sample, unless micro-batches are kept whole. ``previous`` is
+    the team's interrupted loop, if there is one.
 
     Attributes:
         number: The number of the current batch.
@@ -43,12 +46,13 @@ class DiLoCoLoop(TrainingLoop):
     def __init__(
         self, plan: LoopPlan, settings: OuterSettings, report: Report, previous: TrainingLoop | None
     ) -> None:
-        if not plan.source.length:
+        if not plan.batcher.source.length:
             raise ConfigError("batches(): DiLoCo needs a non-empty dataset with __getitem__ and __len__.")
-        super().__init__(plan)
-        self._min_batch_size = 1
-        self._warns_about_padding = plan.micro_batch_size is not None  # otherwise no gradients are combined
-        self._per_epoch = -(-plan.source.length // plan.batch_size)
+        if plan.batcher.source.batch_ends(0) is not None:
+            raise ConfigError("batches(): DiLoCo does not support a batch sampler. Use a fixed batch size.")
+        super().__init__(replace(plan, batcher=replace(plan.batcher, min_size=1)))
+        self._warns_about_padding = plan.has_micro_batches  # otherwise no gradients are combined
+        self._per_epoch = plan.batcher.steps_per_epoch
         self._state = OuterState(self._model, settings)
         if isinstance(previous, DiLoCoLoop) and plan.interrupted is not None and plan.interrupted.step:
             self._state.load(previous._state.read(), "the interrupted loop")
@@ -65,7 +69,7 @@ class DiLoCoLoop(TrainingLoop):
         self._assigned: Spans = []  # the current batch, including samples that cannot be loaded
         self._trained: Spans = []  # the part of it that the script has trained on so far
         self._skipped_samples = 0
-        self._may_update_by_hand = not plan.micro_batch_size  # until the hooks have seen the script train
+        self._may_update_by_hand = not plan.has_micro_batches  # until the hooks have seen the script train
         self._metrics_due_at = 0.0
         self.number = 0
 
@@ -90,7 +94,7 @@ class DiLoCoLoop(TrainingLoop):
 
     def _join(self) -> TeamMember:
         plan = self.plan
-        data = f"{self.source.description}, {plan.batch_size} at a time"
+        data = f"{self.source.description}, {plan.batcher.batch_size} at a time"
         self._background = DiLoCoMember(
             plan.context, self._exchange, self._run_plan(data), plan.options, plan.state.base
         )
@@ -110,7 +114,7 @@ class DiLoCoLoop(TrainingLoop):
         """Observe which batches and micro-batches the script trains on."""
         self._cleanup.enter_context(closing(BackwardHooks(self._model, self._on_gradient, self._end_pass)))
         register = getattr(self.plan.state.parts["optimizer"], "register_step_post_hook", None)
-        if register is not None and not self.plan.micro_batch_size:
+        if register is not None and not self.plan.has_micro_batches:
             # A script can get its gradients without a backward pass, as with `torch.autograd.grad`.
             self._cleanup.enter_context(register(lambda *_: self._set_trained(self.loaded)))
 
@@ -145,7 +149,8 @@ class DiLoCoLoop(TrainingLoop):
     def _train_on(self, epoch: int, spans: Spans) -> Iterator[Any]:
         """Yield one batch. A script that changes the parameters by hand has also trained on it."""
         digest = self._parameter_digest() if self._may_update_by_hand else None
-        yield self._start_batch(epoch, spans, self._forecast(self._exchange.queued_batches), 1.0)
+        upcoming = self._forecast(self._exchange.queued_batches)
+        yield self._start_batch(LocalBatch(epoch, spans, spans), upcoming, 1.0)
         if self._trained:
             self._may_update_by_hand = False
         elif digest and self._parameter_digest() != digest:
@@ -160,14 +165,16 @@ class DiLoCoLoop(TrainingLoop):
 
     def _positions(self, number: int) -> Batch:
         epoch, index = divmod(number, self._per_epoch)
-        samples = self.source.length
+        samples, batcher = self.source.length, self.plan.batcher
+        if batcher.is_whole:
+            return epoch, [(index * batcher.batch_size, min((index + 1) * batcher.batch_size, samples))]
         return epoch, [(samples * index // self._per_epoch, samples * (index + 1) // self._per_epoch)]
 
-    def _forecast(self, numbers: Spans) -> Iterator[Batch]:
+    def _forecast(self, numbers: Spans) -> Iterator[LocalBatch]:
         for span in numbers:
             for epoch, spans in map(self._positions, range(*span)):
                 if usable := self._loader.usable(epoch, spans):
-                    yield epoch, usable
+                    yield LocalBatch(epoch, usable, usable)
 
     def _set_trained(self, spans: Spans) -> None:
         """Record the samples of the current batch that were trained on. All others count as skipped."""
@@ -176,7 +183,7 @@ class DiLoCoLoop(TrainingLoop):
         self.skipped = schedule.without(self._assigned, spans)
 
     def _on_gradient(self, name: str) -> None:
-        if self.plan.micro_batch_size:  # otherwise a plain backward pass needs no weight
+        if self.plan.has_micro_batches:  # otherwise a plain backward pass needs no weight
             super()._on_gradient(name)
 
     def _end_pass(self) -> None:

@@ -3,7 +3,8 @@
 A step is one iteration of the script's loop, and it has its result when ``backward()`` returns. A step that
 the team has already taken is *replayed*: the loop runs on a placeholder batch and gets the team's gradients.
 Clipping, schedulers and scalers therefore do what they did on the other members, although the team knows
-nothing about them.
+nothing about them. If the loop allows it, a member without samples is *idle*: it only takes part in the
+exchange, and then replays the step without any batch.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from frogzmq.client.group import GroupHandle
 from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError, Mismatch
 from frogzmq.team import schedule
+from frogzmq.team.accumulation import Accumulator
 from frogzmq.team.backward_hooks import BackwardHooks
 from frogzmq.team.evaluation import Evaluation
 from frogzmq.team.gradients.drift import Probe, diverged_ranks
@@ -61,6 +63,9 @@ class GradientLoop(TrainingLoop):
         self._diverged = False
         self._speeds: deque[float] = deque(maxlen=TIMED_STEPS)
         self._started_at = 0.0  # by `perf_counter`, because `monotonic` can have 15 ms steps on Windows
+        self._was_idle = False  # since the speed was last measured
+        self._timing = {"step_s": 0.0, "waited_s": 0.0}  # of the previous step
+        self._exchanged_at = 0.0  # by the context's clock
         self._skipped_samples = 0
         self._step_metrics: dict[str, float] = {}
         self._cleanup = ExitStack()
@@ -125,15 +130,18 @@ class GradientLoop(TrainingLoop):
     def _iterate(self) -> Iterator[Any]:
         member = self.member
         member.on_publish = self._deliver_signal
-        self._selector = SampleSelector(self.source, self._loader, self.plan.batch_size, self._min_batch_size)
-        self._logger = StepLogger(member.log, self.plan.batch_size)
+        self._selector = SampleSelector(self._loader, self.feed, self.plan.batcher.allows_idle)
+        self._logger = StepLogger(member.log, self.plan.division)
         hooks = self._install_hooks()
         while (step := self._next_step()) is not None:
             if isinstance(step, events.ReplayStep) and not cast(Content, step.result).value["updates"]:
                 self._obtain_result(skipped=False)
                 continue
+            if isinstance(step, events.RunStep) and self._is_idle(self._plan_step(step.view, member.group)):
+                self._sit_out()
+                continue
             hooks.refresh()
-            yield self._start_step(step) if isinstance(step, events.RunStep) else self._start_replay(step)
+            yield self._start_step() if isinstance(step, events.RunStep) else self._start_replay(step)
             if self._awaits_backward:
                 self._skip_step()
 
@@ -149,25 +157,39 @@ class GradientLoop(TrainingLoop):
         self._started_at = time.perf_counter()
         return step
 
-    def _start_step(self, step: events.RunStep) -> Any:
-        position = self.position
-        steps = self._plan_step(step.view, self.member.group)
-        self._seed("member", position.step, step.view.rank)
-        share = steps.assigned[step.view.rank]
-        self._held, loaded = self._selector.for_step(position, share)
-        self._has_placeholder = not schedule.intersection(share, loaded)
-        upcoming = self._selector.forecast_steps(position, steps, steps.assigned, self._is_complete)
-        return self._start_batch(position.epoch, loaded, upcoming, steps.weight_per_sample)
-
     def _plan_step(self, view: View, group: GroupHandle) -> ViewSteps:
         """Divide the current step among the members of ``view``."""
         steps = self._view_steps
         if steps is None or steps.view is not view:
-            steps = self._view_steps = ViewSteps(view, group, self.plan.batch_size, self._min_batch_size)
-        steps.assigned = steps.planner.assign(self._selector.pool(self.position))
+            steps = self._view_steps = ViewSteps(view, group, self.plan.batcher)
+            self.feed.batcher = steps.batcher
+            self._exchanged_at = self.plan.context.clock()
+            self._logger.log_division(steps)
+        steps.assigned = steps.planner.assign(self.position.epoch, self._selector.pool(self.position))
         self.shares = dict(zip(steps.names, map(count, steps.assigned), strict=True))
         self._exchange = None
         return steps
+
+    def _is_idle(self, steps: ViewSteps) -> bool:
+        return self.plan.batcher.allows_idle and not steps.assigned[steps.view.rank]
+
+    def _sit_out(self) -> None:
+        """Take part in the exchange before the script sees the step. If the view breaks, start it again."""
+        self._held = []
+        self._was_idle = True
+        self._accumulator = Accumulator(self._model, 0, 1.0)
+        self._obtain_result(skipped=True)
+
+    def _start_step(self) -> Any:
+        position, steps = self.position, self._view_steps
+        assert steps is not None
+        self._seed("member", position.step, steps.view.rank)
+        share = steps.assigned[steps.view.rank]
+        batch = self._selector.for_step(position, steps.assigned, steps.view.rank)
+        self._held = share or batch.spans
+        self._has_placeholder = not schedule.intersection(share, batch.spans)
+        upcoming = self._selector.forecast_steps(position, steps, steps.assigned, self._is_complete)
+        return self._start_batch(batch, upcoming, steps.weight_per_sample)
 
     def _start_replay(self, step: events.ReplayStep) -> Any:
         position = self.position
@@ -176,9 +198,8 @@ class GradientLoop(TrainingLoop):
         if not self.member.has_view:
             self.shares = {}
         self._seed("replay", position.step, step.attempt, self.member.id)
-        loaded = self._selector.for_replay(position, cast(Content, step.result), step.attempt)
-        upcoming = self._selector.forecast_replays(self.member.results_to_replay)
-        return self._start_batch(position.epoch, loaded, upcoming, 1.0)
+        batch = self._selector.for_replay(position, cast(Content, step.result), step.attempt)
+        return self._start_batch(batch, self._selector.forecast_replays(self.member.results_to_replay), 1.0)
 
     # ---------------------------------------------------------------------------------- in the backward
     def _check_backward_allowed(self) -> None:
@@ -203,7 +224,7 @@ class GradientLoop(TrainingLoop):
             )
 
     def _skip_step(self) -> None:
-        if self._accumulator.passes and not (self._accumulator.in_pass or self.plan.micro_batch_size):
+        if self._accumulator.passes and not (self._accumulator.in_pass or self.plan.has_micro_batches):
             raise ConfigError(
                 f"Step {self.step} had no backward() call outside no_sync(), but a Team needs one for each "
                 f"batch. {ACCUMULATION_ADVICE}"
@@ -223,7 +244,11 @@ class GradientLoop(TrainingLoop):
                 self._exchange.send_copied_buckets()  # the device may still be computing the later ones
             self._replica.synchronize()  # to time the device's work
             duration_s = time.perf_counter() - self._started_at
-            self._speeds.append(self.plan.context.speed(count(self.loaded), duration_s))
+            if self._was_idle:  # the earlier measurements are old
+                self._was_idle = False
+                self._speeds.clear()
+            work = self.feed.batcher.cost(self.epoch, self.loaded)
+            self._speeds.append(self.plan.context.speed(work, duration_s))
         result = self._obtain_result(skipped=False)
         if result is None:  # the state will be replaced, so this iteration has no effect
             self.loss = self._accumulator.mean_loss()
@@ -258,7 +283,9 @@ class GradientLoop(TrainingLoop):
         self.loss = result["loss"]
         self._skipped_samples += count(self.skipped)
         share = count(self.counted.get(member.id, []))
-        member.notify(events.StatusChanged(speed=self._speed, share=share, metrics=b""))
+        estimate = self._view_steps.speedup.estimate if self._view_steps and member.has_view else None
+        speedup = estimate.factor if estimate else 0.0
+        member.notify(events.StatusChanged(speed=self._speed, share=share, speedup=speedup, metrics=b""))
         if result["stop"]:
             member.notify(events.StopRequested(StopRequest(result["stop"]), at_once=True))
         self._report_progress(result)
@@ -280,7 +307,7 @@ class GradientLoop(TrainingLoop):
         if self._exchange is None:
             shares = [count(spans) for spans in steps.assigned]
             unit = self._accumulator.unit if self._contributed(skipped) and self._accumulator.weight else 0.0
-            estimate = sum(shares) * steps.weight_per_sample
+            estimate = max(sum(shares), 1) * steps.weight_per_sample
             self._exchange = GradientExchange(
                 self._replica, steps.group, self._quantizer, shares, unit, estimate, self._scaler is None
             )
@@ -289,7 +316,8 @@ class GradientLoop(TrainingLoop):
     def _run_exchange(self, skipped: bool) -> Content:
         steps = self._view_steps
         assert steps is not None
-        started_at = time.perf_counter()
+        clock = self.plan.context.clock
+        started_at, waiting_since = time.perf_counter(), clock()
         position = self.position
         after = schedule.advance(position, steps.view.id, steps.assigned, self._selector.epoch_size(position))
         check = int(after.lineage[:10], 16) + after.epoch + self.source.order_digest(position.epoch)
@@ -306,6 +334,7 @@ class GradientLoop(TrainingLoop):
             "stop": self.member.stop_request,
             "metrics": self._metrics.pending,
             "probe": probe.values,
+            **self._timing,
         }
         exchanged = self._start_exchange(skipped).finish(steps.gatherer(has_probe), fields)
         if any(report.check != check for report in exchanged.reports):
@@ -314,7 +343,12 @@ class GradientLoop(TrainingLoop):
                 "the same dataset on all members, and a sampler whose order depends only on its seed."
             )
         self.member.exchange_s = time.perf_counter() - started_at
-        result = steps.conclude(exchanged)
+        previous, self._exchanged_at = self._exchanged_at, clock()
+        self._timing = {
+            "step_s": self._exchanged_at - previous,
+            "waited_s": self._exchanged_at - waiting_since,
+        }
+        result = steps.conclude(position.epoch, exchanged)
         self._inspect_reports(steps, exchanged.reports, after.step, probe)
         return Content(after, result)
 
@@ -322,6 +356,7 @@ class GradientLoop(TrainingLoop):
         self, steps: ViewSteps, reports: list[StepReport], next_step: int, probe: Probe
     ) -> None:
         self._logger.log_shares(steps, next_step)
+        self._logger.log_speed(steps, reports)
         self._logger.log_skipped(
             steps, reports, self.step, lambda spans: self.source.indices(self.epoch, spans)
         )

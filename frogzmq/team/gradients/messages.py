@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from frogzmq.team.division import Division
+from frogzmq.team.gradients.speedup import Speedup, slow_member
 from frogzmq.team.gradients.view import ViewSteps
 from frogzmq.team.loop import format_indices
 from frogzmq.team.schedule import Spans
@@ -16,17 +18,95 @@ SHARES_MIN_CHANGE = 0.1
 # After this many messages about skipped samples, at most one is logged per interval.
 SKIP_MESSAGES = 50
 SKIP_INTERVAL_S = 10.0
+# The speedup is logged for each membership, and at most this often if it has changed by this fraction.
+SPEEDUP_INTERVAL_S = 300.0
+SPEEDUP_MIN_CHANGE = 0.2
 
 
 class StepLogger:
-    def __init__(self, log: Callable[[str], None], batch_size: int) -> None:
+    def __init__(self, log: Callable[[str], None], division: Division) -> None:
         self._log = log
-        self._batch_size = batch_size
+        self._division = division
+        self._topics: set[str] = set()  # of the messages that are logged only once
+        self._logged_speedup = 0.0
+        self._speedup_due_at = 0.0
         self._logged_shares: dict[str, int] = {}
         self._shares_due_at = 0.0
         self._skip_messages = 0
         self._omitted_messages = 0
         self._skip_due_at = 0.0
+
+    def _log_once(self, topic: str, text: str) -> None:
+        if text and topic not in self._topics:
+            self._topics.add(topic)
+            self._log(text)
+
+    def log_division(self, steps: ViewSteps) -> None:
+        """Log what follows from the way in which a new view divides its steps."""
+        batcher = steps.batcher
+        self._logged_speedup = 0.0
+        if batcher.members == 1:
+            return
+        if not batcher.is_whole:
+            self._log_once("split", self._division.split_warning)
+            return
+        batches = len(batcher.typical_sizes())
+        if batches < batcher.members:
+            self._log_once(
+                "idle",
+                f"Only {batches} of {batcher.members} members can work at a time, because a step has "
+                f"{batches} whole batch{'es' * (batches > 1)}. {self._division.idle_advice}",
+            )
+        if batches > 1 and batcher.min_size > 1:
+            self._log_once(
+                "statistics",
+                "The running statistics of BatchNorm follow only the batches of the member with the largest "
+                "share, so they differ from a single process's. The gradients do not.",
+            )
+
+    def log_speed(self, steps: ViewSteps, reports: list[StepReport]) -> None:
+        batcher = steps.batcher
+        speeds = [report.speed for report in reports]
+        must_compute = steps.speedup.is_warm and not batcher.allows_idle
+        if must_compute and (slow := slow_member(speeds, batcher.batch_size, batcher.smallest_share)):
+            name = steps.names[slow[0]]
+            self._log_once(
+                name,
+                f"{name} makes the steps {slow[1]:.1f} times as long as they would be without it, because "
+                "this loop computes a batch on every member. Stop that member, or use a larger global batch.",
+            )
+        if (speedup := steps.speedup.estimate) is not None:
+            self._log_speedup(speedup, steps.names)
+
+    def _log_speedup(self, speedup: Speedup, names: list[str]) -> None:
+        now = time.monotonic()
+        logged = self._logged_speedup
+        has_changed = (
+            now >= self._speedup_due_at and abs(speedup.factor - logged) > SPEEDUP_MIN_CHANGE * logged
+        )
+        needs_advice = round(speedup.factor, 2) < 1 and "slowdown" not in self._topics
+        if logged and not (has_changed or needs_advice):
+            return
+        self._logged_speedup = speedup.factor
+        self._speedup_due_at = now + SPEEDUP_INTERVAL_S
+        text = (
+            f"The team is {speedup.factor:.2f} times as fast as its fastest member, "
+            f"{names[speedup.fastest]}, would be alone."
+        )
+        if not needs_advice:
+            self._log(text)
+        elif speedup.bottleneck is None:
+            self._log_once(
+                "slowdown",
+                f"{text} The members wait for the network. Accumulate more batches per step, or pass "
+                "exchange= to quantize the gradients or to use DiLoCo.",
+            )
+        else:
+            self._log_once(
+                "slowdown",
+                f"{text} The others wait for {names[speedup.bottleneck]}. Accumulate more batches per step, "
+                "stop that member, or pass exchange= to use DiLoCo.",
+            )
 
     def log_shares(self, steps: ViewSteps, step: int) -> None:
         now = time.monotonic()
@@ -34,7 +114,7 @@ class StepLogger:
         if not members_changed and now < self._shares_due_at:
             return
         shares = dict(zip(steps.names, steps.planner.shares(), strict=True))
-        threshold = SHARES_MIN_CHANGE * self._batch_size
+        threshold = SHARES_MIN_CHANGE * steps.batcher.batch_size
         if members_changed or any(
             abs(shares[name] - self._logged_shares[name]) >= threshold for name in shares
         ):

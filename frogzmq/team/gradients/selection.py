@@ -7,8 +7,8 @@ from itertools import pairwise
 
 from frogzmq.errors import ConfigError
 from frogzmq.team import schedule
-from frogzmq.team.data.base import Source
-from frogzmq.team.data.screening import Batch, ScreenedLoader
+from frogzmq.team.data.feed import BatchFeed, LocalBatch
+from frogzmq.team.data.screening import ScreenedLoader
 from frogzmq.team.gradients.view import ViewSteps
 from frogzmq.team.schedule import Spans
 from frogzmq.team.state.content import Content
@@ -16,17 +16,17 @@ from frogzmq.wire.team import UNBOUNDED_END, Position
 
 
 class SampleSelector:
-    """Selects this member's samples. ``min_size`` is the smallest batch size that the model accepts."""
+    """Selects this member's samples. ``feed`` has the batcher of the current view."""
 
-    def __init__(self, source: Source, loader: ScreenedLoader, batch_size: int, min_size: int) -> None:
-        self._source = source
+    def __init__(self, loader: ScreenedLoader, feed: BatchFeed, allows_idle: bool) -> None:
         self._loader = loader
-        self._batch_size = batch_size
-        self._min_size = min_size
+        self._feed = feed
+        self._allows_idle = allows_idle
 
     def epoch_size(self, position: Position) -> int:
         """Return the epoch's number of samples, counting only as far as the next step needs."""
-        return self._loader.epoch_size(position, position.pool[-1][0] + self._batch_size + self._min_size)
+        batcher = self._feed.batcher
+        return self._loader.epoch_size(position, position.pool[-1][0] + batcher.batch_size + batcher.min_size)
 
     def pool(self, position: Position) -> Spans:
         """Return the samples that the next step can use."""
@@ -38,43 +38,53 @@ class SampleSelector:
             )
         return pool
 
-    def for_step(self, position: Position, share: Spans) -> tuple[Spans, Spans]:
-        """Return the samples that this member is responsible for in a step, and those that it loads."""
-        loaded = self._loader.usable(position.epoch, share) or self._placeholder(position, [])
-        return share or loaded, loaded
+    def for_step(self, position: Position, assigned: list[Spans], rank: int) -> LocalBatch:
+        """Return the samples that this member loads in a step. It is idle if there are none."""
+        spans = self._loader.usable(position.epoch, assigned[rank])
+        if not spans and (assigned[rank] or not self._allows_idle):
+            spans = self._placeholder(position, [])
+        return LocalBatch(position.epoch, spans, schedule.union(span for each in assigned for span in each))
 
-    def for_replay(self, position: Position, result: Content, attempt: int) -> Spans:
-        """Return a placeholder of samples that counted in the step. Each attempt uses other samples."""
+    def for_replay(self, position: Position, result: Content, attempt: int) -> LocalBatch:
+        """Return a placeholder of samples that counted in the step, if the loop needs one."""
+        spans = [] if self._allows_idle else self._replay_placeholder(position, result, attempt)
+        return LocalBatch(position.epoch, spans, spans)
+
+    def _replay_placeholder(self, position: Position, result: Content, attempt: int) -> Spans:
+        """Each attempt uses other samples."""
         self.pool(position)  # a stream must be read this far
+        batcher = self._feed.batcher
         by_member: list[Spans] = list(result.value["counted"].values())
         counted = schedule.union(span for spans in by_member for span in spans)
         if not counted:
             return self._placeholder(position, result.value["skipped"])
         if attempt == 0:
-            return schedule.first(counted, self._min_size)
+            return batcher.first_batch(position.epoch, counted)
+        if attempt == 1 and batcher.is_whole:
+            return batcher.micro_batches(position.epoch, counted)[-1]
         if attempt == 1:
-            return schedule.without(
-                counted, schedule.first(counted, schedule.count(counted) - self._min_size)
-            )
+            earlier = schedule.first(counted, schedule.count(counted) - batcher.min_size)
+            return schedule.without(counted, earlier)
         return max(by_member, key=schedule.count)  # the loop may be skipping small batches
 
     def _placeholder(self, position: Position, avoided: Spans) -> Spans:
-        earlier = schedule.without([(0, self._source.length)], position.pool)
+        batcher = self._feed.batcher
+        earlier = schedule.without([(0, batcher.source.length and self.epoch_size(position))], position.pool)
         pool = self.pool(position)
         for candidates in (schedule.without(pool, avoided), earlier, pool):
             remaining = candidates
             while remaining:
-                tried = schedule.first(remaining, self._min_size)
+                tried = batcher.first_batch(position.epoch, remaining)
                 if usable := self._loader.usable(position.epoch, tried):
                     return usable
                 remaining = schedule.without(remaining, tried)
         raise ConfigError("No sample of the dataset can be loaded. Check the errors above.")
 
-    def forecast_replays(self, results: Sequence[Content]) -> Iterator[Batch]:
+    def forecast_replays(self, results: Sequence[Content]) -> Iterator[LocalBatch]:
         """Yield the placeholders for all results but the first."""
         for previous, result in pairwise(results):
             if result.position.step > previous.position.step and result.value["updates"]:
-                yield previous.position.epoch, self.for_replay(previous.position, result, 0)
+                yield self.for_replay(previous.position, result, 0)
 
     def forecast_steps(
         self,
@@ -82,11 +92,14 @@ class SampleSelector:
         steps: ViewSteps,
         assigned: list[Spans],
         is_complete: Callable[[Position], bool],
-    ) -> Iterator[Batch]:
+    ) -> Iterator[LocalBatch]:
         """Yield this member's batches after the step with ``assigned``, if the team stays as it is."""
         while True:
             position = schedule.advance(position, steps.view.id, assigned, self.epoch_size(position))
             if is_complete(position):
                 return
-            assigned = steps.planner.forecast(self.pool(position))
-            yield position.epoch, self.for_step(position, assigned[steps.view.rank])[1]
+            assigned = steps.planner.forecast(position.epoch, self.pool(position))
+            batch = self.for_step(position, assigned, steps.view.rank)
+            if not batch.spans:  # an idle member would search the rest of the run for its next batch
+                return
+            yield batch

@@ -9,11 +9,12 @@ from torch import Tensor
 
 from frogzmq.client.group import GroupHandle
 from frogzmq.team import schedule
+from frogzmq.team.data.batching import Batcher
 from frogzmq.team.gather import ReportGatherer
 from frogzmq.team.gradients.exchange import Exchanged
+from frogzmq.team.gradients.speedup import SpeedupMeter
 from frogzmq.team.metrics import means
 from frogzmq.team.protocol.events import View
-from frogzmq.team.protocol.planner import BatchPlanner
 from frogzmq.team.schedule import Spans
 
 # The peer gets the gradients in a few small segments at a time. Otherwise the shared memory and the peer
@@ -43,13 +44,15 @@ class ViewSteps:
         weight_per_sample: The ratio in the last step, which estimates the next step's total weight.
     """
 
-    def __init__(self, view: View, group: GroupHandle, batch_size: int, min_share: int) -> None:
+    def __init__(self, view: View, group: GroupHandle, batcher: Batcher) -> None:
         self.view = view
         self.group = group
         group.segment_bytes = SEGMENT_BYTES
         group.max_segments_in_flight = SEGMENTS_IN_FLIGHT
         self.names = [str(member) for member in view.members]
-        self.planner = BatchPlanner(view, batch_size, min_share)
+        self.batcher = batcher.for_view(view)
+        self.planner = self.batcher.planner(view)
+        self.speedup = SpeedupMeter(len(view.members))
         self.assigned: list[Spans] = []
         self.weight_per_sample = 1.0
         # Reports with a probe are larger, and would make all reports as large if they shared a capacity.
@@ -58,7 +61,7 @@ class ViewSteps:
     def gatherer(self, has_probe: bool) -> ReportGatherer:
         return self._gatherers[has_probe]
 
-    def conclude(self, exchanged: Exchanged) -> dict[str, Any]:
+    def conclude(self, epoch: int, exchanged: Exchanged) -> dict[str, Any]:
         """Return the ``StepResult`` of the current step, and prepare for the next one."""
         reports = exchanged.reports
         counted = {
@@ -77,6 +80,7 @@ class ViewSteps:
         if exchanged.weight:
             self.weight_per_sample = exchanged.weight / sum(map(schedule.count, counted.values()))
         self.planner.complete_step([report.speed for report in reports])
+        self.speedup.record([self.batcher.cost(epoch, spans) for spans in self.assigned], reports)
         result = StepResult(
             gradients=exchanged.gradients,
             buffers=exchanged.buffers,

@@ -96,6 +96,7 @@ class ResultRequested:
     """The local work on the samples ``held`` is done.
 
     If the loop ``skipped`` its batch, it cannot apply the result in this iteration, and replays it instead.
+    An *idle* member, which has no samples in the step, does the same without starting an iteration.
     """
 
     held: Spans
@@ -191,6 +192,7 @@ class StatusChanged:
 
     speed: float | None = None
     share: int | None = None
+    speedup: float | None = None
     metrics: bytes | None = None
 
 

@@ -176,11 +176,8 @@ class MemberMachine:
         self.roster.send_if_changed(now, out, waiting=self._is_waiting)
 
     def _on_status(self, event: events.StatusChanged, now: float, out: list[Effect]) -> None:
-        old = self.roster.beat.performance
-        speed = old.speed if event.speed is None else event.speed
-        share = old.share if event.share is None else event.share
-        metrics = old.metrics if event.metrics is None else event.metrics
-        self.roster.update(replace(old, speed=speed, share=share, metrics=metrics))
+        changes = {name: value for name, value in vars(event).items() if value is not None}
+        self.roster.update(replace(self.roster.beat.performance, **changes))
 
     def _on_exiting(self, event: events.Exiting, now: float, out: list[Effect]) -> None:
         self.roster.send_if_changed(now, out, waiting=False)
@@ -352,6 +349,8 @@ class MemberMachine:
         if self.view is not None and self.roster.status.phase == TeamPhase.TRAINING:
             return events.Exchange(self.view)
         self._leave_view(out)
+        if is_step and self._request.skipped and not self._request.held:
+            return events.NoResult()  # an idle member starts the step again, and may get samples this time
         if is_step and (self._must_stop() or self._rules.is_complete(self.position)):
             return events.CopyState()
         return None

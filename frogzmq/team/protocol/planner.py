@@ -1,38 +1,163 @@
-"""Divides the batches of one view among its members."""
+"""Divides the steps of one view among its members.
+
+All members of a view create a planner and give it the same inputs, so they get the same plans.
+"""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
 
 from frogzmq.team import schedule
 from frogzmq.team.protocol.events import View
 from frogzmq.team.schedule import Spans
 
+# An idle member gets work now and then, so that its speed is measured again. Together, these steps may delay
+# the team by this fraction of its time.
+REMEASURE_TIME_FRACTION = 0.02
+REMEASURE_MIN_STEPS = 10  # between two such steps of a member, because they discard prefetched batches
+FIRST_MEASUREMENTS = 2  # a new member gets work in this many steps, because its first one is slow
 
-class BatchPlanner:
-    """All members of a view create a planner and give it the same inputs, so they get the same plans.
 
-    Attributes:
-        speeds: The samples per second of each member, by which batches are currently divided.
-    """
+class Planner(Protocol):
+    """Assigns the samples of each step to the ranks of a view."""
+
+    def assign(self, epoch: int, pool: Spans) -> list[Spans]:
+        """Return each member's samples for the next step."""
+
+    def forecast(self, epoch: int, pool: Spans) -> list[Spans]:
+        """Return each member's samples for a later step, assuming that the speeds stay the same."""
+
+    def complete_step(self, measured_speeds: list[float]) -> None: ...
+
+    def shares(self) -> list[int]:
+        """Return each member's number of samples in a typical step."""
+
+
+class SharePlanner(Planner):
+    """Gives every member a run of consecutive samples, whose length is in proportion to its speed."""
 
     def __init__(self, view: View, batch_size: int, min_share: int) -> None:
-        self.view = view
-        self.speeds = [member.beat.performance.speed for member in view.members]
+        self._speeds = [member.beat.performance.speed for member in view.members]
         self._held = [member.status.held for member in view.members]
         self._batch_size = batch_size
         self._min_share = min_share
 
-    def assign(self, pool: Spans) -> list[Spans]:
-        """Return each member's samples for the next step."""
-        return schedule.assign(pool, self._batch_size, self.speeds, self._min_share, self._held)
+    def assign(self, epoch: int, pool: Spans) -> list[Spans]:
+        return schedule.assign(pool, self._batch_size, self._speeds, self._min_share, self._held)
 
-    def forecast(self, pool: Spans) -> list[Spans]:
-        """Return each member's samples for a later step, assuming that the speeds stay the same."""
-        return schedule.assign(pool, self._batch_size, self.speeds, self._min_share)
+    def forecast(self, epoch: int, pool: Spans) -> list[Spans]:
+        return schedule.assign(pool, self._batch_size, self._speeds, self._min_share)
 
     def complete_step(self, measured_speeds: list[float]) -> None:
-        self.speeds = schedule.rebalance(self._batch_size, self.speeds, measured_speeds, self._min_share)
+        self._speeds = schedule.rebalance(self._batch_size, self._speeds, measured_speeds, self._min_share)
         self._held = []
 
     def shares(self) -> list[int]:
-        """Return each member's part of a full batch."""
-        return schedule.shares(self._batch_size, self.speeds, self._min_share)
+        return schedule.shares(self._batch_size, self._speeds, self._min_share)
+
+
+class Pieces(Protocol):
+    """Cuts steps into pieces, each of which goes to one member."""
+
+    def next_pieces(self, epoch: int, pool: Spans) -> list[Spans]:
+        """Return the pieces of the next step."""
+
+    def typical_sizes(self) -> list[int]:
+        """Return the number of samples in each piece of a typical step."""
+
+    def cost(self, epoch: int, spans: Spans) -> float:
+        """Return the work of computing these samples. An average sample costs 1."""
+
+
+class PiecePlanner(Planner):
+    """Gives each piece of a step to the member that would finish it first. Slow members may get none."""
+
+    def __init__(self, view: View, pieces: Pieces) -> None:
+        self._pieces = pieces
+        self._speeds = [member.beat.performance.speed for member in view.members]
+        self._measured = self._speeds  # the plans follow these only if that helps
+        self._held = [member.status.held for member in view.members]
+        self._ranks = range(len(view.members))
+        self._missing_measurements = [0 if speed else FIRST_MEASUREMENTS for speed in self._speeds]
+        self._idle_steps = [0] * len(self._ranks)
+        self._idle_s = [0.0] * len(self._ranks)
+        self._costs: list[float] = []  # of the current step's pieces
+        self._assigned: list[Spans] = []
+
+    def assign(self, epoch: int, pool: Spans) -> list[Spans]:
+        pieces = self._pieces.next_pieces(epoch, pool)
+        self._costs = [self._pieces.cost(epoch, piece) for piece in pieces]
+        owners = schedule.distribute(self._costs, self._speeds)
+        if (rank := self._rank_to_measure(owners)) is not None:
+            owners = schedule.distribute(self._costs, self._speeds, rank)
+        is_resumed = any(self._held)
+        self._assigned = self._resume(pool, pieces, owners) if is_resumed else self._by_rank(pieces, owners)
+        return self._assigned
+
+    def forecast(self, epoch: int, pool: Spans) -> list[Spans]:
+        pieces = self._pieces.next_pieces(epoch, pool)
+        costs = [self._pieces.cost(epoch, piece) for piece in pieces]
+        return self._by_rank(pieces, schedule.distribute(costs, self._speeds))
+
+    def _by_rank(self, pieces: list[Spans], owners: list[int]) -> list[Spans]:
+        assigned: list[Spans] = [[] for _ in self._ranks]
+        for piece, owner in zip(pieces, owners, strict=True):
+            assigned[owner] += piece
+        return [schedule.union(spans) for spans in assigned]
+
+    def _resume(self, pool: Spans, pieces: list[Spans], owners: list[int]) -> list[Spans]:
+        """Plan an interrupted step. Members keep the samples whose gradients they have, unless those overlap.
+
+        The others get their usual number of pieces. Whatever remains stays in the pool.
+        """
+        assigned: list[Spans] = [[] for _ in self._ranks]
+        for rank in sorted(self._ranks, key=lambda rank: -schedule.count(self._held[rank])):
+            pieces = [rest for piece in pieces if (rest := schedule.intersection(piece, pool))]
+            offered = schedule.union(span for piece in pieces[: owners.count(rank)] for span in piece)
+            spans = self._held[rank] or offered
+            if not schedule.without(spans, pool):
+                assigned[rank] = spans
+                pool = schedule.without(pool, spans)
+        return assigned
+
+    def _step_time(self, owners: Sequence[int]) -> float:
+        """Return how long the current step would take if its pieces had these owners."""
+        loads = [0.0] * len(self._ranks)
+        for cost, owner in zip(self._costs, owners, strict=True):
+            loads[owner] += cost
+        speeds = schedule.assumed_speeds(self._measured)
+        return max(load / speed for load, speed in zip(loads, speeds, strict=True))
+
+    def _rank_to_measure(self, owners: list[int]) -> int | None:
+        """Return a member that would be idle, but gets a piece so that its speed is measured."""
+        idle = sorted(set(self._ranks) - set(owners), key=lambda rank: (-self._idle_steps[rank], rank))
+        for rank in idle:
+            if self._missing_measurements[rank]:
+                return rank
+            if self._idle_steps[rank] >= REMEASURE_MIN_STEPS:
+                delay_s = min(self._costs) / schedule.assumed_speeds(self._measured)[rank]
+                delay_s -= self._step_time(owners)
+                if delay_s * len(idle) <= REMEASURE_TIME_FRACTION * self._idle_s[rank]:
+                    return rank
+        return None
+
+    def complete_step(self, measured_speeds: list[float]) -> None:
+        self._measured = measured_speeds
+        self._held = [[] for _ in self._ranks]
+        planned_s = self._step_time(schedule.distribute(self._costs, self._speeds))
+        best_s = self._step_time(schedule.distribute(self._costs, measured_speeds))
+        if planned_s > schedule.REBALANCE_GAIN * best_s or not all(self._speeds):
+            self._speeds = measured_speeds
+        for rank, spans in enumerate(self._assigned):
+            self._idle_steps[rank] = 0 if spans else self._idle_steps[rank] + 1
+            self._idle_s[rank] = 0.0 if spans else self._idle_s[rank] + best_s
+            if spans and self._missing_measurements[rank]:
+                self._missing_measurements[rank] -= 1
+
+    def shares(self) -> list[int]:
+        sizes = self._pieces.typical_sizes()
+        owners = schedule.distribute(sizes, self._speeds)
+        return [
+            sum(n for n, owner in zip(sizes, owners, strict=True) if owner == rank) for rank in self._ranks
+        ]

@@ -23,7 +23,7 @@ PROBE_RELATIVE_TOLERANCE = 0.02
 LISTED_DIFFERENCES = 4
 FROZEN_MODE = "the option frozen"  # "frozen" can be the keyword of an object with a state
 # Settings that members must agree on, but that say nothing about which run a checkpoint belongs to.
-OPERATIONAL_SETTINGS = ("nnodes", "resume_settings", FROZEN_MODE)
+OPERATIONAL_SETTINGS = ("nnodes", "resume_settings", "whole_batches", FROZEN_MODE)
 OVERFLOW_PREFIX = "the digest of the remaining"  # starts the name of the field for settings that do not fit
 _POSITIONAL_FIELD = re.compile(r"(?P<key>part(?P<position>\d+))(?P<rest>[. ].*)?")
 _FROZEN_PREFIX = "frozen: "  # starts the name of a field that lists digests of frozen parameters

@@ -83,6 +83,15 @@ class Startup:
 
 
 @dataclass(frozen=True)
+class Batching:
+    """How a member's loop lets a step be divided. A view uses each field only if all members agree on it."""
+
+    whole_size: U32 = 0  #: Size of the micro-batches that it keeps whole; 0 if it splits them.
+    allows_idle: bool = False  #: Whether its loop can take a step without computing anything.
+    costs: U32 = 0  #: Digest of the costs of its samples, such as their tokens; 0 if it knows none.
+
+
+@dataclass(frozen=True)
 class Experiment:
     """Identifies what a member trains, and the run that its state belongs to."""
 
@@ -127,6 +136,7 @@ class Performance:
 
     share: U32 = 0  #: Number of samples that the member processed in its last step.
     speed: PerSecond = 0.0  #: Samples per second; 0 if unknown.
+    speedup: PerSecond = 0.0  #: The team's speed as a multiple of its fastest member's alone; 0 if unknown.
     uplink: PerSecond = 0.0  #: Upload bandwidth in bits per second.
     metrics: Annotated[bytes, MaxLen(limits.TEAM_METRICS_BYTES)] = b""
     """JSON of the logged metrics that no step carries to the other members."""
@@ -166,7 +176,16 @@ class Crashes:
 
 
 HeartbeatPart: TypeAlias = (
-    Envelope | Startup | Experiment | Status | Progress | Performance | Download | Connections | Crashes
+    Envelope
+    | Startup
+    | Batching
+    | Experiment
+    | Status
+    | Progress
+    | Performance
+    | Download
+    | Connections
+    | Crashes
 )
 
 
@@ -177,6 +196,7 @@ class Heartbeat(WireModel):
     pid: U32
     envelope: Envelope = Envelope()
     startup: Startup = Startup()
+    batching: Batching = Batching()
     experiment: Experiment = Experiment()
     status: Status = Status()
     progress: Progress = Progress()

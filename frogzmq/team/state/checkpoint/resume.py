@@ -45,9 +45,13 @@ def seal(position: Position, state: Any) -> Position:
     return position.model_copy(update={"lineage": name_of(position.step, *describe(state)), "sealed": True})
 
 
-def _initial_position(state: ReplicatedState, data: str) -> Position:
+def _initial_position(state: ReplicatedState, setup: Setup, initial: Position) -> Position:
     """Return a position whose lineage is a digest of the state, so that equal states need no transfer."""
-    return seal(Position(data=data), state.read())
+    position = seal(initial, state.read())
+    if position.step:  # a framework has loaded its own checkpoint, with which a new run begins
+        origin = seal(initial, state.read()["model"]).lineage  # other parts may depend on the machine
+        return position.model_copy(update={"origin": origin, "setup": setup, "resumed": True})
+    return position
 
 
 def _check_data(position: Position, data: str, source: str) -> None:
@@ -75,34 +79,35 @@ def _config_warnings(script: Setup, initial: Setup | None, source: str) -> list[
 def find_start(
     state: ReplicatedState,
     setup: Setup,
-    data: str,
+    initial: Position,
     checkpoint: Checkpoint | None,
     interrupted: Position | None,
 ) -> Start:
     """Load the checkpoint, if there is one.
 
-    ``setup`` describes the script, and ``data`` the dataset and its order.
+    ``setup`` describes the script. ``initial`` is the position of its own state, and describes its data.
     ``interrupted`` is the position of an earlier loop of the same ``Team``, whose state is still in memory.
     """
+    data = initial.data
     if interrupted is not None and interrupted.step:
         _check_data(interrupted, data, "the interrupted loop")
         position = interrupted.model_copy(update={"members": 0})
         return Start(position, messages=[f"Continuing the interrupted loop from step {position.step}."])
     if checkpoint is None:
-        return Start(_initial_position(state, data))
+        return Start(_initial_position(state, setup, initial))
     checkpoint.allow_infinities(state.read())
     try:
         content = checkpoint.load()
     except IntegrityError as error:
-        return Start(_initial_position(state, data), damage=error)
+        return Start(_initial_position(state, setup, initial), damage=error)
     if content is None:
-        return Start(_initial_position(state, data))
+        return Start(_initial_position(state, setup, initial))
     source = f"the checkpoint in {checkpoint.folder}"
     if not content.position.data:
         from frogzmq.team.state.checkpoint.dcp import restore_keys
 
         messages = state.resume(restore_keys(content.value, state.read()), source)
-        return Start(_initial_position(state, data), imported=True, messages=messages)
+        return Start(_initial_position(state, setup, initial), imported=True, messages=messages)
     _check_data(content.position, data, source)
     messages = state.resume(content.value, source) + _config_warnings(setup, content.position.setup, source)
     position = content.position.model_copy(update={"resumed": True, "members": 0})

@@ -12,7 +12,7 @@ from frogzmq.team import schedule
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import MemberInfo, Transfer, View
 from frogzmq.team.protocol.machine import MemberMachine, Rules
-from frogzmq.team.protocol.planner import BatchPlanner
+from frogzmq.team.protocol.planner import PiecePlanner, Planner, SharePlanner
 from frogzmq.team.protocol.requirements import MachineRange
 from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.team.schedule import Spans, name_of
@@ -86,7 +86,8 @@ class SimMember:
         self._published = start.position
         self._speed = self._rng.choice([10.0, 20.0, 40.0])
         self._operations = 0  # in the current view
-        self._planner: BatchPlanner | None = None
+        self._planner: Planner | None = None
+        self._planned_view: View | None = None
         self._transfer: Transfer | None = None
         self._deferred: list[Callable[[], None]] | None = None  # a list while the process is suspended
         self._heartbeats = 0
@@ -200,7 +201,11 @@ class SimMember:
             held: Spans = []
             runs_loop = isinstance(step, events.RunStep) or step.result.updates
             if isinstance(step, events.RunStep):
-                held = self._assign(step.view)[step.view.rank] or schedule.first(self._pool(), 1)
+                held = self._assign(step.view)[step.view.rank]
+                if scenario.whole_size and not held:
+                    yield from self._request(events.ResultRequested([], skipped=True))  # it is idle
+                    continue
+                held = held or schedule.first(self._pool(), 1)
             if runs_loop:
                 yield from self._compute(schedule.count(held) or 1)
             skipped = runs_loop and self._rng.random() < scenario.skip_probability
@@ -235,9 +240,14 @@ class SimMember:
         return schedule.without(self.machine.position.pool, [(self._scenario.samples, UNBOUNDED_END)])
 
     def _assign(self, view: View) -> list[Spans]:
-        if self._planner is None or self._planner.view is not view:
-            self._planner = BatchPlanner(view, self._scenario.batch_size, 1)
-        return self._planner.assign(self._pool())
+        scenario = self._scenario
+        if self._planner is None or self._planned_view is not view:
+            self._planned_view = view
+            is_whole = scenario.whole_size > 0
+            self._planner = (
+                PiecePlanner(view, scenario) if is_whole else SharePlanner(view, scenario.batch_size, 1)
+            )
+        return self._planner.assign(self.machine.position.epoch, self._pool())
 
     # ---------------------------------------------------------------------------------------- the tasks
     def _request(self, request: events.Request) -> Activity[Any]:

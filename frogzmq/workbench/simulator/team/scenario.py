@@ -6,6 +6,7 @@ import random
 from dataclasses import dataclass
 
 from frogzmq.compat import Self
+from frogzmq.team.schedule import Spans, count, first, split
 from frogzmq.wire.team import Position
 
 
@@ -18,6 +19,7 @@ class TeamScenario:
         seeded_alike: Whether all members start with the same weights.
         evaluates: Whether the loop calls ``Team.evaluate`` after each epoch.
         skip_probability: How often a loop skips its batch.
+        whole_size: The size of the micro-batches that stay whole, so that members can be idle; 0 for none.
     """
 
     hosts: str = "ABC"
@@ -31,6 +33,7 @@ class TeamScenario:
     seeded_alike: bool = True
     evaluates: bool = False
     skip_probability: float = 0.0
+    whole_size: int = 0
 
     @classmethod
     def draw(cls, rng: random.Random) -> Self:
@@ -46,7 +49,18 @@ class TeamScenario:
             seeded_alike=bool(checkpoint_steps) or rng.random() < 0.5,
             evaluates=rng.random() < 0.5,
             skip_probability=rng.choice([0.0, 0.0, 0.05, 0.4]),
+            whole_size=rng.choice([0, 0, 4, 8]),
         )
 
     def is_complete(self, position: Position) -> bool:
         return position.epoch >= self.epochs
+
+    # ---------------------------------------------------------------------- the planner's ``Pieces``
+    def next_pieces(self, epoch: int, pool: Spans) -> list[Spans]:
+        return split(first(pool, sum(self.typical_sizes())), self.whole_size)
+
+    def typical_sizes(self) -> list[int]:
+        return [self.whole_size] * max(self.batch_size // self.whole_size, 1)
+
+    def cost(self, epoch: int, spans: Spans) -> float:
+        return count(spans)

@@ -1,0 +1,99 @@
+"""Loads the micro-batches of a member's current step, and forecasts the following ones."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import chain
+from typing import Any, NamedTuple
+
+from frogzmq.team import schedule
+from frogzmq.team.data.batching import Batcher
+from frogzmq.team.data.screening import Batch, ScreenedLoader
+from frogzmq.team.schedule import Spans
+
+
+class LocalBatch(NamedTuple):
+    """A member's samples in one step. ``step`` has those of all members, or with DiLoCo only its own."""
+
+    epoch: int
+    spans: Spans
+    step: Spans
+
+
+class BatchFeed:
+    """``seed`` seeds the global generators from the run's seed and its arguments.
+
+    Attributes:
+        batcher: Forms the micro-batches. The loop replaces it when the membership changes.
+        parts: The samples of each of this member's micro-batches in the current step.
+    """
+
+    def __init__(self, loader: ScreenedLoader, batcher: Batcher, seed: Callable[..., None]) -> None:
+        self._loader = loader
+        self._seed = seed
+        self._current = LocalBatch(0, [], [])
+        self._forecast: Iterator[Batch] = iter(())
+        self._loaded: dict[int, Any] = {}  # ahead of their turn, by their index in ``parts``
+        self._loads_steps = False  # ``load_step`` has been called, and so will be in later steps
+        self.batcher = batcher
+        self.parts: list[Spans] = []
+
+    def start(self, batch: LocalBatch, upcoming: Iterator[LocalBatch]) -> None:
+        """Begin a step. ``upcoming`` forecasts the following ones."""
+        self._current = batch
+        self._loaded = {}
+        self.parts = self.batcher.micro_batches(batch.epoch, batch.spans)
+        self._forecast = (load for each in upcoming for load in self._loads(each))
+
+    def _loads(self, batch: LocalBatch) -> list[Batch]:
+        """Return the loader's batches for a step, in the order of loading."""
+        parts = self.batcher.micro_batches(batch.epoch, batch.spans)
+        parts += self._parts_of_others(batch) if self._loads_steps and parts else []
+        return [(batch.epoch, self.batcher.padded(part)) for part in parts]
+
+    def _parts_of_others(self, batch: LocalBatch) -> list[Spans]:
+        spans = self._loader.usable(batch.epoch, schedule.without(batch.step, batch.spans))
+        return self.batcher.micro_batches(batch.epoch, spans)
+
+    @property
+    def total(self) -> int:
+        """The number of whole micro-batches in the current step, across all members."""
+        return len(self.batcher.micro_batches(self._current.epoch, self._current.step))
+
+    def load(self, index: int) -> Any:
+        """Return one of this member's micro-batches, which is computed next."""
+        batch = self._loaded.pop(index) if index in self._loaded else self._load(self.parts, index)
+        self._seed_by_position("compute", self.parts[index])
+        return batch
+
+    def load_step(self, first: Any) -> tuple[list[Any], list[int]]:
+        """Return the whole micro-batches of all members in order, and the indices of this member's.
+
+        ``first`` is this member's first one, which has been loaded but not computed.
+        """
+        self._loads_steps = True
+        parts = self.parts + self._parts_of_others(self._current)
+        batches = {0: first}
+        for index in range(1, len(self.parts)):
+            batches[index] = self._loaded[index] = self._load(parts, index)
+        for index in range(len(self.parts), len(parts)):
+            with suppress(Exception):  # a bad sample must cost only the member that trains on it
+                batches[index] = self._load(parts, index)
+        self._seed_by_position("compute", parts[0])
+        order = sorted(batches, key=lambda index: parts[index])
+        return [batches[index] for index in order], [order.index(index) for index in range(len(self.parts))]
+
+    def _load(self, parts: list[Spans], index: int) -> Any:
+        def rest() -> Iterator[Batch]:
+            yield from self._loads(current)[index + 1 :]
+
+        current = self._current
+        self._seed_by_position("load", parts[index])
+        batch = current.epoch, self.batcher.padded(parts[index])
+        return self._loader.load(batch, chain(rest(), self._forecast))
+
+    def _seed_by_position(self, purpose: str, part: Spans) -> None:
+        """Give a whole micro-batch the same random numbers on any member."""
+        if self.batcher.is_whole:
+            self._seed(purpose, self._current.epoch, part[0][0])

@@ -1,0 +1,97 @@
+"""How a loop lets its steps be divided among the members, and the checks of the arguments that say so."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from frogzmq.errors import ConfigError
+from frogzmq.team.data.orders import Indices
+
+
+@dataclass(frozen=True, eq=False)
+class Division:
+    """What ``whole_batches`` means in detail. The integrations pass this in place of a bool.
+
+    Attributes:
+        whole: Whether to keep micro-batches whole.
+        is_required: Whether to refuse members with other micro-batches. Otherwise a view with such members
+            splits its batches.
+        allows_idle: Whether the loop can take a step that has no micro-batch.
+        costs: The cost of each sample by dataset index, such as its number of tokens.
+        split_warning: Logged once if several members split a batch.
+        idle_advice: Logged once if a step has fewer whole micro-batches than there are members.
+    """
+
+    whole: bool = False
+    is_required: bool = False
+    allows_idle: bool = False
+    costs: Indices | None = None
+    split_warning: str = ""
+    idle_advice: str = (
+        "To use all members, give each step more micro-batches. If the loss is a plain mean over samples or "
+        "tokens, you can pass whole_batches=False instead."
+    )
+
+
+def as_division(whole_batches: Any, has_micro_batches: bool) -> Division:
+    """Interpret the argument of ``Team.batches``."""
+    if isinstance(whole_batches, Division):
+        return whole_batches
+    if not isinstance(whole_batches, bool):
+        raise ConfigError(f"batches(): whole_batches={whole_batches!r} is not allowed. Pass True or False.")
+    return Division(whole_batches, whole_batches, allows_idle=whole_batches and has_micro_batches)
+
+
+@dataclass(frozen=True)
+class BatchSizes:
+    """The arguments of ``Team.batches`` that define the size of a step. None stands for an omitted one."""
+
+    global_batch_size: int | None
+    batch: int | None
+    micro_batch_size: int | None
+    accumulation_steps: int | None
+
+    def check(self, division: Division, has_batch_sampler: bool) -> None:
+        """Raise ``ConfigError`` unless the arguments fit together."""
+        given = {name: value for name, value in vars(self).items() if value is not None}
+        for name, value in given.items():
+            check_integer(name, value, 1)
+        if problem := (_sampler_problem if has_batch_sampler else _size_problem)(given, division):
+            raise ConfigError(f"batches(): {problem}")
+
+
+def check_integer(name: str, value: Any, minimum: int) -> None:
+    if not isinstance(value, int) or value < minimum:
+        raise ConfigError(
+            f"batches(): {name}={value!r} is not allowed. It must be an integer of at least {minimum}."
+        )
+
+
+def _sampler_problem(given: dict[str, int], division: Division) -> str:
+    if not division.whole:
+        return "batch_sampler needs whole_batches=True, because the team would otherwise split its batches."
+    for name in given.keys() - {"accumulation_steps"}:
+        return (
+            f"{name} is not allowed with batch_sampler, which defines the micro-batches. Pass the number of "
+            "micro-batches per step as accumulation_steps."
+        )
+    return ""
+
+
+def _size_problem(given: dict[str, int], division: Division) -> str:
+    if "accumulation_steps" in given:
+        return (
+            "accumulation_steps needs a batch_sampler. Pass global_batch_size and micro_batch_size instead."
+        )
+    if "global_batch_size" in given and "batch" in given:
+        return "global_batch_size and batch are two names for the same argument. Pass only global_batch_size."
+    size = given.get("global_batch_size") or given.get("batch")
+    if size is None:
+        return "global_batch_size is missing. Pass the number of samples per step across all members."
+    if division.whole and size % given.get("micro_batch_size", size):
+        return (
+            f"With whole_batches=True, global_batch_size={size} must be a multiple of "
+            f"micro_batch_size={given['micro_batch_size']}."
+        )
+    return ""
