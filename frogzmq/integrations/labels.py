@@ -5,9 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 
 IGNORED_LABEL = -100
+
+
+def has_loss_per_sample(model: nn.Module) -> bool:
+    """Return whether the loss has a term for each sample, although there is a label for each token."""
+    return any(kind.__name__.endswith("ForCTC") for each in model.modules() for kind in type(each).__mro__)
 
 
 def count_labels(batch: Any, is_shifted: bool) -> Tensor | None:

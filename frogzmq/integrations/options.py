@@ -9,18 +9,26 @@ from typing import Any
 from torch import nn
 
 from frogzmq.errors import ConfigError
+from frogzmq.integrations.loaders import LoaderParts
+from frogzmq.team.division import Division
 from frogzmq.team.team import OuterExchange, Team
 
-TEAM_OPTIONS = tuple(
-    name for name, each in signature(Team).parameters.items() if each.kind == Parameter.KEYWORD_ONLY
+TEAM_OPTIONS = (
+    *(name for name, each in signature(Team).parameters.items() if each.kind == Parameter.KEYWORD_ONLY),
+    "whole_batches",
+)
+_SPLIT_WARNING = (
+    "The team splits each batch among its members. That gives a single process's result only if the loss is "
+    "a plain mean, and not with class weights, in-batch negatives or BatchNorm."
 )
 
 
 class TeamOptions:
-    """Validated keyword arguments for ``Team``. ``caller`` starts error messages.
+    """Validated keyword arguments for ``Team``, and ``whole_batches``. ``caller`` starts messages.
 
     Attributes:
-        values: The options by name.
+        values: The options of ``Team`` by name.
+        whole_batches: The script's choice, or None if it has made none.
         uses_diloco: Whether members take their own steps, so that only the model is shared.
     """
 
@@ -29,8 +37,50 @@ class TeamOptions:
             raise ConfigError(
                 f"{caller}: There is no option {name}. The options of a team are {', '.join(TEAM_OPTIONS)}."
             )
+        self._caller = caller
         self.values = {"frozen": "verify", **values}
+        self.whole_batches: bool | None = self.values.pop("whole_batches", None)
+        if not isinstance(self.whole_batches, bool | None):
+            raise ConfigError(
+                f"{caller}: whole_batches={self.whole_batches!r} is not allowed. Pass True or False."
+            )
         self.uses_diloco = isinstance(values.get("exchange"), OuterExchange)
+
+    def division(self, data: LoaderParts, accumulation: str, reason: str | None = None) -> Division:
+        """Decide how the steps are divided.
+
+        Args:
+            data: The training loader.
+            accumulation: The name of the framework's setting for gradient accumulation.
+            reason: Why the loss may not be a plain mean. It is empty if it is one, and None if it is unknown.
+
+        Raises:
+            ConfigError: If the script asks to split the batches of a batch sampler.
+        """
+        advice = f"To use all members, raise {accumulation}"
+        if data.batch_size is None:
+            if self.whole_batches is False:
+                raise ConfigError(
+                    f"{self._caller}: The training DataLoader has a custom batch_sampler, whose batches "
+                    "cannot be split. Pass whole_batches=True."
+                )
+            return Division(True, True, idle_advice=f"The batch sampler's batches cannot be split. {advice}.")
+        advice += (
+            f". If the loss is a plain mean, you can pass whole_batches=False to {self._caller} instead."
+        )
+        if self.whole_batches is not None:
+            return Division(self.whole_batches, self.whole_batches, idle_advice=advice)
+        if reason is None:
+            remedy = f"Pass whole_batches=True to {self._caller} for those, or False to hide this warning."
+            return Division(split_warning=f"{_SPLIT_WARNING} {remedy}")
+        if not reason or self.uses_diloco:
+            return Division()
+        return Division(
+            whole=True,
+            split_warning=f"{_SPLIT_WARNING} Batches should stay whole because {reason}, but the members' "
+            "batch sizes differ. Use the same on all, or pass whole_batches=False to hide this warning.",
+            idle_advice=f"Batches are not split because {reason}. {advice}",
+        )
 
     def create_team(self, model: nn.Module, optimizer: Any, **parts: Any) -> Team:
         """Create the team. ``parts`` are the other objects with a state. None stands for an absent one."""

@@ -29,6 +29,7 @@ from frogzmq.integrations.epochs import Epochs
 from frogzmq.integrations.launchers import reject_process_group
 from frogzmq.integrations.loaders import take_apart
 from frogzmq.integrations.options import TEAM_OPTIONS, TeamOptions
+from frogzmq.team.division import Division
 from frogzmq.team.team import Team
 from frogzmq.wire.team import UNBOUNDED_END
 
@@ -216,7 +217,9 @@ class TeamAccelerator(Accelerator):
         uses_diloco = self._team_options.uses_diloco
         # A stopped run continues only if a limit is raised. Passing one for the first time must do that.
         batches = team.batches(
-            **take_apart(loader, "TeamAccelerator").batches_arguments(self.gradient_accumulation_steps),
+            **take_apart(loader, "TeamAccelerator").batches_arguments(
+                self.gradient_accumulation_steps, Division()
+            ),
             epochs=self._epochs or (sys.maxsize if self._max_steps else sys.maxsize - 1),
             steps=self._max_steps or (UNBOUNDED_END + 1 if self._epochs else None),
             seed=self.dataloader_config.data_seed or 0,

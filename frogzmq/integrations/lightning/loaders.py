@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader
 from frogzmq.config import environment
 from frogzmq.integrations.lightning.checks import unsupported
 from frogzmq.integrations.loaders import take_apart
+from frogzmq.team.division import Division
 
 
 def batches_arguments(trainer: Any) -> dict[str, Any]:
@@ -28,7 +29,9 @@ def batches_arguments(trainer: Any) -> dict[str, Any]:
         batches = trainer.limit_train_batches
     steps = None if trainer.max_steps == -1 else trainer.max_steps
     unlimited_epochs = None if steps else sys.maxsize
-    return take_apart(loader, "TeamStrategy", batches).batches_arguments(trainer.accumulate_grad_batches) | {
+    return take_apart(loader, "TeamStrategy", batches).batches_arguments(
+        trainer.accumulate_grad_batches, Division()
+    ) | {
         "epochs": unlimited_epochs if trainer.max_epochs == -1 else trainer.max_epochs,
         "steps": steps,
         "seed": int(environment().get("PL_GLOBAL_SEED", "0")),  # set by seed_everything()

@@ -31,7 +31,8 @@ def prepare_trainer(trainer: TrainerType, **options: Any) -> TrainerType:
         trainer: A `transformers.Trainer`, or an instance of a subclass. It is changed in place.
         **options: The keyword options of `Team`, such as `nnodes` or `exchange`. Two defaults differ:
             `frozen` is `"verify"`, and the checkpoint is kept in `output_dir` and resumed only by
-            `train(resume_from_checkpoint=True)`.
+            `train(resume_from_checkpoint=True)`. In addition, `whole_batches` says whether members get only
+            whole per-device batches. By default they do, unless the loss is known to be a plain mean.
 
     Returns:
         The same trainer.

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-import transformers
 from transformers import Trainer
 
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.launchers import reject_process_group
+from frogzmq.integrations.versions import require_attributes, warn_if_untested
 
 CALLER = "prepare_trainer()"
 
 # Trainer has no public way to vary the number of micro-batches or of steps in an epoch.
-_PRIVATE_METHODS = (
+_PRIVATE_MEMBERS = (
     "_run_epoch",
     "_finalize_training",
     "_maybe_log_save_evaluate",
@@ -23,7 +23,24 @@ _PRIVATE_METHODS = (
     "_get_learning_rate",
     "_track_num_input_tokens",
     "_push_from_checkpoint",
+    "_inner_training_loop",
+    "_load_optimizer_and_scheduler",
+    "_load_scaler",
+    "_load_best_model",
+    "_load_from_checkpoint",
+    "get_batch_samples",
+    "_train_batch_size",
 )
+# The Trainer creates these when training begins, and the team sets them.
+_TRAINING_ATTRIBUTES = (
+    "_tr_loss",
+    "_total_loss_scalar",
+    "_globalstep_last_logged",
+    "_initial_global_step",
+    "_initial_num_input_tokens_seen",
+)
+_TRL_TRAINERS = ("SFTTrainer", "DPOTrainer", "KTOTrainer", "RewardTrainer")
+_TRL_ATTRIBUTES = ("_metrics", "_total_train_tokens")
 _LOOP_METHODS = ("_inner_training_loop", "_run_epoch")
 
 
@@ -31,14 +48,28 @@ def check_trainer(trainer: Any) -> None:
     """Raise ``ConfigError`` unless a team can run this trainer."""
     if not isinstance(trainer, Trainer):
         raise ConfigError(f"{CALLER} needs a transformers.Trainer, but got a {type(trainer).__name__}.")
-    if missing := [name for name in _PRIVATE_METHODS if not hasattr(Trainer, name)]:
-        raise ConfigError(
-            f"{CALLER} does not support transformers {transformers.__version__}, because its Trainer has no "
-            f"{missing[0]}. Upgrade frogzmq, or run `pip install 'transformers==5.27.*'`."
-        )
+    _check_releases(trainer)
     reject_process_group(CALLER, "frogzmq.integrations.transformers")
     if problem := _class_problem(trainer) or _argument_problem(trainer):
         raise ConfigError(f"{CALLER}: {problem}")
+
+
+def check_training_attributes(trainer: Any) -> None:
+    """Raise ``ConfigError`` if the trainer, which has begun to train, lacks something that the team sets."""
+    require_attributes(CALLER, "transformers", trainer, _TRAINING_ATTRIBUTES)
+
+
+def _check_releases(trainer: Any) -> None:
+    require_attributes(CALLER, "transformers", trainer, _PRIVATE_MEMBERS)
+    require_attributes(CALLER, "transformers", trainer.args, ["_n_gpu"])
+    require_attributes(CALLER, "transformers", trainer.control, ["_new_step"])
+    require_attributes(CALLER, "accelerate", trainer.accelerator, ["backward", "sync_gradients"])
+    warn_if_untested("accelerate")
+    trl_classes = {kind.__name__ for kind in type(trainer).__mro__ if kind.__module__.startswith("trl.")}
+    if trl_classes:
+        warn_if_untested("trl")
+    if trl_classes.intersection(_TRL_TRAINERS):
+        require_attributes(CALLER, "trl", trainer, _TRL_ATTRIBUTES)
 
 
 def _class_problem(trainer: Any) -> str:
@@ -55,6 +86,11 @@ def _class_problem(trainer: Any) -> str:
         return (
             f"{kind.__name__} compares generations within a batch, but a team divides batches among its "
             "members. Use DDP with the frogzmq backend for this trainer."
+        )
+    if hasattr(trainer, "_buffered_inputs") and trainer.args.gradient_accumulation_steps > 1:
+        return (
+            f"{kind.__name__} generates completions once for several batches, but a team gives those batches "
+            "to different members. Set gradient_accumulation_steps=1, or use DDP with the frogzmq backend."
         )
     return ""
 

@@ -10,6 +10,7 @@ from typing import Any
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, Subset
 from transformers.trainer_utils import EvalLoopOutput
 
+from frogzmq.integrations.transformers.losses import is_overridden
 from frogzmq.integrations.transformers.metrics import trl_metrics
 from frogzmq.team.team import Team
 
@@ -21,7 +22,7 @@ class SharedEvaluation:
     """One evaluation during training. ``evaluate`` runs the trainer's own loop on a loader.
 
     A loss is a mean, so its batches are divided among the members. ``compute_metrics`` needs all predictions,
-    so with it the fastest member evaluates the whole dataset.
+    as may a subclass's own loop, so with those the fastest member evaluates the whole dataset.
     """
 
     def __init__(
@@ -42,6 +43,7 @@ class SharedEvaluation:
             trainer.optimizer.eval()  # a schedule-free optimizer changes the weights, and must on all members
         is_divisible = (
             trainer.compute_metrics is None
+            and not is_overridden(trainer, "evaluation_loop")
             and not isinstance(loader.dataset, IterableDataset)
             and type(loader.batch_sampler) is BatchSampler
             and len(loader) > 0

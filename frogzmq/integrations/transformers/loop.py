@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers.optimization import GreedyLR
 
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.epochs import Epochs
-from frogzmq.integrations.labels import count_labels
 from frogzmq.integrations.loaders import LoaderParts
+from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.schedules import advance_scheduler, passed_multiple
+from frogzmq.integrations.transformers.costs import sample_costs
+from frogzmq.integrations.transformers.gradients import StepGradients
+from frogzmq.integrations.transformers.losses import describe_loss
 from frogzmq.integrations.transformers.metrics import StepMetrics
 from frogzmq.integrations.transformers.progress import TrainerProgress
+from frogzmq.team.batches import MicroBatches
 from frogzmq.team.team import Team
 
 Report = Callable[[Any, float | None], None]
@@ -27,26 +32,35 @@ class TrainerLoop:
     """One call of ``train()``. Creating it joins the team, which may load a state into the trainer."""
 
     def __init__(
-        self, trainer: Any, team: Team, progress: TrainerProgress, data: LoaderParts, uses_diloco: bool
+        self, trainer: Any, team: Team, progress: TrainerProgress, data: LoaderParts, options: TeamOptions
     ) -> None:
         args = trainer.args
+        loss = describe_loss(trainer, data.options.get("collate_fn"))
+        division = replace(
+            options.division(data, "gradient_accumulation_steps", loss.reason),
+            allows_idle=True,
+            costs=sample_costs(data.dataset, getattr(args, "max_length", None)),
+        )
         self._trainer = trainer
         self._team = team
         self._progress = progress
-        self._uses_diloco = uses_diloco
-        self._micro_batch_size = data.batch_size
-        self._global_batch_size = data.batch_size * args.gradient_accumulation_steps
+        self._uses_diloco = options.uses_diloco
+        self._loss = loss
+        self._has_batch_sampler = data.batch_size is None
+        self._micro_batch_size = data.batch_size or 1  # a batch sampler's epoch is counted in batches
+        self._global_batch_size = self._micro_batch_size * args.gradient_accumulation_steps
         self._grad_norm: Any = None
         self._learning_rate: float | None = None
-        self._weight: Tensor | None = None
         self._has_ended_epoch = False  # with the latest step
         self.metrics = StepMetrics(trainer, team, progress)
         batches = team.batches(
-            **data.batches_arguments(args.gradient_accumulation_steps),
+            **data.batches_arguments(args.gradient_accumulation_steps, division),
+            # A batch sampler may yield fewer batches than its length, from which max_steps derives.
+            epochs=trainer.state.num_train_epochs if self._has_batch_sampler else None,
             steps=trainer.state.max_steps,
             seed=args.seed if args.data_seed is None else args.data_seed,
         )
-        self._epochs = Epochs(team, batches, uses_diloco)
+        self._epochs = Epochs(team, batches, self._uses_diloco)
         self._epochs.upcoming()
         trainer.state.global_step = trainer._initial_global_step = team.step
         trainer._initial_num_input_tokens_seen = trainer.state.num_input_tokens_seen
@@ -57,23 +71,21 @@ class TrainerLoop:
         self._model = model
         self._micro_batches_per_epoch = micro_batches_per_epoch
         self._report_with = report
+        self._gradients = StepGradients(trainer, model, self._team, self._loss, self.metrics)
+        self._progress.modules.discover()  # callbacks may have created some when training began
         is_announced = True
-        trainer.accelerator.backward = self._backward
-        try:
-            while (epoch := self._epochs.upcoming()) is not None:
-                if not is_announced:
-                    self._notify("on_epoch_begin")
-                is_announced = False
-                for micro_batches in self._epochs.batches(epoch):
-                    self._run_step(micro_batches)
-                if self._uses_diloco and self._epochs.is_finished:
-                    self._count_steps(self._team.step)  # the last evaluation and save see the final model
-                # Otherwise a state transfer has moved this member past an end that the others have handled.
-                if self._has_ended_epoch or self._epochs.is_finished or self._uses_diloco:
-                    self._notify("on_epoch_end")
-                    self._report()
-        finally:
-            del trainer.accelerator.backward
+        while (epoch := self._epochs.upcoming()) is not None:
+            if not is_announced:
+                self._notify("on_epoch_begin")
+            is_announced = False
+            for step in self._epochs.batches(epoch):
+                self._run_step(step)
+            if self._uses_diloco and self._epochs.is_finished:
+                self._count_steps(self._team.step)  # the last evaluation and save see the final model
+            # Otherwise a state transfer has moved this member past an end that the others have handled.
+            if self._has_ended_epoch or self._epochs.is_finished or self._uses_diloco:
+                self._notify("on_epoch_end")
+                self._report()
         trainer.control.should_training_stop = True
 
     def _notify(self, event: str) -> None:
@@ -83,7 +95,7 @@ class TrainerLoop:
         )
 
     # -------------------------------------------------------------------------------------- gradients
-    def _run_step(self, micro_batches: Iterable[Any]) -> None:
+    def _run_step(self, step: MicroBatches) -> None:
         trainer = self._trainer
         team = self._team
         self._has_ended_epoch = False
@@ -92,35 +104,14 @@ class TrainerLoop:
         if not self._uses_diloco:
             trainer.state.global_step = team.step
         self._notify("on_step_begin")
-        remaining = len(team.indices)
-        for inputs in micro_batches:
-            samples = min(remaining, self._micro_batch_size)
-            remaining -= samples
-            trainer.accelerator.sync_gradients = not remaining
-            self._run_micro_batch(inputs, samples)
-            if remaining:
-                self._notify("on_substep_end")
+        for _ in self._gradients.compute(step):
+            self._notify("on_substep_end")
         consumed = len(team.global_indices) + len(team.skipped_indices)
         if not consumed:  # the step was discarded, and this member's state is about to be replaced
             self._model.zero_grad()
             return
         self._update_model()
-        self._end_step(consumed)
-
-    def _run_micro_batch(self, inputs: Any, samples: int) -> None:
-        """Run the trainer's own step as if nothing were accumulated, so that it computes a mean loss."""
-        trainer = self._trainer
-        trainer.current_gradient_accumulation_steps = 1
-        _, items = trainer.get_batch_samples(iter([inputs]), 1, trainer.args.device)
-        is_shifted = getattr(trainer, "_loss_shifts_labels", False)
-        self._weight = count_labels(inputs, is_shifted) if items is None else items
-        self.metrics.start_micro_batch(inputs, samples)
-        trainer.training_step(self._model, inputs, items)
-
-    def _backward(self, loss: Tensor, **_: Any) -> None:
-        scaler = self._trainer.accelerator.scaler
-        self.metrics.log_micro_batch()
-        self._team.backward(loss if scaler is None else scaler.scale(loss), self._weight)
+        self._end_step(step, consumed)
 
     @property
     def _is_scheduled_by_step(self) -> bool:
@@ -140,7 +131,7 @@ class TrainerLoop:
         self._model.zero_grad()
 
     # ------------------------------------------------------------------------------- after the update
-    def _end_step(self, samples: int) -> None:
+    def _end_step(self, step: MicroBatches, samples: int) -> None:
         state = self._trainer.state
         team = self._team
         if self._uses_diloco:  # only the last exchange completes the last step
@@ -148,9 +139,11 @@ class TrainerLoop:
         else:
             counters = self._progress.counters
             self._has_ended_epoch = team.is_epoch_end
-            counters.epoch_samples = 0 if team.is_epoch_end else counters.epoch_samples + samples
+            counters.epoch_samples += step.count_consumed() if self._has_batch_sampler else samples
             micro_batches = math.ceil(counters.epoch_samples / self._micro_batch_size)
-            state.epoch = team.epoch + team.is_epoch_end + micro_batches / self._micro_batches_per_epoch
+            state.epoch = team.epoch + micro_batches / self._micro_batches_per_epoch
+            if team.is_epoch_end:
+                counters.epoch_samples = 0
             state.global_step = team.step + 1
             self.metrics.end_step(1, samples)
             self._notify("on_step_end")

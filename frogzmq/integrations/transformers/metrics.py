@@ -3,23 +3,40 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from typing import Any
 
 from transformers import TrainerState
 
 from frogzmq.integrations.transformers.progress import TrainerProgress
+from frogzmq.team.batches import MicroBatches
 from frogzmq.team.team import Team
 
 # Totals travel as means per sample, because the team averages what its members log.
 _FLOS = "flos_per_sample"
 _INPUT_TOKENS = "input_tokens_per_sample"
 _TRL_TOKENS = "tokens_per_sample"
+_TOTALS = {_FLOS, _INPUT_TOKENS, _TRL_TOKENS}
 
 
 def trl_metrics(trainer: Any, mode: str) -> dict[str, list[float]] | None:
     """Return the values that a TRL trainer has collected for its next log entry, or None for another."""
     metrics = getattr(trainer, "_metrics", None)
     return metrics.get(mode) if isinstance(metrics, dict) else None
+
+
+def _preference_token_counts(inputs: Any) -> dict[str, float]:
+    """Return the weights of DPO's metrics that are means over tokens, although its loss is one over pairs."""
+    mask = inputs.get("completion_mask") if isinstance(inputs, Mapping) else None
+    if mask is None or len(mask) % 2 or "labels" in inputs:
+        return {}
+    chosen, rejected = (float(half.sum()) for half in mask[..., 1:].chunk(2))
+    return {
+        "entropy": chosen + rejected,
+        "mean_token_accuracy": chosen,
+        "logits/chosen": chosen,
+        "logits/rejected": rejected,
+    }
 
 
 class StepMetrics:
@@ -30,14 +47,16 @@ class StepMetrics:
         self._team = team
         self._progress = progress
         self._trl = trl_metrics(trainer, "train")
-        self._trl_names: set[str] = set()
         self._totals: dict[str, float] = {}
+        self._weights: dict[str, float] = {}  # of the metrics that are not weighted like the loss
         self._samples = 0
 
-    def start_micro_batch(self, inputs: Any, samples: int) -> None:
+    def start_micro_batch(self, step: MicroBatches, index: int, inputs: Any) -> None:
         """Count the inputs now, because ``compute_loss`` may change them."""
         trainer = self._trainer
-        self._samples = samples
+        self._log = step.loop.log
+        self._samples = step.sizes[index]
+        self._weights = {} if step.is_whole else _preference_token_counts(inputs)
         self._totals = {_FLOS: float(trainer.floating_point_ops(inputs))}
         if trainer.args.include_num_input_tokens_seen != "no":
             state = trainer.state  # another member may be copying it
@@ -51,13 +70,20 @@ class StepMetrics:
             self._trl.clear()
             trainer._total_train_tokens = 0
 
-    def log_micro_batch(self) -> None:
-        """Call this between the forward and the backward pass, so that the values travel with this step."""
+    def log_micro_batch(self, weight: float) -> None:
+        """Call this before the gradients are exchanged, so that the values travel with this step.
+
+        TRL logs the mean over batches, so a whole batch has a ``weight`` of 1. A part of a batch has that of
+        its loss.
+        """
         means = {name: sum(values) / len(values) for name, values in (self._trl or {}).items() if values}
         if "num_tokens" in means:
             self._totals[_TRL_TOKENS] = means.pop("num_tokens")
-        self._trl_names |= means.keys()
-        self._team.log(**means, **{name: total / self._samples for name, total in self._totals.items()})
+        for name in means.keys() & self._weights.keys():
+            self._log({name: means.pop(name)}, self._weights[name])
+        if means:
+            self._log(means, weight)
+        self._log({name: total / self._samples for name, total in self._totals.items()})
 
     def end_step(self, steps: int, samples: int) -> None:
         """Add the team's latest means, which stand for this many steps and samples."""
@@ -67,7 +93,9 @@ class StepMetrics:
         trainer.state.total_flos += float(round(means.get(_FLOS, 0.0) * samples))
         trainer.state.num_input_tokens_seen += round(means.get(_INPUT_TOKENS, 0.0) * samples)
         counters.tokens += round(means.get(_TRL_TOKENS, 0.0) * samples)
-        for name in sorted(means.keys() & {"loss", *self._trl_names}):
+        # A member that has only been idle knows TRL's metrics only from the team.
+        names = means.keys() & {"loss"} if self._trl is None else means.keys() - _TOTALS
+        for name in sorted(names):
             if math.isfinite(means[name]):
                 counters.add_to_window(name, means[name], steps)
         if math.isfinite(means.get("loss", math.nan)):

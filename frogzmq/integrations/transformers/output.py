@@ -9,7 +9,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from filelock import FileLock, Timeout
-from transformers.trainer_utils import get_last_checkpoint
+from transformers.trainer import TRAINER_STATE_NAME
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
 
 from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE, environment
 from frogzmq.errors import ConfigError, DeadlineExceeded
@@ -21,6 +22,11 @@ logger = logging.getLogger("frogzmq")
 
 # Trainer does not upload names that start with an underscore to the Hub.
 CHECKPOINT_DIRECTORY = "_team"
+TEAM_MARKER = "_written_by_team"  # an empty file in checkpoint-N
+
+
+def _step_of(name: str) -> int:
+    return int(name.rpartition("-")[2])
 
 
 class TrainerCheckpoint(Checkpoint):
@@ -56,22 +62,34 @@ class OutputDirectory:
         finally:
             self._write_lock.release()
 
-    def wants_to_resume(self, resume_from_checkpoint: str | bool | None) -> bool:
-        """Interpret the argument of ``train()``.
+    def checkpoint_to_import(self, resume_from_checkpoint: str | bool) -> str | None:
+        """Return the Trainer's checkpoint that ``train()`` starts from, or None to use the team's own.
 
         Raises:
-            ConfigError: If it names a checkpoint other than the latest one in this directory.
+            ConfigError: If that is not a complete checkpoint.
         """
-        if isinstance(resume_from_checkpoint, bool | None):
-            return bool(resume_from_checkpoint)
         latest = self._latest_trainer_checkpoint()
-        if latest is None or Path(resume_from_checkpoint).resolve() != Path(latest).resolve():
+        path = latest if isinstance(resume_from_checkpoint, bool) else str(resume_from_checkpoint)
+        if path is None:
+            return None
+        is_complete = Path(path, TRAINER_STATE_NAME).is_file()
+        if latest and Path(path).resolve() == Path(latest).resolve() and self._checkpoint_path.is_dir():
+            # A stock Trainer may have continued the team's run in this directory.
+            manifests = CheckpointFiles(self._checkpoint_path).manifest_paths()
+            is_ahead = not manifests or _step_of(Path(path).name) > _step_of(manifests[0].stem)
+            if not (is_complete and is_ahead) or Path(path, TEAM_MARKER).exists():
+                return None
+        if not is_complete:
             raise ConfigError(
-                f"train(): A team cannot resume from {resume_from_checkpoint}, but only from its latest step "
-                f"in {self._path}. Pass resume_from_checkpoint=True. To start a new run from those weights, "
-                "load them with from_pretrained()."
+                f"train(): Cannot resume from {path}, because it has no {TRAINER_STATE_NAME}. Pass a "
+                "checkpoint-N directory that a Trainer has written on this machine, or True for the latest."
             )
-        return True
+        return path
+
+    def mark_as_team_checkpoint(self, step: int) -> None:
+        """Record that the team's checkpoint, which is written later, belongs to this one of the Trainer."""
+        with suppress(FileNotFoundError):  # a subclass may save elsewhere
+            (self._path / f"{PREFIX_CHECKPOINT_DIR}-{step}" / TEAM_MARKER).touch()
 
     def was_paused(self) -> bool:
         """Whether a worker has restarted this job, and the checkpoint here is not one that was shipped."""
@@ -86,11 +104,7 @@ class OutputDirectory:
         return Path(directory, f"trainer-{name_of(str(self._path))[:16]}") if directory else None
 
     def open_checkpoint(self, resume: bool) -> TrainerCheckpoint:
-        """Return the team's checkpoint. Unless ``resume`` is set, that of an earlier run is moved aside.
-
-        Raises:
-            ConfigError: If the checkpoints to resume from were not written by a team.
-        """
+        """Return the team's checkpoint. Unless ``resume`` is set, that of an earlier run is moved aside."""
         path = self._checkpoint_path
         with self.locked():
             with suppress(Timeout):
@@ -99,11 +113,6 @@ class OutputDirectory:
             has_state = path.is_dir() and bool(CheckpointFiles(path).manifest_paths())
             if is_first_member and has_state and not resume:
                 self._move_checkpoint_aside()
-            if resume and not path.is_dir() and (latest := self._latest_trainer_checkpoint()):
-                raise ConfigError(
-                    f"train(): Cannot resume from {latest}, because it was not written by a team. To start a "
-                    "new run from its weights, load them with from_pretrained(), and use another output_dir."
-                )
             if resume and not has_state:
                 logger.warning("There is no checkpoint in %s. Using another member's state, if any.", path)
             if marker := self._worker_marker():

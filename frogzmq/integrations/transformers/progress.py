@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from transformers.trainer_callback import ExportableState
 
+from frogzmq.integrations.transformers.modules import OtherModules
 from frogzmq.tensors.conversion import host_copy
 
 _STATE_FIELDS = (
@@ -28,7 +29,7 @@ class Counters:
     """Values that are equal on all members.
 
     Attributes:
-        epoch_samples: The samples that the current epoch has consumed.
+        epoch_samples: The samples that the current epoch has consumed. With a batch sampler, its batches.
         loss_sum: The sum of the losses of ``loss_steps`` steps, since the start of the run.
         window: The ``[sum, steps]`` of the loss and of TRL's metrics since they were last logged.
         tokens: TRL's count of the tokens trained on.
@@ -64,6 +65,7 @@ class TrainerProgress:
         self._state = trainer.state
         self.counters = Counters(evaluation_unit=trainer.args.eval_batch_size)
         self.best_weights: dict[str, Tensor] = {}
+        self.modules = OtherModules(trainer)
 
     def state_dict(self) -> dict[str, Any]:
         state = self._state
@@ -81,6 +83,7 @@ class TrainerProgress:
                 name: each.state().get("attributes", {}) for name, each in self._callbacks().items()
             },
             "best_weights": self.best_weights,
+            "modules": self.modules.state_dict(),
         }
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
@@ -93,6 +96,7 @@ class TrainerProgress:
             for attribute, value in saved["callbacks"].get(name, {}).items():
                 setattr(callback, attribute, value)
         self.best_weights = dict(saved["best_weights"])
+        self.modules.load_state_dict(saved.get("modules", {}))
 
     def _callbacks(self) -> dict[str, Any]:
         """Return the callbacks that have a state, by their class and their position within that class."""

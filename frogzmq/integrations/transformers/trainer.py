@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+import logging
+import math
+import sys
 from functools import partial
 from typing import Any
 
 import torch
+from torch.utils.data import BatchSampler
 from transformers import Trainer, TrainerCallback
+from transformers.trainer_utils import has_length
 
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.loaders import take_apart
 from frogzmq.integrations.options import TeamOptions
-from frogzmq.integrations.transformers.checks import CALLER
+from frogzmq.integrations.transformers.checks import CALLER, check_training_attributes
 from frogzmq.integrations.transformers.evaluation import SharedEvaluation
 from frogzmq.integrations.transformers.loop import TrainerLoop
 from frogzmq.integrations.transformers.output import OutputDirectory, TrainerCheckpoint
 from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.integrations.transformers.trackers import LeaderCallbackHandler
 from frogzmq.team.team import Team
+
+logger = logging.getLogger("frogzmq")
 
 # Arguments that change the result or the steps that members take together, and that the team cannot see.
 _COMPARED_ARGUMENTS = (
@@ -50,6 +57,8 @@ class TeamTrainer(Trainer):
     team: Team | None = None
     team_options: TeamOptions
     _team_loop: TrainerLoop | None = None
+    _imported: str | None = None  # the Trainer's checkpoint that this call of train() starts from
+    _imported_step = 0
 
     def train(
         self,
@@ -61,10 +70,11 @@ class TeamTrainer(Trainer):
         if trial is not None:
             raise ConfigError(f"{CALLER}: hyperparameter_search() is not supported. Run one job per trial.")
         directory = OutputDirectory(self.args.output_dir)
-        resume = directory.wants_to_resume(resume_from_checkpoint)
+        resume = self._choose_checkpoint(directory, resume_from_checkpoint)
+        if self._imported is not None:
+            kwargs["resume_from_checkpoint"] = self._imported
         if self.team is None:
             self._initial_seed = torch.initial_seed()
-            resume = resume or directory.was_paused()
         else:  # the sample order derives from this seed, which the earlier team's loop has replaced
             torch.manual_seed(self._initial_seed)
         join = _JoinTeam(self)
@@ -86,15 +96,39 @@ class TeamTrainer(Trainer):
             finally:
                 directory.close()
 
+    def _choose_checkpoint(self, directory: OutputDirectory, resume_from_checkpoint: Any) -> bool:
+        """Set ``_imported``, and return whether to resume from the team's checkpoint instead."""
+        self._imported = None
+        if self.team is None and directory.was_paused():
+            return True
+        if not resume_from_checkpoint:
+            return False
+        self._imported = directory.checkpoint_to_import(resume_from_checkpoint)
+        if self._imported is None and self.args.ignore_data_skip:
+            logger.warning(
+                "ignore_data_skip has no effect, because a team resumes without reading old batches."
+            )
+        if self._imported is not None and self.team_options.uses_diloco:
+            raise ConfigError(
+                f"train(): DiLoCo cannot resume from {self._imported}, but only from its own checkpoint. To "
+                "start a new run from those weights, load them with from_pretrained()."
+            )
+        return self._imported is None
+
     def _join_team(self, loader: Any) -> None:
-        data = take_apart(loader, CALLER)
+        check_training_attributes(self)
+        has_batch_sampler = type(getattr(loader, "batch_sampler", None)) is not BatchSampler
+        data = take_apart(
+            loader, CALLER, len(loader) if has_batch_sampler and has_length(loader) else math.inf
+        )
         options = self.team_options
         config = {name: str(getattr(self.args, name)) for name in _COMPARED_ARGUMENTS}
-        # The team compares what follows from these too, but its messages would not name them.
-        global_batch_size = data.batch_size * self.args.gradient_accumulation_steps
-        config["per_device_train_batch_size times gradient_accumulation_steps"] = str(global_batch_size)
-        if self.args.dataloader_drop_last:
-            config["per_device_train_batch_size with dataloader_drop_last"] = str(data.batch_size)
+        if data.batch_size is not None:
+            # The team compares what follows from these too, but its messages would not name them.
+            global_batch_size = data.batch_size * self.args.gradient_accumulation_steps
+            config["per_device_train_batch_size times gradient_accumulation_steps"] = str(global_batch_size)
+            if self.args.dataloader_drop_last:
+                config["per_device_train_batch_size with dataloader_drop_last"] = str(data.batch_size)
         if "config" in options.values:
             config["script"] = options.values["config"]
         self._team_progress = progress = TrainerProgress(self)
@@ -107,9 +141,36 @@ class TeamTrainer(Trainer):
             scaler=self.accelerator.scaler,
             trainer=progress,
         )
-        self._team_loop = TrainerLoop(self, team, progress, data, options.uses_diloco)
-        if team.step:
+        if self._imported is not None:
+            self._import_checkpoint(self._imported, team, loader, data.batch_size or 1)
+        self._team_loop = TrainerLoop(self, team, progress, data, options)
+        if team.step and team.step != self._imported_step:
             self.args.eval_on_start = False
+
+    def _import_checkpoint(self, path: str, team: Team, loader: Any, batch_size: int) -> None:
+        """Start the team's run from a Trainer's checkpoint, whose weights and ``state`` are loaded."""
+        args, state = self.args, self.state
+        super()._load_optimizer_and_scheduler(path)
+        super()._load_scaler(path)
+        state.compute_steps(args, state.max_steps)  # members without this checkpoint use the script's too
+        if args.load_best_model_at_end and state.best_model_checkpoint is not None:
+            self._load_best_model()
+            self._team_progress.remember_best_weights()
+            self._load_from_checkpoint(path)
+        accumulation = args.gradient_accumulation_steps
+        steps_per_epoch = math.ceil(len(loader) / accumulation) if has_length(loader) else state.max_steps
+        epoch, steps = divmod(state.global_step, steps_per_epoch)
+        micro_batches = 0 if args.ignore_data_skip else steps * accumulation
+        self._team_progress.counters.epoch_samples = micro_batches * batch_size
+        self._imported_step = state.global_step
+        team._skip_to(state.global_step, epoch, micro_batches)
+        logger.warning("Loaded the Trainer's checkpoint for step %d from %s.", state.global_step, path)
+
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        """Wait for ``_import_checkpoint``. Members compare these objects as the script has created them."""
+
+    def _load_scaler(self, checkpoint: str | None) -> None:
+        """Wait for ``_import_checkpoint``, too."""
 
     def _run_epoch(
         self, *, model: Any, steps_in_epoch: int, ignore_keys_for_eval: Any, start_time: float, **_: Any
@@ -135,7 +196,10 @@ class TeamTrainer(Trainer):
 
     def evaluation_loop(self, dataloader: Any, description: str, *args: Any, **kwargs: Any) -> Any:
         evaluate = partial(super().evaluation_loop, description=description, **kwargs)
-        if self._team_loop is None or self.team is None or description != "Evaluation" or args:
+        # Only the stock evaluate() is known not to read the predictions, which a shared evaluation lacks.
+        is_stock_call = sys._getframe(1).f_globals.get("__name__") == Trainer.__module__
+        is_shared = description == "Evaluation" and (is_stock_call or kwargs.get("prediction_loss_only"))
+        if self._team_loop is None or self.team is None or args or not is_shared:
             return super().evaluation_loop(dataloader, description, *args, **kwargs)
         unit = self._team_progress.counters.evaluation_unit
         return SharedEvaluation(self, self.team, dataloader, evaluate).run(unit)
@@ -148,6 +212,8 @@ class TeamTrainer(Trainer):
                 self._team_checkpoint.is_requested = True
         with self._team_output.locked():
             super()._save_checkpoint(*args, **kwargs)
+            if self._team_loop is not None:
+                self._team_output.mark_as_team_checkpoint(self.state.global_step)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         with self._team_output.locked():
@@ -164,7 +230,7 @@ class TeamTrainer(Trainer):
 def convert(trainer: Any, options: TeamOptions) -> Any:
     """Add the methods of ``TeamTrainer`` to a trainer, keeping those of its own class."""
     kind = type(trainer)
-    trainer.__class__ = type(kind.__name__, (TeamTrainer, kind), {})
+    trainer.__class__ = type(kind.__name__, (TeamTrainer, kind), {"__module__": __name__})
     trainer.team_options = options
     trainer._team_output = OutputDirectory(trainer.args.output_dir)
     trainer.callback_handler = LeaderCallbackHandler(trainer.callback_handler)

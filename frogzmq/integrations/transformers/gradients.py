@@ -1,0 +1,188 @@
+"""Computes a member's part of a step's gradient with the trainer's own ``training_step``.
+
+A loss that is known to be a mean, and any loss in a batch that was split, is computed as if nothing were
+accumulated, and the team weights it. Any other loss gets the inputs that it would get in a single process,
+including the step's numbers of batches and labels, and the team adds up the gradients.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from frogzmq.errors import ConfigError
+from frogzmq.integrations.labels import count_labels, has_loss_per_sample
+from frogzmq.integrations.transformers.losses import Loss, is_overridden
+from frogzmq.integrations.transformers.metrics import StepMetrics
+from frogzmq.team.batches import MicroBatches
+from frogzmq.team.team import Team
+
+logger = logging.getLogger("frogzmq")
+
+_SUM_OF_MEANS = (
+    "The stock Trainer adds up the mean losses of accumulated batches for this model, which ignores "
+    "num_items_in_batch. The team uses the mean over the global batch, as the stock Trainer does with one "
+    "large batch, so its loss and gradients are about %d times smaller."
+)
+_MEAN_OF_MEANS = (
+    "The stock Trainer gives accumulated batches equal weights, although they have different numbers of %s. "
+    "The team uses the mean over the global batch, as the stock Trainer does with one large batch. For the "
+    "stock weights, pass whole_batches=True to prepare_trainer()."
+)
+
+
+class StepGradients:
+    """Runs the micro-batches of each step. ``model`` is the trainer's model as it is called."""
+
+    def __init__(self, trainer: Any, model: nn.Module, team: Team, loss: Loss, metrics: StepMetrics) -> None:
+        self._trainer = trainer
+        self._model = model
+        self._team = team
+        self._loss = loss
+        self._metrics = metrics
+        self._is_per_sample = has_loss_per_sample(model)
+        self._has_own_step = is_overridden(trainer, "training_step")
+        self._has_own_count = is_overridden(trainer, "get_batch_samples") or is_overridden(
+            trainer, "_get_num_items_in_batch"
+        )
+        # Whether the team may differ from the stock Trainer in a way that has not been logged.
+        self._may_differ = loss.is_mean and trainer.args.gradient_accumulation_steps > 1
+
+    def compute(self, step: MicroBatches) -> Iterator[None]:
+        """Leave the team's gradient in the model. Yields between two micro-batches."""
+        trainer = self._trainer
+        self._model.train()  # as training_step() does, which an idle member does not call
+        if callable(getattr(trainer.optimizer, "train", None)):
+            trainer.optimizer.train()
+        run = self._run_stock if step.is_whole and not self._loss.is_mean else self._run_mean
+        for index, inputs in enumerate(step):
+            trainer.accelerator.sync_gradients = index == len(step) - 1
+            run(step, index, inputs)
+            if index < len(step) - 1:
+                yield
+        trainer.accelerator.sync_gradients = True
+
+    # ------------------------------------------------------------------------- as in a single process
+    def _run_stock(self, step: MicroBatches, index: int, inputs: Any) -> None:
+        trainer = self._trainer
+        if index == 0:
+            self._count_step(step, inputs)
+        inputs = self._own_batches.pop(index, inputs)
+        trainer.current_gradient_accumulation_steps = self._batches
+        self._metrics.start_micro_batch(step, index, inputs)
+        training_step = partial(trainer.training_step, self._model, inputs, self._items)
+        # If a member fails, the sum over the remaining batches is scaled up to that of a full step.
+        self._accumulate(step, training_step, 1.0, self._batches)
+
+    def _accumulate(
+        self, step: MicroBatches, training_step: Callable[[], Tensor], weight: float, unit: float
+    ) -> None:
+        """Let ``training_step`` run its own backward passes."""
+        if weight:  # without labels, the mean is NaN
+            step.loop.accumulate(training_step, weight, unit)
+        self._metrics.log_micro_batch(weight)
+        # This adds nothing, but exchanges the gradients if the micro-batch is the last one.
+        self._team.backward(torch.zeros((), device=self._trainer.args.device), weight=0)
+
+    def _count_step(self, step: MicroBatches, first: Any) -> None:
+        """Count the batches and labels of the whole step. The labels need the other members' batches."""
+        trainer = self._trainer
+        self._own_batches: dict[int, Any] = {}
+        self._batches = step.total
+        if not self._has_own_count:
+            self._items = self._count_items(first)
+            if self._items is None or self._batches == 1:
+                return
+        loaded, own = step.loop.feed.load_step(first)
+        batches, self._items = trainer.get_batch_samples(iter(loaded), len(loaded), trainer.args.device)
+        if len(batches) != len(loaded):
+            raise ConfigError(
+                f"{type(trainer).__name__}.get_batch_samples() returned {len(batches)} batches instead of "
+                f"{len(loaded)}, so a team cannot divide them. Form the batches in the DataLoader."
+            )
+        self._batches = len(batches)
+        self._own_batches = {index: batches[position] for index, position in enumerate(own)}
+
+    def _count_items(self, inputs: Any) -> Any:
+        return self._trainer.get_batch_samples(iter([inputs]), 1, self._trainer.args.device)[1]
+
+    # ------------------------------------------------------------------------------------- as a mean
+    def _run_mean(self, step: MicroBatches, index: int, inputs: Any) -> None:
+        trainer = self._trainer
+        items = self._count_items(inputs)
+        weight = self._weight(step, index, inputs, items)
+        is_watched = self._may_differ and weight > 0 and self._is_summed(items) and isinstance(items, Tensor)
+        if is_watched:  # its gradient shows whether the loss depends on it
+            items = items.float().requires_grad_()
+        self._metrics.start_micro_batch(step, index, inputs)
+        training_step = partial(trainer.training_step, self._model, inputs, items)
+        with self._without_accumulation():
+            if self._has_own_step:
+                self._accumulate(step, training_step, weight, weight)
+            else:
+                with self._team_backward(weight, 1.0 if step.is_whole else weight):
+                    training_step()
+        if is_watched:
+            self._may_differ = False
+            if items.grad is None:
+                logger.warning(_SUM_OF_MEANS, trainer.args.gradient_accumulation_steps)
+
+    def _is_summed(self, items: Any) -> bool:
+        """Return whether the stock Trainer adds up the batches' losses. Otherwise it takes their mean."""
+        trainer = self._trainer
+        is_scaled = getattr(trainer, "loss_is_scaled_for_ga", None)
+        return bool(
+            trainer.model_accepts_loss_kwargs and items is not None if is_scaled is None else is_scaled
+        )
+
+    def _weight(self, step: MicroBatches, index: int, inputs: Any, items: Any) -> float:
+        """Return the number of terms that a micro-batch's loss is the mean of."""
+        is_summed = self._is_summed(items)
+        if step.is_whole and not is_summed:
+            return 1.0
+        if items is None:
+            items = count_labels(inputs, getattr(self._trainer, "_loss_shifts_labels", False))
+        is_per_sample = items is None or self._is_per_sample
+        if self._may_differ and not is_summed and (not is_per_sample or self._has_short_batch(step)):
+            self._may_differ = False
+            logger.warning(_MEAN_OF_MEANS, "samples" if is_per_sample else "labels")
+        return float(step.sizes[index] if is_per_sample else items)
+
+    def _has_short_batch(self, step: MicroBatches) -> bool:
+        """Return whether the step has full batches and a short one, as it can at the end of an epoch."""
+        samples, size = sum(self._team.local_batch_sizes.values()), step.loop.feed.batcher.micro_batch_size
+        return samples > size and samples % size > 0
+
+    @contextmanager
+    def _without_accumulation(self) -> Iterator[None]:
+        """Make the trainer compute a mean loss. A subclass may divide by either of these attributes."""
+        args = self._trainer.args
+        steps, args.gradient_accumulation_steps = args.gradient_accumulation_steps, 1
+        self._trainer.current_gradient_accumulation_steps = 1
+        try:
+            yield
+        finally:
+            args.gradient_accumulation_steps = steps
+
+    @contextmanager
+    def _team_backward(self, weight: float, metric_weight: float) -> Iterator[None]:
+        """Let the team run the backward pass, so that it can send gradients meanwhile."""
+        accelerator = self._trainer.accelerator
+
+        def backward(loss: Tensor, **_: Any) -> None:
+            self._metrics.log_micro_batch(metric_weight)
+            self._team.backward(
+                loss if accelerator.scaler is None else accelerator.scaler.scale(loss), weight
+            )
+
+        accelerator.backward = backward
+        try:
+            yield
+        finally:
+            del accelerator.backward

@@ -1,0 +1,115 @@
+"""Decides from a trainer's classes whether its loss is a plain mean, so that its batches may be split.
+
+Numbers cannot decide this: at step 0, losses such as KTO's still equal a plain mean.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from torch import nn
+
+from frogzmq.team.data.batching import has_batch_norm
+
+_LIBRARIES = ("transformers.", "trl.")
+_MEAN_TRAINERS = ("Trainer", "Seq2SeqTrainer", "SFTTrainer", "RewardTrainer", "DPOTrainer")
+_LOSS_METHODS = (
+    "training_step",
+    "compute_loss",
+    "_compute_loss",
+    "_prepare_inputs",
+    "get_batch_samples",
+    "_get_num_items_in_batch",
+)
+_MEAN_HEADS = (
+    "ForCausalLM",
+    "LMHeadModel",
+    "ForConditionalGeneration",
+    "ForMaskedLM",
+    "ForSequenceClassification",
+    "ForTokenClassification",
+    "ForQuestionAnswering",
+    "ForMultipleChoice",
+    "ForImageClassification",
+    "ForAudioClassification",
+    "ForCTC",
+    "MTModel",
+)
+
+
+@dataclass(frozen=True)
+class Loss:
+    """What is known about a trainer's loss.
+
+    Attributes:
+        is_mean: Whether the libraries' own code computes it, as a mean over samples or tokens.
+        reason: Why batches should stay whole, as a clause. It is empty if they may be split.
+    """
+
+    is_mean: bool
+    reason: str
+
+
+def describe_loss(trainer: Any, collate: Any) -> Loss:
+    model = _unwrap(trainer.model)
+    if reason := _trainer_reason(trainer) or _head_reason(trainer, model):
+        return Loss(False, reason)
+    return Loss(True, _batch_reason(model, collate))
+
+
+def is_overridden(trainer: Any, name: str) -> bool:
+    """Return whether the script has its own version of a method of the trainer."""
+    if name in vars(trainer):
+        return True
+    owners = [kind for kind in type(trainer).__mro__ if name in vars(kind)]
+    return any(not kind.__module__.startswith((*_LIBRARIES, "frogzmq.")) for kind in owners)
+
+
+def _is_stock(function_or_object: Any) -> bool:
+    return str(getattr(function_or_object, "__module__", "")).startswith(_LIBRARIES)
+
+
+def _unwrap(model: Any) -> nn.Module:
+    model = getattr(model, "_orig_mod", model)  # torch.compile
+    base: nn.Module = model.get_base_model() if hasattr(model, "get_base_model") else model  # PEFT
+    return base
+
+
+def _trainer_reason(trainer: Any) -> str:
+    stock = next(kind for kind in type(trainer).__mro__ if _is_stock(kind))
+    if stock.__name__ not in _MEAN_TRAINERS:
+        return f"the loss of {stock.__name__} is not known to be a plain mean"
+    for name in _LOSS_METHODS:
+        if is_overridden(trainer, name):
+            return f"{type(trainer).__name__} has its own {name}()"
+    if trainer.compute_loss_func is not None and callable(trainer.compute_loss_func):
+        return "the trainer has a compute_loss_func"
+    if stock.__name__ == "DPOTrainer" and getattr(trainer, "loss_types", None) != ["sigmoid"]:
+        return f"the DPO loss {trainer.args.loss_type} is not known to be a plain mean"
+    return ""
+
+
+def _head_reason(trainer: Any, model: Any) -> str:
+    head = next((kind.__name__ for kind in type(model).__mro__ if _is_stock(kind)), "")
+    has_own_loss = not _is_stock(model.forward) or "_loss_function" in vars(model)
+    if has_own_loss or not head.endswith(_MEAN_HEADS):
+        return f"the loss of {type(model).__name__} is not known to be a plain mean"
+    if head.endswith("ForCTC") and getattr(model.config, "ctc_loss_reduction", None) != "mean":
+        return "the CTC loss is a sum"
+    has_router_loss = getattr(model.config.get_text_config(), "output_router_logits", False)
+    if has_router_loss or getattr(trainer, "aux_loss_enabled", False):
+        return "the router loss depends on the whole batch"
+    return ""
+
+
+def _batch_reason(model: Any, collate: Any) -> str:
+    """Return why a sample's loss may depend on the other samples in its batch."""
+    if has_batch_norm(model):
+        return "the model has BatchNorm layers"
+    if model.main_input_name == "input_values":
+        return "the output of a speech model depends on the padding of its batch"
+    collate = getattr(collate, "data_collator", collate)  # inside Trainer's RemoveColumnsCollator
+    if not _is_stock(collate):
+        return "the script has its own data collator"
+    return ""
