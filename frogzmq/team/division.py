@@ -18,6 +18,8 @@ class Division:
         is_required: Whether to refuse members with other micro-batches. Otherwise a view with such members
             splits its batches.
         allows_idle: Whether the loop can take a step that has no micro-batch.
+        announces_idle: Whether the loop gets None before the exchange of such a step. A framework's hooks can
+            then change which parameters are trained, as they do on the other members.
         costs: The cost of each sample by dataset index, such as its number of tokens.
         split_warning: Logged once if several members split a batch.
         idle_advice: Logged once if a step has fewer whole micro-batches than there are members.
@@ -26,6 +28,7 @@ class Division:
     whole: bool = False
     is_required: bool = False
     allows_idle: bool = False
+    announces_idle: bool = False
     costs: Indices | None = None
     split_warning: str = ""
     idle_advice: str = (

@@ -131,19 +131,19 @@ def step_size(pool: Spans, batch_size: int, min_share: int) -> int:
     return count(pool) - min_share if 0 < count(pool) - size < min_share < size else size
 
 
-def distribute(costs: Sequence[float], speeds: Sequence[float], first_rank: int | None = None) -> list[int]:
+def distribute(costs: Sequence[float], speeds: Sequence[float], forced: Sequence[int] = ()) -> list[int]:
     """Return a rank for each piece of work: the one that would finish it first, from the costliest down.
 
-    ``first_rank`` gets the cheapest piece, however slow it is.
+    The ranks in ``forced`` each get one of the cheapest pieces, however slow they are.
     """
     rates = assumed_speeds(speeds)
     loads = [0.0] * len(rates)
     owners = [0] * len(costs)
     order = sorted(range(len(costs)), key=lambda piece: -costs[piece])
-    if first_rank is not None:
+    for rank in forced[: len(costs)]:
         cheapest = order.pop()
-        owners[cheapest] = first_rank
-        loads[first_rank] = costs[cheapest]
+        owners[cheapest] = rank
+        loads[rank] = costs[cheapest]
     for piece in order:
         finish_times = [(load + costs[piece]) / rate for load, rate in zip(loads, rates, strict=True)]
         owners[piece] = rank = finish_times.index(min(finish_times))

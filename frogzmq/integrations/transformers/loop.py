@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -39,6 +40,7 @@ class TrainerLoop:
         division = replace(
             options.division(data, "gradient_accumulation_steps", loss.reason),
             allows_idle=True,
+            announces_idle=True,
             costs=sample_costs(data.dataset, getattr(args, "max_length", None)),
         )
         self._trainer = trainer
@@ -51,6 +53,7 @@ class TrainerLoop:
         self._global_batch_size = self._micro_batch_size * args.gradient_accumulation_steps
         self._grad_norm: Any = None
         self._learning_rate: float | None = None
+        self._announced_step: int | None = None
         self._has_ended_epoch = False  # with the latest step
         self.metrics = StepMetrics(trainer, team, progress)
         batches = team.batches(
@@ -95,7 +98,8 @@ class TrainerLoop:
         )
 
     # -------------------------------------------------------------------------------------- gradients
-    def _run_step(self, step: MicroBatches) -> None:
+    def _run_step(self, step: MicroBatches | None) -> None:
+        """None announces a step in which this member is idle. That step follows once it has a result."""
         trainer = self._trainer
         team = self._team
         self._has_ended_epoch = False
@@ -103,9 +107,15 @@ class TrainerLoop:
             advance_scheduler(trainer.lr_scheduler, team.step)
         if not self._uses_diloco:
             trainer.state.global_step = team.step
-        self._notify("on_step_begin")
-        for _ in self._gradients.compute(step):
-            self._notify("on_substep_end")
+        if self._announced_step != team.step:
+            self._notify("on_step_begin")
+        self._announced_step = team.step if step is None else None
+        if step is None:
+            return
+        is_shared = len(step) > 0 and team.size > 1 and not self._uses_diloco
+        with self._progress.modules.watched() if is_shared else nullcontext():
+            for _ in self._gradients.compute(step):
+                self._notify("on_substep_end")
         consumed = len(team.global_indices) + len(team.skipped_indices)
         if not consumed:  # the step was discarded, and this member's state is about to be replaced
             self._model.zero_grad()

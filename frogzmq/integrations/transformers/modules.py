@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from frogzmq.tensors.digests import sample_values
+
+logger = logging.getLogger("frogzmq")
 
 SAMPLED_VALUES = 8  # per tensor
 
@@ -23,6 +28,8 @@ class OtherModules:
         self._modules: dict[str, nn.Module] = {}
         self._initial_values: dict[str, bytes] = {}
         self._unclaimed: dict[str, Any] = {}  # loaded states of modules that do not exist yet
+        self._watched_steps = 0
+        self._reported: set[str] = set()
         self.discover()
 
     def discover(self) -> None:
@@ -43,6 +50,23 @@ class OtherModules:
         if getattr(trainer.args, "sync_ref_model", False):  # a rollback may need its initial state
             self._initial_values["trainer.ref_model"] = b""
         self.load_state_dict(self._unclaimed)
+
+    @contextmanager
+    def watched(self) -> Iterator[None]:
+        """Warn if computing this member's batches changes a module. Steps 1, 2, 4 and so on are checked."""
+        self._watched_steps += 1
+        is_due = self._watched_steps.bit_count() == 1
+        before = {name: _sample(each) for name, each in self._modules.items()} if is_due else {}
+        yield
+        for name in before.keys() - self._reported:
+            if _sample(self._modules[name]) != before[name]:
+                self._reported.add(name)
+                logger.warning(
+                    "%s changes while batches are computed. Members compute different batches, so the result "
+                    "differs from a single process's. Update it in a callback's on_step_end(), and keep it "
+                    "in evaluation mode.",
+                    name,
+                )
 
     def state_dict(self) -> dict[str, Any]:
         return self._unclaimed | {

@@ -34,6 +34,7 @@ from frogzmq.team.member import TeamMember
 from frogzmq.team.metrics import add_totals
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import View
+from frogzmq.team.protocol.planner import FIRST_MEASUREMENTS
 from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.scaler import script_uses_a_scaler
 from frogzmq.team.schedule import Spans, count
@@ -63,6 +64,7 @@ class GradientLoop(TrainingLoop):
         self._diverged = False
         self._speeds: deque[float] = deque(maxlen=TIMED_STEPS)
         self._started_at = 0.0  # by `perf_counter`, because `monotonic` can have 15 ms steps on Windows
+        self._measurements = 0
         self._was_idle = False  # since the speed was last measured
         self._timing = {"step_s": 0.0, "waited_s": 0.0}  # of the previous step
         self._exchanged_at = 0.0  # by the context's clock
@@ -138,6 +140,8 @@ class GradientLoop(TrainingLoop):
                 self._obtain_result(skipped=False)
                 continue
             if isinstance(step, events.RunStep) and self._is_idle(self._plan_step(step.view, member.group)):
+                if self.plan.division.announces_idle:
+                    yield None
                 self._sit_out()
                 continue
             hooks.refresh()
@@ -174,7 +178,7 @@ class GradientLoop(TrainingLoop):
         return self.plan.batcher.allows_idle and not steps.assigned[steps.view.rank]
 
     def _sit_out(self) -> None:
-        """Take part in the exchange before the script sees the step. If the view breaks, start it again."""
+        """Take part in the exchange without a gradient. The step is then replayed, or started again."""
         self._held = []
         self._was_idle = True
         self._accumulator = Accumulator(self._model, 0, 1.0)
@@ -247,6 +251,7 @@ class GradientLoop(TrainingLoop):
             if self._was_idle:  # the earlier measurements are old
                 self._was_idle = False
                 self._speeds.clear()
+            self._measurements += 1
             work = self.feed.batcher.cost(self.epoch, self.loaded)
             self._speeds.append(self.plan.context.speed(work, duration_s))
         result = self._obtain_result(skipped=False)
@@ -285,7 +290,10 @@ class GradientLoop(TrainingLoop):
         share = count(self.counted.get(member.id, []))
         estimate = self._view_steps.speedup.estimate if self._view_steps and member.has_view else None
         speedup = estimate.factor if estimate else 0.0
-        member.notify(events.StatusChanged(speed=self._speed, share=share, speedup=speedup, metrics=b""))
+        # A new view would leave a member idle because of its slow first step.
+        is_known = self._measurements >= FIRST_MEASUREMENTS or not self.plan.batcher.allows_idle
+        speed = self._speed if is_known else 0.0
+        member.notify(events.StatusChanged(speed=speed, share=share, speedup=speedup, metrics=b""))
         if result["stop"]:
             member.notify(events.StopRequested(StopRequest(result["stop"]), at_once=True))
         self._report_progress(result)

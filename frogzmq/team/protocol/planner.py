@@ -89,8 +89,8 @@ class PiecePlanner(Planner):
         pieces = self._pieces.next_pieces(epoch, pool)
         self._costs = [self._pieces.cost(epoch, piece) for piece in pieces]
         owners = schedule.distribute(self._costs, self._speeds)
-        if (rank := self._rank_to_measure(owners)) is not None:
-            owners = schedule.distribute(self._costs, self._speeds, rank)
+        if ranks := self._ranks_to_measure(owners):
+            owners = schedule.distribute(self._costs, self._speeds, ranks)
         is_resumed = any(self._held)
         self._assigned = self._resume(pool, pieces, owners) if is_resumed else self._by_rank(pieces, owners)
         return self._assigned
@@ -129,18 +129,20 @@ class PiecePlanner(Planner):
         speeds = schedule.assumed_speeds(self._measured)
         return max(load / speed for load, speed in zip(loads, speeds, strict=True))
 
-    def _rank_to_measure(self, owners: list[int]) -> int | None:
-        """Return a member that would be idle, but gets a piece so that its speed is measured."""
+    def _ranks_to_measure(self, owners: list[int]) -> list[int]:
+        """Return the members that would be idle, but get a piece so that their speeds are measured."""
         idle = sorted(set(self._ranks) - set(owners), key=lambda rank: (-self._idle_steps[rank], rank))
-        for rank in idle:
-            if self._missing_measurements[rank]:
-                return rank
-            if self._idle_steps[rank] >= REMEASURE_MIN_STEPS:
-                delay_s = min(self._costs) / schedule.assumed_speeds(self._measured)[rank]
-                delay_s -= self._step_time(owners)
-                if delay_s * len(idle) <= REMEASURE_TIME_FRACTION * self._idle_s[rank]:
-                    return rank
-        return None
+        if not idle:
+            return []
+        speeds = schedule.assumed_speeds(self._measured)
+        step_s = self._step_time(owners)
+
+        def is_due(rank: int) -> bool:
+            delay_s = min(self._costs) / speeds[rank] - step_s
+            is_affordable = delay_s * len(idle) <= REMEASURE_TIME_FRACTION * self._idle_s[rank]
+            return is_affordable and self._idle_steps[rank] >= REMEASURE_MIN_STEPS
+
+        return [rank for rank in idle if self._missing_measurements[rank] or is_due(rank)]
 
     def complete_step(self, measured_speeds: list[float]) -> None:
         self._measured = measured_speeds
