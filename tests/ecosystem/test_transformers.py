@@ -16,6 +16,15 @@ import pytest
 import torch
 from support.fleet import ROOT
 from support.members import note, wait_for_members
+from support.tiny_llama import (
+    SGD,
+    STEPS,
+    assert_same_history,
+    make_samples,
+    make_tokenizer,
+    make_trainer,
+    outcome,
+)
 
 pytestmark = [
     pytest.mark.integration,
@@ -25,87 +34,12 @@ pytestmark = [
     pytest.mark.skipif(not find_spec("trl"), reason="TRL is not installed"),
 ]
 
-VOCABULARY = 32
-STEPS = 24
-SGD = {"optim": "sgd", "learning_rate": 0.5, "max_grad_norm": 0.5}
 SMALL_MEMORY = {
     "per_device_train_batch_size": 2,
     "gradient_accumulation_steps": 6,
     "per_device_eval_batch_size": 2,
 }
 ADAMW = {"optim": "adamw_torch", "learning_rate": 3e-3}
-
-
-def make_samples(count, seed):
-    """Return arithmetic sequences of different lengths."""
-    draw = partial(torch.randint, size=(), generator=torch.Generator().manual_seed(seed))
-    rows = [(int(draw(0, VOCABULARY)), int(draw(3, 14))) for _ in range(count)]
-    return [{"input_ids": [2 + (start + i) % (VOCABULARY - 2) for i in range(n)]} for start, n in rows]
-
-
-def collate(rows):
-    ids = torch.nn.utils.rnn.pad_sequence([torch.tensor(row["input_ids"]) for row in rows], batch_first=True)
-    return {"input_ids": ids, "attention_mask": (ids != 0).long(), "labels": ids.masked_fill(ids == 0, -100)}
-
-
-def make_tokenizer():
-    from tokenizers import Tokenizer, models, pre_tokenizers
-    from transformers import PreTrainedTokenizerFast
-
-    words = models.WordLevel({f"w{index:02}": index for index in range(VOCABULARY)}, unk_token="w01")
-    tokenizer = Tokenizer(words)
-    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
-    return PreTrainedTokenizerFast(tokenizer_object=tokenizer, pad_token="w00", eos_token="w01")
-
-
-def make_trainer(directory, sft=False, kind=None, extras=None, **arguments):
-    """Return a stock trainer. With ``sft``, it is TRL's and trains a LoRA adapter."""
-    from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
-
-    torch.manual_seed(0)
-    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
-    model = LlamaForCausalLM(LlamaConfig(vocab_size=VOCABULARY, pad_token_id=0, eos_token_id=1, **sizes))
-    arguments = {
-        "output_dir": str(directory),
-        "use_cpu": True,
-        "bf16": False,
-        "max_steps": STEPS,
-        "per_device_train_batch_size": 4,
-        "gradient_accumulation_steps": 3,
-        "per_device_eval_batch_size": 4,
-        "warmup_steps": 2,
-        "logging_steps": 3,
-        "save_strategy": "no",
-        "report_to": [],
-    } | arguments
-    train, held_out = make_samples(70, 0), make_samples(18, 1)
-    if not sft:
-        args = TrainingArguments(**arguments)
-        return (kind or Trainer)(model, args, collate, train, held_out, **extras or {})
-    from datasets import Dataset
-    from peft import LoraConfig
-    from trl import SFTConfig, SFTTrainer
-
-    return SFTTrainer(
-        model,
-        SFTConfig(**arguments),
-        train_dataset=Dataset.from_list(train),
-        eval_dataset=Dataset.from_list(held_out),
-        processing_class=make_tokenizer(),
-        peft_config=LoraConfig(r=4, target_modules="all-linear"),
-        **extras or {},
-    )
-
-
-def outcome(trainer):
-    trainable = [each.detach().flatten() for each in trainer.model.parameters() if each.requires_grad]
-    state = trainer.state
-    history = [
-        {name: value for name, value in entry.items() if not name.endswith(("runtime", "second", "time"))}
-        for entry in state.log_history
-    ]
-    result = {"weights": torch.cat(trainable), "history": history, "step": state.global_step}
-    return result | {"epoch": state.epoch, "best": state.best_metric, "loss": trainer.evaluate()["eval_loss"]}
 
 
 def train_alone(directory, batches=None, patience=None, **arguments):
@@ -197,17 +131,6 @@ def run_reference(members, tmp_path, **arguments):
     (reference,) = members.start(partial(train_alone, tmp_path / "reference", **arguments))
     members.finish()
     return succeeded(reference)[0]
-
-
-def assert_same_history(actual, expected, ignored=(), tolerance=1e-3):
-    assert [sorted(entry) for entry in actual] == [sorted(entry) for entry in expected]
-    for ours, theirs in zip(actual, expected, strict=True):
-        for name in ours.keys() - set(ignored):
-            assert ours[name] == pytest.approx(theirs[name], rel=tolerance, abs=tolerance * 1e-3), (
-                name,
-                ours,
-                theirs,
-            )
 
 
 def tensorboard_steps(directory):
@@ -383,6 +306,7 @@ def mistakes(directory):
     from transformers import Trainer, TrainerCallback
 
     from frogzmq import ConfigError
+    from frogzmq.diloco import DiLoCo
     from frogzmq.integrations.transformers import prepare_trainer
 
     class OwnLoop(Trainer):
@@ -393,6 +317,9 @@ def mistakes(directory):
         def on_step_end(self, args, state, control, **_):
             control.should_epoch_stop = True
 
+    def train_with_diloco(trainer, **options):
+        prepare_trainer(trainer, exchange=DiLoCo(trainer.model, every=2)).train(**options)
+
     make = partial(make_trainer, directory)
     make(save_strategy="steps", max_steps=1).train()
     calls = [
@@ -401,9 +328,10 @@ def mistakes(directory):
         lambda: prepare_trainer(prepare_trainer(make())),
         lambda: prepare_trainer(make(kind=OwnLoop)),
         lambda: prepare_trainer(make(auto_find_batch_size=True)),
-        lambda: prepare_trainer(make(train_sampling_strategy="batch_rebalance")).train(),
+        lambda: prepare_trainer(make(train_sampling_strategy="batch_rebalance"), whole_batches=False).train(),
+        lambda: prepare_trainer(make(), whole_batches="auto"),
         lambda: prepare_trainer(make()).train(resume_from_checkpoint="elsewhere/checkpoint-1"),
-        lambda: prepare_trainer(make()).train(resume_from_checkpoint=True),
+        lambda: train_with_diloco(make(), resume_from_checkpoint=True),
         lambda: prepare_trainer(make(extras={"callbacks": [SkipsEpoch]})).train(),
     ]
     messages = []
@@ -425,8 +353,9 @@ def test_mistakes_are_explained(members, tmp_path):
         "OwnLoop has its own training loop",
         "auto_find_batch_size is not supported",
         "has a custom batch_sampler",
-        "Pass resume_from_checkpoint=True",
-        "it was not written by a team",
+        "whole_batches='auto' is not allowed",
+        "it has no trainer_state.json",
+        "DiLoCo cannot resume from",
         "should_epoch_stop",
     ]
     for message, part in zip(succeeded(member)[0], expected, strict=True):
@@ -437,7 +366,7 @@ LAUNCHED = """
 import sys
 import frogzmq.integrations.transformers
 sys.path[:0] = {path!r}
-from test_transformers import SGD, make_trainer
+from support.tiny_llama import SGD, make_trainer
 import support.members, torch.distributed as dist
 
 support.members._wait_for_others(1)
@@ -451,7 +380,7 @@ print("result", trainer.team.size, trainer.state.global_step, dist.is_initialize
 @pytest.mark.parametrize("launcher", [["frogzmq", "run"], ["torch.distributed.run", "--standalone"]])
 def test_launchers_start_members_instead_of_a_process_group(peer, tmp_path, launcher):
     here = Path(__file__).parent
-    (tmp_path / "train.py").write_text(LAUNCHED.format(path=[str(here), str(here.parent)]))
+    (tmp_path / "train.py").write_text(LAUNCHED.format(path=[str(here.parent)]))
     env = os.environ | {"FROGZMQ_RUNTIME_DIR": str(peer.runtime_dir), "OMP_NUM_THREADS": "1"}
     command = [sys.executable, "-m", *launcher, "--nproc-per-node", "2", "train.py"]
     done = subprocess.run(
