@@ -74,7 +74,7 @@ def team(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Team]:
             # Monitors hide the remaining time once three steps are overdue, so make the steps take minutes.
             clock.now += 1e6
             progress.flush()
-            member.announce(Progress(step=2000), Performance(share=32, speed=410.0))
+            member.announce(Progress(step=2000), Performance(share=32, speed=410.0, speedup=1.75))
             member.client.peek()  # the peer has now handled all of the above
         yield team
 
@@ -84,6 +84,7 @@ def test_json_has_the_metrics_once_per_job_and_forgets_the_previous_run(team: Te
     assert (job["steps"], job["total_steps"], job["epoch"], job["members"]) == (2000, 5000, 3, 2)
     assert (job["loss"], job["metrics"]) == (0.25, {"val/acc": 0.8, ODD_NAME: "Infinity"})
     assert job["left_s"] > 0
+    assert team.job_row(lambda job: job["speedup"])["speedup"] == 1.75
     with closing(FabricFeed(team.monitor)) as feed:
         feed.follow_curves(True)
         wait_until(lambda: [curve for curve in feed.read().curves() if curve["points"][0][0] < 100])
@@ -104,6 +105,7 @@ def test_terminal_shows_the_training_first_and_operations_in_the_details(team: T
     with closing(Terminal(team.monitor)) as terminal:
         terminal.wait_for(
             r"^job team train.py: step 2000/5000 · epoch 3 · .*2 members"
+            r".*1.75× the fastest member alone"
             r".*CHECKPOINT FAILED on beta \(pid \d+\): The disk is full\."
             r'.*loss 0.25 · <b>"a"\\\[red\] Infinity · val/acc 0.8'
             r".*alpha \(pid \d+\) is on standby: the team is full"

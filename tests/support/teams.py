@@ -67,7 +67,7 @@ class Script:
     micro_batches: bool = False
     diloco: dict[str, Any] = field(default_factory=dict)
     bits: int = 0
-    sample_s: float = 0.0  # Only for the test of measured speeds.
+    sample_s: float = 0.0  # Only for the tests of measured speeds.
     kill_at: int = -1  # The process is killed during backward().
     diverge_at: int = -1  # The member changes a parameter behind the team's back.
     leave_at: int = -1  # The member exits its training loop.

@@ -64,6 +64,12 @@ def test_faster_member_gets_a_larger_batch_and_peek_shows_it(members: Members, p
     assert sum("samples per step" in line.plain for line in _jobs(Lenient.of(snapshot))) == 2
 
 
+def test_the_log_and_peek_show_the_measured_speedup(members: Members, peer: PeerProcess) -> None:
+    first, _ = start_processes(members, *[Script(epochs=10_000, sample_s=0.02)] * 2)
+    members.collect_until(lambda: "times as fast as its fastest member" in first.log)
+    peer.wait_for(lambda now: sum(row["speedup"] > 0 for row in now["teams"]) == 2, 60)
+
+
 @pytest.mark.soak
 def test_suspended_member_is_dropped_and_rejoins(members: Members) -> None:
     a, b = start_processes(members, Script(awaits=(12, 2)), Script(sample_s=0.01))
