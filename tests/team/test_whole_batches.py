@@ -119,6 +119,21 @@ def test_after_a_kill_and_a_join_every_stock_batch_counts_once(scripted):
     assert check_finished(a, b, late).state == pytest.approx(single_process(steps.values()), abs=1e-9)
 
 
+def test_a_step_can_have_more_micro_batches_than_a_heartbeat_has_ranges(scripted):
+    def script():
+        trainer = Trainer()
+        for step in trainer.team.batches(ROWS * 44, 2100, steps=1, micro_batch_size=1, whole_batches=True):
+            note(len(step.loop.loaded))
+            for batch in step:
+                trainer.team.backward(trainer.loss(batch))
+            trainer.update()
+        return trainer.result()
+
+    a, b = scripted.run(script, script)
+    check_finished(a, b)
+    assert a.notes == b.notes == [32]
+
+
 def test_a_very_slow_member_computes_nothing_once_it_has_been_measured(scripted):
     fast, slow = scripted.run(train, train, speeds=[100, 1])
     assert worked_in(slow) == [0, 1]

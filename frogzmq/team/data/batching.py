@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from dataclasses import dataclass, replace
+from itertools import chain
 
 import numpy as np
 from torch import nn
@@ -19,7 +20,7 @@ from frogzmq.team.schedule import Spans
 from frogzmq.wire.messages.heartbeats import Batching
 from frogzmq.wire.team import UNBOUNDED_END
 
-# A larger step is cut into runs of samples, so that a member's samples stay a short list of ranges.
+# A larger step is cut into runs of samples or batches, so that a member's samples stay a short list of ranges.
 MAX_PIECES = 64
 MAX_PIECES_PER_MEMBER = 4  # raises that limit in a large team
 
@@ -107,15 +108,19 @@ class Batcher:
 
     # ----------------------------------------------------------------------------------------- pieces
     def next_pieces(self, epoch: int, pool: Spans) -> list[Spans]:
-        if self.is_whole:
-            return self._whole_batches(epoch, pool, self.batch_size // self.micro_batch_size)
-        step = schedule.first(pool, schedule.step_size(pool, self.batch_size, self.min_size))
-        return schedule.split(step, self._piece_size)
+        if not self.is_whole:
+            step = schedule.first(pool, schedule.step_size(pool, self.batch_size, self.min_size))
+            return schedule.split(step, self._piece_size)
+        batches = self._whole_batches(epoch, pool, self.batch_size // self.micro_batch_size)
+        run = self._piece_size // self.micro_batch_size
+        return [schedule.union(chain(*batches[start : start + run])) for start in range(0, len(batches), run)]
 
     @property
     def _piece_size(self) -> int:
         pieces = 1 if self.members == 1 else max(MAX_PIECES, MAX_PIECES_PER_MEMBER * self.members)
-        return self.micro_batch_size if self.is_whole else max(self.min_size, -(-self.batch_size // pieces))
+        if self.is_whole:
+            return self.micro_batch_size * -(-self.batch_size // (self.micro_batch_size * pieces))
+        return max(self.min_size, -(-self.batch_size // pieces))
 
     def typical_sizes(self) -> list[int]:
         return [schedule.count(piece) for piece in schedule.split([(0, self.batch_size)], self._piece_size)]
