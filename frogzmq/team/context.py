@@ -19,7 +19,7 @@ class TeamContext:
 
     Attributes:
         create_session: Takes the name of a job, and returns a session that has not been opened.
-        clock: Times the steps, to estimate the team's speedup.
+        clock: Times the steps and their exchanges.
     """
 
     timeouts: Timeouts = field(default_factory=Timeouts)

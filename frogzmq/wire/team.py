@@ -157,7 +157,7 @@ class StepReport(MetricsModel):
 
     check: U63  #: Digest of the position after the step and of the sampler's order. It must be equal on all.
     speed: PerSecond  #: Samples per second; 0 if unknown.
-    step_s: float = 0.0  #: The duration of its previous step in this view; 0 if there is none.
+    step_s: float = 0.0  #: The duration of its previous step; 0 if there is none.
     waited_s: float = 0.0  #: The part of ``step_s`` that it spent in the exchange.
     weight: float = 0.0  #: The weight of the member's gradient, such as its number of samples or tokens.
     loss: float | None = None  #: Its loss times ``weight``; None if it did not call ``Team.backward``.

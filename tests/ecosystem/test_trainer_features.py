@@ -210,6 +210,23 @@ def test_an_idle_member_runs_each_callback_once_and_in_time(members, tmp_path):
     assert sum(not each.get("own", True) for member in team for each in member.notes) == 6
 
 
+def with_freezing_step(directory):
+    from transformers import Trainer
+
+    class Freezing(Trainer):
+        def training_step(self, model, *args):
+            model.lm_head.requires_grad_(self.state.global_step < 4)
+            return super().training_step(model, *args)
+
+    return make_trainer(directory, kind=Freezing, gradient_accumulation_steps=1, max_steps=7, **SGD)
+
+
+def test_an_idle_member_follows_a_training_step_that_freezes_a_layer(members, tmp_path):
+    team = start(members, with_freezing_step, tmp_path)
+    assert_same_run(finished(members, *team), stock(members, with_freezing_step, tmp_path))
+    assert [step["size"] for step in steps_of(team[0])] == [2] * 7
+
+
 def test_a_stock_checkpoint_continues_on_a_team(members, tmp_path):
     arguments = {"optim": "adamw_torch", "learning_rate": 3e-3, "save_strategy": "steps", "save_steps": 4}
     build = partial(make_trainer, max_steps=14, logging_steps=2, **arguments)

@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import frogzmq
-from frogzmq.team.gradients import loop
+from frogzmq.team.gradients import timing
 
 pytestmark = pytest.mark.torch
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.torch
 def test_a_coarse_monotonic_clock_does_not_inflate_the_speed(monkeypatch: pytest.MonkeyPatch) -> None:
     """On Windows before Python 3.13, a short step can begin and end within one tick of that clock."""
     speeds = []
-    monkeypatch.setattr(loop, "median_high", lambda values: speeds.extend(values) or max(values))
+    monkeypatch.setattr(timing, "median_high", lambda values: speeds.extend(values) or max(values))
     monotonic = time.monotonic
     monkeypatch.setattr(time, "monotonic", lambda: monotonic() // 0.0156 * 0.0156)
     model = nn.Linear(1, 1)

@@ -16,7 +16,7 @@ from torch import nn
 from torch.utils.data import BatchSampler, RandomSampler, TensorDataset, default_collate
 
 import frogzmq
-from frogzmq import Checkpoint, ConfigError
+from frogzmq import ConfigError
 from frogzmq.team.division import Division
 
 pytestmark = pytest.mark.torch
@@ -263,12 +263,11 @@ def test_members_that_only_prefer_whole_batches_split_while_their_sizes_differ(s
 
 
 def test_a_checkpoint_from_the_middle_of_a_batch_resumes(scripted, tmp_path):
-    splitting = partial(train, whole_batches=False, team={"checkpoint": Checkpoint(tmp_path, steps=1)})
+    splitting = partial(train, whole_batches=False, steps=2, team={"checkpoint": tmp_path})
     a, b = scripted.start(splitting, partial(splitting, team=None))
     scripted.run_to(1)
     b.kill()
-    scripted.run_to(2)
-    a.kill()
+    scripted.finish(a)
     (resumed,) = scripted.run(partial(train, epochs=1, team={"checkpoint": tmp_path}))
     assert [batch for step in resumed.notes for batch in step.computed] == [[18, 19], *STOCK[5:]]
 

@@ -20,7 +20,7 @@ from frogzmq.team.schedule import Spans
 from frogzmq.wire.messages.heartbeats import Batching
 from frogzmq.wire.team import UNBOUNDED_END
 
-# A larger step is cut into runs of samples or batches, so that a member's samples stay a short list of ranges.
+# A larger step is cut into runs of samples or batches, so that each share has few ranges.
 MAX_PIECES = 64
 MAX_PIECES_PER_MEMBER = 4  # raises that limit in a large team
 

@@ -9,11 +9,8 @@ exchange, and then replays the step without any batch.
 
 from __future__ import annotations
 
-import time
-from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
-from statistics import median_high
 from typing import Any, cast
 
 from frogzmq.client.group import GroupHandle
@@ -28,6 +25,7 @@ from frogzmq.team.gradients.exchange import GradientExchange, Quantizer
 from frogzmq.team.gradients.messages import StepLogger
 from frogzmq.team.gradients.replica import Replica
 from frogzmq.team.gradients.selection import SampleSelector
+from frogzmq.team.gradients.timing import StepTimer
 from frogzmq.team.gradients.view import StepResult, ViewSteps
 from frogzmq.team.loop import LoopPlan, TrainingLoop
 from frogzmq.team.member import TeamMember
@@ -42,7 +40,6 @@ from frogzmq.team.state.content import Content
 from frogzmq.wire.messages.heartbeats import StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, MetricTotals, Position, StepReport
 
-TIMED_STEPS = 3  # the speed is the median of this many steps, so a single slow step changes no share
 PROBE_INTERVAL_STEPS = 10  # how often members compare a few values of their parameters
 ACCUMULATION_ADVICE = (
     "To accumulate gradients, use a larger global_batch_size and pass micro_batch_size to batches()."
@@ -61,13 +58,9 @@ class GradientLoop(TrainingLoop):
         self._exchange: GradientExchange | None = None
         self._held: Spans = []  # the samples that this member is responsible for in the current step
         self._has_placeholder = False
+        self._step_without_idle: int | None = None
         self._diverged = False
-        self._speeds: deque[float] = deque(maxlen=TIMED_STEPS)
-        self._started_at = 0.0  # by `perf_counter`, because `monotonic` can have 15 ms steps on Windows
-        self._measurements = 0
-        self._was_idle = False  # since the speed was last measured
-        self._timing = {"step_s": 0.0, "waited_s": 0.0}  # of the previous step
-        self._exchanged_at = 0.0  # by the context's clock
+        self._timer = StepTimer(plan.context)
         self._skipped_samples = 0
         self._step_metrics: dict[str, float] = {}
         self._cleanup = ExitStack()
@@ -91,10 +84,6 @@ class GradientLoop(TrainingLoop):
     @property
     def _awaits_backward(self) -> bool:
         return self.is_running and self.member.is_computing
-
-    @property
-    def _speed(self) -> float:
-        return median_high(self._speeds) if self._speeds else 0.0
 
     def _is_complete(self, position: Position) -> bool:
         return position.epoch >= self.plan.epochs or position.step >= (self.plan.steps or UNBOUNDED_END)
@@ -158,7 +147,7 @@ class GradientLoop(TrainingLoop):
         self._replica.save_buffers()
         step = self.member.next_step()
         self._began = self.position
-        self._started_at = time.perf_counter()
+        self._timer.start_step()
         return step
 
     def _plan_step(self, view: View, group: GroupHandle) -> ViewSteps:
@@ -167,7 +156,6 @@ class GradientLoop(TrainingLoop):
         if steps is None or steps.view is not view:
             steps = self._view_steps = ViewSteps(view, group, self.plan.batcher)
             self.feed.batcher = steps.batcher
-            self._exchanged_at = self.plan.context.clock()
             self._logger.log_division(steps)
         steps.assigned = steps.planner.assign(self.position.epoch, self._selector.pool(self.position))
         self.shares = dict(zip(steps.names, map(count, steps.assigned), strict=True))
@@ -175,12 +163,16 @@ class GradientLoop(TrainingLoop):
         return steps
 
     def _is_idle(self, steps: ViewSteps) -> bool:
-        return self.plan.batcher.allows_idle and not steps.assigned[steps.view.rank]
+        return self._allows_idle and not steps.assigned[steps.view.rank]
+
+    @property
+    def _allows_idle(self) -> bool:
+        return self.plan.batcher.allows_idle and self._step_without_idle != self.step
 
     def _sit_out(self) -> None:
         """Take part in the exchange without a gradient. The step is then replayed, or started again."""
         self._held = []
-        self._was_idle = True
+        self._timer.end_work(0)
         self._accumulator = Accumulator(self._model, 0, 1.0)
         self._obtain_result(skipped=True)
 
@@ -247,13 +239,7 @@ class GradientLoop(TrainingLoop):
             if self._exchange is not None:
                 self._exchange.send_copied_buckets()  # the device may still be computing the later ones
             self._replica.synchronize()  # to time the device's work
-            duration_s = time.perf_counter() - self._started_at
-            if self._was_idle:  # the earlier measurements are old
-                self._was_idle = False
-                self._speeds.clear()
-            self._measurements += 1
-            work = self.feed.batcher.cost(self.epoch, self.loaded)
-            self._speeds.append(self.plan.context.speed(work, duration_s))
+            self._timer.end_work(self.feed.batcher.cost(self.epoch, self.loaded))
         result = self._obtain_result(skipped=False)
         if result is None:  # the state will be replaced, so this iteration has no effect
             self.loss = self._accumulator.mean_loss()
@@ -270,10 +256,18 @@ class GradientLoop(TrainingLoop):
     def _obtain_result(self, skipped: bool) -> StepResult | None:
         """Exchange or fetch the result of the current step, and apply it if this iteration can."""
 
-        def exchange(view: View, group: GroupHandle) -> Content:
-            if self._view_steps is None or self._view_steps.view is not view:
-                self._plan_step(view, group)
-            return self._run_exchange(skipped)
+        def exchange(view: View, group: GroupHandle) -> Content | None:
+            steps = self._view_steps
+            if steps is None or steps.view is not view:
+                steps = self._plan_step(view, group)
+            try:
+                return self._run_exchange(skipped)
+            except Mismatch:
+                if not (group.error() and self._allows_idle) or all(steps.assigned):
+                    raise
+                # The script may unfreeze layers while it computes a batch, so the idle members compute one.
+                self._step_without_idle = self.step
+                return None
 
         member = self.member
         content = member.step_result(events.ResultRequested(self._held, skipped), exchange)
@@ -291,8 +285,8 @@ class GradientLoop(TrainingLoop):
         estimate = self._view_steps.speedup.estimate if self._view_steps and member.has_view else None
         speedup = estimate.factor if estimate else 0.0
         # A new view would leave a member idle because of its slow first step.
-        is_known = self._measurements >= FIRST_MEASUREMENTS or not self.plan.batcher.allows_idle
-        speed = self._speed if is_known else 0.0
+        is_known = self._timer.measurements >= FIRST_MEASUREMENTS or not self.plan.batcher.allows_idle
+        speed = self._timer.speed if is_known else 0.0
         member.notify(events.StatusChanged(speed=speed, share=share, speedup=speedup, metrics=b""))
         if result["stop"]:
             member.notify(events.StopRequested(StopRequest(result["stop"]), at_once=True))
@@ -324,8 +318,7 @@ class GradientLoop(TrainingLoop):
     def _run_exchange(self, skipped: bool) -> Content:
         steps = self._view_steps
         assert steps is not None
-        clock = self.plan.context.clock
-        started_at, waiting_since = time.perf_counter(), clock()
+        self._timer.start_exchange()
         position = self.position
         after = schedule.advance(position, steps.view.id, steps.assigned, self._selector.epoch_size(position))
         check = int(after.lineage[:10], 16) + after.epoch + self.source.order_digest(position.epoch)
@@ -334,7 +327,7 @@ class GradientLoop(TrainingLoop):
         probe = self._replica.probe() if has_probe else Probe([], [])
         fields = {
             "check": check,
-            "speed": self._speed,
+            "speed": self._timer.speed,
             "weight": float(self._accumulator.weight) if contributed else 0.0,
             "loss": self._accumulator.loss_sum() if contributed else None,
             "skipped": schedule.without(steps.assigned[steps.view.rank], contributed),
@@ -342,7 +335,8 @@ class GradientLoop(TrainingLoop):
             "stop": self.member.stop_request,
             "metrics": self._metrics.pending,
             "probe": probe.values,
-            **self._timing,
+            "step_s": self._timer.step_s,
+            "waited_s": self._timer.waited_s,
         }
         exchanged = self._start_exchange(skipped).finish(steps.gatherer(has_probe), fields)
         if any(report.check != check for report in exchanged.reports):
@@ -350,12 +344,8 @@ class GradientLoop(TrainingLoop):
                 f"The members' datasets have different lengths or sample orders in epoch {self.epoch}. Use "
                 "the same dataset on all members, and a sampler whose order depends only on its seed."
             )
-        self.member.exchange_s = time.perf_counter() - started_at
-        previous, self._exchanged_at = self._exchanged_at, clock()
-        self._timing = {
-            "step_s": self._exchanged_at - previous,
-            "waited_s": self._exchanged_at - waiting_since,
-        }
+        self._timer.end_exchange()
+        self.member.exchange_s = self._timer.waited_s
         result = steps.conclude(position.epoch, exchanged)
         self._inspect_reports(steps, exchanged.reports, after.step, probe)
         return Content(after, result)
@@ -402,7 +392,7 @@ class GradientLoop(TrainingLoop):
         member = self.member
 
         def exchange(view: View, group: GroupHandle) -> Content:
-            values = evaluation.run_shared(group, self._speed, member.notify)
+            values = evaluation.run_shared(group, self._timer.speed, member.notify)
             return Content(schedule.after_evaluation(self.position, view.id), values)
 
         result = member.evaluation_result(exchange)

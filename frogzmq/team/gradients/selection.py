@@ -39,10 +39,8 @@ class SampleSelector:
         return pool
 
     def for_step(self, position: Position, assigned: list[Spans], rank: int) -> LocalBatch:
-        """Return the samples that this member loads in a step. It is idle if there are none."""
-        spans = self._loader.usable(position.epoch, assigned[rank])
-        if not spans and (assigned[rank] or not self._allows_idle):
-            spans = self._placeholder(position, [])
+        """Return the samples that this member loads in a step in which it is not idle."""
+        spans = self._loader.usable(position.epoch, assigned[rank]) or self._placeholder(position, [])
         return LocalBatch(position.epoch, spans, schedule.union(span for each in assigned for span in each))
 
     def for_replay(self, position: Position, result: Content, attempt: int) -> LocalBatch:
@@ -99,7 +97,6 @@ class SampleSelector:
             if is_complete(position):
                 return
             assigned = steps.planner.forecast(position.epoch, self.pool(position))
-            batch = self.for_step(position, assigned, steps.view.rank)
-            if not batch.spans:  # an idle member would search the rest of the run for its next batch
-                return
-            yield batch
+            if self._allows_idle and not assigned[steps.view.rank]:
+                return  # an idle member would search the rest of the run for its next batch
+            yield self.for_step(position, assigned, steps.view.rank)
