@@ -22,7 +22,8 @@ parser.add_argument("--checkpoint", help="the directory to save to and resume fr
 parser.add_argument("--output", default="digits-model", help="the directory for the trained model")
 args = parser.parse_args()
 
-accelerator = TeamAccelerator(gradient_accumulation_steps=2, checkpoint=args.checkpoint)
+# The loss is a plain mean over samples, so the team can split each batch among any number of members.
+accelerator = TeamAccelerator(gradient_accumulation_steps=2, whole_batches=False, checkpoint=args.checkpoint)
 
 torch.manual_seed(0)
 digits = load_digits()

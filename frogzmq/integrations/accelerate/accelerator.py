@@ -19,7 +19,7 @@ from accelerate.utils import send_to_device
 from torch import Tensor
 
 from frogzmq.errors import ConfigError
-from frogzmq.integrations.accelerate import tracking
+from frogzmq.integrations.accelerate import checks, tracking
 from frogzmq.integrations.accelerate.batches import first_batch
 from frogzmq.integrations.accelerate.parts import Parts, Prepared
 from frogzmq.integrations.accelerate.run import Phase, Run
@@ -29,43 +29,17 @@ from frogzmq.integrations.epochs import Epochs
 from frogzmq.integrations.launchers import reject_process_group
 from frogzmq.integrations.loaders import take_apart
 from frogzmq.integrations.options import TEAM_OPTIONS, TeamOptions
-from frogzmq.team.division import Division
+from frogzmq.integrations.versions import require_attributes
 from frogzmq.team.team import Team
 from frogzmq.wire.team import UNBOUNDED_END
 
 logger = logging.getLogger("frogzmq")
 
-_SHARDING_PLUGINS = (
-    "deepspeed_plugin",
-    "deepspeed_plugins",
-    "fsdp_plugin",
-    "megatron_lm_plugin",
-    "torch_tp_plugin",
-    "parallelism_config",
-)
+_ADDITIONS = ("team", "global_step")  # every other public member replaces one of Accelerator's
 _RESUME_ADVICE = (
     'Pass checkpoint="DIRECTORY" to TeamAccelerator instead, and start the epoch loop at 0. The team then '
     "resumes by itself, without a shared disk."
 )
-
-
-def _check_arguments(arguments: dict[str, Any], limits: dict[str, int | None], uses_diloco: bool) -> None:
-    for name in _SHARDING_PLUGINS:
-        if arguments.get(name) is not None:
-            raise ConfigError(
-                f"TeamAccelerator: {name} is not supported, because every member holds the whole model. "
-                "Remove that argument."
-            )
-    for name, limit in limits.items():
-        if limit is not None and not (isinstance(limit, int) and limit >= 1):
-            raise ConfigError(
-                f"TeamAccelerator: {name}={limit!r} is not allowed. It must be an integer of at least 1."
-            )
-    if uses_diloco and not any(limits.values()):
-        raise ConfigError(
-            "TeamAccelerator: DiLoCo assigns batches in advance, so it must know where the run ends. Pass "
-            "epochs=N, with the number of epochs in the script's loop, or steps=N."
-        )
 
 
 class TeamAccelerator(Accelerator):
@@ -82,7 +56,10 @@ class TeamAccelerator(Accelerator):
             and lets a finished run continue with more epochs. DiLoCo requires `epochs` or `steps`.
         steps: The number of optimizer steps after which the run ends, such as a script's `max_train_steps`.
             Unlike a counter in the script, this includes the steps before a member joined or resumed.
-        **kwargs: The keyword arguments of `Accelerator` and of `Team`, such as `checkpoint` and `exchange`.
+        **kwargs: The keyword arguments of `Accelerator` and of `Team`, such as `checkpoint` and `exchange`,
+            and `whole_batches`. If that is true, members get whole batches of the training loader, and any
+            loss has the gradient that it has in a single process. If it is false, batches are split, which
+            is exact only for a plain mean. By default, they are split with a warning.
 
     Raises:
         ConfigError: If an argument is invalid, if the model would be sharded, or if the process already has a
@@ -90,7 +67,7 @@ class TeamAccelerator(Accelerator):
 
     Example:
         ```python
-        accelerator = TeamAccelerator(gradient_accumulation_steps=4, checkpoint="~/runs/digits")
+        accelerator = TeamAccelerator(gradient_accumulation_steps=4, whole_batches=True, checkpoint="runs/a")
         model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
         for epoch in range(10):
             for x, y in loader:
@@ -107,7 +84,7 @@ class TeamAccelerator(Accelerator):
     ) -> None:
         values = {name: kwargs.pop(name) for name in TEAM_OPTIONS if name in kwargs}
         self._team_options = TeamOptions("TeamAccelerator", values)
-        _check_arguments(kwargs, {"epochs": epochs, "steps": steps}, self._team_options.uses_diloco)
+        checks.check_arguments(kwargs, {"epochs": epochs, "steps": steps}, self._team_options.uses_diloco)
         reject_process_group("TeamAccelerator", "frogzmq.integrations.accelerate")
         self._epochs = epochs
         self._max_steps = steps
@@ -122,11 +99,15 @@ class TeamAccelerator(Accelerator):
         self._has_trigger = False
         self._warns_about_gather = True
         super().__init__(*args, **kwargs)
+        overrides = [name for name in vars(TeamAccelerator) if name[0] != "_" and name not in _ADDITIONS]
+        require_attributes("TeamAccelerator", "accelerate", Accelerator, [*overrides, "sync_gradients"])
+        require_attributes("TeamAccelerator", "accelerate", self.project_configuration, ["iteration"])
         if self.distributed_type != DistributedType.NO:
             raise ConfigError(
                 f"TeamAccelerator: Accelerate is configured for {self.distributed_type.value}, but a member "
                 "is a single process. Start the script with python, frogzmq run or torchrun."
             )
+        checks.warn_about_settings(self)
 
     # ------------------------------------------------------------------------------------- the team
     @property
@@ -215,11 +196,12 @@ class TeamAccelerator(Accelerator):
         team = self.team
         assert self._parts is not None
         uses_diloco = self._team_options.uses_diloco
+        data = take_apart(loader, "TeamAccelerator")
+        reason = checks.sync_batch_norm_reason(self._parts.model, self._team_options)
+        division = self._team_options.division(data, "gradient_accumulation_steps", reason)
         # A stopped run continues only if a limit is raised. Passing one for the first time must do that.
         batches = team.batches(
-            **take_apart(loader, "TeamAccelerator").batches_arguments(
-                self.gradient_accumulation_steps, Division()
-            ),
+            **data.batches_arguments(self.gradient_accumulation_steps, division),
             epochs=self._epochs or (sys.maxsize if self._max_steps else sys.maxsize - 1),
             steps=self._max_steps or (UNBOUNDED_END + 1 if self._epochs else None),
             seed=self.dataloader_config.data_seed or 0,
@@ -280,8 +262,9 @@ class TeamAccelerator(Accelerator):
         Args:
             loss: The mean loss of the batch. If `sync_gradients` is true, its value is overwritten with the
                 loss of the global batch.
-            weight: The number of terms that `loss` is the mean of. Defaults to the labels that are not -100
-                if a Transformers model has a label for each token, and otherwise to the number of samples.
+            weight: The number of terms that `loss` is the mean of. By default, whole batches are weighted
+                as in stock Accelerate. Split ones are weighted by the labels that are not -100 if a
+                Transformers model has a loss for each token, and otherwise by their samples.
             **kwargs: The options of `Tensor.backward`, which are not supported.
 
         Raises:
@@ -293,6 +276,11 @@ class TeamAccelerator(Accelerator):
             raise ConfigError(
                 "TeamAccelerator: backward() was called outside the loop over the training loader. Pass that "
                 "loader to prepare() before any other loader, and iterate over the result."
+            )
+        if self.gradient_accumulation_steps != self._run.steps.accumulation_steps:
+            raise ConfigError(
+                "TeamAccelerator: gradient_accumulation_steps was changed during training, but a team's "
+                "global batch is constant. Set it before the first use of the training loader."
             )
         self._run.steps.backward(loss, loss if self.scaler is None else self.scaler.scale(loss), weight)
         if self._early_logs and self._run.steps.own_steps:

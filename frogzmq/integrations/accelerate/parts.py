@@ -39,12 +39,12 @@ class EpochLoss:
     def mean(self) -> float:
         return self._total / self._steps if self._steps else math.nan
 
-    def add(self, epoch: int, loss: float) -> None:
+    def add(self, epoch: int, loss: float, weight: int) -> None:
         if epoch != self.epoch:
             self.epoch, self._total, self._steps = epoch, 0.0, 0
         if math.isfinite(loss):
-            self._total += loss
-            self._steps += 1
+            self._total += loss * weight
+            self._steps += weight
 
     def state_dict(self) -> dict[str, Any]:
         return {"epoch": self.epoch, "total": self._total, "steps": self._steps}
@@ -103,11 +103,11 @@ class Parts:
         self.epoch_loss = EpochLoss()
         self._schedulers = prepared.schedulers
         known = [prepared.optimizer, *prepared.models, *prepared.schedulers]
-        self._registered = [
-            Registered(each)
-            for each in prepared.registered
-            if not any(_unwrapped(each) is other for other in known)
-        ]
+        others = [each for each in prepared.registered if not any(_unwrapped(each) is it for it in known)]
+        # A prepared model that is not trained, such as an EMA, comes last. Checkpoints number these objects.
+        untrained = [each for each in prepared.models if each not in self.model.modules()]
+        others += [each for each in untrained if any(each is it for it in prepared.registered)]
+        self._registered = list(map(Registered, others))
 
     def create_team(self, options: TeamOptions, scaler: Any) -> Team:
         parts = {f"scheduler{index or ''}": each for index, each in enumerate(self._schedulers)}

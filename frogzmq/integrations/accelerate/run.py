@@ -159,7 +159,9 @@ class Run:
         else:
             logger.warning(
                 "TeamAccelerator: The team has already taken %d steps, which the script's variables do not "
-                "reflect. %s",
+                "reflect. %s An EMA of the weights, or anything else that changes during training outside "
+                "the trained model, also needs register_for_checkpointing(). Otherwise it starts anew on "
+                "this member.",
                 self._team.step,
                 COUNTER_ADVICE,
             )
@@ -193,7 +195,7 @@ class Run:
     def _placeholder_batch(self) -> Iterator[Batch]:
         restore = self._parts.protect()
         try:
-            yield Batch(self._placeholder(), is_placeholder=True)
+            yield Batch(self._placeholder())
         finally:
             restore()
 

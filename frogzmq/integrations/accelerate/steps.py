@@ -9,9 +9,10 @@ from typing import Any
 from torch import Tensor
 
 from frogzmq.errors import ConfigError
-from frogzmq.integrations.accelerate.batches import TokenCounter
+from frogzmq.integrations.accelerate.batches import LossWeights
 from frogzmq.integrations.accelerate.parts import Parts
 from frogzmq.integrations.schedules import advance_scheduler
+from frogzmq.team.batches import MicroBatches
 from frogzmq.team.team import Team
 
 ACCUMULATION_ADVICE = (
@@ -25,16 +26,21 @@ class Batch:
     """One iteration of the script's loop.
 
     Attributes:
+        step: The micro-batches that it is one of, or None if it only stands in for an epoch that is skipped.
         ends_step: Whether this is the last micro-batch of a step.
-        is_placeholder: Whether this batch only stands in for an epoch that is not trained.
     """
 
     data: Any
+    step: MicroBatches | None = None
+    samples: int = 0
     ends_step: bool = False
-    is_placeholder: bool = False
     had_accumulate: bool = False
     had_backward: bool = False
     had_optimizer_step: bool = False
+
+    @property
+    def is_placeholder(self) -> bool:
+        return self.step is None
 
 
 class Steps:
@@ -52,7 +58,7 @@ class Steps:
         self._team = team
         self._parts = parts
         self.uses_diloco = uses_diloco
-        self._tokens = TokenCounter(parts.model)
+        self._weights = LossWeights(parts.model, accumulation_steps)
         self._has_result = False  # the step that `team.step` counts next has had its backward pass
         self._step = 0
         self.accumulation_steps = accumulation_steps
@@ -80,7 +86,7 @@ class Steps:
         for scheduler in self.followers:
             advance_scheduler(scheduler, self.completed)
 
-    def batches(self, micro_batches: Any) -> Iterator[Batch]:
+    def batches(self, micro_batches: MicroBatches) -> Iterator[Batch]:
         """Yield the batches of one step.
 
         The team's iterator is not exhausted. If the script skips the last batch, it does not run the
@@ -91,8 +97,8 @@ class Steps:
         count = len(micro_batches)
         iterator = iter(micro_batches)
         batches = []
-        for index in range(count):
-            batches.append(Batch(next(iterator), ends_step=index == count - 1))
+        for index, samples in enumerate(micro_batches.sizes):
+            batches.append(Batch(next(iterator), micro_batches, samples, ends_step=index == count - 1))
             yield batches[-1]
             batches[-1].data = None
         self._check_step(batches)
@@ -128,18 +134,27 @@ class Steps:
             )
         batch.had_backward = True
         self.own_batches += 1
-        if batch.is_placeholder:
+        if batch.step is None:
             return
         self._step = self._team.step
-        self._team.backward(scaled, self._tokens.count(batch.data) if weight is None else weight)
+        is_weighted = weight is not None
+        if not is_weighted:
+            weight = self._weights.weigh(scaled, batch.step, batch.data, batch.samples)
+        self._team.backward(scaled, weight)
         if batch.ends_step:
-            self._has_result = True
-            self.own_steps += 1
-            self.loss = (
-                self._team.metrics.get("loss", self._team.loss) if self.uses_diloco else self._team.loss
-            )
-            self._parts.epoch_loss.add(self._team.epoch, self.loss)
-            loss.detach().fill_(self.loss)
+            loss.detach().fill_(self._end_step(batch.step))
+            if self._team.is_epoch_end and not (is_weighted or self.uses_diloco):
+                self._weights.end_epoch(batch.step)
+
+    def _end_step(self, step: MicroBatches) -> float:
+        """Record the step's result, and return its global loss."""
+        team = self._team
+        self._has_result = True
+        self.own_steps += 1
+        self.loss = team.metrics.get("loss", team.loss) if self.uses_diloco else team.loss
+        batches = step.total if self.uses_diloco else step.count_consumed()
+        self._parts.epoch_loss.add(team.epoch, self.loss, batches if step.is_whole else 1)
+        return self.loss
 
     def _before_optimizer_step(self, *_: object) -> None:
         batch = self.batch

@@ -1,0 +1,88 @@
+"""Refuses or warns about the settings of an ``Accelerator`` that a team cannot honor."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from torch import nn
+
+from frogzmq.errors import ConfigError
+from frogzmq.integrations.options import TeamOptions
+
+logger = logging.getLogger("frogzmq")
+
+_SHARDING_PLUGINS = (
+    "deepspeed_plugin",
+    "deepspeed_plugins",
+    "fsdp_plugin",
+    "megatron_lm_plugin",
+    "torch_tp_plugin",
+    "parallelism_config",
+)
+
+
+def check_arguments(arguments: dict[str, Any], limits: dict[str, int | None], uses_diloco: bool) -> None:
+    for name in _SHARDING_PLUGINS:
+        if arguments.get(name) is not None:
+            raise ConfigError(
+                f"TeamAccelerator: {name} is not supported, because every member holds the whole model. "
+                "Remove that argument."
+            )
+    for name, limit in limits.items():
+        if limit is not None and not (isinstance(limit, int) and limit >= 1):
+            raise ConfigError(
+                f"TeamAccelerator: {name}={limit!r} is not allowed. It must be an integer of at least 1."
+            )
+    if uses_diloco and not any(limits.values()):
+        raise ConfigError(
+            "TeamAccelerator: DiLoCo assigns batches in advance, so it must know where the run ends. Pass "
+            "epochs=N, with the number of epochs in the script's loop, or steps=N."
+        )
+
+
+def warn_about_settings(accelerator: Any) -> None:
+    """Warn about the settings that have no effect in a team."""
+    hook = str(getattr(accelerator.ddp_handler, "comm_hook", "no"))
+    settings = [
+        (
+            not accelerator.gradient_state.sync_with_dataloader,
+            "sync_with_dataloader=False",
+            "A team's step never spans two epochs.",
+        ),
+        (
+            accelerator.use_stateful_dataloader,
+            "use_stateful_dataloader=True",
+            'To save the position in the training data, pass checkpoint="DIRECTORY".',
+        ),
+        (
+            hook != "no",
+            "The comm_hook of DistributedDataParallelKwargs",
+            "To compress the gradients, pass exchange=frogzmq.hooks.QuantizedState().",
+        ),
+        (
+            accelerator.init_handler is not None,
+            "InitProcessGroupKwargs",
+            "There is no process group. To change how long members wait, pass timeout=SECONDS.",
+        ),
+        (
+            set(accelerator.rng_types) - {"generator"},
+            "rng_types",
+            "The team seeds the global generators itself, with other numbers for each batch.",
+        ),
+    ]
+    for is_set, name, advice in settings:
+        if is_set:
+            logger.warning("TeamAccelerator: %s has no effect. %s", name, advice)
+
+
+def sync_batch_norm_reason(model: nn.Module, options: TeamOptions) -> str | None:
+    """Return the reason for whole batches if the model asks for statistics that cover a whole batch."""
+    if not any(isinstance(each, nn.SyncBatchNorm) for each in model.modules()):
+        return None
+    if options.whole_batches is False:
+        logger.warning(
+            "TeamAccelerator: With whole_batches=False, SyncBatchNorm sees only this member's part of a "
+            "batch. Pass whole_batches=True."
+        )
+    return "the model has SyncBatchNorm layers"
