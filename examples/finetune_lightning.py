@@ -61,7 +61,8 @@ def main():
     collate = DataCollatorForLanguageModeling(tokenizer, mlm=False)
 
     trainer = L.Trainer(
-        strategy=TeamStrategy(checkpoint=args.output / "team"),
+        # The loss is a plain mean over tokens, so the team can split each batch among any number of members.
+        strategy=TeamStrategy(whole_batches=False, checkpoint=args.output / "team"),
         devices=1,
         max_epochs=args.epochs,
         accumulate_grad_batches=2,

@@ -477,7 +477,9 @@ def make_mistakes(directory):
         "TeamStrategy(checkpoint=": lambda: fit(ckpt_path=saved),
         "manual optimization": lambda: fit(module=manual),
         "one plain torch.utils.data.DataLoader": lambda: fit([loader, loader]),
-        "custom batch_sampler": lambda: fit(DataLoader(TRAIN, batch_sampler=[[0, 1]])),
+        "custom batch_sampler": lambda: fit(
+            DataLoader(TRAIN, batch_sampler=[[0, 1]]), strategy=TeamStrategy(whole_batches=False)
+        ),
         "same step": lambda: fit(val_check_interval="00:00:01:00"),
         "WeightAveraging": lambda: fit(callbacks=[pl.callbacks.WeightAveraging()]),
         "strategy=frogzmq.integrations.lightning.TeamStrategy()": lambda: fit(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from frogzmq.integrations.launchers import hide_launcher
+from frogzmq.integrations.lightning.cli import register_strategy
 from frogzmq.integrations.lightning.packages import require_lightning
 from frogzmq.integrations.lightning.strategy import TeamStrategy
 
@@ -10,3 +11,4 @@ __all__ = ["TeamStrategy"]
 
 require_lightning()
 hide_launcher()
+register_strategy(TeamStrategy)

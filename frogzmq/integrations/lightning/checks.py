@@ -2,15 +2,34 @@
 
 from __future__ import annotations
 
+import logging
 from inspect import signature
+from operator import attrgetter
 from typing import Any
 
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from frogzmq.errors import ConfigError
-from frogzmq.integrations.lightning.packages import lookup
+from frogzmq.integrations.lightning.packages import lookup, require
+from frogzmq.integrations.options import TeamOptions
+from frogzmq.team.data.batching import has_batch_norm
 
+logger = logging.getLogger("frogzmq")
+
+# What a team sets or reads, by the path from the Trainer. `overridden` checks the methods that it replaces.
+_INTERNALS = {
+    "_accelerator_connector": ("_layer_sync", "_cluster_environment_flag"),
+    "_logger_connector": (
+        "_first_loop_iter",
+        "_callback_metrics",
+        "_progress_bar_metrics",
+        "_logged_metrics",
+    ),
+    "fit_loop": ("run", "_data_fetcher", "epoch_progress"),
+    "fit_loop.epoch_loop": ("_batches_that_stepped", "_results", "batch_progress"),
+    "fit_loop.epoch_loop.batch_progress": ("is_last_batch",),
+}
 _TUNER_ADVICE = "Run the tuner once without TeamStrategy, and put its result into the script."
 _AVERAGE_ADVICE = (
     "A joining member would not get the average. Keep it in a submodule of the LightningModule, and update "
@@ -45,6 +64,8 @@ def check_devices(devices: int, nodes: int) -> None:
 
 def check_trainer(trainer: Any) -> None:
     """Check the arguments of ``Trainer`` and ``fit``."""
+    for path, names in _INTERNALS.items():
+        require(attrgetter(path)(trainer), names)
     if trainer.ckpt_path is not None:
         raise unsupported(
             "fit(ckpt_path=...), because such a file lacks the team's position in the data",
@@ -63,6 +84,48 @@ def check_trainer(trainer: Any) -> None:
     for name, advice in _UNSUPPORTED_CALLBACKS.items():
         if any(isinstance(each, lookup(trainer, f"callbacks.{name}")) for each in trainer.callbacks):
             raise unsupported(f"the callback {name}", advice)
+    _check_plugins(trainer)
+
+
+def _check_plugins(trainer: Any) -> None:
+    if type(trainer.precision_plugin).backward is not lookup(trainer, "plugins.Precision").backward:
+        raise unsupported(
+            f"the plugin {type(trainer.precision_plugin).__name__}, which overrides backward()",
+            "Use pre_backward() and post_backward().",
+        )
+    if (environment := trainer._accelerator_connector._cluster_environment_flag) is not None:
+        logger.warning(
+            "TeamStrategy: The plugin %s has no effect. Members find each other by the name of their job, "
+            "which TeamStrategy(job=...) sets.",
+            type(environment).__name__,
+        )
+
+
+def warn_about_data_module(trainer: Any) -> None:
+    if trainer.datamodule is not None and trainer.datamodule.state_dict():
+        logger.warning(
+            "TeamStrategy: A member that joins or resumes does not get the state_dict() of %s. If it changes "
+            "during training, keep it in a callback's state_dict().",
+            type(trainer.datamodule).__name__,
+        )
+
+
+def sync_batch_norm_reason(trainer: Any, options: TeamOptions) -> str | None:
+    """Return the reason for whole batches if the script asks for statistics that cover a whole batch."""
+    module = trainer.lightning_module
+    if trainer._accelerator_connector._layer_sync is not None and has_batch_norm(module):
+        reason = "the Trainer has sync_batchnorm=True"
+    elif any(isinstance(each, torch.nn.SyncBatchNorm) for each in module.modules()):
+        reason = "the module has SyncBatchNorm layers"
+    else:
+        return None
+    if options.whole_batches is False:
+        logger.warning(
+            "TeamStrategy: With whole_batches=False, batch normalization sees only this member's part of a "
+            "batch, although %s. Pass whole_batches=True.",
+            reason,
+        )
+    return reason
 
 
 def check_module(module: Any) -> None:

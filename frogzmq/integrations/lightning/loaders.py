@@ -9,12 +9,12 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from frogzmq.config import environment
-from frogzmq.integrations.lightning.checks import unsupported
+from frogzmq.integrations.lightning.checks import sync_batch_norm_reason, unsupported
 from frogzmq.integrations.loaders import take_apart
-from frogzmq.team.division import Division
+from frogzmq.integrations.options import TeamOptions
 
 
-def batches_arguments(trainer: Any) -> dict[str, Any]:
+def batches_arguments(trainer: Any, options: TeamOptions) -> dict[str, Any]:
     """Return the arguments for which a team trains as ``trainer`` would in a single process."""
     loader = trainer.train_dataloader
     if isinstance(loader, list | tuple) and len(loader) == 1:
@@ -29,9 +29,9 @@ def batches_arguments(trainer: Any) -> dict[str, Any]:
         batches = trainer.limit_train_batches
     steps = None if trainer.max_steps == -1 else trainer.max_steps
     unlimited_epochs = None if steps else sys.maxsize
-    return take_apart(loader, "TeamStrategy", batches).batches_arguments(
-        trainer.accumulate_grad_batches, Division()
-    ) | {
+    data = take_apart(loader, "TeamStrategy", batches)
+    division = options.division(data, "accumulate_grad_batches", sync_batch_norm_reason(trainer, options))
+    return data.batches_arguments(trainer.accumulate_grad_batches, division) | {
         "epochs": unlimited_epochs if trainer.max_epochs == -1 else trainer.max_epochs,
         "steps": steps,
         "seed": int(environment().get("PL_GLOBAL_SEED", "0")),  # set by seed_everything()

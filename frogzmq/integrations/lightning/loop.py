@@ -14,6 +14,7 @@ from copy import deepcopy
 from typing import Any
 
 from frogzmq.integrations.lightning.checkpoints import ModelFiles
+from frogzmq.integrations.lightning.cli import ConfigFiles
 from frogzmq.integrations.lightning.loaders import batches_arguments
 from frogzmq.integrations.lightning.loggers import LeaderLogger
 from frogzmq.integrations.lightning.metrics import TrainingMetrics
@@ -35,23 +36,30 @@ class FitLoop:
     """
 
     def __init__(
-        self, trainer: Any, options: TeamOptions, loggers: Sequence[LeaderLogger], files: Sequence[ModelFiles]
+        self,
+        trainer: Any,
+        options: TeamOptions,
+        loggers: Sequence[LeaderLogger],
+        files: Sequence[ModelFiles],
+        configs: ConfigFiles,
     ) -> None:
         self._trainer = trainer
+        self._options = options
         self._loggers = loggers
         self._files = files
+        self._configs = configs
         self._progress = Progress()
         self._shared = SharedProgress(trainer, self._progress)
-        configs = trainer.lr_scheduler_configs
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         self.team = team = options.create_team(
             trainer.lightning_module,
             trainer.optimizers[0],
             scaler=trainer.scaler,
             trainer=self._shared,
-            **{f"scheduler{index or ''}": config.scheduler for index, config in enumerate(configs)},
+            **{f"scheduler{index or ''}": each for index, each in enumerate(schedulers)},
         )
         metrics = TrainingMetrics(trainer, team, self._progress)
-        self.runner = StepRunner(trainer, team, metrics, self._on_result)
+        self.runner = StepRunner(trainer, team, metrics, self._on_result, options.uses_diloco)
         self._epoch_loop = trainer.fit_loop.epoch_loop
         self._open_epoch: int | None = None  # the epoch that this member's hooks have seen start but not end
         self._step = 0  # the number of steps before the current one
@@ -70,12 +78,12 @@ class FitLoop:
         trainer = self._trainer
         if trainer.num_training_batches == math.inf:
             return int(step * trainer.accumulate_grad_batches)
-        return int(trainer.current_epoch * trainer.num_training_batches + batches)
+        return int((self._progress.started_epoch or 0) * trainer.num_training_batches + batches)
 
     # ------------------------------------------------------------------------------- the loop
     def run(self) -> None:
         trainer = self._trainer
-        steps = self.team.batches(**batches_arguments(trainer))
+        steps = self.team.batches(**batches_arguments(trainer, self._options))
         trainer.fit_loop._data_fetcher.teardown()  # ends the workers of the script's own loader
         trainer.fit_loop._data_fetcher = None
         trainer.fit_loop.reset()
@@ -96,6 +104,7 @@ class FitLoop:
             files.join(self.team.run_id)
         if step is None:
             return False
+        self._configs.save(self.team)
         self._follow_team()
         set_epoch(trainer, self._current_epoch())
         trainer.fit_loop.on_run_start()

@@ -10,10 +10,14 @@ import torch
 from torch import Tensor
 
 from frogzmq.errors import ConfigError
-from frogzmq.integrations.lightning.packages import overridden
+from frogzmq.integrations.lightning.packages import overridden, require
 from frogzmq.integrations.lightning.progress import Progress
 from frogzmq.team.team import Team
 from frogzmq.wire.limits import METRIC_NAME_CHARS, TEAM_METRICS
+
+# What `receive` sets on Lightning's record of a logged value.
+_RESULT_ATTRIBUTES = ("_forward_cache", "_computed", "has_reset")
+_TOTALS = ("value", "cumulated_batch_size")
 
 
 class TrainingMetrics:
@@ -39,11 +43,15 @@ class TrainingMetrics:
         return overridden(self._results, update_metrics=record)
 
     def send(self, loss: Tensor | None, weight: float | Tensor | None) -> None:
-        """Pass the micro-batch's values to the team. Call this before its backward pass."""
+        """Pass the micro-batch's values to the team. Call this before its backward pass.
+
+        A value that equals ``loss`` becomes the team's loss. Any other is weighted by samples.
+        """
         if weight is not None and not weight:  # a mean over no tokens is NaN
             self._logged = {}
         for key, logged in self._logged.items():
             result = self._results[key]
+            require(result, _RESULT_ATTRIBUTES + _TOTALS * _is_mean(result))
             self._warn_if_local(result)
             value = logged if result.is_tensor else logged._forward_cache
             if not isinstance(value, Tensor) or value.numel() != 1:

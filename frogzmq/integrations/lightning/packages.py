@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
-from frogzmq.integrations.versions import require_version
+from frogzmq.integrations.versions import require_attributes, require_version
 
 MINIMUM_VERSION = (2, 6)
 _DISTRIBUTIONS = {"lightning.pytorch": "lightning", "pytorch_lightning": "pytorch-lightning"}
@@ -28,8 +28,10 @@ def require_lightning(package: str | None = None) -> None:
 
 
 def package_of(instance: object) -> str:
-    """Return the package from which the class of ``instance`` derives."""
-    modules = [each.__module__ for each in type(instance).__mro__]
+    """Return the package from which ``instance``, or its class, derives."""
+    modules = [
+        each.__module__ for each in (instance if isinstance(instance, type) else type(instance)).__mro__
+    ]
     return next(name for module in modules for name in _DISTRIBUTIONS if module.startswith(f"{name}."))
 
 
@@ -39,9 +41,15 @@ def lookup(instance: object, path: str) -> Any:
     return getattr(import_module(f"{package_of(instance)}.{module}"), name)
 
 
+def require(instance: object, names: Iterable[str]) -> None:
+    """Refuse a release of Lightning in which ``instance`` lacks something that a team replaces or sets."""
+    require_attributes("TeamStrategy", _DISTRIBUTIONS[package_of(instance)], instance, names)
+
+
 @contextmanager
 def overridden(instance: object, **methods: Any) -> Iterator[None]:
     """Replace methods of one of Lightning's loop objects, which have no public extension points."""
+    require(instance, methods)
     vars(instance).update(methods)
     try:
         yield

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -13,9 +14,17 @@ from frogzmq.integrations.lightning.checks import unsupported
 from frogzmq.integrations.lightning.metrics import TrainingMetrics
 from frogzmq.integrations.lightning.packages import overridden
 from frogzmq.team.batches import MicroBatches
+from frogzmq.team.schedule import count
 from frogzmq.team.team import Team
 
+logger = logging.getLogger("frogzmq")
+
 WEIGHT_KEY = "loss_weight"
+_MEAN_OF_MEANS = (
+    "TeamStrategy: Stock Lightning divides each batch's loss by accumulate_grad_batches, although the last "
+    "step of an epoch has fewer samples. The team uses the mean over the global batch, as Lightning does "
+    "with one large batch. For the stock weights, pass whole_batches=True to TeamStrategy."
+)
 
 
 class StepDiscarded(Exception):
@@ -41,7 +50,12 @@ class StepRunner:
     """
 
     def __init__(
-        self, trainer: Any, team: Team, metrics: TrainingMetrics, on_result: Callable[[], None]
+        self,
+        trainer: Any,
+        team: Team,
+        metrics: TrainingMetrics,
+        on_result: Callable[[], None],
+        uses_diloco: bool,
     ) -> None:
         self._trainer = trainer
         self._loop = trainer.fit_loop.epoch_loop
@@ -52,6 +66,10 @@ class StepRunner:
         self._remaining = 0  # the micro-batches after the current one
         self._loss: Tensor | None = None
         self._weight: float | Tensor | None = None
+        self._is_weighted = False  # whether the latest loss had a `loss_weight`
+        self._accumulation: int = trainer.accumulate_grad_batches
+        # Whether the team may differ from stock Lightning in a way that has not been logged.
+        self._may_differ = self._accumulation > 1 and not uses_diloco
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -69,6 +87,11 @@ class StepRunner:
 
     def run(self, step: MicroBatches, before_batch: Callable[[int], None]) -> None:
         """Train on a step's micro-batches. ``before_batch`` gets the number of those that follow."""
+        if self._trainer.accumulate_grad_batches != self._accumulation:
+            raise unsupported(
+                "changing accumulate_grad_batches during fit()", "A team's batch size is constant."
+            )
+        self._step = step
         self._batches = iter(step)
         for self._remaining in reversed(range(len(step))):
             batch = next(self._batches)
@@ -103,9 +126,14 @@ class StepRunner:
         plugin = self._trainer.precision_plugin
         module = self._trainer.lightning_module
         loss, self._loss = self._loss, None
-        self._metrics.send(loss, self._weight)
-        scaled = plugin.pre_backward(divided_loss if loss is None else loss, module)
         if loss is not None:
+            self._is_weighted = self._weight is not None
+        is_stock = self._step.is_whole and not self._is_weighted
+        self._metrics.send(None if is_stock else loss, self._weight)
+        scaled = plugin.pre_backward(divided_loss if loss is None else loss, module)
+        if is_stock:
+            self._backward_as_stock(None if loss is None else scaled)
+        elif loss is not None:
             self._team.backward(scaled, self._weight)
         if not self._remaining:
             next(self._batches, None)  # completes the step if the last micro-batch was skipped
@@ -113,5 +141,25 @@ class StepRunner:
                 raise StepDiscarded
             self._metrics.receive()
             self._on_result()
+            self._log_difference()
         detached: Tensor = plugin.post_backward(scaled, module)
         return detached
+
+    def _backward_as_stock(self, loss: Tensor | None) -> None:
+        """Make the team's mean over batches equal their sum divided by ``accumulate_grad_batches``."""
+        if loss is None:
+            if self._step.total == 1:
+                return
+            # A skipped batch adds no gradient, but still counts in the divisor.
+            loss = torch.zeros((), device=self._trainer.strategy.root_device, requires_grad=True)
+        if (fraction := self._step.total / self._accumulation) < 1:
+            loss.register_hook(lambda gradient: gradient * fraction)  # type: ignore[no-untyped-call]
+        self._team.backward(loss, 1.0)
+
+    def _log_difference(self) -> None:
+        step = self._step
+        if not self._may_differ or step.is_whole or self._is_weighted or not self._team.is_epoch_end:
+            return
+        if 0 < sum(map(count, step.loop.counted.values())) < step.loop.feed.batcher.batch_size:
+            self._may_differ = False
+            logger.warning(_MEAN_OF_MEANS)

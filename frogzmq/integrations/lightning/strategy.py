@@ -12,18 +12,36 @@ import torch
 from frogzmq.integrations.launchers import reject_process_group
 from frogzmq.integrations.lightning import checks
 from frogzmq.integrations.lightning.checkpoints import ModelFiles
+from frogzmq.integrations.lightning.cli import ConfigFiles
 from frogzmq.integrations.lightning.diloco import DiLoCoFitLoop
 from frogzmq.integrations.lightning.loggers import LeaderLogger
 from frogzmq.integrations.lightning.loop import FitLoop
-from frogzmq.integrations.lightning.packages import candidate_packages, lookup, package_of, require_lightning
+from frogzmq.integrations.lightning.packages import (
+    candidate_packages,
+    lookup,
+    package_of,
+    require,
+    require_lightning,
+)
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.team.team import Team
+
+_REPLACED_METHODS = (
+    "_configure_launcher",
+    "setup_environment",
+    "setup",
+    "training_step",
+    "backward",
+    "remove_checkpoint",
+)
 
 
 @cache
 def _with_bases(cls: type, packages: tuple[str, ...]) -> Any:
     """Return a subclass of ``cls`` that is a strategy in each of the packages."""
     bases = [import_module(f"{name}.strategies").SingleDeviceStrategy for name in packages]
+    for base in bases:
+        require(base, _REPLACED_METHODS)
     return type(bases[0])(cls.__name__, (cls, *bases), {"__module__": cls.__module__, "_plain_class": cls})
 
 
@@ -34,11 +52,13 @@ class TeamStrategy:
     loader's `batch_size` times `accumulate_grad_batches`, on any number of members. To weight the loss by
     tokens, return `{"loss": loss, "loss_weight": tokens}` from `training_step`.
 
-    It works with the `Trainer` of `lightning` and of `pytorch_lightning`.
+    It works with the `Trainer` of `lightning` and of `pytorch_lightning`, and with `LightningCLI`.
 
     Args:
         **options: The keyword options of `Team`, such as `job`, `checkpoint` and `exchange`. The default
-            of `frozen` is `"verify"`.
+            of `frozen` is `"verify"`. With `whole_batches=True`, members get whole batches of the loader,
+            and any loss has the gradient that it has in a single process. With `False`, batches are split,
+            which is exact only for a plain mean. By default, they are split with a warning.
 
     Attributes:
         team (Team | None): The team, once training has started.
@@ -48,7 +68,8 @@ class TeamStrategy:
 
     Example:
         ```python
-        trainer = Trainer(strategy=TeamStrategy(checkpoint="~/runs/digits"), devices=1, max_epochs=10)
+        strategy = TeamStrategy(whole_batches=True, checkpoint="~/runs/digits")
+        trainer = Trainer(strategy=strategy, devices=1, max_epochs=10, accumulate_grad_batches=4)
         trainer.fit(module, train_loader, val_loader)
         ```
     """
@@ -108,21 +129,22 @@ class TeamStrategy:
                 raise checks.unsupported("a second fit()", "Create a new Trainer and a new TeamStrategy.")
             for logger in self._loggers:
                 logger.restrict()
-            trainer.fit_loop.run = partial(self._fit, trainer)
+            trainer.fit_loop.run = partial(self._fit, trainer, ConfigFiles(trainer))
 
     def setup(self, trainer: Any) -> None:
         if trainer.state.fn == "fit":
             checks.check_trainer(trainer)
         self._base.setup(trainer)
 
-    def _fit(self, trainer: Any) -> None:
+    def _fit(self, trainer: Any, configs: ConfigFiles) -> None:
         trainer.fit_loop.setup_data()
         if trainer.fit_loop.skip:
             return
         options = self._options
         checks.check_optimization(trainer, options.uses_diloco)
+        checks.warn_about_data_module(trainer)
         loop_class = DiLoCoFitLoop if options.uses_diloco else FitLoop
-        self._loop = loop_class(trainer, options, self._loggers, self._files)
+        self._loop = loop_class(trainer, options, self._loggers, self._files, configs)
         self.team = self._loop.team
         self._loop.run()
 
