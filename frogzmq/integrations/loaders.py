@@ -115,6 +115,12 @@ def take_apart(loader: Any, caller: str, max_batches: float = math.inf) -> Loade
             )
         is_cut = batch_sampler.drop_last and length == math.inf
         return LoaderParts(FullBatches(items, batch_size) if is_cut else items, batch_size, options)
+    if loader.generator is not None and type(items) is RandomSampler:
+        logger.warning(
+            "%s: The training DataLoader's generator has no effect. The team derives the sample order from "
+            "the framework's seed, so that it is the same on all members.",
+            caller,
+        )
     return LoaderParts(dataset, batch_size, options | _order_options(items, len(dataset)))
 
 
