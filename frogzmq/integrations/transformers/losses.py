@@ -36,6 +36,19 @@ _MEAN_HEADS = (
     "ForCTC",
     "MTModel",
 )
+_STACKING_COLLATORS = ("default_data_collator", "DefaultDataCollator")  # these do not pad
+# In these text models, padding changes the output despite the attention mask.
+_PADDING_SENSITIVE = (
+    "canine",
+    "convbert",
+    "cpmant",
+    "fnet",
+    "funnel",
+    "nystromformer",
+    "prophetnet",
+    "xlnet",
+    "yoso",
+)
 
 
 @dataclass(frozen=True)
@@ -90,10 +103,16 @@ def _trainer_reason(trainer: Any) -> str:
     return ""
 
 
+def _head_name(model: Any) -> str:
+    return next((kind.__name__ for kind in type(model).__mro__ if _is_stock(kind)), "")
+
+
 def _head_reason(trainer: Any, model: Any) -> str:
-    head = next((kind.__name__ for kind in type(model).__mro__ if _is_stock(kind)), "")
+    head = _head_name(model)
     has_own_loss = not _is_stock(model.forward) or "_loss_function" in vars(model)
-    if has_own_loss or not head.endswith(_MEAN_HEADS):
+    # The decoder of an encoder-decoder does not shift its labels, although the Trainer counts them that way.
+    is_miscounted = head.endswith("ForCausalLM") and hasattr(model.config, "decoder_layers")
+    if has_own_loss or is_miscounted or not head.endswith(_MEAN_HEADS):
         return f"the loss of {type(model).__name__} is not known to be a plain mean"
     if head.endswith("ForCTC") and getattr(model.config, "ctc_loss_reduction", None) != "mean":
         return "the CTC loss is a sum"
@@ -107,9 +126,15 @@ def _batch_reason(model: Any, collate: Any) -> str:
     """Return why a sample's loss may depend on the other samples in its batch."""
     if has_batch_norm(model):
         return "the model has BatchNorm layers"
-    if model.main_input_name == "input_values":
-        return "the output of a speech model depends on the padding of its batch"
     collate = getattr(collate, "data_collator", collate)  # inside Trainer's RemoveColumnsCollator
     if not _is_stock(collate):
         return "the script has its own data collator"
+    if getattr(collate, "__name__", type(collate).__name__) in _STACKING_COLLATORS:
+        return ""
+    is_speech = model.main_input_name == "input_values"
+    scores_padding = _head_name(model).endswith("ForQuestionAnswering")
+    if is_speech or scores_padding or model.config.model_type in _PADDING_SENSITIVE:
+        return f"the loss of {type(model).__name__} depends on the padding of its batch"
+    if getattr(getattr(collate, "tokenizer", None), "padding_side", None) == "left":
+        return "the tokenizer pads on the left, so a token's position depends on its batch"
     return ""
