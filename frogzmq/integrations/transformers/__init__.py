@@ -14,7 +14,7 @@ from frogzmq.integrations.versions import require_version
 
 __all__ = ["prepare_trainer"]
 
-require_version("transformers", (5, 27), "transformers")
+require_version("transformers", (5, 10), "transformers")
 hide_launcher()
 
 TrainerType = TypeVar("TrainerType")

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from transformers import Trainer
+from packaging.version import Version
+from transformers import Trainer, __version__
 
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.launchers import reject_process_group
 from frogzmq.integrations.versions import require_attributes, warn_if_untested
 
 CALLER = "prepare_trainer()"
+# Whether the Trainer's summary covers only the steps since ``_initial_global_step``, and not all steps.
+HAS_INITIAL_STEP = Version(__version__).release >= (5, 19)
 
 # Trainer has no public way to vary the number of micro-batches or of steps in an epoch.
 _PRIVATE_MEMBERS = (
@@ -36,8 +39,8 @@ _TRAINING_ATTRIBUTES = (
     "_tr_loss",
     "_total_loss_scalar",
     "_globalstep_last_logged",
-    "_initial_global_step",
     "_initial_num_input_tokens_seen",
+    *(["_initial_global_step"] if HAS_INITIAL_STEP else []),
 )
 _TRL_TRAINERS = ("SFTTrainer", "DPOTrainer", "KTOTrainer", "RewardTrainer")
 _TRL_ATTRIBUTES = ("_metrics", "_total_train_tokens")

@@ -47,6 +47,9 @@ class StepGradients:
         self._loss = loss
         self._metrics = metrics
         self._is_per_sample = has_loss_per_sample(model)
+        # Older releases of Transformers count an encoder-decoder's labels as if its loss shifted them.
+        self._is_encoder_decoder = getattr(getattr(model, "config", None), "is_encoder_decoder", False)
+        self._is_shifted = getattr(trainer, "_loss_shifts_labels", False) and not self._is_encoder_decoder
         self._has_own_step = is_overridden(trainer, "training_step")
         self._has_own_count = is_overridden(trainer, "get_batch_samples") or is_overridden(
             trainer, "_get_num_items_in_batch"
@@ -116,6 +119,9 @@ class StepGradients:
     def _run_mean(self, step: MicroBatches, index: int, inputs: Any) -> None:
         trainer = self._trainer
         items = self._count_items(inputs)
+        if items is not None and self._is_encoder_decoder and not self._has_own_count:
+            labels = count_labels(inputs, is_shifted=False)
+            items = items if labels is None else labels.to(items.device)
         weight = self._weight(step, index, inputs, items)
         is_watched = self._may_differ and weight > 0 and self._is_summed(items) and isinstance(items, Tensor)
         if is_watched:  # its gradient shows whether the loss depends on it
@@ -147,7 +153,7 @@ class StepGradients:
         if step.is_whole and not is_summed:
             return 1.0
         if items is None:
-            items = count_labels(inputs, getattr(self._trainer, "_loss_shifts_labels", False))
+            items = count_labels(inputs, self._is_shifted)
         is_per_sample = items is None or self._is_per_sample
         if self._may_differ and not is_summed and (not is_per_sample or self._has_short_batch(step)):
             self._may_differ = False

@@ -8,6 +8,7 @@ from typing import Any
 
 from transformers import TrainerState
 
+from frogzmq.integrations.transformers.checks import HAS_INITIAL_STEP
 from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.team.batches import MicroBatches
 from frogzmq.team.team import Team
@@ -50,12 +51,14 @@ class StepMetrics:
         self._totals: dict[str, float] = {}
         self._weights: dict[str, float] = {}  # of the metrics that are not weighted like the loss
         self._samples = 0
+        self._tokens_seen = 0  # before the micro-batch
 
     def start_micro_batch(self, step: MicroBatches, index: int, inputs: Any) -> None:
         """Count the inputs now, because ``compute_loss`` may change them."""
         trainer = self._trainer
         self._log = step.loop.log
         self._samples = step.sizes[index]
+        self._tokens_seen = trainer.state.num_input_tokens_seen
         self._weights = {} if step.is_whole else _preference_token_counts(inputs)
         self._totals = {_FLOS: float(trainer.floating_point_ops(inputs))}
         if trainer.args.include_num_input_tokens_seen != "no":
@@ -79,6 +82,12 @@ class StepMetrics:
         means = {name: sum(values) / len(values) for name, values in (self._trl or {}).items() if values}
         if "num_tokens" in means:
             self._totals[_TRL_TOKENS] = means.pop("num_tokens")
+        state = self._trainer.state
+        if added := state.num_input_tokens_seen - self._tokens_seen:  # a trainer that generates counts there
+            state.num_input_tokens_seen = self._tokens_seen
+            self._totals[_TRL_TOKENS] = self._totals[_INPUT_TOKENS] = (
+                self._totals.get(_INPUT_TOKENS, 0) + added
+            )
         for name in means.keys() & self._weights.keys():
             self._log({name: means.pop(name)}, self._weights[name])
         if means:
@@ -124,6 +133,7 @@ class StepMetrics:
         """Make ``train_loss`` the mean over the whole run. The speeds stay those of this process's steps."""
         trainer = self._trainer
         counters = self._progress.counters
-        own_steps = max(trainer.state.global_step - trainer._initial_global_step, 0.001)  # as in Trainer
-        trainer._total_loss_scalar = counters.loss_sum / max(counters.loss_steps, 1) * own_steps
+        first_step = trainer._initial_global_step if HAS_INITIAL_STEP else 0
+        divisor = max(trainer.state.global_step - first_step, 0.001)  # as in Trainer
+        trainer._total_loss_scalar = counters.loss_sum / max(counters.loss_steps, 1) * divisor
         trainer._tr_loss.zero_()
