@@ -21,7 +21,10 @@ def python(*arguments: str | Path, **options) -> subprocess.CompletedProcess[str
 def test_an_unknown_job_is_rejected() -> None:
     result = python(TOOL, "amiga")
     assert result.returncode == 2
-    assert "There is no job 'amiga'. The jobs are arm64, windows, versions, lowest." in result.stderr
+    assert (
+        "There is no job 'amiga'. The jobs are arm64, windows, versions, lowest, transformers."
+        in result.stderr
+    )
 
 
 def test_jobs_fail_with_a_hint_if_a_program_is_missing(tmp_path: Path) -> None:
@@ -34,16 +37,18 @@ def test_jobs_fail_with_a_hint_if_a_program_is_missing(tmp_path: Path) -> None:
 
 def test_every_recipe_follows_from_the_project_files() -> None:
     code = """
-import pathlib, environments
-for kind in (environments.Oldest, environments.Newest, environments.Arm64, environments.Windows):
+import pathlib
+from environments import Arm64, Newest, Oldest, OldestTransformers, Windows
+for kind in (Oldest, Newest, Arm64, Windows, OldestTransformers):
     print(*(word for command in kind(pathlib.Path("cache")).recipe() for word in map(repr, command)))
 """
     result = python("-c", code, cwd=TOOL)
     assert result.returncode == 0, result.stderr
-    oldest, newest, arm64, windows = result.stdout.splitlines()
+    oldest, newest, arm64, windows, transformers = result.stdout.splitlines()
     assert all(
         f"'{word}" in oldest for word in ("python=3.10", "pytorch-cpu=2.8.0", "tomli==", "hatchling==")
     )
     assert all(f"'{word}" in newest for word in ("python=3.14", "pyzmq>="))
+    assert "'transformers[kernels]==5.10.1'" in transformers
     assert "tomli" not in newest + arm64 + windows
     assert all("'pyzmq==" in recipe and "'torch==" in recipe for recipe in (arm64, windows))

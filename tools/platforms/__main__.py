@@ -16,10 +16,10 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from environments import Arm64, Environment, Host, Newest, Oldest, Windows
+from environments import Arm64, Environment, Host, Newest, Oldest, OldestTransformers, Windows
 from filelock import FileLock, Timeout
 from hatchling.builders.wheel import WheelBuilder
-from lowest import LowestVersions
+from lowest import LowestTransformers, LowestVersions
 from processes import JobError, isolated, run
 from requirements import ROOT
 from scenario import Scenario
@@ -29,7 +29,10 @@ JOBS: dict[str, tuple[type[Environment], ...]] = {
     "windows": (Host, Windows),
     "versions": (Oldest, Newest),
     "lowest": (Oldest,),
+    "transformers": (OldestTransformers,),
 }
+# These jobs test one environment. The others run the scenario, with one machine for each environment.
+SINGLE_CHECKS = {"lowest": LowestVersions, "transformers": LowestTransformers}
 JOB_TIMEOUT_S = 3600.0
 INTERRUPTED = 130  # exit code
 INSTALL_HINTS = {
@@ -79,7 +82,9 @@ def run_checks(job: str, cache: Path) -> None:
     """Run a job's checks in this process, which is in the sandbox, and write their outcome to a file."""
     logs = cache / "logs" / job
     environments = [kind(cache) for kind in JOBS[job]]
-    checks = LowestVersions(environments[0], logs) if job == "lowest" else Scenario(environments, logs)
+    checks = (
+        SINGLE_CHECKS[job](environments[0], logs) if job in SINGLE_CHECKS else Scenario(environments, logs)
+    )
     problem = ""
     try:
         checks.run()

@@ -10,6 +10,7 @@ import json
 import os
 import shutil
 import sys
+import sysconfig
 import zipfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -138,6 +139,25 @@ class Newest(Environment):
 
     def site_packages(self) -> Path:
         return self.directory / f"python/lib/python{requirements.NEWEST_PYTHON}/site-packages"
+
+
+class OldestTransformers(Environment):
+    """The lowest Transformers that ``pyproject.toml`` allows, in front of the host's packages."""
+
+    name = "transformers"
+
+    def recipe(self) -> Recipe:
+        # Transformers would import the host's newer `kernels`. The other dependencies must also suit TRL.
+        packages = [f"transformers[kernels]=={requirements.OLDEST_TRANSFORMERS}", "trl", "peft"]
+        link = [sysconfig.get_path("purelib"), self.site_packages() / "host.pth"]
+        return [
+            [sys.executable, "-m", "venv", "--without-pip", "python"],
+            ["sh", "-ec", 'echo "$1" > "$2"', "sh", *link],
+            [*self.python(), "-m", "pip", "install", "--only-binary=:all:", *packages],
+        ]
+
+    def site_packages(self) -> Path:
+        return self.directory / f"python/lib/python{sysconfig.get_python_version()}/site-packages"
 
 
 def _cross_install(target: Path, platforms: Sequence[str], torch: str, pins: Sequence[str]) -> Recipe:

@@ -22,6 +22,11 @@ TESTS = (
     "tests/test_config.py",
     "tests/test_files.py",
 )
+TRANSFORMERS_TESTS = (
+    "tests/ecosystem/test_stock_results.py",
+    "tests/ecosystem/test_trainer_features.py",
+    "tests/ecosystem/test_transformers.py",
+)
 _VERSIONS = """
 import importlib.metadata, platform, sys
 print(f"{platform.system()} {platform.machine()}, Python {platform.python_version()}", end="")
@@ -58,12 +63,12 @@ class LowestVersions:
         self._run("-c", _ALL_HELP)
         self._run("-m", "frogzmq", "doctor")
         self.findings.append("The wheel builds and installs. `frogzmq doctor` and every --help work.")
-        self._test()
+        self._test(TESTS)
 
-    def _test(self) -> None:
+    def _test(self, tests: tuple[str, ...], *more_options: str) -> None:
         report = self._logs / "tests.xml"
         options = ["-q", "-p", "no:cacheprovider", f"--timeout={COMMAND_TIMEOUT_S}", f"--junitxml={report}"]
-        command = [*self._python, "-m", "pytest", *options, *TESTS]
+        command = [*self._python, "-m", "pytest", *options, *more_options, *tests]
         path = f"{Path(self._python[0]).parent}{os.pathsep}{os.environ['PATH']}"
         try:
             run(command, TESTS_TIMEOUT_S, cwd=requirements.ROOT, variables={"PATH": path}, quiet=False)
@@ -71,4 +76,13 @@ class LowestVersions:
             raise JobError(f"The tests failed. {error}") from None
         suite = ElementTree.parse(report).find("testsuite")
         total, skipped = int(suite.get("tests")), int(suite.get("skipped"))
-        self.findings.append(f"Tests: {total - skipped} passed and {skipped} skipped in {', '.join(TESTS)}.")
+        self.findings.append(f"Tests: {total - skipped} passed and {skipped} skipped in {', '.join(tests)}.")
+
+
+class LowestTransformers(LowestVersions):
+    """Runs the tests of ``prepare_trainer``."""
+
+    def run(self) -> None:
+        self.findings.append(self._run("-c", _VERSIONS, "torch", "transformers", "trl", "peft").strip())
+        # pytest would find the plugin of the host's huggingface_hub, which the older one does not have.
+        self._test(TRANSFORMERS_TESTS, "--disable-plugin-autoload", "-p", "pytest_timeout")

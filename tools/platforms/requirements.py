@@ -24,6 +24,7 @@ def lower_bound(requirement: Requirement) -> str:
 OLDEST_PYTHON = _PROJECT["requires-python"].removeprefix(">=")
 NEWEST_PYTHON = re.findall(r"Python :: (3\.\d+)", "\n".join(_PROJECT["classifiers"]))[-1]
 OLDEST_TORCH = lower_bound(Requirement(_PROJECT["optional-dependencies"]["torch"][0]))
+OLDEST_TRANSFORMERS = lower_bound(Requirement(_PROJECT["optional-dependencies"]["transformers"][-1]))
 BUILD = [Requirement(text) for text in _PYPROJECT["build-system"]["requires"]]
 
 
