@@ -3,7 +3,7 @@
 #   make test ARGS='-k wire'                 passes arguments to the command
 #   make test JOBS=4                         runs that many test files at a time (default: 2, and 3 for integration and portable)
 #   make test ARGS=--cold-start              starts a new interpreter for every process instead of forking
-#   make platforms ARGS=windows              runs one job: arm64, windows, versions or lowest
+#   make platforms ARGS=windows              runs one job: arm64, windows, versions, lowest or transformers
 PYTHON ?= python3
 VENV ?= .venv
 ARGS ?=
@@ -53,7 +53,7 @@ portable: $(STAMP)
 soak: $(ECOSYSTEM)
 	@$(BIN)/python -m pytest -n $(or $(JOBS),2) --dist loadfile -m soak $(ARGS)
 
-platforms: $(STAMP)
+platforms: $(ECOSYSTEM)
 	@$(BIN)/python tools/platforms --cache '$(PLATFORMS_CACHE)' $(ARGS)
 
 check: $(STAMP)

@@ -11,7 +11,7 @@ run --on all``. Machines can join, leave or fail at any time. Apart from the imp
 # A worker installs these if it lacks them.
 #
 # /// script
-# dependencies = ["accelerate>=1.16,<2", "datasets", "peft>=0.22", "transformers>=5.10.1,<6", "trl>=1.20"]
+# dependencies = ["accelerate>=1.16,<2", "datasets", "peft>=0.22", "transformers>=5.27,<6", "trl>=1.20"]
 # ///
 
 import argparse

@@ -111,7 +111,9 @@ def test_constraints_pin_every_dependency() -> None:
     for requirement in wanted:
         name, _, minimum = re.split("[,;]", requirement)[0].partition(">=")
         assert minimum, f"{requirement} has no lower bound"
-        assert _numbers(pins[name.partition("[")[0].lower().replace("_", "-")]) >= _numbers(minimum), requirement
+        assert _numbers(pins[name.partition("[")[0].lower().replace("_", "-")]) >= _numbers(minimum), (
+            requirement
+        )
 
 
 def _numbers(version: str) -> list[int]:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import shutil
 from copy import deepcopy
 from functools import partial
+from importlib.metadata import version
 from importlib.util import find_spec
 
 import pytest
 import torch
+from packaging.version import Version
 from support.members import crash, note, wait_for_members
 from support.tiny_llama import SGD, assert_same_history, make_samples, make_tokenizer, make_trainer, outcome
 
@@ -96,12 +98,24 @@ def test_dropout_gives_the_same_weights_on_one_member_and_on_three(members, tmp_
     assert (without["weights"] - alone["weights"]).abs().max() > 1e-3
 
 
-def test_a_batch_sampler_with_a_token_budget_works(members, tmp_path):
-    compare(
-        members,
-        partial(make_trainer, max_steps=9, train_sampling_strategy="batch_rebalance", **SGD),
-        tmp_path,
+def with_token_budget(directory):
+    trainer = make_trainer(directory, max_steps=-1, num_train_epochs=2, logging_steps=1, **SGD)
+    batches, tokens = [[]], 0
+    for index, sample in enumerate(trainer.train_dataset):
+        tokens += len(sample["input_ids"])
+        if tokens > 40:
+            batches.append([])
+            tokens = len(sample["input_ids"])
+        batches[-1].append(index)
+    loader = torch.utils.data.DataLoader(
+        trainer.train_dataset, batch_sampler=batches, collate_fn=trainer.data_collator
     )
+    trainer.get_train_dataloader = lambda: loader
+    return trainer
+
+
+def test_a_batch_sampler_with_a_token_budget_works(members, tmp_path):
+    compare(members, with_token_budget, tmp_path)
 
 
 def test_idle_members_and_different_batch_sizes_are_explained(members, tmp_path):
@@ -259,6 +273,8 @@ def with_stream(directory):
 
 
 def test_a_stream_has_the_stock_epochs_and_drops_its_last_batch(members, tmp_path):
+    if Version(version("transformers")) < Version("5.27"):
+        pytest.skip("Older releases take no step after the last batches of a stream.")
     compare(members, with_stream, tmp_path)
 
 

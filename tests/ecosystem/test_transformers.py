@@ -143,7 +143,7 @@ def tensorboard_steps(directory):
 
 
 def test_a_kill_and_a_join_give_the_weights_of_a_single_process(members, tmp_path):
-    arguments = SGD | {"eval_strategy": "steps", "eval_steps": 4, "activation_checkpointing": True}
+    arguments = SGD | {"eval_strategy": "steps", "eval_steps": 4, "gradient_checkpointing": True}
     leader, slow, late = run_with_kill_and_join(members, tmp_path, report_to=["tensorboard"], **arguments)
     reference = run_reference(members, tmp_path, batches=global_batches(leader, slow), **arguments)
 
