@@ -259,6 +259,11 @@ def test_a_stock_checkpoint_continues_on_a_team(members, tmp_path):
     assert_same_run(finished(members, again), expected, ["train_loss"])
     assert [step["step"] for step in steps_of(again)] == [12, 13]
 
+    (last,) = start(members, partial(build, ignore_data_skip=True), tmp_path, "a", resume=True)
+    finished(members, last)
+    assert "Loaded the checkpoint for step 14" in last.log
+    assert "ignore_data_skip has no effect" in last.log
+
 
 # ------------------------------------------------------------------------------------------------- logs
 class Stream(torch.utils.data.IterableDataset):
@@ -318,6 +323,20 @@ def with_post_processing(directory):
 def test_a_subclass_can_read_the_predictions_of_an_evaluation(members, tmp_path):
     first, _ = compare(members, with_post_processing, tmp_path)
     assert sum("eval_largest" in entry for entry in first.value["history"]) == 2
+
+
+# --------------------------------------------------------------------------------------------- releases
+def without_private_method(directory):
+    from transformers import Trainer
+
+    del Trainer._load_scaler
+    return make_trainer(directory)
+
+
+def test_a_release_without_a_method_that_the_team_replaces_is_refused(members, tmp_path):
+    (member,) = start(members, without_private_method, tmp_path, "a")
+    members.finish()
+    assert "its Trainer has no _load_scaler. Upgrade frogzmq" in member.error
 
 
 # ------------------------------------------------------------------------------------------------ costs
