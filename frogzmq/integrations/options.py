@@ -78,7 +78,9 @@ class TeamOptions:
         return Division(
             whole=True,
             split_warning=f"{_SPLIT_WARNING} Batches should stay whole because {reason}, but the members' "
-            "batch sizes differ. Use the same on all, or pass whole_batches=False to hide this warning.",
+            "batch sizes differ. The gradient is now the mean over the global batch, even if the framework "
+            "would add up accumulated batches. Use the same batch size on all members, or pass "
+            "whole_batches=False to hide this warning.",
             idle_advice=f"Batches are not split because {reason}. {advice}",
         )
 

@@ -254,15 +254,31 @@ def test_a_stock_checkpoint_continues_on_a_team(members, tmp_path):
     assert_same_run(finished(members, *team), expected, ["train_loss"])
     assert [(steps_of(each)[0]["step"], steps_of(each)[-1]["size"]) for each in team[:2]] == [(8, 3)] * 2
 
+    assert "initial weights" not in team[2].log
+
     # An older checkpoint, which a team has written, replaces the team's own.
     (again,) = start(members, build, tmp_path, "a", resume=str(tmp_path / "a/checkpoint-12"))
     assert_same_run(finished(members, again), expected, ["train_loss"])
     assert [step["step"] for step in steps_of(again)] == [12, 13]
 
+    # A stock Trainer has left a later checkpoint, which must not replace the team's run.
+    shutil.copytree(tmp_path / "stock/checkpoint-8", tmp_path / "a/checkpoint-99")
     (last,) = start(members, partial(build, ignore_data_skip=True), tmp_path, "a", resume=True)
     finished(members, last)
     assert "Loaded the checkpoint for step 14" in last.log
+    assert "Resuming the team's run from step 14, and not from" in last.log
     assert "ignore_data_skip has no effect" in last.log
+
+
+def test_a_late_member_with_the_same_stock_checkpoint_only_catches_up(members, tmp_path):
+    build = partial(make_trainer, max_steps=10, save_strategy="steps", save_steps=4, **SGD)
+    expected = stock(members, build, tmp_path)
+    resume = str(tmp_path / "stock/checkpoint-4")
+    (first,) = start(members, build, tmp_path, "a", resume=resume, waits={7: 2})
+    members.collect_until(lambda: "waiting" in first.notes or first.has_exited)
+    (late,) = start(members, build, tmp_path, "b", resume=resume)
+    assert_same_run(finished(members, first, late), expected, ["train_loss", "loss", "total_flos"])
+    assert "rolled back" not in first.log + late.log
 
 
 # ------------------------------------------------------------------------------------------------- logs

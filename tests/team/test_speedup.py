@@ -80,7 +80,7 @@ def logged_speed(work, speeds, network_s, allows_idle=True, update_s=0.0):
         for speed, seconds in zip(speeds, compute, strict=True)
     ]
     batcher = SimpleNamespace(allows_idle=allows_idle, batch_size=sum(work), smallest_share=1)
-    steps = SimpleNamespace(batcher=batcher, names="abc", speedup=SpeedupMeter(len(work)))
+    steps = SimpleNamespace(batcher=batcher, names="abc"[: len(work)], speedup=SpeedupMeter(len(work)))
     messages = []
     logger = StepLogger(messages.append, Division())
     for _ in range(50):
@@ -103,6 +103,11 @@ def test_a_slow_network_is_named_once_with_its_remedies():
     _, (message,) = logged_speed([4, 4], [4.0, 4.0], network_s=3.0)
     assert "is 0.50 times as fast" in message
     assert all(word in message for word in ("wait for the network", "Accumulate", "quantize", "DiLoCo"))
+
+
+def test_an_idle_member_is_named_if_it_only_adds_the_exchange():
+    _, (message,) = logged_speed([8, 0], [8.0, 0.1], network_s=0.1)
+    assert "There is no work for b, but the gradients still cross the network. Accumulate" in message
 
 
 def test_a_slow_member_that_must_compute_is_named():

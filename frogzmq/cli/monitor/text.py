@@ -164,7 +164,9 @@ def _job(job: Row, waiting: list[Row], width: int) -> Iterator[Text]:
         )
         yield Text(f"    blocking {_op_name(row['op'], row['what'])} on {', '.join(row['waiters'])}")
     slowest = max(job["processes"], key=lambda row: row["waited_for_s"])
-    if not blockers and slowest["waited_for_s"] > 0.05 * slowest["grouped_s"]:
+    # An idle member of a team waits for all others, which does not make them slow.
+    has_idle = any(row["member"] and row["speed"] and not row["share"] for row in job["processes"])
+    if not (blockers or has_idle) and slowest["waited_for_s"] > 0.05 * slowest["grouped_s"]:
         straggler = f"rank {slowest['rank']} on {slowest['machine']}"
         yield Text(
             f"  slowest: {straggler} delayed the others by {format_duration(slowest['waited_for_s'])} in "

@@ -69,22 +69,43 @@ class OutputDirectory:
             ConfigError: If that is not a complete checkpoint.
         """
         latest = self._latest_trainer_checkpoint()
-        path = latest if isinstance(resume_from_checkpoint, bool) else str(resume_from_checkpoint)
+        is_named = not isinstance(resume_from_checkpoint, bool)
+        path = str(resume_from_checkpoint) if is_named else latest
         if path is None:
             return None
-        is_complete = Path(path, TRAINER_STATE_NAME).is_file()
-        if latest and Path(path).resolve() == Path(latest).resolve() and self._checkpoint_path.is_dir():
-            # A stock Trainer may have continued the team's run in this directory.
-            manifests = CheckpointFiles(self._checkpoint_path).manifest_paths()
-            is_ahead = not manifests or _step_of(Path(path).name) > _step_of(manifests[0].stem)
-            if not (is_complete and is_ahead) or Path(path, TEAM_MARKER).exists():
-                return None
-        if not is_complete:
+        is_latest = latest is not None and Path(path).resolve() == Path(latest).resolve()
+        if is_latest and self._checkpoint_path.is_dir() and self._prefers_team(Path(path), is_named):
+            return None
+        if not Path(path, TRAINER_STATE_NAME).is_file():
             raise ConfigError(
                 f"train(): Cannot resume from {path}, because it has no {TRAINER_STATE_NAME}. Pass a "
                 "checkpoint-N directory that a Trainer has written on this machine, or True for the latest."
             )
         return path
+
+    def _prefers_team(self, latest: Path, is_named: bool) -> bool:
+        """Return whether the team's checkpoint applies, given the Trainer's latest one.
+
+        Many scripts name the latest checkpoint instead of passing True. That means the team's run, unless a
+        stock Trainer has gone further in this directory.
+        """
+        is_own = (latest / TEAM_MARKER).exists() or not (latest / TRAINER_STATE_NAME).is_file()
+        manifests = CheckpointFiles(self._checkpoint_path).manifest_paths()
+        if not manifests:
+            return is_own
+        step, team_step = _step_of(latest.resolve().name), _step_of(manifests[0].stem)
+        is_ahead = step > team_step and not is_own
+        if is_named and is_ahead:
+            return False
+        if is_ahead or (is_named and step < team_step):
+            logger.warning(
+                "Resuming the team's run from step %d, and not from %s. To start from that checkpoint "
+                "instead, delete %s.",
+                team_step,
+                latest,
+                self._checkpoint_path,
+            )
+        return True
 
     def mark_as_team_checkpoint(self, step: int) -> None:
         """Record that the team's checkpoint, which is written later, belongs to this one of the Trainer."""
@@ -132,8 +153,8 @@ class OutputDirectory:
         shutil.rmtree(previous, ignore_errors=True)
         path.rename(previous)
         logger.warning(
-            "Not resuming from the checkpoint in %s, which is now named %s. To resume from it, restore its "
-            "name and call train(resume_from_checkpoint=True).",
+            "Not resuming from the checkpoint in %s, which is now named %s. To resume from it instead, "
+            "restore its name and call train(resume_from_checkpoint=True).",
             path,
             previous.name,
         )

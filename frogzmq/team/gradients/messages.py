@@ -10,6 +10,7 @@ from frogzmq.team.gradients.speedup import Speedup, slow_member
 from frogzmq.team.gradients.view import ViewSteps
 from frogzmq.team.loop import format_indices
 from frogzmq.team.schedule import Spans
+from frogzmq.text import list_some
 from frogzmq.wire.team import StepReport
 
 # Local batch sizes are logged at most this often, and only if one changed by this fraction of the batch.
@@ -21,6 +22,20 @@ SKIP_INTERVAL_S = 10.0
 # The speedup is logged for each membership, and at most this often if it has changed by this fraction.
 SPEEDUP_INTERVAL_S = 300.0
 SPEEDUP_MIN_CHANGE = 0.2
+LISTED_MEMBERS = 3
+
+
+def _slowdown_advice(speedup: Speedup, names: list[str]) -> str:
+    if speedup.bottleneck is not None:
+        return (
+            f"The others wait for {names[speedup.bottleneck]}. Accumulate more batches per step, stop that "
+            "member, or pass exchange= to use DiLoCo."
+        )
+    remedy = "Accumulate more batches per step, or pass exchange= to quantize the gradients or to use DiLoCo."
+    if len(speedup.idle) == len(names) - 1:
+        idle = list_some([names[rank] for rank in speedup.idle], LISTED_MEMBERS)
+        return f"There is no work for {idle}, but the gradients still cross the network. {remedy}"
+    return f"The members wait for the network. {remedy}"
 
 
 class StepLogger:
@@ -93,20 +108,10 @@ class StepLogger:
             f"The team is {speedup.factor:.2f} times as fast as its fastest member, "
             f"{names[speedup.fastest]}, would be alone."
         )
-        if not needs_advice:
-            self._log(text)
-        elif speedup.bottleneck is None:
-            self._log_once(
-                "slowdown",
-                f"{text} The members wait for the network. Accumulate more batches per step, or pass "
-                "exchange= to quantize the gradients or to use DiLoCo.",
-            )
+        if needs_advice:
+            self._log_once("slowdown", f"{text} {_slowdown_advice(speedup, names)}")
         else:
-            self._log_once(
-                "slowdown",
-                f"{text} The others wait for {names[speedup.bottleneck]}. Accumulate more batches per step, "
-                "stop that member, or pass exchange= to use DiLoCo.",
-            )
+            self._log(text)
 
     def log_shares(self, steps: ViewSteps, step: int) -> None:
         now = time.monotonic()

@@ -16,11 +16,17 @@ SLOW_MEMBER_FACTOR = 1.5
 
 
 class Speedup(NamedTuple):
-    """``bottleneck`` is the rank that the others wait for most, or None if they wait for the network."""
+    """An estimate of a team's speed as a multiple of that of its ``fastest`` rank.
+
+    Attributes:
+        bottleneck: The rank that the others wait for most, or None if they wait for the network.
+        idle: The ranks that had no work in the latest step.
+    """
 
     factor: float
     fastest: int
     bottleneck: int | None
+    idle: list[int]
 
 
 class SpeedupMeter:
@@ -54,7 +60,8 @@ class SpeedupMeter:
         if self.estimate or (self._steps >= WARM_UP_STEPS + MIN_STEPS and self._team_s >= MIN_SECONDS):
             late_s = max(self._late_s)
             bottleneck = self._late_s.index(late_s) if late_s > self._network_s else None
-            self.estimate = Speedup(max(self._alone_s, 0.0) / self._team_s, fastest, bottleneck)
+            idle = [rank for rank in ranks if not work[rank]]
+            self.estimate = Speedup(max(self._alone_s, 0.0) / self._team_s, fastest, bottleneck, idle)
 
     @property
     def is_warm(self) -> bool:

@@ -283,7 +283,9 @@ class MemberMachine:
             progress = self.roster.beat.progress
             self.roster.update(replace(progress, dropped=progress.dropped + dropped))
             out.append(Log(describe_rollback("This member", dropped)))
-        if not previous.step and previous.lineage != (position.origin or position.lineage):
+        if not (previous.step or position.resumed) and previous.lineage != (
+            position.origin or position.lineage
+        ):
             out.append(
                 Log(
                     "This member's initial weights or optimizer state differed from the team's, and were "

@@ -50,7 +50,8 @@ def _initial_position(state: ReplicatedState, setup: Setup, initial: Position) -
     position = seal(initial, state.read())
     if position.step:  # a framework has loaded its own checkpoint, with which a new run begins
         origin = seal(initial, state.read()["model"]).lineage  # other parts may depend on the machine
-        return position.model_copy(update={"origin": origin, "setup": setup, "resumed": True})
+        views = [(origin, position.step)]  # the steps that all members of this run have in common
+        return position.model_copy(update={"origin": origin, "setup": setup, "resumed": True, "views": views})
     return position
 
 
