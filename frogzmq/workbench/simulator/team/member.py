@@ -80,6 +80,7 @@ class SimMember:
         self.stalled_until = -math.inf
         self.calls_stop = False
         self.view_formed_at = 0.0
+        self.fetched_at = -math.inf  # when it last received results or a state from a donor
         self.outcome: events.Finish | FrogError | None = None
         self.stable: Snapshot | None = None
         self._results: deque[tuple[str, Snapshot]] = deque(maxlen=KEPT_RESULTS)  # with the parent's lineage
@@ -257,6 +258,8 @@ class SimMember:
                 event = yield from self._exchange(action.view, request)
             else:
                 event = yield from self._run_task(action)
+                if isinstance(action, events.FetchResults | events.FetchState):
+                    self.fetched_at = self._world.now
         return action
 
     def _run_task(self, task: events.Effect | None) -> Activity[events.Completion]:

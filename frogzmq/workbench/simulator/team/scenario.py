@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from frogzmq.compat import Self
 from frogzmq.team.schedule import Spans, count, first, split
@@ -38,7 +38,7 @@ class TeamScenario:
     @classmethod
     def draw(cls, rng: random.Random) -> Self:
         checkpoint_steps = rng.choice([0, 0, 5])
-        return cls(
+        scenario = cls(
             hosts="ABCDE"[: rng.randint(2, 5)],
             samples=rng.randint(30, 70),
             batch_size=rng.choice([3, 16, 16, 24]),
@@ -49,8 +49,9 @@ class TeamScenario:
             seeded_alike=bool(checkpoint_steps) or rng.random() < 0.5,
             evaluates=rng.random() < 0.5,
             skip_probability=rng.choice([0.0, 0.0, 0.05, 0.4]),
-            whole_size=rng.choice([0, 0, 4, 8]),
         )
+        # Another random number would change the faults of every seed.
+        return replace(scenario, whole_size=(0, 0, 4, 8)[scenario.samples % 4])
 
     def is_complete(self, position: Position) -> bool:
         return position.epoch >= self.epochs

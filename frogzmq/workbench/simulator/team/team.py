@@ -166,7 +166,8 @@ class SimTeam:
         taken_at, authors = self._authors[sibling]
         # If the step was taken after the members had agreed, they could have known only of its authors.
         for holder in self.running() if taken_at < agreed_at else authors:
-            if holder.alive and sibling in holder.history:
+            # A member that is catching up may have fetched the result after the agreement.
+            if holder.alive and sibling in holder.history and holder.fetched_at <= agreed_at:
                 pairs = [frozenset((holder.host, member.host)) for member in members]
                 separated_until = max(self._separated_until.get(pair, -math.inf) for pair in pairs)
                 require(
