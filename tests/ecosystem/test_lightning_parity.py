@@ -185,7 +185,7 @@ def run_cli(*arguments):
     return outcome(cli.trainer)
 
 
-def run_cli_in_all_ways(directory):
+def run_cli_variants(directory):
     """The script itself does not import the integration."""
     os.chdir(directory)
     options = [f"--trainer.strategy={STRATEGY}", "--trainer.strategy.whole_batches=true"]
@@ -206,7 +206,7 @@ def run_cli_in_all_ways(directory):
 def test_lightning_cli_creates_the_strategy_and_saves_one_configuration(members, tmp_path):
     strategy = f"{{class_path: {STRATEGY}, init_args: {{whole_batches: true, nnodes: '1:8'}}}}"
     (tmp_path / "team.yaml").write_text(f"trainer: {{logger: false, strategy: {strategy}}}")
-    team = members.start(*[partial(run_cli_in_all_ways, tmp_path)] * 2)
+    team = members.start(*[partial(run_cli_variants, tmp_path)] * 2)
     members.finish()
     assert [member.error for member in team] == [None, None]
     for member in team:

@@ -247,7 +247,7 @@ def test_a_stock_checkpoint_continues_on_a_team(members, tmp_path):
     expected = stock(members, build, tmp_path)
     shutil.copytree(tmp_path / "stock/checkpoint-8", tmp_path / "a/checkpoint-8")
     team = members.start(
-        partial(run, build, tmp_path / "a", resume=True),
+        partial(run, build, tmp_path / "a", resume=True, waits={10: 3}),
         partial(run, build, tmp_path / "b", resume=str(tmp_path / "stock/checkpoint-8")),
         partial(run, build, tmp_path / "without", resume=True),
     )

@@ -405,7 +405,7 @@ def scripted_team() -> Iterator[ScriptedTeam]:
         call_first(threading.Thread, "start", inheriting_the_member)
         call_first(Team, "batches", recording_the_team)
         call_first(TrainingLoop, "_start_batch", holding_the_member)
-        call_first(GradientLoop, "_sit_out", holding_the_member)
+        call_first(GradientLoop, "_exchange_while_idle", holding_the_member)
         patch.setattr(TeamMember, "_request", team.turns.released()(TeamMember._request))
         patch.setattr(StreamingDiLoCo, "wait_until", team.turns.released()(StreamingDiLoCo.wait_until))
         patch.setattr(Evaluation, "_evaluate", team.turns.taken()(Evaluation._evaluate))

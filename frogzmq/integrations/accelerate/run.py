@@ -160,8 +160,8 @@ class Run:
             logger.warning(
                 "TeamAccelerator: The team has already taken %d steps, which the script's variables do not "
                 "reflect. %s An EMA of the weights, or anything else that changes during training outside "
-                "the trained model, also needs register_for_checkpointing(). Otherwise it starts anew on "
-                "this member.",
+                "the trained model, also needs register_for_checkpointing(). Otherwise it restarts from "
+                "its initial values on this member.",
                 self._team.step,
                 COUNTER_ADVICE,
             )

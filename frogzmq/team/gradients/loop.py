@@ -131,7 +131,7 @@ class GradientLoop(TrainingLoop):
             if isinstance(step, events.RunStep) and self._is_idle(self._plan_step(step.view, member.group)):
                 if self.plan.division.announces_idle:
                     yield None
-                self._sit_out()
+                self._exchange_while_idle()
                 continue
             hooks.refresh()
             yield self._start_step() if isinstance(step, events.RunStep) else self._start_replay(step)
@@ -169,8 +169,8 @@ class GradientLoop(TrainingLoop):
     def _allows_idle(self) -> bool:
         return self.plan.batcher.allows_idle and self._step_without_idle != self.step
 
-    def _sit_out(self) -> None:
-        """Take part in the exchange without a gradient. The step is then replayed, or started again."""
+    def _exchange_while_idle(self) -> None:
+        """Run the exchange without contributing a gradient. The step is then replayed, or started again."""
         self._held = []
         self._timer.end_work(0)
         self._accumulator = Accumulator(self._model, 0, 1.0)
