@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from frogzmq.client import lifecycle
@@ -96,6 +96,8 @@ class Client(PeerSession):
         self._closed = False
         explicit_dir = Path(runtime_dir) if runtime_dir is not None else None
         self._upgrade_tried = False
+        # what the other ranks are told about an uncaught exception
+        self.describe_error: Callable[[BaseException], str] = lifecycle.summarize_error
         self.jobs = JobCalls(self)
         self.queries = PeerQueries(self)
         self._groups: dict[int, GroupHandle] = {}

@@ -29,7 +29,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -300,6 +300,8 @@ TERMINATE_GRACE_S = 3.0  # time between SIGTERM and a forced exit, after the lau
 class ClosableClient(Protocol):
     """The part of ``Client`` that the exit handlers use."""
 
+    describe_error: Callable[[BaseException], str]
+
     def close(self, clean: bool, reason: str) -> None: ...
     def goodbye(self, clean: bool, reason: str) -> None: ...
 
@@ -361,7 +363,7 @@ def summarize_error(error: BaseException) -> str:
 
 def _on_uncaught(error_type: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     for client in tuple(_clients):
-        client.goodbye(False, summarize_error(error))
+        client.goodbye(False, client.describe_error(error))
     _previous_hook(error_type, error, trace)
 
 

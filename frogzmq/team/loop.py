@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass
@@ -12,7 +13,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from frogzmq.client.lifecycle import summarize_error
 from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError
 from frogzmq.team import schedule
@@ -24,6 +24,7 @@ from frogzmq.team.data.feed import BatchFeed, LocalBatch
 from frogzmq.team.data.padding import has_padded_labels
 from frogzmq.team.data.screening import ScreenedLoader
 from frogzmq.team.data.seeding import derive_seed, seed_generators
+from frogzmq.team.departure import describe_crash, find_crash
 from frogzmq.team.division import Division
 from frogzmq.team.evaluation import Evaluation
 from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
@@ -200,6 +201,7 @@ class TrainingLoop(ABC):
         self._signals = signals = SignalGuard(member)
         clean = True
         reason = "it exited its training loop"
+        earlier_error = sys.exc_info()[1]
         try:
             self.is_running = True
             signals.install()
@@ -209,9 +211,13 @@ class TrainingLoop(ABC):
                     signals.interrupted = False
                     yield batch
             self._finish()
+        except GeneratorExit as closing:
+            if not signals.interrupted and (crash := find_crash(closing, earlier_error)):
+                clean, reason = False, crash
+            raise
         except (Exception, KeyboardInterrupt) as error:
             clean = False
-            reason = summarize_error(error)
+            reason = describe_crash(error)
             raise
         finally:
             self.is_running = False

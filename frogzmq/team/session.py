@@ -15,6 +15,7 @@ from frogzmq.client.progress import progress
 from frogzmq.client.store import StoreClient
 from frogzmq.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.errors import FrogError, GroupBroken, PeerUnreachable, RankLost, ServiceUnavailable
+from frogzmq.team.departure import describe_crash
 from frogzmq.team.progress_bars import above_progress_bars
 from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.messages.groups import JoinGroup
@@ -71,6 +72,7 @@ class TeamSession:
     def _connect(self) -> None:
         self._control = Client()  # for heartbeats, which the heartbeat thread reads
         self._steps = Client()  # a separate connection, so that a waiting thread reads its own results
+        self._control.describe_error = self._steps.describe_error = describe_crash
         self.calls = RemoteCalls()
         for service, handler in self._services.items():
             self.calls.serve(service, handler)

@@ -29,6 +29,7 @@ def test_one_member_is_killed_in_backward_and_another_joins(members: Members, wo
     assert killed.process.returncode == -signal.SIGKILL
     assert steps_of(new)[max(steps_of(new))]["members"] == 3
     assert f"(pid {killed.pid}) was lost at step" in a.log
+    assert "it crashed or was killed, possibly because the machine ran out of memory" in a.log
     assert f"(pid {new.pid}) joined at step" in a.log
 
 

@@ -549,7 +549,8 @@ class RankServer:
 
     def _on_process_exit(self, conn: RankConnection) -> None:
         process = f"process {conn.pid} on {self.core.me.name}"
-        self._drop(conn, False, f"{process} exited unexpectedly (killed or crashed)")
+        cause = "it crashed or was killed, possibly because the machine ran out of memory"
+        self._drop(conn, False, f"{process} exited unexpectedly ({cause})")
 
     def _drop(self, conn: RankConnection, clean: bool, reason: str) -> None:
         """Close a connection, remove its process from all jobs and groups, and reclaim its leases."""

@@ -9,8 +9,8 @@ from typing import Any
 
 from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.client.group import GroupHandle
-from frogzmq.client.lifecycle import summarize_error
 from frogzmq.team.context import TeamContext
+from frogzmq.team.departure import describe_crash
 from frogzmq.team.diloco.exchange import DiLoCoExchange
 from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
 from frogzmq.team.protocol import events
@@ -111,7 +111,7 @@ class DiLoCoMember:
             self.position = member.position
         except BaseException as error:  # The training thread raises it, but perhaps only much later.
             failure = error
-            member.withdraw(False, summarize_error(error))
+            member.withdraw(False, describe_crash(error))
         self.exchange.streaming.end(failure)
 
     def _run_exchange(self, view: View, group: GroupHandle) -> Content | None:
