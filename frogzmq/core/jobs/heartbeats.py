@@ -7,8 +7,9 @@ acked here, because every heartbeat carries the member's full state.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import Effect, LogDeparture, Send, SendToProcess, Warn
@@ -29,6 +30,15 @@ from frogzmq.wire.messages.jobs import JobNote, JobRecordMessage, ParticipantSta
 
 CHECK_INTERVAL_S = 2.0  # how often a team's job records are compared with the heartbeats that arrive
 MAX_MISSED_CHECKS = 4  # consecutive checks without a heartbeat after which a machine is reported
+
+
+@dataclass
+class _LocalMember:
+    """A local member's latest heartbeat, and the (peer, pid) of the members that it has trained with."""
+
+    participant: LocalParticipant
+    beat: Heartbeat
+    partners: set[tuple[str, int]] = field(default_factory=set)
 
 
 class HeartbeatRelay:
@@ -52,7 +62,8 @@ class HeartbeatRelay:
         self._peers = peers
         self._participants = participants
         self._measured_identity = measured_identity
-        self._local_heartbeats: dict[ConnId, Heartbeat] = {}
+        self._local: dict[ConnId, _LocalMember] = {}
+        self._departed: deque[_LocalMember] = deque(maxlen=limits.PARTICIPANTS)
         self._loading: dict[ConnId, LoadingSamples] = {}
         self._latest: dict[str, dict[str, tuple[HeartbeatReceived, float]]] = {}
         """(latest heartbeat, arrival time) by team and member, least recent first. Only teams with a local
@@ -72,22 +83,38 @@ class HeartbeatRelay:
         self, participant: LocalParticipant, beat: Heartbeat, now: float, out: list[Effect]
     ) -> None:
         """Broadcast a local member's heartbeat to its team."""
-        self._local_heartbeats[participant.conn] = beat
+        local = self._local.setdefault(participant.conn, _LocalMember(participant, beat))
+        local.beat = beat
+        self._record_partners(local)
         self.deadline = min(self.deadline, now + CHECK_INTERVAL_S)
         self._broadcast(participant.join.job, beat, now, out)
 
+    def _record_partners(self, local: _LocalMember) -> None:
+        """Record the members that are in the same view as a local one, or have ended with the same state."""
+        mine = local.beat
+        for heartbeat, _ in self._latest.get(local.participant.join.job, {}).values():
+            theirs = heartbeat.beat
+            shares_view = mine.status.phase == TeamPhase.TRAINING and theirs.status.view == mine.status.view
+            shares_end = mine.status.done and theirs.progress.lineage == mine.progress.lineage
+            is_other = theirs.id != mine.id and len(local.partners) < limits.TEAM_MEMBERS
+            if is_other and (shares_view or shares_end):
+                local.partners.add((heartbeat.who.peer, theirs.pid))
+
     def on_loading_samples(self, conn: ConnId, loading: LoadingSamples) -> None:
         """Remember which samples a local member is loading, for its final heartbeat."""
-        if conn in self._local_heartbeats:
+        if conn in self._local:
             self._loading[conn] = loading
 
     def on_local_departure(
         self, participant: LocalParticipant, clean: bool, reason: str, now: float, out: list[Effect]
     ) -> None:
         """Broadcast a final heartbeat on behalf of a local member that has left or failed."""
-        beat = self._local_heartbeats.pop(participant.conn, None)
+        local = self._local.pop(participant.conn, None)
         loading = self._loading.pop(participant.conn, LoadingSamples())
-        if beat is not None:
+        if local is not None:
+            self._record_partners(local)
+            self._departed.append(local)
+            beat = local.beat
             beat = beat.with_parts(replace(beat.crashes, loading=loading.ranges, testing=loading.testing))
             beat = _final_heartbeat(beat, clean, reason)
             out.append(LogDeparture(participant.join.job, beat))
@@ -110,7 +137,7 @@ class HeartbeatRelay:
 
     def report_missing_heartbeats(self, now: float, out: list[Effect]) -> None:
         """Warn local members about machines that run the same job but whose heartbeats do not arrive."""
-        members = [self._participants[conn] for conn in self._local_heartbeats if conn in self._participants]
+        members = [self._participants[conn] for conn in self._local if conn in self._participants]
         self.deadline = now + CHECK_INTERVAL_S if members else math.inf
         previous, self._missed_checks = self._missed_checks, {}
         warnings: dict[str, None] = {}  # an ordered set, so that the peer logs each warning once per team
@@ -185,6 +212,21 @@ class HeartbeatRelay:
         if len(members) > limits.TEAM_MEMBERS:
             del members[next(iter(members))]
         out.extend(SendToProcess(participant.conn, heartbeat) for participant in local_members)
+
+    def local_members(self, job: str) -> list[dict[str, object]]:
+        """Return one status row per current or recent local member. A launcher's restarts depend on them.
+
+        ``number`` grows with each member that joins. ``is_done`` means that it has had its last step.
+        ``partners`` has the (peer, pid) of the members with which it has shared a view or the final state.
+        """
+        return [
+            {"pid": each.participant.pid, "number": each.participant.id, "step": each.beat.progress.step}
+            | {"is_present": is_present, "is_done": each.beat.status.done}
+            | {"is_stopping": bool(each.beat.status.stop), "partners": sorted(map(list, each.partners))}
+            for is_present, members in ((False, self._departed), (True, self._local.values()))
+            for each in members
+            if each.participant.join.job == job
+        ]
 
     def snapshot(self, now: float) -> list[dict[str, object]]:
         """Return one status row per team member. ``heard_s_ago`` is the age of its latest heartbeat."""

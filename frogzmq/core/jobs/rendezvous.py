@@ -1004,7 +1004,10 @@ class Jobs:
             {
                 "job": job,
                 "machine": record.row.who.name,
+                "peer": peer,
+                "reachable": not record.link_lost,
                 "heard_s_ago": now - record.received_at,
+                "local_members": self.teams.local_members(job) if peer == self.id else [],
                 "parties": [
                     {
                         "pid": participant.pid,
@@ -1015,5 +1018,5 @@ class Jobs:
                     for participant in record.row.participants
                 ],
             }
-            for (job, _), record in self.directory.records.items()
+            for (job, peer), record in self.directory.records.items()
         ]
