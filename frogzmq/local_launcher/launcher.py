@@ -16,26 +16,32 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
-from typing import Any
 
 from frogzmq.client.client import Client
 from frogzmq.client.jobs import validate_job_name
 from frogzmq.client.script import command_digest, describe_difference
 from frogzmq.commands import EXIT_INTERRUPTED
-from frogzmq.config import environment, locate_runtime_dir, store_variable
+from frogzmq.config import environment, store_variable
 from frogzmq.core.connections.contact import host_of
 from frogzmq.core.jobs.kv_store import owner_of
 from frogzmq.errors import DeadlineExceeded, FrogError
+from frogzmq.local_launcher.members import MemberLauncher
 from frogzmq.local_launcher.output import print_status
-from frogzmq.local_launcher.processes import TERMINATING_SIGNALS, RankProcesses, Shutdown, handle_signals
+from frogzmq.local_launcher.processes import (
+    POLL_INTERVAL_S,
+    TERMINATING_SIGNALS,
+    RankProcesses,
+    Shutdown,
+    handle_signals,
+)
+from frogzmq.local_launcher.queries import peer_snapshot
 from frogzmq.local_launcher.stragglers import Straggler, describe_stragglers, local_wait_shares
 from frogzmq.platform import signals, terminal
 from frogzmq.platform.network import free_port
-from frogzmq.runtime.control import ANSWER_TIMEOUT_S, ControlConnection
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import VALUE_BYTES
 from frogzmq.wire.messages.jobs import JobFormed, JobJoin, ParticipantGone
@@ -43,7 +49,6 @@ from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOp
 
 MEMBER_QUERY_TIMEOUT_S = 2.0
 MEMBER_QUERY_INTERVAL_S = 5.0  # between checks whether the ranks have created a Team
-POLL_INTERVAL_S = 0.1
 PROGRESS_INTERVAL_S = 30.0  # between messages that another machine is still running
 # timeout for storing the local outcomes; also the delay before the first "still running" message
 OUTCOME_WRITE_TIMEOUT_S = 10.0
@@ -61,7 +66,8 @@ class LaunchSpec:
     """The job to launch: ``command`` on ``nproc`` ranks on each of ``nnodes`` machines.
 
     ``node_rank`` is -1 if the machine's position is assigned automatically. ``timeout_s`` bounds the
-    rendezvous. ``max_nodes`` is None unless the job is elastic. ``nnodes`` is then the minimum.
+    rendezvous. ``max_nodes`` is None unless the job is elastic. ``nnodes`` is then the minimum, and
+    each process that crashes is restarted up to ``max_restarts`` times while its team is running.
     """
 
     command: Sequence[str]
@@ -71,11 +77,17 @@ class LaunchSpec:
     node_rank: int
     timeout_s: float
     max_nodes: int | None = None
+    max_restarts: int = 0
 
 
 def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
     """Run this machine's part of the job, and return the exit code."""
-    return Launcher(spec, runtime).run() if spec.max_nodes is None else _run_members(spec, runtime)
+    if spec.max_nodes is None:
+        return Launcher(spec, runtime).run()
+    env = _rank_environment(spec, runtime) | {"FROGZMQ_NNODES": f"{spec.nnodes}:{spec.max_nodes}"}
+    return MemberLauncher(
+        spec.command, env, runtime, job=spec.job, nproc=spec.nproc, max_restarts=spec.max_restarts
+    ).run()
 
 
 def _rank_environment(spec: LaunchSpec, runtime: Path | None) -> dict[str, str]:
@@ -88,15 +100,10 @@ def _rank_environment(spec: LaunchSpec, runtime: Path | None) -> dict[str, str]:
     return env
 
 
-def _snapshot(runtime: Path | None, timeout_s: float = ANSWER_TIMEOUT_S) -> dict[str, Any]:
-    with ControlConnection(locate_runtime_dir(explicit=runtime)[0], environment(), timeout_s) as peer:
-        return peer.peek()
-
-
 def _has_team_member(ranks: RankProcesses, runtime: Path | None) -> bool:
     """Ask this machine's peer whether a rank, or a process that it has started, is a member of a Team."""
     try:
-        snapshot = _snapshot(runtime, MEMBER_QUERY_TIMEOUT_S)
+        snapshot = peer_snapshot(runtime, MEMBER_QUERY_TIMEOUT_S)
     except FrogError:
         return False
     return any(
@@ -106,32 +113,6 @@ def _has_team_member(ranks: RankProcesses, runtime: Path | None) -> bool:
         if row["machine"] == snapshot["me"]["name"] and participant["state"] == "member"
         for rank_process in ranks.all
     )
-
-
-def _run_members(spec: LaunchSpec, runtime: Path | None) -> int:
-    """Run this machine's members of a Team, and return the exit code.
-
-    The members rendezvous on their own. If one fails, the others keep running.
-    """
-    env = _rank_environment(spec, runtime) | {"FROGZMQ_NNODES": f"{spec.nnodes}:{spec.max_nodes}"}
-    ranks = RankProcesses(prefix_width=len(str(spec.nproc - 1)))
-    shutdown = Shutdown(ranks, lambda: True)
-    received: deque[int] = deque()
-    with handle_signals(lambda signum, _: received.append(signum)), closing(ranks):
-        for local_rank in range(spec.nproc):
-            ranks.start(local_rank, spec.command, env | {"LOCAL_RANK": str(local_rank)})
-        while ranks.running:
-            ranks.output.forward(POLL_INTERVAL_S)
-            if received:
-                shutdown.forward(received.popleft())
-            shutdown.escalate()
-        ranks.drain(1.0)
-    for rank_process in ranks.all:
-        print_status(f"Process {rank_process.process.pid} of team {spec.job!r}: {rank_process.describe()}.")
-    code = next(
-        (rank_process.process.returncode for rank_process in ranks.all if rank_process.process.returncode), 0
-    )
-    return EXIT_INTERRUPTED if shutdown.was_signaled else signals.exit_status(code)
 
 
 class Interrupted(BaseException):
@@ -315,7 +296,7 @@ class Launcher:
             code = rank_process.exit_code()
             if code:
                 self._exit_code = signals.exit_status(code)
-                outcome = rank_process.describe() if code > 0 else f"was {rank_process.describe()}"
+                outcome = rank_process.describe_as_predicate()
                 self._fail(f"rank {rank_process.rank} on {self._machine_name} {outcome}")
                 return True
         return False
@@ -386,7 +367,9 @@ class Launcher:
         """Ask the local peer for the fraction of the time that the others waited for each local rank."""
         ranks = range(self._first_rank, self._first_rank + self.spec.nproc)
         try:
-            return local_wait_shares(_snapshot(self.runtime), self.spec.job, ranks, self._world_size, since)
+            return local_wait_shares(
+                peer_snapshot(self.runtime), self.spec.job, ranks, self._world_size, since
+            )
         except (FrogError, KeyError):  # a peer of another release may not track waiting times
             return {}
 

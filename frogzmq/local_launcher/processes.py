@@ -12,7 +12,9 @@ from types import FrameType
 
 from frogzmq.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.local_launcher.output import RankFiles, RankOutput, print_status
-from frogzmq.platform import children, signals
+from frogzmq.platform import children, processes, signals
+
+POLL_INTERVAL_S = 0.1
 
 
 class RankProcess:
@@ -22,7 +24,8 @@ class RankProcess:
         self.rank = rank
         self.group = children.start_group(command, files.env, stdout=files.stdout, stderr=files.stderr)
         self.process = self.group.process
-        self.stopped_by_launcher = self._exit_seen = False
+        self.stopped_by_launcher = False
+        self.exited_at = math.inf
 
     def exit_code(self) -> int | None:
         """Return the exit code, the negated signal number if it was killed, or None if it is still running.
@@ -30,12 +33,22 @@ class RankProcess:
         The first call that sees a failure also kills the processes that the rank had started.
         """
         code = self.process.poll()
-        if code is not None and not self._exit_seen:
-            self._exit_seen = True
+        if code is not None and self.exited_at == math.inf:
+            self.exited_at = time.monotonic()
             if code:
                 self.group.send_signal(signals.KILL)  # immediately, before the group's id can be reused
             self.group.close()
         return code
+
+    def has_leftovers(self) -> bool:
+        """Return whether a process that the exited rank had started, such as a DataLoader worker, remains."""
+        return any(pid in self.group and processes.is_alive(pid) for pid in processes.all_pids())
+
+    def signal(self, signum: int, *, by_launcher: bool = False) -> None:
+        """Signal the rank and its children, unless it has exited. See ``RankProcesses.signal``."""
+        if self.exit_code() is None:
+            self.stopped_by_launcher |= by_launcher
+            self.group.send_signal(signum)
 
     def describe(self) -> str:
         """Describe how the process ended, as a fragment such as ``exited with code 1``."""
@@ -43,7 +56,13 @@ class RankProcess:
         if not code:
             return "still running" if code is None else "done"
         text = signals.describe_exit(code)
-        return f"{text} (stopped by the launcher)" if self.stopped_by_launcher else text
+        if self.stopped_by_launcher:
+            return f"{text} (stopped by the launcher)"
+        return f"{text} (the machine probably ran out of memory)" if code == -signals.KILL else text
+
+    def describe_as_predicate(self) -> str:
+        """Describe a failure so that it can follow the process's name, as in ``was killed by SIGTERM``."""
+        return f"was {self.describe()}" if (self.process.returncode or 0) < 0 else self.describe()
 
 
 class RankProcesses:
@@ -76,9 +95,8 @@ class RankProcesses:
 
         ``by_launcher`` means that the launcher itself is stopping them, instead of forwarding a signal.
         """
-        for rank_process in self.running:
-            rank_process.stopped_by_launcher |= by_launcher
-            rank_process.group.send_signal(signum)
+        for rank_process in self.all:
+            rank_process.signal(signum, by_launcher=by_launcher)
 
     def close(self) -> None:
         self.signal(signals.KILL, by_launcher=True)

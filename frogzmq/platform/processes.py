@@ -54,6 +54,10 @@ def environment_of(pid: int) -> dict[str, str]:
     return _query(pid, psutil.Process.environ, {})
 
 
+def all_pids() -> list[int]:
+    return list(psutil.pids())
+
+
 def with_variable(name: str, value: str) -> list[int]:
     """Return the pids of the processes that were started with this environment variable."""
     return [pid for pid in psutil.pids() if environment_of(pid).get(name) == value]

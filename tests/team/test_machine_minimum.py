@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import closing
 from functools import partial
 
@@ -20,6 +21,10 @@ from support.loops import (
 from support.members import Members, crash, note
 from support.scripted import hold
 from torch.utils.data import default_collate
+
+from frogzmq.config import WORKER_JOB_VARIABLE
+from frogzmq.local_launcher.queries import needs_other_machines
+from frogzmq.remote.worker.processes import stop_team
 
 
 def train_with_stuck_loader(is_stuck):
@@ -97,3 +102,21 @@ def test_a_waiting_team_can_be_stopped_from_another_machine(tmp_path_factory, tm
             assert "it saved a checkpoint for step 2" in frogzmq(beta, "stop", "train.py")
             members.finish()
     assert check_finished(survivor).step == 2
+
+
+def wait_under_a_worker():
+    os.environ[WORKER_JOB_VARIABLE] = os.getcwd()
+    return evaluate_once(False)
+
+
+@pytest.mark.integration
+def test_a_worker_can_stop_a_team_that_has_never_had_its_minimum(tmp_path_factory, tmp_path):
+    with Fleet(tmp_path_factory.mktemp("machines")) as fleet:
+        peer = fleet.start()
+        with closing(Members(peer.runtime_dir, tmp_path)) as members:
+            (member,) = members.start(wait_under_a_worker)
+            peer.wait_for(lambda state: any(row["phase"] == "ready" for row in state["teams"]))
+            assert needs_other_machines(peer.runtime_dir, lambda pid: pid == member.pid)
+            assert stop_team(peer.runtime_dir, "laptop")
+            members.finish()
+    assert check_finished(member).step == 0

@@ -1,0 +1,134 @@
+"""Runs this machine's members of a Team. They rendezvous on their own, and exit independently."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from pathlib import Path
+
+from frogzmq.client.jobs import derive_job_name
+from frogzmq.commands import EXIT_INTERRUPTED
+from frogzmq.config import RESTARTED_VARIABLE
+from frogzmq.errors import DeadlineExceeded, FrogError
+from frogzmq.local_launcher import restarts
+from frogzmq.local_launcher.output import print_status
+from frogzmq.local_launcher.processes import (
+    POLL_INTERVAL_S,
+    TERMINATING_SIGNALS,
+    RankProcess,
+    RankProcesses,
+    Shutdown,
+    handle_signals,
+)
+from frogzmq.local_launcher.queries import peer_snapshot, read_teams
+from frogzmq.platform import signals
+
+LEFTOVER_TIMEOUT_S = 30.0  # a killed process can be stuck in a driver
+PEER_TIMEOUT_S = 30.0  # a peer that is silent for this long counts as gone
+
+
+class MemberLauncher:
+    """Starts ``nproc`` members, and carries out the decisions of a ``RestartPolicy``."""
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        env: Mapping[str, str],
+        runtime: Path | None,
+        *,
+        job: str,
+        nproc: int,
+        max_restarts: int,
+    ) -> None:
+        self._command = command
+        self._env = env
+        self._runtime = runtime
+        self._job = job
+        self._nproc = nproc
+        self._leftover_timeout_s = LEFTOVER_TIMEOUT_S if max_restarts else 0.0
+        self._policy = restarts.RestartPolicy(nproc, max_restarts, derive_job_name("team", job))
+        self._ranks = RankProcesses(prefix_width=len(str(nproc - 1)))
+        self._watched: dict[int, RankProcess] = {}  # by local rank, until the policy knows of the exit
+        self._pids: dict[int, set[int]] = {}  # by local rank
+        self._queried_at = time.monotonic()
+        self._silent_since = math.inf
+
+    def run(self) -> int:
+        """Run the members until all have ended, and return the exit code."""
+        ranks = self._ranks
+        shutdown = Shutdown(ranks, lambda: True)
+        received: deque[int] = deque()
+        with handle_signals(lambda signum, _: received.append(signum)), closing(ranks):
+            for rank in range(self._nproc):
+                self._start(rank, {})
+            while not self._policy.is_over:
+                ranks.output.forward(POLL_INTERVAL_S)
+                self._report_exits(shutdown)
+                observed = self._query_peer()
+                while received:  # after the query, which can be slow, so that no restart follows a signal
+                    signum = received.popleft()
+                    shutdown.forward(signum)
+                    if signum in TERMINATING_SIGNALS:
+                        self._handle(restarts.Signaled())
+                if observed is not None:
+                    self._handle(observed)
+                shutdown.escalate()
+            ranks.drain(1.0)
+        for each in ranks.all:
+            print_status(f"{self._name(each)}: {each.describe()}.")
+        return EXIT_INTERRUPTED if shutdown.was_signaled else signals.exit_status(self._policy.exit_code)
+
+    def _name(self, rank_process: RankProcess) -> str:
+        return f"Process {rank_process.process.pid} of team {self._job!r}"
+
+    def _start(self, rank: int, env: Mapping[str, str]) -> None:
+        self._ranks.start(rank, self._command, {**self._env, **env, "LOCAL_RANK": str(rank)})
+        self._watched[rank] = started = self._ranks.all[-1]
+        self._pids[rank] = {started.process.pid}
+
+    def _report_exits(self, shutdown: Shutdown) -> None:
+        for rank, each in list(self._watched.items()):
+            code = each.exit_code()
+            if code is None:
+                continue
+            may_wait = (
+                not shutdown.was_signaled and time.monotonic() < each.exited_at + self._leftover_timeout_s
+            )
+            if not (code and may_wait and each.has_leftovers()):
+                del self._watched[rank]
+                self._handle(
+                    restarts.Exited(rank, code, f"{self._name(each)} {each.describe_as_predicate()}")
+                )
+
+    def _query_peer(self) -> restarts.Observed | None:
+        """Ask the peer about the team if that is due. Return None if there is no answer yet."""
+        if time.monotonic() - self._queried_at < self._policy.query_interval_s:
+            return None
+        try:
+            teams = read_teams(peer_snapshot(self._runtime))
+            self._silent_since = math.inf
+        except DeadlineExceeded:
+            self._silent_since = min(self._silent_since, time.monotonic())
+            if time.monotonic() - self._silent_since < PEER_TIMEOUT_S:
+                return None
+            teams = restarts.Teams()
+        except FrogError:
+            teams = restarts.Teams()
+        finally:
+            self._queried_at = time.monotonic()
+        for rank, each in self._watched.items():  # the member can be a child of the process, as of a shell
+            self._pids[rank] |= {member.pid for member in teams.local if member.pid in each.group}
+        return restarts.Observed(teams, self._pids)
+
+    def _handle(self, event: restarts.Observed | restarts.Exited | restarts.Signaled) -> None:
+        for effect in self._policy.handle(event, time.monotonic()):
+            match effect:
+                case restarts.Announce(text):
+                    print_status(text)
+                case restarts.Restart(rank):
+                    self._start(rank, {RESTARTED_VARIABLE: "1"})
+                case restarts.Kill(rank) if rank in self._watched:
+                    self._watched[rank].signal(signals.KILL, by_launcher=True)
