@@ -86,8 +86,8 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "none",
     ),
     "FROGZMQ_RESTARTED": (
-        "Workers set this to `1` when they start a job again after a pause. The Transformers integration "
-        "then resumes from its checkpoint.",
+        "Workers set this to `1` when they start a job again after a pause or a crash. The Transformers "
+        "integration then resumes from its checkpoint.",
         "off",
     ),
     "FROGZMQ_PLATFORM": (

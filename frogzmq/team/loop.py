@@ -212,8 +212,8 @@ class TrainingLoop(ABC):
                     yield batch
             self._finish()
         except GeneratorExit as closing:
-            if not signals.interrupted and (crash := find_crash(closing, earlier_error)):
-                clean, reason = False, crash
+            if not signals.interrupted:  # only the reason changes, because the script may catch the exception
+                reason = find_crash(closing, earlier_error) or reason
             raise
         except (Exception, KeyboardInterrupt) as error:
             clean = False

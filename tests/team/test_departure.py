@@ -59,7 +59,7 @@ def call_exit():
     sys.exit(0)
 
 
-CRASHED = "was lost at step 1: it crashed with "
+CRASHED = "left at step 1: it crashed with "
 LEFT = "left at step 1: it exited its training loop"
 CASES = {
     "exception": (partial(train, run_out_of_memory), f"{CRASHED}an exception in test_departure.py, line"),
