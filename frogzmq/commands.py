@@ -20,6 +20,7 @@ from frogzmq.config import unknown_variables
 from frogzmq.errors import FrogError
 from frogzmq.files import translate_disk_full_errors
 from frogzmq.platform import check_selection, terminal
+from frogzmq.text import printable_lines
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -39,7 +40,7 @@ def exit_on_error() -> Iterator[None]:
         with translate_disk_full_errors(Path()):
             yield
     except FrogError as error:
-        print(f"frogzmq: {error}", file=sys.stderr)
+        print(f"frogzmq: {printable_lines(str(error))}", file=sys.stderr)
         sys.exit(EXIT_ERROR)
     except KeyboardInterrupt:
         sys.exit(EXIT_INTERRUPTED)

@@ -1,4 +1,4 @@
-"""Formats sizes and lists for messages."""
+"""Formats sizes, lists and untrusted text for messages."""
 
 from __future__ import annotations
 
@@ -24,3 +24,8 @@ def list_some(items: Collection[object], limit: int = 20) -> str:
     """List up to ``limit`` items and count the rest, as in ``a, b and 3 more``."""
     rest = len(items) - limit
     return ", ".join(map(str, islice(items, limit))) + (f" and {rest} more" if rest > 0 else "")
+
+
+def printable_lines(text: str) -> str:
+    """Replace control codes and other unprintable characters with spaces, but keep the line breaks."""
+    return "".join(char if char.isprintable() or char == "\n" else " " for char in text)

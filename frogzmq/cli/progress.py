@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeAlias
 
 from frogzmq.compat import Self
-from frogzmq.text import format_bytes
+from frogzmq.text import format_bytes, printable_lines
 
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
@@ -66,9 +66,9 @@ class ProgressBars:
     def note(self, text: str) -> None:
         """Print a line on stderr, above the bars."""
         if self._display is not None:
-            self._display.console.print(text, markup=False, emoji=False, soft_wrap=True)
+            self._display.console.print(printable_lines(text), markup=False, emoji=False, soft_wrap=True)
         else:
-            print(text, file=sys.stderr, flush=True)
+            print(printable_lines(text), file=sys.stderr, flush=True)
 
 
 @contextmanager

@@ -233,7 +233,15 @@ def trim_heap() -> None:
 def shell_command(arguments: Sequence[str | os.PathLike[str]]) -> str:
     """Quote a command so that the user can paste it into this system's shell."""
     words = [os.fspath(argument) for argument in arguments]
-    return subprocess.list2cmdline(words) if sys.platform == "win32" else shlex.join(words)
+    return subprocess.list2cmdline(words) if sys.platform == "win32" else " ".join(map(_quote, words))
+
+
+def _quote(word: str) -> str:
+    """Quote a word for a POSIX shell. Control characters are spelled out, so that it is safe to print."""
+    if word.isprintable():
+        return shlex.quote(word)
+    plain = set(range(0x20, 0x7F)) - set(b"'\\")
+    return "$'" + "".join(chr(byte) if byte in plain else f"\\{byte:03o}" for byte in os.fsencode(word)) + "'"
 
 
 def kill_command(pid: int) -> str:

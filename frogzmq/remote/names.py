@@ -1,0 +1,31 @@
+"""Puts the names of files and jobs into messages, and into commands that the user can paste."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+
+from frogzmq.platform.processes import shell_command
+from frogzmq.text import list_some
+
+MAX_NAMED = 5  # in one message
+SHOWN_ID_CHARS = 6
+
+
+def join_names(names: Iterable[str]) -> str:
+    """List the first few names, and count the rest."""
+    return list_some(list(names), MAX_NAMED)
+
+
+def count_files(count: int) -> str:
+    return f"{count:,} file{'s' * (count != 1)}"
+
+
+def quote(word: str | os.PathLike[str]) -> str:
+    """Quote one argument of a command."""
+    return shell_command([word])
+
+
+def quote_job(full_name: str) -> str:
+    """Return the argument that selects a job. A name that looks like an option is replaced by the id."""
+    return full_name[-SHOWN_ID_CHARS:] if full_name.startswith("-") else quote(full_name)
