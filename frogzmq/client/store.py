@@ -184,6 +184,7 @@ class StoreClient(Closable):
         digest: str,
         *,
         sources: Sequence[PeerId] = (),
+        audience: Sequence[PeerId] | None = None,
         name: str = "",
         progress: Progress | None = None,
         stall_timeout_s: float = 60.0,
@@ -194,6 +195,8 @@ class StoreClient(Closable):
         Args:
             digest: The content's full digest.
             sources: Machines to ask, in addition to the gossiped holders and other machines that fetch it.
+            audience: If given, the content is not announced, and besides the sources only these machines are
+                asked for it. Any machine that learns the digest could fetch the content.
             name: A name for display on this machine.
             progress: Called with the bytes that are stored, and the total.
             stall_timeout_s: How long to wait for the next chunk.
@@ -206,6 +209,7 @@ class StoreClient(Closable):
             FetchCanceled: ``cancel`` was set.
         """
         search = _Search(_checked(digest, stall_timeout_s), sources, stall_timeout_s, cancel, urgent=False)
+        search.audience = None if audience is None else list(audience)
         with Store.of_peer(self._directory, self._env) as store, store.hold(digest):
             manifest = store.manifest(digest)
             pages: dict[str, bytes] = {}
@@ -232,7 +236,10 @@ class StoreClient(Closable):
         self, search: _Search, store: Store, manifest: ContentManifest, name: str, progress: Progress | None
     ) -> None:
         request = FetchContent(
-            content=search.content, sources=search.hints, stall_timeout_s=search.stall_timeout_s
+            content=search.content,
+            sources=search.hints,
+            audience=search.audience,
+            stall_timeout_s=search.stall_timeout_s,
         )
         # The peer serves the chunks to other receivers while this connection is open, and as an entry later.
         with closing(self._connect()) as connection:
@@ -243,7 +250,7 @@ class StoreClient(Closable):
                         progress(message.done_bytes * manifest.size // message.total_bytes, manifest.size)
                     elif isinstance(message, FetchDone) and message.code:
                         raise from_code(message.code, message.text)
-            store.commit(manifest, name=name)
+            store.commit(manifest, name=name, announce=search.audience is None)
             connection.send(RefreshStore())
             _expect(connection, StoreRefreshed)
         if progress is not None:
@@ -363,6 +370,7 @@ class StoreClient(Closable):
                 chunks=batch,
                 content=search.content,
                 sources=search.hints,
+                audience=search.audience,
                 urgent=search.urgent,
                 stall_timeout_s=search.stall_timeout_s,
             )
@@ -405,6 +413,7 @@ class _Search:
         self.stall_timeout_s = float(stall_timeout_s)
         self.cancel = cancel
         self.urgent = urgent
+        self.audience: list[PeerId] | None = None
         self.hints: list[PeerId] = []
         self.add_sources(sources)
 

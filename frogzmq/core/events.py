@@ -119,6 +119,7 @@ class FetchStarted:
     present: Container[str] = field(default=(), repr=False)  # Chunks that the disk store already has.
     to_disk: bool = False
     urgent: bool = False  # The fetch has the priority of training traffic.
+    audience: Container[PeerId] | None = None  # If set, other neighbors are not asked for `content`.
 
 
 @dataclass(slots=True)

@@ -6,6 +6,7 @@ full disk or a corrupt chunk therefore never leaves a wrong or partial file unde
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import stat
@@ -32,10 +33,14 @@ __all__ = [
     "check_destination",
     "check_kind",
     "checkout",
+    "extract",
     "is_intact",
     "list_files",
     "read_state",
+    "restamp",
 ]
+
+_BAD_NAME_ERRNOS = (errno.EINVAL, errno.EILSEQ, errno.ENAMETOOLONG)
 
 
 def list_files(store: Store, digest: str, *, directories: bool = False) -> list[FileEntry]:
@@ -110,6 +115,29 @@ def checkout(
             file_states = _publish(store, digest, new, dest, entries, merge)
             if file_states is not None and not keep_chunks:
                 _refer_to(store, manifest, entries, file_states, dest)
+
+
+def extract(store: Store, digest: str, dest: Path) -> dict[str, str]:
+    """Write a file or directory to the new path ``dest``, without staging it or recording it.
+
+    Returns the paths that this system cannot create, and why. Raises as ``checkout`` does.
+    """
+    skipped: dict[str, str] = {}
+    with store.hold(digest), _explain_errors(dest):
+        manifest = store.require_manifest(digest)
+        store.keep_copies(digest)
+        check_destination(dest, manifest.size, merge=False)
+        _write(store, manifest, _read_listing(store, manifest), dest, lambda done, total: None, skipped)
+    return skipped
+
+
+def restamp(store: Store, digest: str, dest: Path, entries: Sequence[FileEntry]) -> None:
+    """Record that a checkout is intact, after the caller has changed only the metadata of its files."""
+    dest = Path(os.path.realpath(dest))
+    file_states = _states(dest, entries)
+    _let_timestamps_settle(file_states)
+    _record(store, digest, dest, file_states)
+    _refer_to(store, store.require_manifest(digest), entries, file_states, dest)
 
 
 def is_intact(store: Store, digest: str, dest: str | Path) -> bool:
@@ -201,17 +229,19 @@ def _write(
     entries: Sequence[FileEntry],
     root: Path,
     progress: Callable[[int, int], None],
+    skipped: dict[str, str] | None = None,
 ) -> None:
-    """Create the content at ``root``, and flush it to the disk."""
+    """Create the content at ``root``, and flush it to the disk.
+
+    If ``skipped`` is given, it receives the paths that cannot be created, which otherwise are an error.
+    """
     refs = iter(manifest.data)
     buffer = memoryview(b"")
     done = 0
     if manifest.kind == "directory":
         root.mkdir()
     for entry in entries:
-        fd = _create(root, entry)
-        if fd is None:
-            continue
+        fd = _create(root, entry) if skipped is None else _create_or_skip(root, entry, skipped)
         try:
             offset = 0
             while offset < entry.size:
@@ -220,10 +250,14 @@ def _write(
                     buffer = memoryview(store.require_chunk(manifest, next(refs)))
                     done += len(buffer)
                 part, buffer = buffer[: entry.size - offset], buffer[entry.size - offset :]
-                files.write_at(fd, part, offset)
+                if fd is not None:
+                    files.write_at(fd, part, offset)
                 offset += len(part)
         finally:
-            os.close(fd)
+            if fd is not None:
+                os.close(fd)
+    if skipped:
+        entries = [entry for entry in entries if entry.path not in skipped]
     directories = [root.parent, *([root] if manifest.kind == "directory" else [])]
     directories += [root / entry.path for entry in entries if entry.is_directory]
     files.sync_many((root / entry.path for entry in entries if not entry.is_directory), directories)
@@ -273,6 +307,23 @@ def _create(root: Path, entry: FileEntry) -> int | None:
             mode = stat.S_IMODE(os.fstat(fd).st_mode)
             path.chmod(mode | (mode & 0o444) >> 2)
     return fd
+
+
+def _create_or_skip(root: Path, entry: FileEntry, skipped: dict[str, str]) -> int | None:
+    parent, _, name = entry.path.rpartition("/")
+    problem = "this system does not allow its name"
+    try:
+        if parent in skipped:
+            problem = skipped[parent]
+        elif not files.is_reserved_name(name):
+            return _create(root, entry)
+    except ConfigError:
+        problem = "this file system cannot tell its name from another one"
+    except OSError as error:
+        if error.errno not in _BAD_NAME_ERRNOS:
+            raise
+    skipped[entry.path] = problem
+    return None
 
 
 def _publish(

@@ -68,6 +68,7 @@ class StoreEntry(NamedTuple):
     complete: bool
     pinned: bool
     used_at: float  #: In seconds since the epoch.
+    announced: bool = True  #: If not, only a machine that knows the digest can find the content.
 
 
 class GcReport(NamedTuple):
@@ -270,9 +271,17 @@ class Store(Closable):
             hold.release()
 
     def commit(
-        self, manifest: ContentManifest, *, name: str = "", label: str = "", pin: bool = False
+        self,
+        manifest: ContentManifest,
+        *,
+        name: str = "",
+        label: str = "",
+        pin: bool = False,
+        announce: bool = True,
     ) -> None:
         """Record that content is complete. An existing name, label or pin stays unless a new one is given.
+
+        Without ``announce``, the peer does not gossip the digest, unless it already does.
 
         Raises:
             MissingChunks: If it is not complete.
@@ -285,8 +294,8 @@ class Store(Closable):
                 raise MissingChunks(f"The store lacks {len(absent)} chunks of {manifest.digest[:12]}.")
             db.execute(
                 "UPDATE entries SET complete = 1, name = COALESCE(NULLIF(?, ''), name), "
-                "label = COALESCE(NULLIF(?, ''), label) WHERE id = ?",
-                (name, label, tables.record_entry(db, manifest)),
+                "label = COALESCE(NULLIF(?, ''), label), announced = announced OR ? WHERE id = ?",
+                (name, label, announce, tables.record_entry(db, manifest)),
             )
 
         with self.hold(manifest.digest):
@@ -341,9 +350,12 @@ class Store(Closable):
     def _select_entries(self, clause: str, *values: str) -> list[StoreEntry]:
         if not self.directory.exists():
             return []
-        query = f"SELECT digest, kind, name, label, size, complete, pinned, used_at FROM entries {clause}"
+        query = f"SELECT {', '.join(StoreEntry._fields)} FROM entries {clause}"
         rows = self.index.read(lambda db: db.execute(query, values).fetchall())
-        return [StoreEntry(*row)._replace(complete=bool(row[5]), pinned=bool(row[6])) for row in rows]
+        return [
+            StoreEntry(*row)._replace(complete=bool(row[5]), pinned=bool(row[6]), announced=bool(row[8]))
+            for row in rows
+        ]
 
     def version(self) -> int:
         """Return a number that changes whenever any process changes the entries, except for ``used_at``."""
@@ -560,4 +572,7 @@ def _recover(chunk_files: ChunkFiles, db: Database) -> None:
             if is_root(file.read(16)) and (manifest := _parse_stored(digest, read)):
                 complete = not tables.missing(db, manifest.chunks)
                 entry = tables.record_entry(db, manifest)
-                db.execute("UPDATE entries SET complete = ?, keeps_copy = 1 WHERE id = ?", (complete, entry))
+                db.execute(
+                    "UPDATE entries SET complete = ?, keeps_copy = 1, announced = ? WHERE id = ?",
+                    (complete, manifest.kind == "state", entry),  # files may belong to a job
+                )

@@ -11,13 +11,15 @@ import logging
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
 from frogzmq.store import holds, listing
 from frogzmq.store.disk import BATCH_ROWS, MissingChunks, Store, check_label
-from frogzmq.store.scanning import Scanner, Source, unreadable
+from frogzmq.store.listing import FileEntry
+from frogzmq.store.scanning import Scan, Scope, Source, scan, unreadable
 from frogzmq.store.spans import FINE_TICK_NS, FileState, Location, Span, current_states, read_spans, stamp_of
 from frogzmq.wire.content import CUT_BYTES, ChunkRef, ContentKind, ContentManifest, build_manifest
 
@@ -26,6 +28,7 @@ log = logging.getLogger(__name__)
 PACK_BYTES = 128 << 10
 FILE_OVERHEAD_BYTES = 512  # added to each file's size, which bounds the average number of files in a pack
 ATTEMPTS = 3
+BYTES_CUT = 32 << 10  # for ``add_bytes``, whose data usually differs only in a few places from the last time
 
 
 class _Changed(Exception):
@@ -71,34 +74,65 @@ def add_path(  # noqa: PLR0913  the options are keyword-only
         raise ConfigError("The path to add is empty. Use '.' for the working directory.")
     path = os.path.expanduser(path)
     root = os.path.realpath(path)
-    only = None if files is None else list(files)
-    changed = root
+    found = scan(Scope(root, None if files is None else list(files)), store.private_dirs, warn)
+    commit = partial(store.commit, name=name or os.path.abspath(path), label=label, pin=pin)
+    return add_scan(store, found, commit, copy=copy, pack_bytes=pack_bytes, progress=progress)[0]
+
+
+def add_scan(
+    store: Store,
+    found: Scan,
+    commit: Callable[[ContentManifest], None],
+    *,
+    copy: bool = False,
+    pack_bytes: int = PACK_BYTES,
+    progress: Callable[[int, int], None] | None = None,
+) -> tuple[ContentManifest, Scan]:
+    """Add what a scan has found, and call ``commit``. The options and errors are those of ``add_path``.
+
+    If a file has changed, the scan is repeated. Returns the manifest, and the scan that it describes.
+    """
+    changed = root = found.scope.root
     for attempt in range(ATTEMPTS):
-        sources = Scanner(root, store.private_dirs, log.debug if attempt else warn).scan(only)
+        if attempt:
+            found = scan(found.scope, store.private_dirs, log.debug)
+        files = [source for source in found.sources if not source.entry.is_directory]
+        _let_timestamps_settle(files)
         try:
             with store.hold(holds.IMPORT):
-                manifest = _add(store, root, sources, copy, pack_bytes, progress)
-                store.commit(manifest, name=name or os.path.abspath(path), label=label, pin=pin)
+                manifest = _add(store, found, _pieces(root, files, pack_bytes), copy, progress)
+                commit(manifest)
         except _Changed as error:
             changed = error.args[0]
         except MissingChunks:
             changed = root
         else:
-            return manifest
+            return manifest, found
     raise ConfigError(
         f"{changed} keeps changing while it is read. Stop the program that writes it, or move it elsewhere."
     )
 
 
+def add_bytes(store: Store, data: bytes, commit: Callable[[ContentManifest], None]) -> ContentManifest:
+    """Store ``data`` as a file, and call ``commit``. Raises ``StoreFull``."""
+    index = list(listing.encode([FileEntry("", len(data))]))
+    parts = [data[start : start + BYTES_CUT] for start in range(0, len(data), BYTES_CUT)]
+    manifest, _ = build_manifest("file", list(map(ChunkRef.of, index)), list(map(ChunkRef.of, parts)))
+    with store.writing(manifest, copy=True):
+        for ref, chunk in zip((*manifest.index, *manifest.data), (*index, *parts), strict=True):
+            store.ensure_owned(ref, chunk)
+        commit(manifest)
+    return manifest
+
+
 def _add(
     store: Store,
-    root: str,
-    sources: list[Source],
+    found: Scan,
+    pieces: Iterable[_Piece],
     copy: bool,
-    pack_bytes: int,
     progress: Callable[[int, int], None] | None,
 ) -> ContentManifest:
-    total = sum(source.entry.size for source in sources)
+    sources, total = found.sources, found.size
     done = 0
 
     def advance(size: int) -> None:
@@ -107,9 +141,8 @@ def _add(
         if progress is not None:
             progress(done // 2 if copy else done, total)  # copying is a second pass
 
-    _let_timestamps_settle(sources)
     data: list[ChunkRef] = []
-    for ref in _hash(store, _pieces(root, sources, pack_bytes)):
+    for ref in _hash(store, pieces):
         data.append(ref)
         advance(ref.size)
     index = [(ChunkRef.of(chunk), chunk) for chunk in listing.encode(source.entry for source in sources)]
@@ -128,14 +161,14 @@ def _add(
 def _let_timestamps_settle(sources: Sequence[Source]) -> None:
     """Wait briefly after a very recent write, so that any further write changes the file's timestamps."""
     now_ns = time.time_ns()
-    wait_ns = max((source.state.unsettled_ns(now_ns) for source in sources if source.state), default=0)
+    wait_ns = max((source.state.unsettled_ns(now_ns) for source in sources), default=0)
     time.sleep(min(wait_ns, FINE_TICK_NS) / 1e9)
 
 
 def _pieces(root: str, sources: Iterable[Source], average_bytes: int) -> Iterator[_Piece]:
     pack, pack_bytes = _Piece([], []), 0
-    for entry, state in sources:
-        if state is None or not entry.size:
+    for entry, state, _ in sources:
+        if not entry.size:
             continue
         path = absolute_path(root, entry.path)
         if pack_bytes and (entry.size >= average_bytes or pack_bytes + entry.size > CUT_BYTES):

@@ -25,12 +25,12 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 Database: TypeAlias = sqlite3.Connection
 
-FORMAT = 1
+FORMAT = 2
 INDEX_NAME = "index.sqlite"
 BUSY_TIMEOUT_S = 60.0
 RESERVE_BYTES = 256 << 10  # given up on a full disk, where `gc` could otherwise not open the index
 
-_SCHEMA = (
+_SCHEMA = (  # of format 1
     "CREATE TABLE totals (version INTEGER NOT NULL, owned_bytes INTEGER NOT NULL)",
     """CREATE TABLE entries (
         id INTEGER PRIMARY KEY, digest TEXT NOT NULL UNIQUE, kind TEXT NOT NULL, size INTEGER NOT NULL,
@@ -63,6 +63,16 @@ _SCHEMA = (
         "BEGIN UPDATE totals SET version = version + 1; END"
         for event in ("INSERT", "DELETE", "UPDATE OF name, label, complete, pinned")
     ),
+)
+
+_TO_FORMAT_2 = (
+    "ALTER TABLE entries ADD COLUMN announced INTEGER NOT NULL DEFAULT 0",
+    # A job's content was announced too. It can be recognized only by the names that workers gave it.
+    "UPDATE entries SET announced = label != '' OR NOT (name LIKE '% (for a job)' OR name LIKE 'output of "
+    "%')",
+    "CREATE TRIGGER entry_announced AFTER UPDATE OF announced ON entries "
+    "BEGIN UPDATE totals SET version = version + 1; END",
+    "PRAGMA user_version = 2",
 )
 
 _setup_thread_lock = forks.lock()  # a record lock excludes only other processes
@@ -167,7 +177,7 @@ class Index:
 
     def _prepare(self, db: Database) -> None:
         version = db.execute("PRAGMA user_version").fetchone()[0]
-        if version not in (0, FORMAT):
+        if not 0 <= version <= FORMAT:
             raise ConfigError(
                 f"The store in {self.directory} has format {version}, but this release reads format "
                 f"{FORMAT}. Upgrade frogzmq, or set `store_dir` to another directory."
@@ -177,13 +187,15 @@ class Index:
         if version == 0:
             db.execute("PRAGMA journal_mode = WAL")
             _transact(db, "BEGIN IMMEDIATE", self._create)
+        elif version == 1:
+            _transact(db, "BEGIN IMMEDIATE", _upgrade)
 
     def _create(self, db: Database) -> None:
         for statement in _SCHEMA:
             db.execute(statement)
+        _upgrade(db)
         db.execute("INSERT INTO totals VALUES (?, 0)", (time.time_ns() // 1000,))  # above any older version
         self._populate(db)
-        db.execute(f"PRAGMA user_version = {FORMAT}")
 
     def _discard(self, slot: _Slot, error: Exception) -> None:
         slot.close()
@@ -193,7 +205,7 @@ class Index:
             self._remove_files()
         log.warning(
             "The index of the store in %s was damaged (%s) and is rebuilt from the stored chunks. Names and "
-            "pins are lost. Run `frogzmq store add` again for the files that this machine shared in place.",
+            "pins are lost. Run `frogzmq store add` again for the files that this machine shared.",
             self.directory,
             error,
         )
@@ -227,6 +239,11 @@ class Index:
                 "Resume or stop any suspended frogzmq command."
             )
         return write_error(self.directory, error)
+
+
+def _upgrade(db: Database) -> None:
+    for statement in _TO_FORMAT_2:
+        db.execute(statement)
 
 
 def write_error(directory: Path, error: Exception) -> FrogError:

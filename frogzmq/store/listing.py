@@ -30,10 +30,12 @@ STAGING_SUFFIX = ".frogzmq-partial"  # of the directories in which checkouts are
 
 _HEADER = b"FZQL" + bytes([FORMAT])
 _RECORD = struct.Struct("<BQH")
+RECORD_BYTES = _RECORD.size  # without the path
 _FILE, _EXECUTABLE, _DIRECTORY = range(3)
 _BOUNDARY_ONE_IN = 512
 _MAX_CHUNK_BYTES = 128 << 10
 _DRIVE = re.compile(r"[A-Za-z]:")
+_PLAIN_PATH = re.compile(r"(?:\w[\w .,=+()-]*/){0,16}\w[\w .,=+()-]*", re.ASCII)
 
 
 class FileEntry(NamedTuple):
@@ -55,6 +57,8 @@ def path_hash(path: str) -> int:
 
 def path_problem(path: str) -> str | None:
     """Return why a listing cannot contain ``path``, as a clause, or None if it can."""
+    if len(path) <= MAX_NAME_BYTES and _PLAIN_PATH.fullmatch(path) and STAGING_SUFFIX not in path.lower():
+        return None  # a shortcut for the usual paths, because a dataset can have millions
     try:
         encoded = path.encode("utf-8")
     except UnicodeEncodeError:
@@ -70,6 +74,20 @@ def path_problem(path: str) -> str | None:
         (f"{STAGING_SUFFIX}/" in f"{path.lower()}/", f"names that end in {STAGING_SUFFIX} are reserved"),
     )
     return next((problem for failed, problem in checks if failed), None)
+
+
+def is_inner_link(path: str, target: str) -> bool:
+    """Return whether a link at ``path`` stays inside its tree, provided that the tree's other links do.
+
+    The target may only ascend and then descend, because ``..`` after another link could lead anywhere.
+    """
+    parts = [part for part in target.split("/") if part not in ("", ".")]
+    ascents = next((index for index, part in enumerate(parts) if part != ".."), len(parts))
+    if not target or target.startswith("/") or len(target) > MAX_PATH_BYTES or ascents > path.count("/"):
+        return False
+    descent = parts[ascents:]
+    # Windows ignores trailing dots and spaces, so a name that has nothing else can mean "..".
+    return not descent or (path_problem("/".join(descent)) is None and all(n.strip(". ") for n in descent))
 
 
 def encode(entries: Iterable[FileEntry]) -> Iterator[bytes]:

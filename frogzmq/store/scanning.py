@@ -1,6 +1,7 @@
-"""Finds the files to add to the store.
+"""Finds the files to add to the store, and checks the limits before anything is read.
 
-Symbolic links are followed, so a link to a dataset or to a Hugging Face blob arrives as content.
+Symbolic links are followed, so a link to a dataset or to a Hugging Face blob arrives as content. A scan can
+instead set aside the links that stay inside its directory, for a caller that carries them separately.
 """
 
 from __future__ import annotations
@@ -8,8 +9,8 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -19,87 +20,146 @@ from frogzmq.store import listing
 from frogzmq.store.listing import FileEntry
 from frogzmq.store.spans import FileState
 from frogzmq.text import format_bytes
-from frogzmq.wire.content import MAX_CONTENT_BYTES
+from frogzmq.wire.content import CUT_BYTES, MAX_CHUNKS, MAX_CONTENT_BYTES, MAX_INDEX_BYTES
 
 _PRIVATE = "it belongs to the store or holds the peer's key"
 
 
 class Source(NamedTuple):
+    """A file or directory, as it was when it was listed."""
+
     entry: FileEntry
-    state: FileState | None  # None for a directory
+    state: FileState
+    mode: int
+
+
+class Scope(NamedTuple):
+    """What to scan. Relative paths use ``/``."""
+
+    root: str  #: An absolute path without links.
+    only: Sequence[str] | None = None  #: Restricts a directory to these relative paths.
+    excludes: Callable[[str, os.DirEntry[str]], bool] | None = None  #: Receives the relative path.
+    keeps_links: bool = False  #: Whether links that stay inside ``root`` are set aside instead of followed.
+    tolerant: bool = False  #: Whether an unusable name or an unreadable file is skipped instead of refused.
+
+
+@dataclass
+class Scan:
+    """The result of a scan. Paths are relative."""
+
+    scope: Scope
+    info: os.stat_result  #: Of the root.
+    sources: list[Source] = field(default_factory=list)  #: In listing order.
+    size: int = 0
+    links: dict[str, str] = field(default_factory=dict)  #: The links that were set aside, and their targets.
+    followed: list[str] = field(default_factory=list)  #: The other links.
+    unusable: dict[str, str] = field(default_factory=dict)  #: What a tolerant scan has skipped, and why.
 
 
 def unreadable(error: OSError, path: str) -> ConfigError:
     return ConfigError(f"Cannot read {error.filename or path}: {error.strerror}. Nothing was added.")
 
 
-class Scanner:
-    """Lists the file or directory ``root``, an absolute path without links. ``warn`` reports omissions."""
+def scan(scope: Scope, private_dirs: Iterable[Path], warn: Callable[[str], None]) -> Scan:
+    """List a file or directory. ``warn`` reports broken links and special files.
 
-    def __init__(self, root: str, private_dirs: Iterable[Path], warn: Callable[[str], None]) -> None:
-        self._root = root
+    Raises:
+        ConfigError: If it exceeds a limit, or has an unusable name or an unreadable directory.
+    """
+    try:
+        return _Scanner(scope, private_dirs, warn).run()
+    except OSError as error:
+        raise unreadable(error, scope.root) from None
+
+
+def inner_target(root: str, path: str) -> str | None:
+    """Return the target of the link ``path``, if it is relative and stays inside the directory ``root``."""
+    absolute = os.path.join(root, path)
+    target = os.readlink(absolute).replace(os.sep, "/")
+    parent, resolved = os.path.dirname(absolute), os.path.realpath(absolute)
+    is_behind_link = os.path.realpath(parent) != os.path.normpath(parent)
+    if os.path.isabs(target) or is_behind_link or not _contains(root, resolved):
+        return None
+    candidates = (target, os.path.relpath(resolved, parent).replace(os.sep, "/"))
+    return next((each for each in candidates if listing.is_inner_link(path, each)), None)
+
+
+class _Scanner:
+    def __init__(self, scope: Scope, private_dirs: Iterable[Path], warn: Callable[[str], None]) -> None:
+        self._scope = scope
+        self._root = scope.root
+        self._prefix = os.path.join(scope.root, "")
         self._private_dirs = [os.path.realpath(directory) for directory in private_dirs]
         self._warn = warn
         self._sources: dict[str, Source] = {}
-        self._size = 0
+        self._path_bytes = 0  # at least those of the listing
+        self._chunks = 0  # of the large files, which share none
+        self._scan = Scan(scope, os.stat(scope.root))
 
-    def scan(self, only: Iterable[str] | None) -> list[Source]:
-        """Return the sources in listing order. ``only`` restricts a directory to these relative paths."""
-        try:
-            info = os.stat(self._root)
-            if self._is_private(self._root):
-                raise ConfigError(f"Cannot add {self._root}: {_PRIVATE}.")
-            if stat.S_ISREG(info.st_mode) and only is None:
-                self._record("", info)
-            elif not stat.S_ISDIR(info.st_mode):
-                expected = "a regular file or a directory" if only is None else "a directory"
-                raise ConfigError(f"Cannot add {self._root}: it is not {expected}.")
-            elif only is None:
-                self._walk("", (self._root,))
-            else:
-                self._visit_named(only)
-        except OSError as error:
-            raise unreadable(error, self._root) from None
-        return [self._sources[path] for path in sorted(self._sources, key=listing.sort_key)]
+    def run(self) -> Scan:
+        info, only = self._scan.info, self._scope.only
+        if self._is_private(self._root):
+            raise ConfigError(f"Cannot add {self._root}: {_PRIVATE}.")
+        if stat.S_ISREG(info.st_mode) and only is None:
+            self._record("", info)
+        elif not stat.S_ISDIR(info.st_mode):
+            expected = "a regular file or a directory" if only is None else "a directory"
+            raise ConfigError(f"Cannot add {self._root}: it is not {expected}.")
+        elif only is None:
+            self._walk("", (self._root,))
+        else:
+            self._visit_named(only)
+        self._scan.sources = [self._sources[path] for path in sorted(self._sources, key=listing.sort_key)]
+        return self._scan
 
     def _visit_named(self, paths: Iterable[str]) -> None:
         """Record exactly these paths. A link to a directory gets only what was named below its target."""
         aliases: dict[str, list[str]] = {}  # the links to each directory
-        is_private = cache(lambda path: self._is_private(os.path.realpath(os.path.join(self._root, path))))
+        is_private = cache(lambda path: self._is_private(os.path.realpath(self._prefix + path)))
         for path in paths:
-            self._check(path)
-            is_link = os.path.islink(os.path.join(self._root, path))
+            self._is_usable(path)
+            is_link = os.path.islink(self._prefix + path)
             parent = path.rpartition("/")[0]
             if is_private(parent):
-                self._warn(f"Skipped {os.path.join(self._root, path)}: {_PRIVATE}.")
+                self._warn(f"Skipped {self._prefix + path}: {_PRIVATE}.")
                 continue
-            if resolved := self._admit(path, (os.path.join(self._root, parent),), is_link=is_link):
+            if resolved := self._admit(path, (self._prefix + parent,), is_link=is_link):
                 aliases.setdefault(resolved, []).extend([path] if is_link else [])
             while path in self._sources and parent and parent not in self._sources:
-                self._record(parent, os.stat(os.path.join(self._root, parent)))
+                self._record(parent, os.stat(self._prefix + parent))
                 parent = parent.rpartition("/")[0]
-        for path in list(self._sources) if aliases else ():
+        for path in list(self._sources) if any(aliases.values()) else ():
             absolute = Path(self._root, path)
             for directory in absolute.parents:
                 for link in aliases.get(str(directory), ()):
                     alias = f"{link}/{absolute.relative_to(directory).as_posix()}"
-                    self._check(alias)
-                    self._record(alias, absolute.stat())
+                    if self._is_usable(alias):
+                        self._record(alias, absolute.stat())
 
     def _walk(self, directory: str, ancestors: tuple[str, ...]) -> None:
         """``ancestors`` are the resolved paths of ``directory`` and of the directories that led to it."""
-        with os.scandir(os.path.join(self._root, directory)) as children:
-            names = [(child.name, child.is_symlink()) for child in children]
-        for name, is_link in names:
-            path = f"{directory}/{name}" if directory else name
-            if not name.endswith(listing.STAGING_SUFFIX):
-                with suppress(FileNotFoundError):  # deleted since it was listed
-                    if resolved := self._admit(path, ancestors, is_link=is_link):
+        excludes = self._scope.excludes
+        with os.scandir(self._prefix + directory) as children:
+            for child in children:
+                path = f"{directory}/{child.name}" if directory else child.name
+                try:
+                    if child.name.endswith(listing.STAGING_SUFFIX) or (excludes and excludes(path, child)):
+                        continue
+                    if resolved := self._admit(path, ancestors, is_link=child.is_symlink()):
                         self._walk(path, (*ancestors, resolved))
+                except FileNotFoundError:  # deleted since it was listed
+                    continue
+                except OSError as error:
+                    if not self._scope.tolerant:
+                        raise
+                    self._scan.unusable[path] = f"it cannot be read ({error.strerror})"
 
     def _admit(self, path: str, ancestors: tuple[str, ...], *, is_link: bool) -> str | None:
         """Record ``path`` or skip it with a warning. Returns the resolved path of a recorded directory."""
-        absolute = os.path.join(self._root, path)
+        absolute = self._prefix + path
+        if is_link and self._scope.keeps_links and (target := inner_target(self._root, path)):
+            self._record_link(path, target)
+            return None
         try:
             info = os.stat(absolute)
         except OSError as error:
@@ -115,32 +175,55 @@ class Scanner:
             self._warn(f"Skipped {absolute}: {_PRIVATE}.")
         elif is_directory and any(_contains(resolved, ancestor) for ancestor in ancestors):
             self._warn(f"Skipped {absolute}: it links to a directory that contains it.")
-        else:
-            self._check(path)
+        elif self._scope.tolerant and not os.access(absolute, os.R_OK):
+            self._scan.unusable[path] = "it cannot be read"
+        elif self._is_usable(path):
             self._record(path, info)
+            if is_link:
+                self._scan.followed.append(path)
             return resolved if is_directory else None
         return None
 
     def _is_private(self, resolved: str) -> bool:
         return any(_contains(directory, resolved) for directory in self._private_dirs)
 
-    def _check(self, path: str) -> None:
-        if problem := listing.path_problem(path):
+    def _is_usable(self, path: str) -> bool:
+        problem = listing.path_problem(path)
+        if problem is None:
+            return True
+        if not self._scope.tolerant:
             raise ConfigError(f"Cannot add {path[:200]!r} in {self._root}: {problem}. Rename or move it.")
+        self._scan.unusable[path] = problem
+        return False
 
     def _record(self, path: str, info: os.stat_result) -> None:
         if path in self._sources:
             return
         if stat.S_ISDIR(info.st_mode):
-            self._sources[path] = Source(FileEntry(path, is_directory=True), None)
+            entry = FileEntry(path, is_directory=True)
         else:
             entry = FileEntry(path, info.st_size, bool(info.st_mode & stat.S_IXUSR))
-            self._sources[path] = Source(entry, FileState.of(info))
-            self._size += info.st_size
-        if len(self._sources) > listing.MAX_ENTRIES:
+            self._scan.size += entry.size
+            self._chunks += -(-entry.size // CUT_BYTES) if entry.size >= CUT_BYTES else 0
+        self._path_bytes += len(path) + listing.RECORD_BYTES
+        self._sources[path] = Source(entry, FileState.of(info), info.st_mode)
+        self._check_limits()
+
+    def _record_link(self, path: str, target: str) -> None:
+        if self._is_usable(path):
+            self._scan.links[path] = target
+            self._path_bytes += len(path) + len(target)
+            self._check_limits()
+
+    def _check_limits(self) -> None:
+        if len(self._sources) + len(self._scan.links) > listing.MAX_ENTRIES:
             raise self._too_large(f"{listing.MAX_ENTRIES:,} files and directories")
-        if self._size > MAX_CONTENT_BYTES:
+        if self._scan.size > MAX_CONTENT_BYTES:
             raise self._too_large(format_bytes(MAX_CONTENT_BYTES))
+        if self._chunks > MAX_CHUNKS:
+            raise self._too_large(f"{MAX_CHUNKS:,} chunks")
+        if self._path_bytes > MAX_INDEX_BYTES:
+            raise self._too_large(f"{format_bytes(MAX_INDEX_BYTES)} for the names of its files")
 
     def _too_large(self, limit: str) -> ConfigError:
         return ConfigError(f"Cannot add {self._root}: it exceeds the limit of {limit}. Share it in parts.")

@@ -205,8 +205,8 @@ def test_a_newer_format_is_left_alone(store):
     put(store, 1)
     store.close()
     with closing(sqlite3.connect(store.directory / "index.sqlite")) as db:
-        db.execute("PRAGMA user_version = 2")
-    with pytest.raises(ConfigError, match=r"format 2.*Upgrade"):
+        db.execute("PRAGMA user_version = 3")
+    with pytest.raises(ConfigError, match=r"format 3.*Upgrade"):
         store.entries()
 
 

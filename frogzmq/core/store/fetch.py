@@ -33,6 +33,7 @@ class Fetch:
     def __init__(self, event: FetchStarted, rng: Random, now: float) -> None:
         self.conn = event.conn
         self.content = event.content
+        self.audience = event.audience
         self.to_disk = event.to_disk
         self.urgent = event.urgent
         self.window = URGENT_WINDOW if event.urgent else BACKGROUND_WINDOW

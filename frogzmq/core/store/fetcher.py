@@ -119,7 +119,9 @@ class ChunkFetcher:
             if not any(
                 source.queue or source.requests or source.deferred for source in fetch.sources.values()
             ):
-                for peer in links.neighbors()[:MAX_ASKED_NEIGHBORS]:
+                audience = fetch.audience
+                neighbors = [peer for peer in links.neighbors() if audience is None or peer in audience]
+                for peer in neighbors[:MAX_ASKED_NEIGHBORS]:
                     fetch.add_source(peer, named=False)
         for source in list(fetch.sources.values()):
             if now < source.query_at:

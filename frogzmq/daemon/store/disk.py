@@ -20,7 +20,7 @@ from frogzmq.wire.messages.store import Holding
 if TYPE_CHECKING:
     from concurrent.futures import ThreadPoolExecutor
 
-    from frogzmq.store.disk import Store
+    from frogzmq.store.disk import Store, StoreEntry
 
 log = logging.getLogger("frogzmq.peer")
 
@@ -176,12 +176,13 @@ class StoreDisk:
         callbacks, self._refresh_again = self._refresh_again, []
         self._is_refreshing = True
 
-        def finish(result: tuple[int, list[Holding]] | None) -> None:
+        def finish(result: tuple[int, list[StoreEntry]] | None) -> None:
             self._is_refreshing = False
             if result is not None:
-                self._version, holdings = result
+                self._version, entries = result
                 core = self._driver.core
-                core.exchange.stored = frozenset(holding.digest for holding in holdings)
+                core.exchange.stored = frozenset(entry.digest for entry in entries)
+                holdings = [_holding(entry) for entry in entries if entry.announced]
                 core.holdings.publish(holdings, self._driver.clock())
                 self._driver.deadline_dirty = True
             for callback in callbacks:
@@ -197,20 +198,18 @@ class StoreDisk:
         else:
             self._submit("index", self._read_entries, finish, fail)
 
-    def _read_entries(self, store: Store) -> tuple[int, list[Holding]] | None:
+    def _read_entries(self, store: Store) -> tuple[int, list[StoreEntry]] | None:
         """Return the version and the complete entries, labeled ones first, or None if nothing changed."""
         version = store.version()
         if version == self._version:
             return None
-        entries = sorted(
-            (entry for entry in store.entries() if entry.complete), key=lambda entry: not entry.label
-        )
-        return version, [
-            Holding(
-                digest=entry.digest, kind=entry.kind, size=entry.size, label=entry.label[: limits.LABEL_CHARS]
-            )
-            for entry in entries
-        ]
+        complete = (entry for entry in store.entries() if entry.complete)
+        return version, sorted(complete, key=lambda entry: not entry.label)
+
+
+def _holding(entry: StoreEntry) -> Holding:
+    label = entry.label[: limits.LABEL_CHARS]
+    return Holding(digest=entry.digest, kind=entry.kind, size=entry.size, label=label)
 
 
 def _call(callback: Callable[[Any], None], value: object) -> None:

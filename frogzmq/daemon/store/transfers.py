@@ -123,6 +123,7 @@ class StoreTransfers:
                     message.sources,
                     present=present,
                     to_disk=True,
+                    audience=message.audience,
                 )
                 self._driver.feed(event)
 
@@ -147,6 +148,7 @@ class StoreTransfers:
             message.sources,
             holders,
             urgent=message.urgent,
+            audience=message.audience,
         )
         self._driver.feed(event)
 

@@ -136,6 +136,8 @@ class FetchContent(RankJson):
 
     content: HexDigest
     sources: Sources  #: Machines to ask in addition to those that the peer finds.
+    audience: Sources | None = None
+    """If set, only these machines are asked on the chance that they have it, since a query has the digest."""
     stall_timeout_s: StallTimeout
 
 
@@ -148,6 +150,7 @@ class FetchChunks(RankJson):
     """``(digest, size)`` of each chunk. The size is 0 if it is unknown."""
     content: MaybeDigest = ""  #: If set, the peer finds the machines that hold this content.
     sources: Sources = []  #: As in ``FetchContent``.
+    audience: Sources | None = None  #: As in ``FetchContent``.
     holders: Annotated[
         list[tuple[HexId, Annotated[bytes, Field(max_length=limits.LISTED_CHUNKS // 8)]]],
         Field(max_length=limits.FETCH_SOURCES),
