@@ -37,6 +37,7 @@ from frogzmq.wire import launch
 FINISHED_JOB = "378bc5059cf8f3f1f59237979223c213"
 STOPPED_JOB = "5a6fcafa5baa3c65f152753fb09c3723"
 OUTPUT_DIGEST = "c0793db82bf899a925129c42e1f507f9e18093e1fa2577b3521a51ceb865450d"
+OUTPUT_FILES = {"notes.txt": b"shipped", "result.txt": b'42'}
 LAPTOP_KEY = "OD@Cy2NP8Y.Im?Cm2ybu2W]gOfDqb<hhEQ]qO4-A"
 
 
@@ -81,6 +82,7 @@ def test_a_store_keeps_its_content_names_and_pins(stored: Path, tmp_path: Path) 
         data, state = entries["data"], entries["state"]
         assert (data.kind, data.complete, data.pinned) == ("directory", True, True)
         assert (state.kind, state.complete, state.pinned) == ("state", True, False)
+        assert (data.announced, state.announced) == (True, True)
         checkout(store, data.digest, tmp_path / "data")
         checkout(store, state.digest, tmp_path / "state.safetensors")
     assert [(tmp_path / "data" / name).read_text() for name in ("a.txt", "sub/b.txt")] == ["first", "second"]
@@ -92,17 +94,23 @@ def test_a_worker_keeps_its_settings_jobs_and_logs(stored: Path) -> None:
     keys = load_or_create(stored)
     policy = Policy(stored, keys.public)
     assert (policy.settings.hours, policy.settings.paused) == ("22:00-06:00", True)
+    output = directory / "jobs" / FINISHED_JOB / "work" / "out"
+    output.mkdir(parents=True)
+    for name, text in OUTPUT_FILES.items():
+        (output / name).write_bytes(text)
     resources = Resources(directory, stored, {})
     context = JobContext(resources, threading.Condition(), Mock(), Mock(), Mock())
     with resources.store:
         worker = Worker(directory, keys, policy, context)
         jobs = worker.handle(LAPTOP_KEY, launch.StatusRequest()).jobs
         log = worker.handle(LAPTOP_KEY, launch.LogRequest(id=FINISHED_JOB, offset=0))
+        reply = worker.handle(LAPTOP_KEY, launch.FilesRequest(id=FINISHED_JOB, wait_s=30.0))
     assert [(job.id, job.name, job.launcher_name, job.state, job.exit_code) for job in jobs] == [
         (STOPPED_JOB, "wait.py", "laptop", launch.JobState.STOPPED, 137),
         (FINISHED_JOB, "job.py", "laptop", launch.JobState.FINISHED, 0),
     ]
-    assert (jobs[1].output, jobs[1].output_digest) == ("out", OUTPUT_DIGEST)
+    assert (jobs[1].output, jobs[1].results) == ("out", launch.Results.UNFETCHED)
+    assert reply.content == OUTPUT_DIGEST
     assert log.data.startswith(b"[0] trained\n")
     assert "ab" * 16 in PastJobs(directory)  # a job that was stopped before it arrived
 

@@ -15,20 +15,25 @@ from frogzmq.client.calls import RemoteCalls
 from frogzmq.commands import CONTEXT_SETTINGS, EXIT_CHECK_FAILED, Commands
 from frogzmq.config import environment, locate_runtime_dir, state_dir
 from frogzmq.errors import ConfigError, ServiceUnavailable
+from frogzmq.files import disk_of
 from frogzmq.keys.keys import load_or_create, peer_id_of, read_key
-from frogzmq.remote.channel import WorkerChannel
+from frogzmq.remote.channel import WorkerChannel, read_status
 from frogzmq.remote.hours import Hours
+from frogzmq.remote.names import quote_job
 from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, exclusive, has_worker_with_other_protocol
-from frogzmq.remote.worker.settings import Policy, SettingsFile, WorkerSettings, describe_allowed
+from frogzmq.remote.worker.settings import Policy, SettingsFile, WorkerSettings, describe_allowed, worker_dir
 from frogzmq.runtime.directories import is_listening
+from frogzmq.text import format_bytes
 from frogzmq.types import PeerId
-from frogzmq.wire.launch import StatusRequest, WorkerStatus
+from frogzmq.wire.launch import CleanRequest, Done, WorkerStatus
 from frogzmq.wire.reports import printable
 
 if TYPE_CHECKING:
     from frogzmq.remote.worker.exchange import Machine
+    from frogzmq.remote.worker.usage import Usage
 
 STATUS_TIMEOUT_S = 10.0
+CLEAN_TIMEOUT_S = 1800.0
 ANY_TIME = "always"
 _HOURS_HELP = f"local times at which jobs may run, such as 19:00-07:00, or '{ANY_TIME}'"
 
@@ -151,7 +156,7 @@ def resume(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
 
 @app.command()
 def status(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
-    """Show whether the worker is running, what it allows, and its recent jobs.
+    """Show whether the worker is running, what it allows, its disk use, and its recent jobs.
 
     The exit code is 1 if it is not running.
     """
@@ -166,11 +171,76 @@ def status(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
         print(f"The worker's process {running} {settings.unavailable(datetime.now())}".strip())
     _print(f"Allowed: {describe_allowed(settings)}")
     print(f"Hours: {settings.hours or ANY_TIME}")
+    _print_usage(directory)
     if report is None:
         raise typer.Exit(EXIT_CHECK_FAILED)
+    if report.no_space:
+        print("It has no space for new jobs. To free some, run `frogzmq worker clean`.")
     print("Jobs:" if report.jobs else "Jobs: none")
     for job in report.jobs:
-        _print(f"  {job.name}-{job.id[:6]} from {job.launcher_name}: {job.state}. {job.detail}".rstrip())
+        results = f", with {job.results} results" * job.results.must_be_kept
+        _print(f"  {job.full_name} from {job.launcher_name}: {job.state}{results}. {job.detail}".rstrip())
+
+
+@app.command()
+def clean(
+    ctx: typer.Context,
+    jobs: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="JOB",
+            help="Also delete the unfetched results of these jobs, given by the full names that 'frogzmq "
+            "worker status' shows.",
+        ),
+    ] = None,
+    unfetched: Annotated[
+        bool, typer.Option("--unfetched", help="Also delete the unfetched results of all jobs.")
+    ] = False,
+    runtime: RuntimeDir = None,
+) -> None:
+    """Free disk space: delete the files and logs of jobs that have ended, and cached data and environments.
+
+    Results that nobody has fetched are kept, unless you name their jobs or pass --unfetched. So is everything
+    that a running job uses.
+    """
+    from frogzmq.remote.worker.storage import clean_while_stopped, find_ended_jobs
+
+    directory = _directory(ctx, runtime)
+    state = state_dir(directory)
+    discard = find_ended_jobs(worker_dir(state), None if unfetched else jobs or [])
+    before = _measure(directory).total
+    if query_status(directory) is None:
+        with exclusive(state):
+            clean_while_stopped(worker_dir(state), directory, environment(), discard)
+    else:
+        keys = load_or_create(state)
+        with RemoteCalls(directory) as calls:
+            WorkerChannel(calls, keys).request(
+                keys.public, CleanRequest(discard=discard), Done, CLEAN_TIMEOUT_S
+            )
+    after = _measure(directory)
+    _print(f"Freed {format_bytes(max(before - after.total, 0))}. {after}")
+    if after.unfetched:
+        _print(
+            "Unfetched results were kept. To delete them too, run `frogzmq worker clean "
+            f"{quote_job(max(after.unfetched, key=after.unfetched.__getitem__))}`, or pass --unfetched."
+        )
+
+
+def _measure(directory: Path) -> Usage:
+    from frogzmq.remote.worker.usage import Usage
+    from frogzmq.store.disk import Store
+
+    with Store.of_peer(directory) as store:
+        return Usage.measure(worker_dir(state_dir(directory)), store)
+
+
+def _print_usage(directory: Path) -> None:
+    usage, disk = _measure(directory), disk_of(worker_dir(state_dir(directory)))
+    _print(f"Disk use: {format_bytes(usage.total)}, with {format_bytes(disk.free)} free on {disk.mount}")
+    for name, size in usage.parts().items():
+        if size:
+            _print(f"  {format_bytes(size):>10}  {name}")
 
 
 def configure(directory: Path, allowed: list[str], hours: str | None) -> WorkerSettings:
@@ -198,8 +268,7 @@ def query_status(directory: Path) -> WorkerStatus | None:
     if is_listening(directory):
         keys = load_or_create(state_dir(directory))
         with RemoteCalls(directory) as calls, suppress(ServiceUnavailable):
-            channel = WorkerChannel(calls, keys)
-            return channel.request(keys.public, StatusRequest(), WorkerStatus, STATUS_TIMEOUT_S)
+            return read_status(WorkerChannel(calls, keys), keys.public, STATUS_TIMEOUT_S)
     return None
 
 

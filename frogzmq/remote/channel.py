@@ -23,7 +23,7 @@ from frogzmq.remote.sealing import SALT_BYTES, seal, unseal
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.frames import parse_json
-from frogzmq.wire.launch import WorkerRequest
+from frogzmq.wire.launch import StatusRequest, WorkerRequest, WorkerStatus
 from frogzmq.wire.messages.base import Name, Text, WireModel
 
 ReplyT = TypeVar("ReplyT", bound=WireModel)
@@ -82,6 +82,17 @@ class WorkerChannel:
         raise IntegrityError(
             f"The worker on {peer_id_of(key)} rejected {TICKET_ATTEMPTS} requests as outdated."
         )
+
+
+def read_status(channel: WorkerChannel, key: str, timeout_s: float) -> WorkerStatus:
+    """Return a worker's status with all its jobs, which can take several requests."""
+    page = status = channel.request(key, StatusRequest(), WorkerStatus, timeout_s)
+    jobs = list(page.jobs)
+    while page.has_more and page.jobs and len(jobs) <= 2 * limits.UNFETCHED_JOBS:
+        request = StatusRequest(before=(jobs[-1].created_at, jobs[-1].id))
+        page = channel.request(key, request, WorkerStatus, timeout_s)
+        jobs += page.jobs
+    return status.model_copy(update={"jobs": jobs, "has_more": False})
 
 
 class WorkerEndpoint:

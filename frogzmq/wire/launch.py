@@ -29,6 +29,7 @@ class Share(WireModel):
 
     name: RelativePath  #: Where it appears in the working directory, or the name of a Hugging Face model.
     digest: HexDigest
+    attributes: MaybeDigest = ""  #: Its modification times, modes and links (see ``remote.snapshots``).
 
 
 class JobSpec(WireModel):
@@ -39,6 +40,7 @@ class JobSpec(WireModel):
     name: LaunchName
     created_at: UnixTime
     project: HexDigest  #: The working directory.
+    project_attributes: MaybeDigest = ""  #: As in a ``Share``.
     shares: Annotated[list[Share], Field(max_length=limits.SHARES)] = Field(default=[])
     models: Annotated[list[Share], Field(max_length=limits.SHARES)] = Field(default=[])
     script: RelativePath  #: The script, or the name of a module if ``module`` is set.
@@ -52,11 +54,20 @@ class JobSpec(WireModel):
     nproc: ProcessCount = 0  #: Processes per machine. With 0, one per accelerator, and at least one.
     timeout_s: Annotated[float, Field(gt=0)]  #: For the rendezvous of a job that is not elastic.
     workers: Annotated[list[HexId], Field(max_length=limits.JOB_WORKERS)]  #: Machines that may run the job.
+    unwilling: Annotated[list[HexId], Field(max_length=limits.JOB_WORKERS)] = Field(default=[])
+    """Those of them that had no worker or would not take the job at its launch. It does not wait for them."""
+    max_restarts: ProcessCount = 0  #: For each process of an elastic job.
 
     @property
     def full_name(self) -> str:
         """The name under which the job's processes rendezvous. It is unique to this launch."""
         return f"{self.name}-{self.id[:6]}"
+
+    @property
+    def digests(self) -> list[str]:
+        """All content that the job needs."""
+        shared = [each for share in (*self.shares, *self.models) for each in (share.digest, share.attributes)]
+        return [digest for digest in (self.project, self.project_attributes, *shared) if digest]
 
 
 class StopOrder(WireModel):
@@ -84,7 +95,7 @@ class JobState(StrEnum):
     RUNNING = "running"
     PAUSED = "paused"  #: Waiting until the worker is resumed, or for its hours.
     STOPPING = "stopping"
-    FINISHED = "finished"  #: All processes exited with code 0, and the output is in the store.
+    FINISHED = "finished"  #: All processes exited with code 0.
     FAILED = "failed"
     STOPPED = "stopped"  #: By an order or a revocation, or because the job ended elsewhere.
 
@@ -93,13 +104,26 @@ class JobState(StrEnum):
         return self in (JobState.FINISHED, JobState.FAILED, JobState.STOPPED)
 
 
+class Results(StrEnum):
+    """What has become of a job's output directory on one worker."""
+
+    NONE = "none"  #: The job has not ended, or has no such directory.
+    UNFETCHED = "unfetched"
+    PARTLY_FETCHED = "partly fetched"  #: Some files could not be sent or stored.
+    FETCHED = "fetched"
+
+    @property
+    def must_be_kept(self) -> bool:
+        return self in (Results.UNFETCHED, Results.PARTLY_FETCHED)
+
+
 def exit_text(code: int | None) -> str:
     """Return the detail of a job that has failed for no other known reason than its exit code."""
     return f"The script exited with code {code}."
 
 
 class JobStatus(WireModel):
-    """A job as one worker reports it. A final state is reported only once its log and output are complete."""
+    """A job as one worker reports it. A final state is reported only once its log is complete."""
 
     id: JobId
     name: LaunchName
@@ -116,13 +140,27 @@ class JobStatus(WireModel):
     done_bytes: U63 = 0  #: Progress of the current download.
     total_bytes: U63 = 0
     output: RelativePath = ""  #: As in the ``JobSpec``.
-    output_digest: MaybeDigest = ""  #: The output directory's content, once the job has ended.
+    results: Results = Field(default=Results.NONE, strict=False)
+    other_files: Text = ""  #: A summary of what the job wrote elsewhere, as long as that can be fetched.
+
+    @property
+    def full_name(self) -> str:
+        return f"{self.name}-{self.id[:6]}"
 
 
 class StatusRequest(WireModel):
     """Requests the ``WorkerStatus``."""
 
     type: Literal["status"] = "status"
+    before: tuple[UnixTime, JobId] | None = None  #: Lists only the jobs that are older than this one.
+
+
+class ReserveRequest(WireModel):
+    """Keeps a worker free for a job that is about to be launched, for a short time. The reply is ``Done``."""
+
+    type: Literal["reserve"] = "reserve"
+    id: JobId
+    cancel: bool = False
 
 
 class LaunchRequest(WireModel):
@@ -156,7 +194,56 @@ class OrdersRequest(WireModel):
     """Jobs whose order to run the sender already has."""
 
 
-WorkerRequest: TypeAlias = StatusRequest | LaunchRequest | JobStopRequest | LogRequest | OrdersRequest
+class FilesRequest(WireModel):
+    """Makes a worker add an ended job's files to its store. The reply is a ``FilesReply``."""
+
+    type: Literal["files"] = "files"
+    id: JobId
+    other_files: bool = False  #: What the job wrote outside its output directory, instead of its results.
+    wait_s: Annotated[float, Field(ge=0, le=60)] = 0.0
+
+
+class FetchedRequest(WireModel):
+    """Reports that a job's results are stored elsewhere. The reply is ``Done``."""
+
+    type: Literal["fetched"] = "fetched"
+    id: JobId
+    is_complete: bool  #: Whether no file was skipped, so that the worker may delete them.
+
+
+class CleanRequest(WireModel):
+    """Frees disk space. Only the worker's own machine may send it. The reply is ``Done``."""
+
+    type: Literal["clean"] = "clean"
+    discard: Annotated[list[JobId], Field(max_length=limits.UNFETCHED_JOBS)] = Field(default=[])
+    """Jobs whose results are deleted although they have not been fetched."""
+
+
+WorkerRequest: TypeAlias = (
+    StatusRequest
+    | ReserveRequest
+    | LaunchRequest
+    | JobStopRequest
+    | LogRequest
+    | FilesRequest
+    | FetchedRequest
+    | CleanRequest
+    | OrdersRequest
+)
+
+
+class Done(WireModel):
+    """The reply to a request that has no result."""
+
+
+class FilesReply(WireModel):
+    """A job's files in the worker's store. Without ``content``, the worker is still reading them."""
+
+    content: MaybeDigest = ""
+    attributes: MaybeDigest = ""  #: As in a ``Share``.
+    done_bytes: U63 = 0
+    total_bytes: U63 = 0
+    omitted: Text = ""  #: Sentences about files that cannot be sent; empty if there are none.
 
 
 class WorkerStatus(WireModel):
@@ -164,13 +251,16 @@ class WorkerStatus(WireModel):
 
     name: Name
     unavailable: Text = ""  #: Why it runs no jobs at the moment, such as a pause; empty if it does.
+    no_space: Text = ""  #: Why it has no space for a new job, and what is using it; empty if it has.
+    max_content_bytes: U63 | None = None  #: Its store cannot receive a larger directory.
     jobs: Annotated[list[JobStatus], Field(max_length=limits.LISTED_JOBS)]
+    has_more: bool = False  #: Whether there are older jobs than fit into this reply.
 
 
 class LogReply(WireModel):
     """A part of a job's output. The log is complete if the state is final and ``data`` ends at ``size``."""
 
-    offset: U63  #: Where ``data`` begins. It exceeds the requested offset if old output was discarded.
+    offset: U63  #: Where ``data`` begins. It exceeds the requested offset if output was discarded.
     data: Annotated[bytes, Field(max_length=limits.LOG_BYTES)]
     size: U63  #: Bytes that have been logged so far.
     status: JobStatus

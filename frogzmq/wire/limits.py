@@ -64,6 +64,7 @@ JOB_WORKERS = 128  #: Machines that one remote launch addresses.
 SHARES = 64  #: Shared paths of one remote launch, and also its shared models.
 ORDER_BYTES = 32 << 10  #: A remote launch's arguments, environment variables and other settings.
 LISTED_JOBS = 32  #: Jobs that a worker lists in one reply.
+UNFETCHED_JOBS = 1000  #: Jobs whose unfetched results a worker keeps. It then refuses new jobs.
 LOG_BYTES = 96 << 10  #: A job's output in one reply from a worker.
 HOSTS = 4096  #: Known hosts in a peer's table, including revoked and forgotten ones.
 HOST_ROWS = 16  #: Host records in one ``HostRecords``.

@@ -2,4 +2,5 @@
 
 ``main`` connects it to the peer, ``service`` answers requests, and ``job`` executes the effects of each job's
 state machine (``lifecycle``). ``exchange`` asks other workers for orders, by the rules in ``orders``.
+``storage`` decides which ended jobs are kept.
 """

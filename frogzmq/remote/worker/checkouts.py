@@ -1,123 +1,28 @@
-"""Brings a job's content from other machines to the disk, and caches shared data between jobs."""
+"""Caches shared data and models between jobs."""
 
 from __future__ import annotations
 
 import os
 import secrets
 import threading
-import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 
-from frogzmq.client.store import StoreClient
-from frogzmq.errors import ContentNotFound, DeadlineExceeded, FrogError, PeerUnreachable
+from frogzmq.errors import FrogError
 from frogzmq.files import disk_of
-from frogzmq.remote.environments import Canceled
+from frogzmq.remote.snapshots import Snapshot, Tree
+from frogzmq.remote.worker.downloads import Downloader
 from frogzmq.remote.worker.records import remove_tree
-from frogzmq.runtime.directories import is_listening
-from frogzmq.store.checkout import MissingChunks, checkout, is_intact
+from frogzmq.remote.worker.usage import size_on_disk
+from frogzmq.store.checkout import is_intact, restamp
 from frogzmq.store.disk import Store
-from frogzmq.types import PeerId
 
-FETCH_TIMEOUT_S = 3600.0  # without any progress
-STALL_TIMEOUT_S = 15.0
-RETRY_INTERVAL_S = 1.0
 MAX_CACHED = 32
 MAX_DISK_FRACTION = 0.25  # of the space that is free or already used by the cache
-_CONTENT = "content"
-
-
-@dataclass
-class Downloader:
-    """Fetches content for one job.
-
-    ``report(text, done_bytes, total_bytes)`` receives the progress, and ``note`` writes to the job's log.
-    """
-
-    store: Store
-    runtime_dir: Path
-    env: Mapping[str, str]
-    launcher: PeerId
-    cancel: threading.Event
-    report: Callable[[str, int, int], None]
-    note: Callable[[str], None]
-
-    def fetch_and_checkout(
-        self,
-        digest: str,
-        name: str,
-        dest: Path,
-        *,
-        writable: bool,
-        make_space: Callable[[int], None] = lambda size: None,
-    ) -> None:
-        """Write content to ``dest``. Keep trying while no machine that has it can be reached."""
-        deadline = time.monotonic() + FETCH_TIMEOUT_S
-        received = 0
-        logged_errors: set[type[FrogError]] = set()
-
-        def on_received(done: int, total: int) -> None:
-            nonlocal deadline, received
-            if done > received:
-                received = done
-                deadline = time.monotonic() + FETCH_TIMEOUT_S
-            self.report(f"Downloading {name}.", done, total)
-
-        def on_written(done: int, total: int) -> None:
-            self.check_canceled()
-            self.report(f"Writing {name}.", done, total)
-
-        self.report(f"Downloading {name}.", 0, 0)
-        with self.store.hold(digest):
-            entry = self.store.entry(digest)
-            while True:
-                try:
-                    if not is_listening(self.runtime_dir):  # a StoreClient would start one
-                        raise PeerUnreachable("This machine's peer is not running.")
-                    with StoreClient(self.runtime_dir, self.env, persistent=True) as client:
-                        manifest = client.fetch(
-                            digest,
-                            sources=[self.launcher],
-                            name=entry.name if entry and entry.name else f"{name} (for a job)",
-                            progress=on_received,
-                            stall_timeout_s=STALL_TIMEOUT_S,
-                            cancel=self.cancel,
-                        )
-                    make_space(manifest.size)
-                    checkout(
-                        self.store,
-                        digest,
-                        dest,
-                        keep_chunks=writable,
-                        read_only=not writable,
-                        progress=on_written,
-                    )
-                    return
-                except (ContentNotFound, DeadlineExceeded, PeerUnreachable, MissingChunks) as error:
-                    if time.monotonic() >= deadline:
-                        raise DeadlineExceeded(
-                            f"Gave up on {name} after {FETCH_TIMEOUT_S:g} s without progress. {error}"
-                        ) from None
-                    if type(error) not in logged_errors:
-                        logged_errors.add(type(error))
-                        self.note(_explain_wait(name, error))
-                    self.report(f"Waiting for a machine that has {name}.", 0, 0)
-                self.cancel.wait(RETRY_INTERVAL_S)
-                self.check_canceled()
-
-    def check_canceled(self) -> None:
-        if self.cancel.is_set():
-            raise Canceled("The job was stopped.")
-
-
-def _explain_wait(name: str, error: FrogError) -> str:
-    text = f"Cannot download {name} yet. The worker keeps trying for {FETCH_TIMEOUT_S / 60:g} minutes."
-    if isinstance(error, ContentNotFound):
-        text += " If shared files have changed since the launch, stop the job and launch it again."
-    return f"{text} Cause: {error}"
+CONTENT = "content"
+_ATTRIBUTES = "attributes"  # a file with the digest of those that the checkout has
 
 
 def remove_if_incomplete(store: Store, digest: str) -> None:
@@ -129,14 +34,15 @@ def remove_if_incomplete(store: Store, digest: str) -> None:
 
 
 class CheckoutCache:
-    """Read-only checkouts, which jobs use in place. The least recently used ones are evicted.
+    """Checkouts that are kept for later jobs. The least recently used ones are evicted.
 
     An entry is a directory ``DIGEST-RANDOM``, whose modification time is its last use. A modified checkout is
-    replaced by a new entry, because the store still reads the unchanged files from the old one.
+    replaced by a new entry, because the store still reads the unchanged files from the old one. While a job
+    has borrowed a checkout (see ``loans``), the entry has a link to it instead.
     """
 
     def __init__(self, directory: Path, store: Store) -> None:
-        self._directory = directory
+        self.directory = directory
         self._store = store
         self._lock = threading.Lock()
         self._users: Counter[str] = Counter()  # by digest
@@ -152,45 +58,86 @@ class CheckoutCache:
             with self._lock:
                 self._users -= Counter(digests)
 
-    def get(self, digest: str, name: str, downloader: Downloader) -> Path:
-        """Return the path of an intact checkout. Call this inside ``reserve``."""
-        entries = list(self._directory.glob(f"{digest}-*"))
-        entry = next((each for each in entries if is_intact(self._store, digest, each / _CONTENT)), None)
-        if entry is None:
-            entry = self._directory / f"{digest}-{secrets.token_hex(4)}"
-            entry.mkdir(parents=True)
-            try:
-                downloader.fetch_and_checkout(
-                    digest, name, entry / _CONTENT, writable=False, make_space=self._evict
-                )
-            except BaseException:
-                remove_tree(entry)
-                raise
+    def get(self, digest: str, name: str, downloader: Downloader, *, read_only: bool) -> Path:
+        """Return the path of an intact checkout that is not borrowed. Call this inside ``reserve``."""
+        outdated = []
+        for entry in self.directory.glob(f"{digest}-*"):
+            if (entry / CONTENT).exists() and not (entry / CONTENT).is_symlink():
+                if is_intact(self._store, digest, entry / CONTENT):
+                    break
+                outdated.append(entry)
+        else:
+            entry = self._create(digest, name, downloader, read_only)
         os.utime(entry)
-        for outdated in set(entries) - {entry}:
-            remove_tree(outdated)
-        return entry / _CONTENT
+        for each in outdated:
+            remove_tree(each)
+        return entry / CONTENT
+
+    def _create(self, digest: str, name: str, downloader: Downloader, read_only: bool) -> Path:
+        entry = self.directory / f"{digest}-{secrets.token_hex(4)}"
+        entry.mkdir(parents=True)
+
+        def write() -> None:
+            self._store.check(digest)
+            self._evict(downloader.require(digest).size)
+            downloader.write(digest, name, entry / CONTENT, is_cached=True, read_only=read_only)
+
+        try:
+            downloader.use([digest], name, write)
+        except BaseException:
+            remove_tree(entry)
+            raise
+        return entry
+
+    def restore(self, content: Path, snapshot: Snapshot, tree: Tree) -> list[str]:
+        """Give an intact checkout the attributes of ``snapshot``. Returns the links that it cannot have."""
+        marker = content.with_name(_ATTRIBUTES)
+        is_current = marker.exists() and marker.read_bytes() == snapshot.attributes.encode()
+        if is_current and content.is_dir():
+            return tree.apply(content, files=False)
+        marker.unlink(missing_ok=True)
+        for parent, directories, names in os.walk(content):  # the links of other attributes
+            for path in (os.path.join(parent, name) for name in (*directories, *names)):
+                if os.path.islink(path):
+                    os.unlink(path)
+        failed = tree.apply(content)
+        restamp(self._store, snapshot.content, content, tree.entries)
+        marker.write_bytes(snapshot.attributes.encode())
+        return failed
+
+    def size(self) -> int:
+        """Return the size of the cached content that the store knows."""
+        entries = map(self._store.entry, set(self._digests().values()))
+        return sum(entry.size for entry in entries if entry is not None)
+
+    def clear(self) -> None:
+        """Evict everything that is not reserved."""
+        with self._lock:
+            for entry, digest in self._digests().items():
+                if digest not in self._users:
+                    self._remove(entry, digest)
+
+    def _digests(self) -> dict[Path, str]:
+        return {entry: entry.name.partition("-")[0] for entry in self.directory.glob("*")}
 
     def _evict(self, needed_bytes: int) -> None:
         with self._lock:
-            entries = sorted(self._directory.iterdir(), key=lambda entry: entry.stat().st_mtime_ns)
+            digests = self._digests()
             stored = {entry.digest: entry.size for entry in self._store.entries()}
-            digests = {entry: entry.name.partition("-")[0] for entry in entries}
             sizes = {
-                entry: _size_on_disk(entry) if digest not in stored else stored[digest]
+                entry: size_on_disk(entry) if digest not in stored else stored[digest]
                 for entry, digest in digests.items()
-                if (entry / _CONTENT).exists()
+                if (entry / CONTENT).exists()
             }
             used = sum(sizes.values())
-            limit = (disk_of(self._directory).free + used) * MAX_DISK_FRACTION
-            count = len(entries)
-            for entry, digest in digests.items():
-                if (count > MAX_CACHED or used + needed_bytes > limit) and digest not in self._users:
-                    remove_tree(entry)
-                    remove_if_incomplete(self._store, digest)
+            limit = (disk_of(self.directory).free + used) * MAX_DISK_FRACTION
+            count = len(digests)
+            for entry in sorted(digests, key=lambda entry: entry.stat().st_mtime_ns):
+                if (count > MAX_CACHED or used + needed_bytes > limit) and digests[entry] not in self._users:
+                    self._remove(entry, digests[entry])
                     count -= 1
                     used -= sizes.get(entry, 0)
 
-
-def _size_on_disk(root: Path) -> int:
-    return sum(os.lstat(Path(parent, name)).st_size for parent, _, names in os.walk(root) for name in names)
+    def _remove(self, entry: Path, digest: str) -> None:
+        remove_tree(entry)
+        remove_if_incomplete(self._store, digest)

@@ -10,21 +10,29 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from frogzmq.errors import FrogError
-from frogzmq.files import describe_os_error
+from frogzmq.errors import ConfigError, FrogError
+from frogzmq.files import describe_os_error, disk_of
 from frogzmq.keys.keys import peer_id_of
 from frogzmq.remote.worker import lifecycle
 from frogzmq.remote.worker.lifecycle import Effect, Lifecycle, Origin, Outcome, Phase
 from frogzmq.remote.worker.log import JobLog
-from frogzmq.remote.worker.processes import Installation, JobProcesses, kill_job_processes, stop_team
+from frogzmq.remote.worker.orders import Attendance
+from frogzmq.remote.worker.processes import (
+    Installation,
+    JobProcesses,
+    is_in_team,
+    kill_job_processes,
+    stop_team,
+)
 from frogzmq.remote.worker.records import JobRecord
 from frogzmq.remote.worker.workspace import Resources, Workspace
 from frogzmq.wire import limits
-from frogzmq.wire.launch import JobState, JobStatus
+from frogzmq.wire.launch import FilesReply, JobState, JobStatus, Results
 
 logger = logging.getLogger("frogzmq")
 
 SUSPEND_TIMEOUT_S = 5.0
+MAX_EXPORTED = 16  # digests in a record
 _DETAILS = {
     Phase.CHECKING: "Asking the other workers whether the job is still running.",
     Phase.LEAVING: "Leaving the team for a pause.",
@@ -63,15 +71,16 @@ class Job:
         self._processes: JobProcesses | None = None
         self._is_preparing = False
         self._is_suspended = False
+        self._is_saved = True
+        self._is_disk_full = False
+        self._exports: dict[bool, FilesReply | str] = {}  # by whether it is of the other files; str: an error
+        self.attendance = Attendance()
         outcome = None if record.outcome is None else Outcome(record.outcome, record.reason)
         if outcome is not None and record.ended_at is not None:
             self.machine = Lifecycle.ended(outcome, record.exit_code)
-            if record.output_digest:
-                self.workspace.keep_output(record.output_digest)
             return
         if origin is Origin.RESTART:
-            kill_job_processes(directory)
-            self.log.note("The worker was restarted.")
+            context.call_soon(self._recover)
         self.machine = Lifecycle(origin, elastic=record.spec.elastic, now=time.monotonic())
         self.machine.exit_code = record.exit_code
         self._schedule(self.machine.begin(outcome))
@@ -84,16 +93,21 @@ class Job:
     def has_ended(self) -> bool:
         return self.machine.phase is Phase.ENDED
 
+    @property
+    def results(self) -> Results:
+        has_results = self.has_ended and self.record.starts > 0 and self.workspace.outputs.has_results
+        return self.record.fetched if has_results else Results.NONE
+
     def status(self) -> JobStatus:
         record = self.record
         spec = record.spec
         machine = self.machine
         detail, done, total = self._progress
-        if machine.phase not in (Phase.PREPARING, Phase.COLLECTING):
+        if machine.phase is not Phase.PREPARING:
             detail, done, total = _DETAILS.get(machine.phase, ""), 0, 0
         if machine.phase is Phase.HELD:
             detail = machine.unavailable
-        elif machine.outcome is not None and not total:
+        elif machine.outcome is not None:
             detail = machine.outcome.reason
         return JobStatus(
             id=spec.id,
@@ -111,7 +125,8 @@ class Job:
             done_bytes=done,
             total_bytes=total,
             output=spec.output,
-            output_digest=record.output_digest,
+            results=self.results,
+            other_files=record.other_files,
         )
 
     def post(self, event: lifecycle.Event) -> None:
@@ -134,11 +149,72 @@ class Job:
         self.workspace.cancel.set()
         self._context.changed.wait_for(lambda: not self._is_preparing, SUSPEND_TIMEOUT_S)
 
-    def save(self) -> None:
+    def save(self) -> str:
+        """Write the record. If that fails, return the error, and let ``maintain`` try again."""
         try:
             self.record.save(self.directory)
-        except FrogError as error:  # the job continues, but may be forgotten in a restart
-            self._context.announce("warning", str(error))
+        except FrogError as error:
+            if self._is_saved:
+                self._context.announce("warning", str(error))
+            self._is_saved = False
+            return str(error)
+        self._is_saved = True
+        return ""
+
+    def maintain(self) -> None:
+        """Report a full disk, and write what could not be written while it was full."""
+        if not self.has_ended:
+            self._watch_disk()
+        self.log.flush()
+        if not self._is_saved:
+            self.save()
+
+    def _watch_disk(self) -> None:
+        disk = disk_of(self.directory)
+        if disk.full and not self._is_disk_full:
+            text = f"Job {self.name} cannot write files, because {disk}."
+            self.log.note(f"Warning: {text}")
+            self._context.announce("warning", text)
+        self._is_disk_full = disk.full
+
+    def export(self, wait_s: float, *, other_files: bool) -> FilesReply:
+        """Start adding the files to the store, unless that is in progress, and wait for it.
+
+        Each result is returned once, so that a later request repairs whatever the store has lost since.
+        """
+
+        def report(done: int, total: int) -> None:
+            self._exports[other_files] = FilesReply(done_bytes=done, total_bytes=total)
+
+        def run() -> None:
+            reply = self.workspace.outputs.export(report, other_files=other_files)
+            with self._context.changed:
+                self._exports[other_files] = reply
+                digests = [*self.record.exported, reply.content, reply.attributes]
+                self.record.exported = list(dict.fromkeys(digests))[-MAX_EXPORTED:]
+                self._is_saved = False
+
+        def finish(problem: str) -> None:
+            with self._context.changed:
+                self._exports |= {other_files: problem} if problem else {}
+                self._context.changed.notify_all()
+
+        def has_ended() -> bool:
+            result = self._exports.get(other_files)
+            return not isinstance(result, FilesReply) or bool(result.content)
+
+        if other_files not in self._exports:
+            report(0, 0)
+            self._in_background(run, finish)
+        self._context.changed.wait_for(has_ended, wait_s)
+        result = self._exports.pop(other_files, FilesReply()) if has_ended() else self._exports[other_files]
+        if isinstance(result, str):
+            raise ConfigError(result)
+        return result
+
+    def _recover(self) -> None:
+        kill_job_processes(self.directory)
+        self.log.note("The worker was restarted.")
 
     def _on_transition(self) -> None:
         machine = self.machine
@@ -168,13 +244,15 @@ class Job:
         match effect:
             case Effect.PREPARE:
                 self._is_preparing = True
-                self._in_background(self._prepare, lifecycle.PreparationEnded)
+                self._in_background(self._prepare, lambda error: self.post(lifecycle.PreparationEnded(error)))
             case Effect.CANCEL_PREPARATION:
                 self.workspace.cancel.set()
             case Effect.ASK_WORKERS:
                 self._context.ask_workers()
             case Effect.START:
                 self._start()
+            case Effect.FIND_TEAM:
+                threading.Thread(target=self._find_team, name="frogzmq-job", daemon=True).start()
             case Effect.STOP_TEAM:
                 threading.Thread(target=self._stop_team, name="frogzmq-job", daemon=True).start()
             case Effect.TERMINATE if self._processes is not None:
@@ -182,20 +260,27 @@ class Job:
             case Effect.KILL if self._processes is not None:
                 self._processes.kill()
             case Effect.COLLECT:
-                self._progress = ("", 0, 0)
-                self._in_background(self._collect, lifecycle.Collected)
+                self._watch_disk()
+                self._in_background(self._collect, lambda error: self.post(lifecycle.Collected(error)))
+
+    def _find_team(self) -> None:
+        if is_in_team(self._context.resources.runtime_dir, self.directory):
+            self.post(lifecycle.TooFewMachines(self.machine.shortage, is_waiting=True))
 
     def _stop_team(self) -> None:
         if not stop_team(self._context.resources.runtime_dir, self.machine.stop_requester):
             self.post(lifecycle.NoTeam())
 
     def _prepare(self) -> None:
-        self._installation = self.workspace.prepare(peer_id_of(self.record.order.sender))
+        launcher = peer_id_of(self.record.order.sender)
+        self._installation = self.workspace.prepare(launcher, has_run=self.record.starts > 0)
 
     def _collect(self) -> None:
-        self.record.output_digest = self.workspace.collect(has_run=self.record.starts > 0)
+        self.record.other_files = self.workspace.collect(has_run=self.record.starts > 0)
 
-    def _in_background(self, work: Callable[[], None], completion: Callable[[str], lifecycle.Event]) -> None:
+    def _in_background(self, work: Callable[[], None], completion: Callable[[str], None]) -> None:
+        """Call ``work`` in a thread, and then ``completion`` with the error's text or an empty string."""
+
         def run() -> None:
             problem = ""
             try:
@@ -208,7 +293,7 @@ class Job:
             except Exception as error:
                 logger.exception("An internal error occurred in job %s.", self.name)
                 problem = f"Internal error in the worker: {error!r}"
-            self.post(completion(problem))
+            completion(problem)
 
         threading.Thread(target=run, name="frogzmq-job", daemon=True).start()
 
@@ -220,6 +305,11 @@ class Job:
             self.log.note("Starting the job again.")
             self._context.announce("resumed", f"Job {self.name} is running again.")
         record.starts += 1
+        problem = self.save()
+        if problem and not is_restart:  # after a crash, its output would not count as results
+            record.starts = 0
+            self.post(lifecycle.Exited(None, problem))
+            return
         try:
             self._processes = JobProcesses(
                 self.directory,
@@ -231,7 +321,6 @@ class Job:
             )
         except (OSError, ValueError) as error:
             self.post(lifecycle.Exited(None, f"Cannot start {self._installation.python}: {error}"))
-        self.save()
 
     def _report(self, text: str, done_bytes: int, total_bytes: int) -> None:
         self._progress = (text, done_bytes, total_bytes)

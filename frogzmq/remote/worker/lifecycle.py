@@ -26,7 +26,7 @@ class Phase(enum.Enum):
     RUNNING = enum.auto()
     LEAVING = enum.auto()  # the processes are exiting because of a pause
     STOPPING = enum.auto()  # the processes or the preparation are ending permanently
-    COLLECTING = enum.auto()  # adding the output to the store
+    COLLECTING = enum.auto()  # returning the shared data to the cache, and listing what the job wrote
     ENDED = enum.auto()
 
 
@@ -97,11 +97,19 @@ class Reports:
 
 
 @dataclass(frozen=True)
+class TooFewMachines:
+    """The job can no longer reach its minimum size. ``is_waiting`` is set if its processes need that size."""
+
+    reason: str
+    is_waiting: bool = False
+
+
+@dataclass(frozen=True)
 class Collected:
     error: str = ""
 
 
-Event: TypeAlias = Tick | PreparationEnded | Exited | Stop | NoTeam | Reports | Collected
+Event: TypeAlias = Tick | PreparationEnded | Exited | Stop | NoTeam | Reports | TooFewMachines | Collected
 
 
 class Effect(enum.Enum):
@@ -109,6 +117,7 @@ class Effect(enum.Enum):
     CANCEL_PREPARATION = enum.auto()
     ASK_WORKERS = enum.auto()  # answered by Reports, if possible
     START = enum.auto()  # answered by Exited
+    FIND_TEAM = enum.auto()  # answered by TooFewMachines, if the processes are in a team or rendezvous
     STOP_TEAM = enum.auto()  # answered by NoTeam if there is none
     TERMINATE = enum.auto()
     KILL = enum.auto()
@@ -120,7 +129,8 @@ class Lifecycle:
 
     Attributes:
         outcome: How the job ends. It is set from ``Phase.STOPPING`` on.
-        exit_code: That of the processes, unless they exited because of a pause.
+        exit_code: That of the processes, unless they exited because of a pause or a shortage.
+        shortage: Why the job cannot reach its minimum size; empty if it can.
         stop_requester: The name of the machine that has ordered the team to stop, if any.
     """
 
@@ -130,6 +140,7 @@ class Lifecycle:
         self.exit_code: int | None = None
         self.unavailable = ""
         self.stop_requester = ""
+        self.shortage = ""
         self._origin = origin
         self._elastic = elastic
         self._launch_window_end = now + LAUNCH_WINDOW_S if origin is Origin.LAUNCHER else -math.inf
@@ -216,7 +227,8 @@ class Lifecycle:
                 return self._check(now, RESUME_CHECK_S)
             self._enter(Phase.HELD)
             return []
-        self.exit_code = event.code
+        is_cut_short = self.outcome == Outcome(JobState.FAILED, self.shortage)
+        self.exit_code = None if is_cut_short else event.code
         if event.code == 0:
             return self._collect(self.outcome or Outcome(JobState.FINISHED, ""))
         reason = event.error or exit_text(event.code)
@@ -257,11 +269,18 @@ class Lifecycle:
             return self._run()
         return []
 
+    def _on_too_few_machines(self, event: TooFewMachines, now: float) -> list[Effect]:
+        """A script that has left its training loop may be saving the model, so it keeps running."""
+        if self.outcome is not None:
+            return []
+        self.shortage = event.reason
+        if self.phase is Phase.RUNNING and not event.is_waiting:
+            return [Effect.FIND_TEAM]
+        return self._end(Outcome(JobState.FAILED, event.reason), now + STOP_GRACE_S)
+
     def _on_collected(self, event: Collected, now: float) -> list[Effect]:
         assert self.outcome is not None
-        if event.error:
-            state = JobState.FAILED if self.outcome.state is JobState.FINISHED else self.outcome.state
-            self.outcome = Outcome(state, f"{self.outcome.reason} {event.error}".strip())
+        self.outcome = self.outcome._replace(reason=f"{self.outcome.reason} {event.error}".strip())
         self._enter(Phase.ENDED)
         return []
 
@@ -304,6 +323,7 @@ class Lifecycle:
         Stop: _on_stop,
         NoTeam: _on_no_team,
         Reports: _on_reports,
+        TooFewMachines: _on_too_few_machines,
         Collected: _on_collected,
     }
 

@@ -9,15 +9,19 @@ from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.platform import files
+from frogzmq.text import printable_lines
 
 SEGMENT_BYTES = 16 << 20
 MAX_SEGMENTS = 4
+MAX_UNWRITTEN_BYTES = 8 << 20  # kept in memory while the disk is full
 
 
 class JobLog:
     """An append-only byte stream whose oldest part is discarded. Thread-safe.
 
     It is stored in files named ``output-OFFSET.log``, where ``OFFSET`` is the position of the first byte.
+    Output that cannot be written waits in memory. Meanwhile an empty file marks the end of the stream, so
+    that offsets are not used twice after a restart, and readers notice the gap.
     """
 
     def __init__(
@@ -32,34 +36,75 @@ class JobLog:
         self.size = self._starts[-1]
         with suppress(OSError):
             self.size += self._path(self._starts[-1]).stat().st_size
+        self._written = self.size  # where the last segment ends
+        self._unwritten = bytearray()  # ends at ``size``
+        self._marker: Path | None = None
+        self._is_in_line = False
 
     def append(self, data: bytes) -> None:
-        """Add output. It is dropped if the disk is full, so that the job can continue."""
-        with self._lock, suppress(OSError):
-            if self.size - self._starts[-1] >= self._segment_bytes:
-                self._starts.append(self.size)
-                while len(self._starts) > MAX_SEGMENTS:
-                    files.remove(self._path(self._starts.pop(0)))
-            flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
-            with open(files.open_file(self._path(self._starts[-1]), flags, private=True), "ab", 0) as file:
-                self.size += file.write(data)
+        with self._lock:
+            self._unwritten += data
+            self.size += len(data)
+            self._is_in_line = not data.endswith(b"\n")
+        self.flush()
         self._on_append()
 
     def note(self, text: str) -> None:
         """Add a message from the worker."""
-        self.append(f"frogzmq: {text}\n".encode(errors="replace"))
+        self.append(b"\n" * self._is_in_line + f"frogzmq: {printable_lines(text)}\n".encode())
+
+    def flush(self) -> None:
+        """Write the output that is waiting in memory, as far as the disk has space."""
+        with self._lock:
+            if not self._unwritten:
+                return
+            with suppress(OSError):
+                self._write()
+            del self._unwritten[:-MAX_UNWRITTEN_BYTES]
+            with suppress(OSError):
+                self._mark_end()
+
+    def _write(self) -> None:
+        start = self.size - len(self._unwritten)
+        is_new = start != self._written or start - self._starts[-1] >= self._segment_bytes
+        path = self._path(start if is_new else self._starts[-1])
+        fd = files.open_file(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, private=True)
+        count = 0
+        try:
+            count = os.write(fd, self._unwritten)
+        finally:
+            os.close(fd)
+            if is_new and not count:
+                files.remove(path)
+        del self._unwritten[:count]
+        self._written = start + count
+        if is_new:
+            self._starts.append(start)
+            while len(self._starts) > MAX_SEGMENTS:
+                files.remove(self._path(self._starts.pop(0)))
+
+    def _mark_end(self) -> None:
+        previous, self._marker = self._marker, self._path(self.size) if self._unwritten else None
+        if previous == self._marker:
+            return
+        if previous is not None and previous != self._path(self._starts[-1]):
+            files.remove(previous)
+        if self._marker is not None:
+            os.close(files.open_file(self._marker, os.O_WRONLY | os.O_CREAT, private=True))
 
     def read(self, offset: int, limit: int) -> tuple[int, bytes]:
         """Return the first offset from ``offset`` on that is still stored, and up to ``limit`` bytes."""
         with self._lock:
-            for start, end in zip(self._starts, [*self._starts[1:], self.size], strict=True):
+            for start, end in zip(self._starts, [*self._starts[1:], self._written], strict=True):
                 if offset < end:
                     offset = max(offset, start)
                     with suppress(OSError), self._path(start).open("rb") as file:
                         file.seek(offset - start)
                         if data := file.read(min(limit, end - offset)):
                             return offset, data
-            return self.size, b""
+            start = self.size - len(self._unwritten)
+            offset = min(max(offset, start), self.size)
+            return offset, bytes(self._unwritten[offset - start : offset - start + limit])
 
     def _path(self, start: int) -> Path:
         return self._directory / f"output-{start}.log"

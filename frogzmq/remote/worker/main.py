@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import queue
 import signal
 import threading
@@ -21,7 +22,6 @@ from frogzmq.remote.worker import lifecycle
 from frogzmq.remote.worker.exchange import Machine, OrderExchange
 from frogzmq.remote.worker.job import JobContext
 from frogzmq.remote.worker.lifecycle import Phase
-from frogzmq.remote.worker.records import remove_tree
 from frogzmq.remote.worker.service import Worker
 from frogzmq.remote.worker.settings import Policy, WorkerSettings, describe_allowed, worker_dir
 from frogzmq.remote.worker.workspace import Resources
@@ -29,7 +29,10 @@ from frogzmq.runtime.directories import is_listening
 from frogzmq.types import PeerId
 from frogzmq.wire.reports import printable
 
+logger = logging.getLogger("frogzmq")
+
 TICK_S = 0.25
+MAINTENANCE_INTERVAL_S = 1.0
 PEER_RESTART_WAIT_S = 5.0  # how long a lost peer may take to restart, before the worker starts one
 EXIT_TIMEOUT_S = lifecycle.LEAVE_GRACE_S + 10.0
 MAX_PENDING_EVENTS = 100  # while there is no peer
@@ -85,7 +88,7 @@ class WorkerProcess:
         try:
             self._serve(self._calls)
             threading.Thread(target=self._stay_connected, name="frogzmq-reconnect", daemon=True).start()
-            threading.Thread(target=self._prune, name="frogzmq-prune", daemon=True).start()
+            threading.Thread(target=self._maintain, name="frogzmq-storage", daemon=True).start()
             while not self._signal_count:
                 self._step()
             self._exit()
@@ -189,11 +192,9 @@ class WorkerProcess:
                     self._announce("warning", reported)
                 self._exiting.wait(PEER_RESTART_WAIT_S)
 
-    def _prune(self) -> None:
-        while not self._exiting.wait(1.0):
-            jobs, leftovers = self._worker.take_expired()
-            for job in jobs:
-                with suppress(OSError):
-                    job.workspace.remove(job.record.output_digest)
-            for path in leftovers:
-                remove_tree(path)
+    def _maintain(self) -> None:
+        while not self._exiting.wait(MAINTENANCE_INTERVAL_S):
+            try:
+                self._worker.storage.maintain()
+            except Exception:
+                logger.exception("An internal error occurred while deleting old jobs.")

@@ -8,6 +8,7 @@ from typing import TypeAlias
 
 from frogzmq.errors import WireError
 from frogzmq.keys.keys import KeyPair, peer_id_of
+from frogzmq.remote.names import join_names
 from frogzmq.remote.sealing import OrderT, open_order
 from frogzmq.types import PeerId
 from frogzmq.wire.launch import JobSpec, JobState, KnownJob, SealedOrder
@@ -82,3 +83,30 @@ def states_of(spec: JobSpec, replies: Replies) -> dict[PeerId, JobState]:
         for peer, jobs in replies.items()
         if peer in spec.workers and spec.id in jobs
     }
+
+
+class Attendance:
+    """Remembers which of an elastic job's other machines can still run it.
+
+    A machine's report counts only for itself, so it has no more effect than leaving the job has.
+    """
+
+    def __init__(self) -> None:
+        self._states: dict[PeerId, JobState] = {}
+
+    def shortage(
+        self, spec: JobSpec, states: Mapping[PeerId, JobState], me: PeerId, names: Mapping[PeerId, str]
+    ) -> str:
+        """Add the latest reports. Return why the job cannot reach its minimum size, or an empty string."""
+        self._states |= states
+        lost = sorted(peer for peer, state in self._states.items() if state.is_final)
+        if not spec.elastic or not lost or JobState.FINISHED in self._states.values():
+            return ""
+        willing = {*spec.workers} - {*spec.unwilling} | {me, *self._states}
+        count = len(willing - {*lost})
+        if count >= spec.min_nodes:
+            return ""
+        return (
+            f"The job needs {spec.min_nodes} machines, but only {count} can still run it, because it has "
+            f"ended on {join_names(names.get(peer, peer) for peer in lost)}."
+        )

@@ -15,6 +15,7 @@ from frogzmq.client.local_connection import LocalConnection
 from frogzmq.compat import module_command
 from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE
 from frogzmq.errors import FrogError
+from frogzmq.local_launcher.queries import needs_other_machines
 from frogzmq.platform import children, processes, signals, terminal
 from frogzmq.runtime.control import ANSWER_TIMEOUT_S
 from frogzmq.runtime.directories import is_listening
@@ -42,6 +43,7 @@ def launcher_arguments(spec: JobSpec, nproc: int) -> list[str]:
     """Return the arguments of ``job_main`` that follow the worker's pid."""
     fields = {"job": spec.full_name, "nproc": nproc, "node_rank": -1, "timeout_s": max(spec.timeout_s, 1)}
     fields |= {"nnodes": spec.min_nodes, "max_nodes": spec.max_nodes if spec.elastic else None}
+    fields |= {"max_restarts": spec.max_restarts}
     script = f"./{spec.script}" if spec.script.startswith("-") else spec.script
     return [json.dumps(fields), *["-m"] * spec.module, script, *spec.arguments]
 
@@ -63,6 +65,12 @@ def kill_job_processes(directory: Path) -> None:
             return
         for pid in victims:
             signals.send(pid, signals.KILL)
+
+
+def is_in_team(runtime_dir: Path, directory: Path) -> bool:
+    """Return whether a process of the job in ``directory`` is in a team or a rendezvous."""
+    pids = set(processes.with_variable(WORKER_JOB_VARIABLE, os.fspath(directory)))
+    return needs_other_machines(runtime_dir, pids.__contains__)
 
 
 def stop_team(runtime_dir: Path, requester: str) -> bool:

@@ -13,10 +13,10 @@ from pydantic import BaseModel, ValidationError
 
 from frogzmq.errors import ConfigError
 from frogzmq.files import write_atomic
-from frogzmq.wire.launch import JobSpec, JobState, SealedOrder
+from frogzmq.platform import files
+from frogzmq.wire.launch import JobSpec, JobState, Results, SealedOrder
 
 MAX_PAST_JOBS = 4096
-_RECORD = "job.json"
 
 
 class JobRecord(BaseModel):
@@ -33,26 +33,45 @@ class JobRecord(BaseModel):
     reason: str = ""
     exit_code: int | None = None
     ended_at: float | None = None  # Unix time
-    output_digest: str = ""
+    fetched: Results = Results.UNFETCHED  # applies only if the job has results
+    other_files: str = ""  # a summary
+    is_trimmed: bool = False  # whether everything but the results and the log has been deleted
+    exported: list[str] = []  # the digests under which its files were added to the store
 
     @classmethod
     def load(cls, directory: Path) -> JobRecord | None:
         """Return None if the record is missing, damaged or of another format."""
-        try:
-            return cls.model_validate_json((directory / _RECORD).read_bytes())
-        except (OSError, ValidationError):
-            return None
+        for outcome, path in _paths(directory).items():
+            with suppress(OSError, ValidationError):
+                record = cls.model_validate_json(path.read_bytes())
+                record.outcome = record.outcome or outcome
+                return record
+        return None
 
     @staticmethod
     def exists(directory: Path) -> bool:
-        return (directory / _RECORD).exists()
+        return any(path.exists() for path in _paths(directory).values())
 
     @staticmethod
     def delete(directory: Path) -> None:
-        (directory / _RECORD).unlink(missing_ok=True)
+        for path in reversed(_paths(directory).values()):
+            path.unlink(missing_ok=True)
 
     def save(self, directory: Path) -> None:
-        write_atomic(directory / _RECORD, self.model_dump_json(), "job's record", private=True)
+        """Raise ``ConfigError`` if the file cannot be written. The outcome is recorded even then."""
+        paths = _paths(directory)
+        try:
+            write_atomic(paths[None], self.model_dump_json(), "job's record", private=True)
+        except ConfigError:
+            with suppress(OSError):  # renaming needs no space, and a job that has ended must never run again
+                files.replace(paths[None], paths[self.outcome])
+            raise
+
+
+def _paths(directory: Path) -> dict[JobState | None, Path]:
+    """Return the record's path, and the path that stands for each outcome. The first that exists counts."""
+    outcomes = [None, *(state for state in JobState if state.is_final)]
+    return {each: directory / ("job.json" if each is None else f"job-{each}.json") for each in outcomes}
 
 
 class _PastJobsFile(BaseModel):
@@ -66,6 +85,7 @@ class PastJobs:
     def __init__(self, directory: Path) -> None:
         self._path = directory / "past-jobs.json"
         self._ids: list[str] = []
+        self._is_saved = True
         with suppress(OSError, ValidationError):
             self._ids = _PastJobsFile.model_validate_json(self._path.read_bytes()).ids
 
@@ -75,13 +95,27 @@ class PastJobs:
     def add(self, job_id: str) -> None:
         if job_id not in self._ids:
             self._ids = [*self._ids, job_id][-MAX_PAST_JOBS:]
-            with suppress(ConfigError):  # pruning must work on a full disk
+            self._is_saved = False
+        self.save()
+
+    def save(self) -> bool:
+        """Return whether the file is up to date. On a full disk, it may not be."""
+        if not self._is_saved:
+            with suppress(ConfigError):
                 text = _PastJobsFile(ids=self._ids).model_dump_json()
                 write_atomic(self._path, text, "list of past jobs", private=True)
+                self._is_saved = True
+        return self._is_saved
 
 
 def remove_tree(directory: Path) -> None:
-    """Delete a directory as far as possible, including read-only entries. Links are not followed."""
+    """Delete a file or directory as far as possible, including read-only entries. Links are not followed."""
+    if directory.is_symlink() or not directory.is_dir():
+        with suppress(OSError):
+            directory.unlink()
+        return
+    with suppress(OSError):
+        directory.chmod(stat.S_IRWXU)
     shutil.rmtree(directory, ignore_errors=True)
     if not directory.exists():
         return

@@ -5,33 +5,42 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Mapping
 from datetime import datetime
+from itertools import islice
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import describe_os_error
 from frogzmq.keys.keys import KeyPair, peer_id_of
 from frogzmq.platform import files
+from frogzmq.remote.names import quote_job
 from frogzmq.remote.sealing import open_order
 from frogzmq.remote.worker import lifecycle, orders
 from frogzmq.remote.worker.job import Job, JobContext
 from frogzmq.remote.worker.lifecycle import Origin
-from frogzmq.remote.worker.records import JobRecord, PastJobs
+from frogzmq.remote.worker.records import JobRecord
 from frogzmq.remote.worker.settings import Policy
+from frogzmq.remote.worker.storage import Storage
 from frogzmq.remote.worker.validation import check_spec
 from frogzmq.types import PeerId
 from frogzmq.wire import launch, limits
-from frogzmq.wire.launch import JobSpec, JobState, JobStatus, KnownJob, SealedOrder, StopOrder
+from frogzmq.wire.launch import JobSpec, JobState, JobStatus, KnownJob, Results, SealedOrder, StopOrder
 from frogzmq.wire.messages.base import WireModel
 
 ModelT = TypeVar("ModelT", bound=WireModel)
 
-KEPT_JOBS = 10  # that have ended
-PREVIOUS_JOB_WAIT_S = 5.0  # how long a launch waits for a job that is stopping
+PREVIOUS_JOB_WAIT_S = 5.0  # how long a launch waits for a job that is stopping, or for another reservation
+RESERVATION_S = 30.0
 PROGRESS_INTERVAL_S = 0.25
 REFUSAL_LOG_INTERVAL_S = 60.0  # for each machine and type of request
 MAX_LOGGED_REFUSALS = 32  # per interval
 REPLY_BYTES = limits.CALL_BYTES - 4096  # leaves space for the header and the encryption
+
+
+class _Reservation(NamedTuple):
+    job_id: str
+    launcher_name: str
+    expires_at: float
 
 
 class Worker:
@@ -49,21 +58,12 @@ class Worker:
         self._policy = policy
         self._context = context
         self._changed = context.changed
-        self._jobs_dir = directory / "jobs"
-        self._past = PastJobs(directory)
+        self.storage = Storage(directory, context)
+        self._jobs = self.storage.jobs
+        self._past = self.storage.past
+        self._reservation: _Reservation | None = None
         self._names: Mapping[PeerId, str] = {}
         self._refused: dict[tuple[str, str], float] = {}  # when each was logged
-        self._jobs: dict[str, Job] = {}  # oldest first
-        self._leftovers: list[Path] = []
-        loaded = []
-        for path in self._jobs_dir.glob("*"):
-            if (record := JobRecord.load(path)) is not None:
-                loaded.append((record, path))
-            elif not JobRecord.exists(path):  # a record of another release is left alone
-                self._leftovers.append(path)
-        with self._changed:
-            for record, path in sorted(loaded, key=lambda pair: pair[0].accepted_at):
-                self._jobs[record.spec.id] = Job(path, record, Origin.RESTART, context)
 
     @property
     def current(self) -> Job | None:
@@ -90,16 +90,6 @@ class Worker:
                     job.post(lifecycle.Stop(reason, lifecycle.LEAVE_GRACE_S))
                 job.post(lifecycle.Tick(self.unavailable()))
 
-    def take_expired(self) -> tuple[list[Job], list[Path]]:
-        """Forget the oldest jobs. Return them, and the directories of incomplete jobs, for deletion."""
-        with self._changed:
-            expired = [job for job in self._jobs.values() if job.has_ended][:-KEPT_JOBS]
-            for job in expired:
-                self._past.add(job.record.spec.id)
-                del self._jobs[job.record.spec.id]
-            leftovers, self._leftovers = self._leftovers, []
-            return expired, leftovers
-
     # ------------------------------------------------------------------------------------- requests
     def handle(self, sender: str, request: launch.WorkerRequest) -> WireModel:
         """Answer an authenticated request from the owner of the public key ``sender``."""
@@ -108,12 +98,23 @@ class Worker:
             if isinstance(request, launch.OrdersRequest):
                 return self._list_orders(peer_id_of(sender), request)
             self._require_allowed(sender, request.type)
+        if isinstance(request, launch.CleanRequest):
+            if sender != self.keys.public:
+                raise ConfigError(f"Only the owner of {self.name} can run `frogzmq worker clean` there.")
+            self.storage.clean(request.discard)
+            return launch.Done()
+        if isinstance(request, launch.StatusRequest):
+            return self._status(request)
+        no_space = self.storage.no_space(self.name) if isinstance(request, launch.LaunchRequest) else ""
+        return self._handle_for_job(sender, request, no_space)
+
+    def _handle_for_job(self, sender: str, request: launch.WorkerRequest, no_space: str) -> WireModel:
+        with self._changed:
             match request:
-                case launch.StatusRequest():
-                    jobs = _fit(job.status() for job in reversed(self._jobs.values()))
-                    return launch.WorkerStatus(name=self.name, unavailable=self.unavailable(), jobs=jobs)
+                case launch.ReserveRequest():
+                    self._reserve(sender, request)
                 case launch.LaunchRequest():
-                    return self._launch(request.order)
+                    return self._launch(request.order, no_space)
                 case launch.JobStopRequest():
                     self._require_allowed(request.order.sender, request.type)
                     order = open_order(self.keys, request.order, StopOrder)
@@ -121,6 +122,28 @@ class Worker:
                     return self._find(order.id).status()
                 case launch.LogRequest():
                     return self._read_log(sender, request)
+                case launch.FilesRequest():
+                    return self._export(request)
+                case launch.FetchedRequest():
+                    self._mark_fetched(request)
+            return launch.Done()
+
+    def _status(self, request: launch.StatusRequest) -> launch.WorkerStatus:
+        no_space, max_bytes = self.storage.no_space(self.name), self.storage.max_content_bytes()
+        with self._changed:
+            keys = sorted(
+                ((job.record.spec.created_at, id_) for id_, job in self._jobs.items()), reverse=True
+            )
+            ids = [key[1] for key in keys if request.before is None or key < request.before]
+            jobs = _fit(self._jobs[job_id].status() for job_id in ids)
+            return launch.WorkerStatus(
+                name=self.name,
+                unavailable=self.unavailable(),
+                no_space=no_space,
+                max_content_bytes=max_bytes,
+                jobs=jobs,
+                has_more=len(jobs) < len(ids),
+            )
 
     def _require_allowed(self, key: str, action: str) -> None:
         if self._policy.allows(key):
@@ -153,33 +176,59 @@ class Worker:
             raise ConfigError(f"The worker on {self.name} has no job {job_id[:6]}.")
         return self._jobs[job_id]
 
-    def _launch(self, order: SealedOrder) -> JobStatus:
+    def _reserved_for(self, job_id: str) -> str:
+        """Return the name of the machine that has reserved this worker for another job, if any."""
+        held = self._reservation
+        is_other = held is not None and held.job_id != job_id and time.monotonic() < held.expires_at
+        return held.launcher_name if held is not None and is_other else ""
+
+    def _wait_for_turn(self, job_id: str) -> None:
+        """Wait briefly while another job is about to end or about to be launched."""
+
+        def is_decided() -> bool:
+            if (job := self.current) is not None:
+                return job.machine.outcome is None
+            return not self._reserved_for(job_id)
+
+        self._changed.wait_for(lambda: job_id in self._jobs or is_decided(), PREVIOUS_JOB_WAIT_S)
+
+    def _reserve(self, sender: str, request: launch.ReserveRequest) -> None:
+        if not request.cancel:
+            self._wait_for_turn(request.id)
+            self._check_free(request.id)
+            self._reservation = _Reservation(
+                request.id, self._name_of(sender), time.monotonic() + RESERVATION_S
+            )
+        elif not self._reserved_for(request.id):
+            self._reservation = None
+            self._changed.notify_all()
+
+    def _launch(self, order: SealedOrder, no_space: str) -> JobStatus:
         self._require_allowed(order.sender, "launch")
         spec = open_order(self.keys, order, JobSpec)
-        self._changed.wait_for(
-            lambda: spec.id in self._jobs or (job := self.current) is None or job.machine.outcome is None,
-            PREVIOUS_JOB_WAIT_S,
-        )
+        self._wait_for_turn(spec.id)
         self._require_allowed(order.sender, "launch")
         job = self._jobs.get(spec.id)
         if job is None:
-            return self._accept(spec, order, Origin.LAUNCHER).status()
+            return self._accept(spec, order, Origin.LAUNCHER, no_space).status()
         record = job.record
         if order.sender != record.order.sender:
             raise ConfigError(
                 f"Only {record.launcher_name} can change job {job.name}, because it launched it."
             )
         record.order = order
-        record.spec = record.spec.model_copy(update={"workers": spec.workers})
+        record.spec = record.spec.model_copy(update={"workers": spec.workers, "unwilling": spec.unwilling})
         job.save()
         return job.status()
 
-    def _accept(self, spec: JobSpec, order: SealedOrder, origin: Origin) -> Job:
+    def _accept(self, spec: JobSpec, order: SealedOrder, origin: Origin, no_space: str) -> Job:
         name = self._name_of(order.sender)
-        directory = self._jobs_dir / spec.id
+        directory = self.storage.jobs_dir / spec.id
         record = JobRecord(spec=spec, order=order, launcher_name=name, accepted_at=time.time())
         try:
             self._check_acceptable(spec)
+            if no_space:
+                raise ConfigError(no_space)
             try:
                 files.make_private_dir(directory)
             except OSError as error:
@@ -191,11 +240,12 @@ class Worker:
             self._log_refusal(order.sender, spec.id, f"Refused job {spec.full_name} from {name}. {error}")
             raise
         job = self._jobs[spec.id] = Job(directory, record, origin, self._context)
+        self._reservation = None
+        self._changed.notify_all()
         route = " Another worker passed it on." if origin is Origin.OTHER_WORKER else ""
         self._context.announce(
             "launch",
-            f"Job {spec.full_name} from {name} ({peer_id_of(order.sender)}) runs {spec.script} in the "
-            f"working directory {spec.project[:12]}.{route}",
+            f"Job {spec.full_name} from {name} ({peer_id_of(order.sender)}) runs {spec.script}.{route}",
         )
         job.post(lifecycle.Tick(self.unavailable()))
         return job
@@ -206,17 +256,34 @@ class Worker:
             raise ConfigError(f"{self.name} is not among the machines of job {spec.full_name}.")
         if spec.id in self._past:
             raise ConfigError(f"Job {spec.full_name} has already ended on {self.name}.")
-        if (job := self.current) is not None:
-            raise ConfigError(
-                f"{self.name} runs one job at a time, and job {job.name} from {job.record.launcher_name} is "
-                f"{job.machine.state} there. Wait for it to end, or run `frogzmq stop {job.name}`."
-            )
-        if self.is_exiting:
-            raise ConfigError(f"The worker on {self.name} is exiting.")
+        self._check_free(spec.id)
         if (reason := self.unavailable()) and not spec.elastic:
             raise ConfigError(
                 f"{reason} Until then, {self.name} accepts only elastic jobs (--nnodes MIN:MAX)."
             )
+
+    def _check_free(self, job_id: str) -> None:
+        if (job := self.current) is not None:
+            raise ConfigError(
+                f"{self.name} runs one job at a time, and job {job.name} from {job.record.launcher_name} is "
+                f"{job.machine.state} there. Wait for it to end, or run `frogzmq stop {quote_job(job.name)}`."
+            )
+        if launcher := self._reserved_for(job_id):
+            raise ConfigError(f"{self.name} runs one job at a time, and {launcher} is launching one there.")
+        if self.is_exiting:
+            raise ConfigError(f"The worker on {self.name} is exiting.")
+
+    def _export(self, request: launch.FilesRequest) -> launch.FilesReply:
+        job = self._find(request.id)
+        if not (job.record.other_files if request.other_files else job.results is not Results.NONE):
+            raise ConfigError(f"The worker on {self.name} has no such files of job {job.name}.")
+        return job.export(request.wait_s, other_files=request.other_files)
+
+    def _mark_fetched(self, request: launch.FetchedRequest) -> None:
+        job = self._find(request.id)
+        if job.results.must_be_kept:
+            job.record.fetched = Results.FETCHED if request.is_complete else Results.PARTLY_FETCHED
+            job.save()
 
     def _stop(self, order: StopOrder, sealed: SealedOrder) -> None:
         job = self._jobs.get(order.id)
@@ -276,6 +343,8 @@ class Worker:
 
     def end_round(self, replies: orders.Replies, asked_at: float) -> None:
         """Act on the replies to a request that was sent after ``asked_at``."""
+        has_offers = any(row.launch for jobs in replies.values() for row in jobs.values())
+        no_space = self.storage.no_space(self.name) if has_offers else ""
         with self._changed:
             allows = self._policy.allows
             for jobs in replies.values():
@@ -287,13 +356,15 @@ class Worker:
                 spec = job.record.spec
                 states = orders.states_of(spec, replies)
                 named = {self._names.get(peer, peer): state for peer, state in states.items()}
-                is_complete = {*replies, peer_id_of(self.keys.public)} >= set(spec.workers)
-                job.post(lifecycle.Reports(named, asked_at, is_complete))
+                me = peer_id_of(self.keys.public)
+                if shortage := job.attendance.shortage(spec, states, me, self._names):
+                    job.post(lifecycle.TooFewMachines(shortage))
+                job.post(lifecycle.Reports(named, asked_at, is_complete={*replies, me} >= set(spec.workers)))
                 return
             for spec, order in orders.joinable_jobs(self.keys, allows, replies):
                 if spec.id not in self._jobs and spec.id not in self._past and self.current is None:
                     try:
-                        self._accept(spec, order, Origin.OTHER_WORKER)
+                        self._accept(spec, order, Origin.OTHER_WORKER, no_space)
                     except FrogError:  # it is in the event log
                         continue
 
@@ -301,10 +372,10 @@ class Worker:
 def _fit(rows: Iterable[ModelT]) -> list[ModelT]:
     """Return the first rows that fit into a reply."""
     kept: list[ModelT] = []
-    remaining = REPLY_BYTES - limits.TEXT_CHARS
-    for row in rows:
-        size = len(row.model_dump_json().encode()) + 1
-        if size <= remaining and len(kept) < limits.LISTED_JOBS:
-            kept.append(row)
-            remaining -= size
+    remaining = REPLY_BYTES - 8 * limits.TEXT_CHARS
+    for row in islice(rows, limits.LISTED_JOBS):
+        remaining -= len(row.model_dump_json().encode()) + 1
+        if remaining < 0:
+            break
+        kept.append(row)
     return kept

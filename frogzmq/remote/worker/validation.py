@@ -55,9 +55,7 @@ def _check_directories(spec: JobSpec) -> None:
         if inner.startswith(outer):
             raise ConfigError(f"The shared paths {outer!r} and {inner!r} overlap. Share only the first.")
     if any(f"{spec.output}/".startswith(f"{share.name}/") for share in spec.shares):
-        raise ConfigError(
-            f"The output directory {spec.output!r} is inside a shared path, which is read-only."
-        )
+        raise ConfigError(f"The output directory {spec.output!r} is inside a shared path.")
 
 
 def _check_variables(spec: JobSpec) -> None:

@@ -6,23 +6,27 @@ import os
 import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
-from frogzmq.errors import ConfigError, FrogError
-from frogzmq.files import expand_path
+from frogzmq.errors import ConfigError
+from frogzmq.files import describe_os_error, expand_path
+from frogzmq.platform import files
 from frogzmq.remote import accelerators, environments, huggingface
-from frogzmq.remote.worker.checkouts import CheckoutCache, Downloader, remove_if_incomplete
+from frogzmq.remote.names import join_names
+from frogzmq.remote.snapshots import Snapshot, Tree
+from frogzmq.remote.worker.checkouts import CheckoutCache
+from frogzmq.remote.worker.downloads import Downloader
+from frogzmq.remote.worker.loans import Loan
+from frogzmq.remote.worker.outputs import Outputs
 from frogzmq.remote.worker.processes import Installation, working_dir
-from frogzmq.remote.worker.records import JobRecord, remove_tree
-from frogzmq.remote.worker.validation import resolve_inside
-from frogzmq.store.checkout import checkout
+from frogzmq.remote.worker.records import remove_tree
 from frogzmq.store.disk import Store
-from frogzmq.store.importing import add_path
 from frogzmq.types import PeerId
-from frogzmq.wire.launch import JobSpec, Share
+from frogzmq.wire.launch import JobSpec
 
 POLL_INTERVAL_S = 0.02
+_PROJECT = "the working directory"
 _DEVICE_VARIABLES = ("VISIBLE_DEVICES", "ZE_AFFINITY_MASK", "ONEAPI_DEVICE_SELECTOR")  # suffixes
 
 
@@ -30,6 +34,7 @@ class Resources:
     """What the jobs of a worker share. ``directory`` is the worker's own, and ``env`` its environment."""
 
     def __init__(self, directory: Path, runtime_dir: Path, env: Mapping[str, str]) -> None:
+        self.directory = directory
         self.runtime_dir = runtime_dir
         self.env = dict(env)
         if path := env.get("FROGZMQ_CONFIG"):  # jobs have another working directory
@@ -77,9 +82,13 @@ class Workspace:
         self._note = note
         self._report = report
         self._inputs = ExitStack()  # holds them until the job has ended
-        self._output = ExitStack()  # holds it until the job is pruned
+        self._loans = [
+            Loan(directory, number, share, resources.checkouts, resources.store)
+            for number, share in enumerate(spec.shares)
+        ]
+        self.outputs = Outputs(self._root, spec, resources.store)
 
-    def prepare(self, launcher: PeerId) -> Installation:
+    def prepare(self, launcher: PeerId, *, has_run: bool) -> Installation:
         """Fetch the files and install the dependencies. After a restart, the working directory is kept."""
         spec = self._spec
         resources = self._resources
@@ -90,23 +99,12 @@ class Workspace:
             resources.runtime_dir,
             resources.env,
             launcher,
+            spec.workers,
             self.cancel,
             self._report,
             self._note,
         )
-        digests = [share.digest for share in (*spec.shares, *spec.models)]
-        self._inputs.enter_context(resources.checkouts.reserve(digests))
-        for digest in (spec.project, *digests):  # other workers fetch them from here
-            self._inputs.enter_context(resources.store.hold(digest))
-        if not self._root.exists():
-            downloader.fetch_and_checkout(spec.project, "the working directory", self._root, writable=True)
-        if not self._root.is_dir():
-            raise ConfigError("The job's working directory is a file.")
-        for share in spec.shares:
-            self._link(share, resources.checkouts.get(share.digest, share.name, downloader))
-        models = {
-            each.name: resources.checkouts.get(each.digest, each.name, downloader) for each in spec.models
-        }
+        models = self._fetch_files(downloader, has_run)
         self.has_files = True
         env |= huggingface.prepare_cache(self._directory / "huggingface", models, env)
         if models and huggingface.OFFLINE_VARIABLE not in {**resources.env, **spec.env}:
@@ -133,60 +131,55 @@ class Workspace:
             self._note(f"{error} Running one process. To run more, launch the job with --nproc-per-node.")
             return 1
 
-    def _link(self, share: Share, target: Path) -> None:
-        parent, _, name = share.name.rpartition("/")
-        path = resolve_inside(self._root, parent) / name
-        is_copy = self._directory / f"copied-{share.digest}"
-        if path.is_symlink():
-            path.unlink()
-        elif path.is_dir() and not any(path.iterdir()):
-            path.rmdir()
-        elif path.exists():
-            if is_copy.exists():
-                return
-            raise ConfigError(
-                f"{share.name} is shared, but it is also part of the shipped working directory."
-            )
-        path.parent.mkdir(parents=True, exist_ok=True)
-        try:
-            path.symlink_to(target, target.is_dir())
-        except OSError:  # on Windows, links need a privilege
-            is_copy.touch()
-            checkout(self._resources.store, share.digest, path)
+    def _fetch_files(self, downloader: Downloader, has_run: bool) -> dict[str, Path]:
+        """Fill the working directory, and return the paths of the models by name."""
+        spec, cache = self._spec, self._resources.checkouts
+        self._inputs.enter_context(cache.reserve([share.digest for share in (*spec.shares, *spec.models)]))
+        for digest in spec.digests:  # other workers fetch them from here
+            self._inputs.enter_context(self._resources.store.hold(digest))
+        if not self._root.exists():
+            snapshot = Snapshot(spec.project, spec.project_attributes)
+            downloader.use(snapshot.digests, _PROJECT, lambda: self._write_project(snapshot, downloader))
+        if not self._root.is_dir():
+            raise ConfigError("The job's working directory is a file.")
+        for loan in self._loans:
+            loan.take(downloader, self._note, has_run=has_run)
+        return {
+            each.name: cache.get(each.digest, each.name, downloader, read_only=True) for each in spec.models
+        }
 
-    def collect(self, has_run: bool) -> str:
-        """Release the inputs, and add the output directory to the store. Return its digest, if it exists."""
-        self._inputs.close()
-        spec = self._spec
-        if not spec.output or not has_run:
-            return ""
-        path = resolve_inside(self._root, spec.output)
-        if not path.exists():
-            self._note(f"The job did not create its output directory, {spec.output}.")
-            return ""
-        try:
-            manifest = add_path(
-                self._resources.store,
-                path,
-                name=f"output of {spec.full_name}",
-                progress=lambda done, total: self._report("Collecting the output.", done, total),
-                warn=self._note,
-            )
-        except FrogError as error:
-            raise ConfigError(
-                f"The job's output cannot be sent back. Copy it from {path} on this worker. Cause: {error}"
-            ) from error
-        self.keep_output(manifest.digest)
-        return manifest.digest
+    def _write_project(self, snapshot: Snapshot, downloader: Downloader) -> None:
+        downloader.require(snapshot.content)
+        tree = Tree.read(self._resources.store, snapshot)
+        incoming = self._directory / "incoming"
+        remove_tree(incoming)
+        downloader.write(snapshot.content, _PROJECT, incoming, is_cached=False)
+        if failed := tree.apply(incoming):
+            self._note(f"Warning: This system cannot create these links: {join_names(failed)}.")
+        files.replace(incoming, self._root)
 
-    def keep_output(self, digest: str) -> None:
-        with suppress(FrogError):  # the worker must start even if the disk is full
-            self._output.enter_context(self._resources.store.hold(digest))
+    def collect(self, *, has_run: bool) -> str:
+        """Release the inputs of a job that has ended. Return a summary of its other files."""
+        with self._inputs:
+            try:
+                if has_run and self.outputs.has_results:
+                    self.outputs.copy_linked_files(self._note)
+                elif has_run and self._spec.output:
+                    self._note(f"The job did not create its output directory, {self._spec.output}.")
+            except (ConfigError, OSError) as error:
+                cause = f"{describe_os_error(error, self._root)}." if isinstance(error, OSError) else error
+                self._note(
+                    f"Warning: The results may be incomplete, because their links were not copied: {cause}"
+                )
+            finally:
+                for loan in self._loans:
+                    loan.give_back()
+            return self.outputs.summarize_others() if has_run and self._root.is_dir() else ""
 
-    def remove(self, output_digest: str) -> None:
-        """Delete the job's directory."""
-        self._output.close()
-        JobRecord.delete(self._directory)  # first, so that a partly deleted job is not loaded
-        remove_tree(self._directory)
-        if output_digest:
-            remove_if_incomplete(self._resources.store, output_digest)
+    def delete_files(self, *, keep_results: bool) -> None:
+        """Delete the directories in the job's directory. The record and the log remain."""
+        if keep_results:
+            self.outputs.delete_others()
+        for path in list(self._directory.glob("*")):
+            if path.is_dir() and not (keep_results and path == self._root):
+                remove_tree(path)

@@ -39,12 +39,25 @@ def held():
     return machine
 
 
-def test_the_final_state_appears_only_after_the_output_and_a_lost_output_is_a_failure():
+def test_the_final_state_appears_only_after_the_files_are_listed():
     machine = running()
     assert machine.handle(Exited(0), 2) == [Effect.COLLECT]
     assert not machine.state.is_final
-    machine.handle(Collected("The disk is full."), 3)
-    assert machine.outcome == (JobState.FAILED, "The disk is full.")
+    machine.handle(Collected("Too many files."), 3)
+    assert (machine.state, machine.outcome.reason) == (JobState.FINISHED, "Too many files.")
+
+
+def test_a_shortage_ends_only_processes_that_wait_for_other_machines():
+    saving, waiting, paused = running(), running(), held()
+    for machine in (saving, waiting):
+        assert machine.handle(lifecycle.TooFewMachines("Too few."), 2) == [Effect.FIND_TEAM]
+    saving.handle(Exited(0), 3)
+    assert saving.outcome.state is JobState.FINISHED
+    assert waiting.handle(lifecycle.TooFewMachines("Too few.", is_waiting=True), 3) == [Effect.TERMINATE]
+    waiting.handle(Exited(130), 4)
+    assert paused.handle(lifecycle.TooFewMachines("Too few."), 4) == [Effect.COLLECT]
+    for machine in (waiting, paused):
+        assert (machine.outcome, machine.exit_code) == ((JobState.FAILED, "Too few."), None)
 
 
 def test_a_pause_kills_after_its_grace_period_and_shortens_that_of_a_stop():

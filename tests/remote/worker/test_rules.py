@@ -1,7 +1,9 @@
 """Passed-on orders, the validation of jobs, the log, the cache and the owner's settings."""
 
+import threading
 import time
 from datetime import datetime
+from unittest.mock import Mock
 
 import pytest
 from support.commands import frogzmq
@@ -11,10 +13,10 @@ from frogzmq.keys.keys import format_key, load_or_create, peer_id_of
 from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.remote.sealing import seal_order
 from frogzmq.remote.worker import checkouts, orders, service
+from frogzmq.remote.worker.downloads import Downloader
 from frogzmq.remote.worker.log import MAX_SEGMENTS, JobLog
 from frogzmq.remote.worker.settings import Policy, SettingsFile, WorkerSettings
 from frogzmq.remote.worker.validation import check_spec, resolve_inside
-from frogzmq.store.checkout import checkout
 from frogzmq.store.disk import Store
 from frogzmq.store.importing import add_path
 from frogzmq.wire import limits
@@ -125,14 +127,10 @@ def test_the_log_keeps_its_end_and_its_offsets_across_restarts(tmp_path):
 
 @pytest.mark.integration
 def test_the_cache_evicts_the_least_recently_used_checkout_that_is_not_in_use(tmp_path, monkeypatch):
-    class LocalDownloader:
-        def fetch_and_checkout(self, digest, name, dest, *, writable, make_space):
-            make_space(1)
-            checkout(store, digest, dest)
-
     monkeypatch.setattr(checkouts, "MAX_CACHED", 3)
     with Store(tmp_path / "store") as store:
         cache = checkouts.CheckoutCache(tmp_path / "cache", store)
+        downloader = Downloader(store, tmp_path, {}, "", [], threading.Event(), Mock(), Mock())
         digests = {}
         for name in "abcd":
             (tmp_path / name).write_text(name)
@@ -140,7 +138,7 @@ def test_the_cache_evicts_the_least_recently_used_checkout_that_is_not_in_use(tm
 
         def use(name):
             with cache.reserve([digests[name]]):
-                path = cache.get(digests[name], name, LocalDownloader())
+                path = cache.get(digests[name], name, downloader, read_only=True)
             time.sleep(0.02)  # timestamps are coarse
             return path
 

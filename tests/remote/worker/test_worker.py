@@ -71,7 +71,8 @@ def finish(worker, job):
 def read_output(worker, status, name):
     dest = worker.runtime_dir / f"output-{status.id}"
     with Store.of_peer(worker.runtime_dir) as store:
-        checkout(store, status.output_digest, dest, keep_chunks=True)
+        reply = worker.request(worker, launch.FilesRequest(id=status.id, wait_s=30.0), launch.FilesReply)
+        checkout(store, reply.content, dest, keep_chunks=True)
     return (dest / name).read_text()
 
 
@@ -96,12 +97,11 @@ def test_a_job_gets_its_files_and_variables_and_returns_its_output(cluster):
         assert status.exit_code == int(code)
         assert read_output(a, status, "1") == "shared"
         assert f"[1] ['--help', '{code}'] s3cret mine {job.full_name}" in laptop.log(a, job)
-        return (a.job_dir(job) / "work/in/data/x.txt").resolve()
+        [cached] = (a.runtime_dir / "worker/checkouts").glob("*/content/x.txt")
+        return cached
 
     first = run("0", JobState.FINISHED)
-    assert not first.stat().st_mode & 0o222
     assert run("3", JobState.FAILED) == first
-    first.chmod(0o644)
     first.write_text("edited")
     assert run("0", JobState.FINISHED) != first
     assert not first.exists()
@@ -177,7 +177,7 @@ def test_a_pause_and_the_hours_free_the_machine_and_the_job_continues_afterward(
         pids = wait_for_start(laptop, a, job, count)
         a.frogzmq("worker", *pause)
         status = laptop.wait_for(a, job, JobState.PAUSED)
-        assert (status.exit_code, status.output_digest) == (None, "")
+        assert (status.exit_code, status.results) == (None, "none")
         assert "The worker is paused until" in status.detail
         wait_until_gone(pids)
         a.frogzmq("worker", *resume)
@@ -242,7 +242,7 @@ def test_no_process_survives_its_worker_and_a_restarted_worker_rejoins(cluster):
 
 def test_old_jobs_are_deleted_and_cannot_be_replayed(cluster):
     laptop, a, _ = cluster.machines
-    a.start_worker("--allow", "laptop", before="import frogzmq.remote.worker.service as s; s.KEPT_JOBS = 1")
+    a.start_worker("--allow", "laptop", before="import frogzmq.remote.worker.storage as s; s.KEPT_JOBS = 1")
     first = laptop.launch(laptop.spec({"a.py": ""}, [a], script="missing.py"), [a])
     assert "missing.py is not among the files" in laptop.wait_for(a, first, JobState.FAILED).detail
     assert "not among the files" not in a.frogzmq("events")

@@ -1,4 +1,4 @@
-"""What a job reports if preparing its files or collecting its output goes wrong."""
+"""What a job reports if preparing its files goes wrong."""
 
 import os
 import threading
@@ -9,7 +9,7 @@ import pytest
 from frogzmq.errors import ConfigError, ContentNotFound
 from frogzmq.remote import accelerators
 from frogzmq.remote.environments import Canceled
-from frogzmq.remote.worker import checkouts
+from frogzmq.remote.worker import downloads
 from frogzmq.remote.worker.processes import working_dir
 from frogzmq.remote.worker.workspace import Resources, Workspace
 from frogzmq.wire.launch import JobSpec
@@ -52,33 +52,24 @@ def test_a_failed_accelerator_count_is_logged_and_not_cached(resources, job_dir,
     counts = []
     for _ in range(3):
         workspace = Workspace(job_dir, SPEC, resources, notes.append, Mock())
-        counts.append(workspace.prepare(LAUNCHER).nproc)
+        counts.append(workspace.prepare(LAUNCHER, has_run=False).nproc)
         workspace.collect(has_run=False)
     assert counts == [1, 4, 4]
     assert sum("No driver. Running one process." in note for note in notes) == 1
 
 
-def test_output_that_cannot_be_collected_is_kept_and_its_path_is_reported(resources, job_dir):
-    output = working_dir(job_dir) / "out"
-    (output / "back\\slash").write_text("weights")
-    with pytest.raises(ConfigError, match="backslash") as caught:
-        Workspace(job_dir, SPEC, resources, Mock(), Mock()).collect(has_run=True)
-    assert f"Copy it from {output} " in str(caught.value)
-    assert (output / "back\\slash").read_text() == "weights"
-
-
-def test_the_log_says_once_why_a_download_is_waiting(resources, tmp_path, monkeypatch):
+def test_the_log_says_once_why_a_download_is_waiting(resources, monkeypatch):
     client = MagicMock()
     client.__enter__().fetch.side_effect = [*[ContentNotFound("The files were changed.")] * 3, Canceled("")]
-    monkeypatch.setattr(checkouts, "StoreClient", Mock(return_value=client))
-    monkeypatch.setattr(checkouts, "is_listening", lambda _: True)
-    monkeypatch.setattr(checkouts, "RETRY_INTERVAL_S", 0)
+    monkeypatch.setattr(downloads, "StoreClient", Mock(return_value=client))
+    monkeypatch.setattr(downloads, "is_listening", lambda _: True)
+    monkeypatch.setattr(downloads, "RETRY_INTERVAL_S", 0)
     notes = []
-    downloader = checkouts.Downloader(
-        resources.store, resources.runtime_dir, {}, LAUNCHER, threading.Event(), Mock(), notes.append
+    downloader = downloads.Downloader(
+        resources.store, resources.runtime_dir, {}, LAUNCHER, [], threading.Event(), Mock(), notes.append
     )
     with pytest.raises(Canceled):
-        downloader.fetch_and_checkout(SPEC.project, "data", tmp_path / "data", writable=False)
+        downloader.use([SPEC.project], "data", lambda: downloader.require(SPEC.project))
     [note] = notes
     assert "The files were changed." in note
     assert "launch it again" in note

@@ -1,0 +1,122 @@
+"""Lends cached data to a job, so that it is an ordinary directory there and is still not copied.
+
+The checkout is renamed into the job's working directory, and back when the job has ended. What the job has
+written there stays with the job. Every step can be repeated after a crash.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from frogzmq.errors import ConfigError, FrogError
+from frogzmq.files import write_atomic
+from frogzmq.platform import files
+from frogzmq.remote.names import join_names
+from frogzmq.remote.snapshots import Snapshot, Tree
+from frogzmq.remote.worker.checkouts import CONTENT, CheckoutCache
+from frogzmq.remote.worker.downloads import Downloader
+from frogzmq.remote.worker.processes import working_dir
+from frogzmq.remote.worker.records import remove_tree
+from frogzmq.remote.worker.validation import resolve_inside
+from frogzmq.store.checkout import restamp
+from frogzmq.store.disk import Store
+from frogzmq.wire.launch import Share
+
+
+class Loan:
+    """The shared path with the position ``number`` among those of the job in ``directory``."""
+
+    def __init__(
+        self, directory: Path, number: int, share: Share, cache: CheckoutCache, store: Store
+    ) -> None:
+        self._root = working_dir(directory)
+        self._receipt = directory / f"loan-{number}"  # has the name of the cache's entry
+        self._written = directory / f"written-{number}"
+        self._name = share.name
+        self._snapshot = Snapshot(share.digest, share.attributes)
+        self._cache = cache
+        self._store = store
+        self._tree: Tree | None = None
+
+    @property
+    def _path(self) -> Path:
+        parent, _, name = self._name.rpartition("/")
+        return resolve_inside(self._root, parent) / name
+
+    def _origin(self) -> Path | None:
+        """Return where the checkout belongs, if the job has it."""
+        with suppress(FileNotFoundError):
+            content = self._cache.directory / Path(self._receipt.read_text("utf-8")).name / CONTENT
+            if content.is_symlink() or not content.exists():
+                return content
+        return None
+
+    def take(self, downloader: Downloader, note: Callable[[str], None], *, has_run: bool) -> None:
+        """Put the data into the working directory, unless the job already has it."""
+        path = self._path
+        is_lent, exists = self._origin() is not None, os.path.lexists(path)
+        if (is_lent or exists) if has_run else (is_lent and exists):
+            return
+        if path.is_dir() and not any(path.iterdir()):
+            path.rmdir()
+        elif exists and not self._receipt.exists():
+            raise ConfigError(
+                f"{self._name} is shared, but it is also part of the shipped working directory."
+            )
+        remove_tree(path)  # an unfinished copy
+        snapshot = self._snapshot
+        content = self._cache.get(snapshot.content, self._name, downloader, read_only=False)
+        attributes = snapshot.digests[1:]
+        self._tree = downloader.use(attributes, self._name, lambda: Tree.read(self._store, snapshot))
+        if failed := self._cache.restore(content, snapshot, self._tree):
+            note(f"Warning: This system cannot create these links in {self._name}: {join_names(failed)}.")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_atomic(self._receipt, content.parent.name, "record of the shared data", private=True)
+        try:
+            files.replace(content, path)
+        except OSError as error:  # the owner may have moved the cache to another disk
+            note(
+                f"Copying {self._name}, because it cannot be moved out of {content.parent}: {error.strerror}."
+            )
+            (partial(shutil.copytree, symlinks=True) if content.is_dir() else shutil.copy2)(content, path)
+            return
+        with suppress(OSError):  # the store reads it for other workers, but on Windows links need a privilege
+            content.symlink_to(path, path.is_dir())
+
+    def give_back(self) -> None:
+        """Return the data to the cache. If that fails, it remains among the job's files."""
+        with suppress(OSError, FrogError):
+            if (content := self._origin()) is not None and content.parent.is_dir():
+                content.unlink(missing_ok=True)
+                self._move_back(content, self._tree or Tree.read(self._store, self._snapshot))
+        self._tree = None
+        with suppress(OSError, FrogError):
+            self._receipt.unlink(missing_ok=True)
+            if self._written.exists():
+                _move_into(self._written, self._path)
+
+    def _move_back(self, content: Path, tree: Tree) -> None:
+        path = self._path
+        changes = list(tree.changes(os.fspath(path)))
+        if changes == [""]:  # the job has replaced it
+            return
+        for change in changes:
+            (self._written / change).parent.mkdir(parents=True, exist_ok=True)
+            files.replace(path / change, self._written / change)
+        files.replace(path, content)
+        if content.is_file():  # renaming has changed its ctime
+            restamp(self._store, self._snapshot.content, content, tree.entries)
+
+
+def _move_into(source: Path, target: Path) -> None:
+    if target.is_dir() and source.is_dir() and not source.is_symlink():
+        for path in list(source.iterdir()):
+            _move_into(path, target / path.name)
+        source.rmdir()
+    else:
+        files.replace(source, target)

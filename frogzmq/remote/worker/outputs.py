@@ -1,0 +1,136 @@
+"""What a job has written: its results, which are in its output directory, and its other files."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from frogzmq.errors import ConfigError, FrogError
+from frogzmq.platform import files
+from frogzmq.remote.names import count_files, join_names
+from frogzmq.remote.project import is_environment
+from frogzmq.remote.snapshots import Snapshot, Tree, add_snapshot
+from frogzmq.remote.worker.records import remove_tree
+from frogzmq.remote.worker.validation import resolve_inside
+from frogzmq.store.disk import Store
+from frogzmq.store.listing import STAGING_SUFFIX
+from frogzmq.store.scanning import Scan, Scope, inner_target, scan
+from frogzmq.text import format_bytes
+from frogzmq.wire import limits
+from frogzmq.wire.launch import FilesReply, JobSpec
+
+SUMMARY_CHARS = 400
+
+
+class Outputs:
+    """The files of a job that has ended in the working directory ``root``. These methods block."""
+
+    def __init__(self, root: Path, spec: JobSpec, store: Store) -> None:
+        self._root = Path(os.path.realpath(root))
+        self._spec = spec
+        self._store = store
+
+    @property
+    def has_results(self) -> bool:
+        """Whether the output directory exists. In doubt it does, so that it is kept."""
+        try:
+            os.lstat(self._root / self._spec.output)
+        except OSError as error:
+            return bool(self._spec.output) and not isinstance(error, FileNotFoundError | NotADirectoryError)
+        return bool(self._spec.output)
+
+    def _scan_results(self, warn: Callable[[str], None]) -> Scan:
+        path = resolve_inside(self._root, self._spec.output)
+        return scan(Scope(os.fspath(path), keeps_links=True, tolerant=True), self._store.private_dirs, warn)
+
+    def _scan_others(self) -> Scan:
+        shipped = Tree()  # if the store has evicted the listing, every file counts as written
+        with suppress(FrogError):
+            shipped = Tree.read(self._store, Snapshot(self._spec.project, self._spec.project_attributes))
+        root, output = os.fspath(self._root), self._spec.output
+
+        def excludes(path: str, entry: os.DirEntry[str]) -> bool:
+            if path == output or entry.name == "__pycache__":
+                return True
+            if entry.is_dir(follow_symlinks=False):
+                return is_environment(Path(entry.path))
+            return shipped.is_unchanged(path, entry.path) or (
+                entry.is_symlink() and not inner_target(root, path)
+            )
+
+        scope = Scope(root, excludes=excludes, keeps_links=True, tolerant=True)
+        return scan(scope, self._store.private_dirs, lambda text: None)
+
+    def copy_linked_files(self, warn: Callable[[str], None]) -> None:
+        """Replace the links that lead out of the results by copies, because their targets will not last."""
+        found = self._scan_results(warn)
+        root = Path(found.scope.root)
+        outermost = {*found.followed}
+        copies: dict[str, Path] = {}
+        try:
+            for entry, _, _ in found.sources if outermost else ():
+                parts = entry.path.split("/")
+                prefixes = ("/".join(parts[:count]) for count in range(1, len(parts) + 1))
+                if link := next((prefix for prefix in prefixes if prefix in outermost), ""):
+                    top = copies.setdefault(link, root / f"{link}{STAGING_SUFFIX}")
+                    _copy_entry(root / entry.path, top / entry.path[len(link) + 1 :])
+            for link, copy in copies.items():
+                (root / link).unlink()
+                files.replace(copy, root / link)
+        finally:
+            for copy in copies.values():
+                remove_tree(copy)
+
+    def summarize_others(self) -> str:
+        """Describe the other files, as in ``runs/ (3 files, 1.0 MiB), a.txt (5 B)``. Empty if none exist."""
+        sizes: Counter[str] = Counter()
+        counts: Counter[str] = Counter()
+        for entry, _, _ in self._scan_others().sources:
+            if not entry.is_directory:
+                top = "".join(entry.path.partition("/")[:2])
+                sizes[top] += entry.size
+                counts[top] += 1
+        text = join_names(
+            f"{top} ({f'{count_files(counts[top])}, ' * top.endswith('/')}{format_bytes(size)})"
+            for top, size in sizes.most_common()
+        )
+        return limits.clip(text, SUMMARY_CHARS)
+
+    def export(self, progress: Callable[[int, int], None], *, other_files: bool) -> FilesReply:
+        """Add the results or the other files to the store, which refers to them in place."""
+        path = self._root if other_files else self._root / self._spec.output
+        name = f"{'other files' if other_files else 'output'} of {self._spec.full_name}"
+        try:
+            found = self._scan_others() if other_files else self._scan_results(lambda text: None)
+            snapshot = add_snapshot(self._store, found, name, progress=progress)
+        except FrogError as error:
+            raise ConfigError(f"{error} The files remain in {path} on that machine.") from error
+        omitted = ""
+        if found.unusable:
+            reasons = join_names(f"{path!r} ({why})" for path, why in sorted(found.unusable.items()))
+            omitted = limits.clip(f"These files cannot be sent, and remain in {path} there: {reasons}.")
+        return FilesReply(content=snapshot.content, attributes=snapshot.attributes, omitted=omitted)
+
+    def delete_others(self) -> None:
+        """Delete everything in the working directory but the results."""
+        output = self._root / self._spec.output
+        kept = [output, Path(os.path.realpath(output))]
+        pending = [self._root]
+        while pending and not any(path == self._root for path in kept):
+            with suppress(OSError):
+                for path in list(pending.pop().iterdir()):
+                    if not any(each.is_relative_to(path) for each in kept):
+                        remove_tree(path)
+                    elif path not in kept and not path.is_symlink():
+                        pending.append(path)
+
+
+def _copy_entry(source: Path, target: Path) -> None:
+    if source.is_dir():
+        target.mkdir(source.stat().st_mode | 0o700, exist_ok=True)
+    else:
+        shutil.copy2(source, target)

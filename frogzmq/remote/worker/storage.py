@@ -1,0 +1,169 @@
+"""A worker's jobs on its disk: which are kept, and whether there is space for another one.
+
+The files of the last few jobs are kept. Of an older job, only results that nobody has fetched remain.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from frogzmq.errors import ConfigError, FrogError
+from frogzmq.files import disk_of
+from frogzmq.remote import environments
+from frogzmq.remote.names import SHOWN_ID_CHARS
+from frogzmq.remote.worker.checkouts import remove_if_incomplete
+from frogzmq.remote.worker.job import Job, JobContext
+from frogzmq.remote.worker.lifecycle import Origin
+from frogzmq.remote.worker.records import JobRecord, PastJobs, remove_tree
+from frogzmq.remote.worker.usage import Usage
+from frogzmq.remote.worker.workspace import Resources
+from frogzmq.text import format_bytes
+from frogzmq.wire import limits
+
+KEPT_JOBS = 10  # that have ended
+MIN_FREE_BYTES = 8 << 20  # for a new job
+USAGE_LIFETIME_S = 30.0  # measuring can take seconds, and launchers repeat their requests
+
+
+class Storage:
+    """Hold the worker's lock to use the attributes, but not to call the methods, which block.
+
+    Attributes:
+        jobs: By id, oldest first.
+    """
+
+    def __init__(self, directory: Path, context: JobContext) -> None:
+        self.jobs_dir = directory / "jobs"
+        self.jobs: dict[str, Job] = {}
+        self.past = PastJobs(directory)
+        self._changed = context.changed
+        self._resources = context.resources
+        self._busy = threading.Lock()  # held while files are deleted
+        self._usage: tuple[float, Usage] | None = None  # with the time until which it is used
+        self._leftovers: list[Path] = []
+        loaded = []
+        for path in self.jobs_dir.glob("*"):
+            if (record := JobRecord.load(path)) is not None:
+                loaded.append((record, path))
+            elif not JobRecord.exists(path):  # a record of another release is left alone
+                self._leftovers.append(path)
+        with self._changed:
+            for record, path in sorted(loaded, key=lambda pair: pair[0].accepted_at):
+                self.jobs[record.spec.id] = Job(path, record, Origin.RESTART, context)
+
+    def maintain(self) -> None:
+        """Delete what has expired, and catch up with what could not be written. Call this regularly."""
+        with self._changed:
+            self.past.save()
+            for job in self.jobs.values():
+                job.maintain()
+        self._prune(KEPT_JOBS, ())
+
+    def clean(self, discard: Collection[str]) -> None:
+        """Delete what the current job does not use. Unfetched results go only if they are in ``discard``."""
+        self._prune(0, discard)
+        with self._changed:  # a job that is paused has not reserved its data if the worker is not running
+            in_use = [
+                each for job in self.jobs.values() if not job.has_ended for each in job.record.spec.digests
+            ]
+        with self._resources.checkouts.reserve(in_use):
+            self._resources.checkouts.clear()
+        environments.clean(self._resources.environments_dir)
+        store = self._resources.store
+        for entry in store.entries():
+            if not entry.announced and not entry.pinned and entry.digest not in in_use:
+                store.remove(entry.digest)
+        self._usage = None
+
+    def _prune(self, kept: int, discard: Collection[str]) -> None:
+        with self._busy:
+            while self._leftovers:
+                remove_tree(self._leftovers.pop())
+            with self._changed:
+                ended = [job for job in self.jobs.values() if job.has_ended]
+            for job in ended[: max(len(ended) - kept, 0)]:
+                with suppress(OSError):
+                    if not job.results.must_be_kept or job.record.spec.id in discard:
+                        self._remove(job)
+                    elif not job.record.is_trimmed:
+                        self._trim(job)
+
+    def _trim(self, job: Job) -> None:
+        job.workspace.delete_files(keep_results=True)
+        with self._changed:
+            job.record.is_trimmed, job.record.other_files = True, ""
+            job.save()
+
+    def _remove(self, job: Job) -> None:
+        job.workspace.delete_files(keep_results=False)  # first, because the disk may be full
+        with self._changed:
+            job.record.other_files = ""
+            self.past.add(job.record.spec.id)
+            if not self.past.save():  # until then, only the record keeps the job from running again
+                return
+            JobRecord.delete(job.directory)
+            del self.jobs[job.record.spec.id]
+        remove_tree(job.directory)
+        for digest in job.record.exported:
+            remove_if_incomplete(self._resources.store, digest)
+
+    def no_space(self, machine: str) -> str:
+        """Return why there is no space for a new job on this ``machine``, or an empty string."""
+        disk = disk_of(self.jobs_dir)
+        with self._changed:
+            count = len(self.jobs)
+        if disk.full or disk.free < MIN_FREE_BYTES:
+            problem = f"{format_bytes(disk.free)} free" if disk.has_free_inodes else "no free inodes"
+            problem = f"The disk {disk.mount} of {machine} is full ({problem} of {format_bytes(disk.total)})."
+        elif count >= limits.UNFETCHED_JOBS:
+            problem = f"{machine} keeps {count:,} jobs for their unfetched results, which is the limit."
+        else:
+            return ""
+        usage = self._usage
+        if usage is None or time.monotonic() >= usage[0]:
+            measured = Usage.measure(self._resources.directory, self._resources.store)
+            usage = self._usage = time.monotonic() + USAGE_LIFETIME_S, measured
+        return limits.clip(f"{problem} {usage[1]} To free space, run `frogzmq worker clean` there.")
+
+    def max_content_bytes(self) -> int | None:
+        """Return a size that content cannot exceed. What is already cached need not fit into the store."""
+        with suppress(FrogError):
+            return self._resources.store.max_bytes + self._resources.checkouts.size()
+        return None
+
+
+def find_ended_jobs(directory: Path, names: Sequence[str] | None) -> list[str]:
+    """Return the ids of the ended jobs with these full names or id prefixes, or with None of all."""
+    records = filter(None, map(JobRecord.load, (directory / "jobs").glob("*")))
+    specs = [record.spec for record in records if record.outcome is not None]
+    if names is None:
+        return [spec.id for spec in specs]
+    ids = []
+    for name in names:
+        is_id = len(name) >= SHOWN_ID_CHARS
+        matches = [
+            spec.id for spec in specs if name == spec.full_name or (is_id and spec.id.startswith(name))
+        ]
+        if len(matches) != 1:
+            raise ConfigError(
+                f"{name!r} is not the full name of a job that has ended here. `frogzmq worker status` lists "
+                "the jobs. Nothing was deleted."
+            )
+        ids += matches
+    return ids
+
+
+def clean_while_stopped(
+    directory: Path, runtime_dir: Path, env: Mapping[str, str], discard: Collection[str]
+) -> None:
+    """Like ``Storage.clean``, for a worker that is not running. A job that has not ended is not resumed."""
+    resources = Resources(directory, runtime_dir, env)
+    context = JobContext(
+        resources, threading.Condition(), lambda task: None, lambda kind, text: None, lambda: None
+    )
+    with resources.store:
+        Storage(directory, context).clean(discard)

@@ -1,0 +1,81 @@
+"""Measures and describes what a worker keeps on its disk."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from frogzmq.errors import FrogError
+from frogzmq.remote.names import join_names
+from frogzmq.remote.worker.processes import working_dir
+from frogzmq.remote.worker.records import JobRecord
+from frogzmq.store.disk import Store
+from frogzmq.text import format_bytes
+
+
+def size_on_disk(root: Path) -> int:
+    """Return the size of a file, or of the files in a directory. Links are not followed."""
+    total = 0
+    pending = [os.fspath(root)]
+    while pending:
+        path = pending.pop()
+        with suppress(OSError):
+            if os.path.isdir(path) and not os.path.islink(path):
+                pending += [os.path.join(path, name) for name in os.listdir(path)]
+            else:
+                total += os.lstat(path).st_size
+    return total
+
+
+class Usage(NamedTuple):
+    """Sizes in bytes."""
+
+    unfetched: dict[str, int]  #: The results that have not been fetched, by the job's full name.
+    jobs: int  #: Everything else in the jobs' directories.
+    shared: int
+    environments: int
+    store: int
+
+    @classmethod
+    def measure(cls, directory: Path, store: Store) -> Usage:
+        """Measure the worker's ``directory``. The worker need not be running."""
+        unfetched = dict(_unfetched_results((directory / "jobs").glob("*")))
+        in_store = 0
+        with suppress(FrogError):
+            in_store = store.used_bytes()
+        jobs, shared, environments = (
+            size_on_disk(directory / name) for name in ("jobs", "checkouts", "environments")
+        )
+        return cls(unfetched, max(jobs - sum(unfetched.values()), 0), shared, environments, in_store)
+
+    @property
+    def total(self) -> int:
+        return sum(self.parts().values())
+
+    def parts(self) -> dict[str, int]:
+        """Return the sizes by a description of each part."""
+        largest = sorted(self.unfetched, key=lambda name: -self.unfetched[name])
+        return {
+            "unfetched results" + f" ({join_names(largest)})" * bool(largest): sum(self.unfetched.values()),
+            "other files and logs of jobs": self.jobs,
+            "cached data and models": self.shared,
+            "Python environments": self.environments,
+            "the store": self.store,
+        }
+
+    def __str__(self) -> str:
+        parts = sorted(self.parts().items(), key=lambda part: -part[1])
+        listed = ", ".join(f"{format_bytes(size)} for {name}" for name, size in parts if size)
+        return f"The worker uses {format_bytes(self.total)}{': ' * bool(listed)}{listed}."
+
+
+def _unfetched_results(directories: Iterable[Path]) -> Iterable[tuple[str, int]]:
+    for directory in directories:
+        record = JobRecord.load(directory)
+        if record and record.outcome and record.starts and record.spec.output and record.fetched.must_be_kept:
+            path = working_dir(directory) / record.spec.output
+            if os.path.lexists(path):
+                yield record.spec.full_name, size_on_disk(path)
