@@ -20,6 +20,7 @@ from frogzmq.cli.options import RuntimeDir
 from frogzmq.commands import EXIT_CHECK_FAILED, new_app, report_unknown_variables, show_version
 from frogzmq.config import as_range, locate_runtime_dir
 from frogzmq.errors import ConfigError
+from frogzmq.text import printable_lines
 
 app = new_app("A fault-tolerant torch.distributed backend for heterogeneous machines and slow links.")
 # options after the first argument are passed on, not parsed
@@ -152,6 +153,7 @@ def run(  # noqa: PLR0913  one parameter per option
     output: options.OutputDir = None,
     env: options.Variables = None,
     detach: options.Detach = False,
+    max_restarts: options.MaxRestarts = None,
     runtime: RuntimeDir = None,
 ) -> None:
     """Run a training script on one or more machines, like torchrun but without a master address.
@@ -168,24 +170,28 @@ def run(  # noqa: PLR0913  one parameter per option
     exits with 0 if the job has finished. Ctrl-C stops the job, but a closed terminal does not.
     """
     report_unknown_variables()
-    if on is not None:
+    if on:
         if node_rank >= 0:
             raise ConfigError("--node-rank cannot be combined with --on, which assigns the ranks by itself.")
         from frogzmq.cli.jobs.launch import LaunchOptions, launch
         from frogzmq.remote.launcher.contents import CommandLine
 
-        line = CommandLine(script, arguments or (), module, share or (), output, env or ())
-        raise typer.Exit(
-            launch(line, LaunchOptions(on, job, nnodes, nproc_per_node or 0, timeout, detach, runtime))
+        line = CommandLine(script, arguments or (), module, share or (), _last_output(output), env or ())
+        how = LaunchOptions(
+            ",".join(on), job, nnodes, nproc_per_node or 0, timeout, detach, runtime, max_restarts
         )
-    for option, value in {"--share": share, "--output": output, "--env": env, "--detach": detach}.items():
-        if value not in (None, False, []):
+        raise typer.Exit(launch(line, how))
+    given = {"--share": share, "--output": output, "--env": env, "--detach": detach}
+    for option, value in (given | {"--max-restarts": max_restarts is not None}).items():
+        if value:
             raise ConfigError(
                 f"{option} requires --on, as in `frogzmq run --on all`. If the option is meant for the "
                 "script, put it after the script's name."
             )
-    from frogzmq.local_launcher import launcher
+    from frogzmq.local_launcher import launcher, scripts
 
+    if not module:
+        scripts.require_python_script(Path(script), script)
     nnodes = "1" if nnodes is None else nnodes
     command = [sys.executable, *(["-m"] if module else []), script, *(arguments or [])]
     name = job or Path(script).name
@@ -200,6 +206,16 @@ def run(  # noqa: PLR0913  one parameter per option
         command, name[:64], min_nodes, nproc_per_node or 1, node_rank, timeout, maximum
     )
     raise typer.Exit(launcher.launch(spec, runtime))
+
+
+def _last_output(outputs: list[str] | None) -> str | None:
+    if outputs and len(set(outputs)) > 1:
+        text = (
+            f"frogzmq run: warning: --output was given {len(outputs)} times, and only {outputs[-1]} is "
+            "brought back. Let the script write all its results into one directory."
+        )
+        print(printable_lines(text), file=sys.stderr)
+    return outputs[-1] if outputs else None
 
 
 @app.command("stop")
@@ -222,6 +238,7 @@ def stop_job(
         ),
     ] = False,
     runtime: RuntimeDir = None,
+    yes: options.Yes = False,
 ) -> None:
     """Checkpoint and stop all members of a Team, or stop any job that was started with 'frogzmq run --on'.
 
@@ -237,7 +254,7 @@ def stop_job(
     from frogzmq.cli.jobs.stop import stop
 
     report_unknown_variables()
-    raise typer.Exit(stop(runtime, job, timeout, force=force))
+    raise typer.Exit(stop(runtime, job, timeout, force=force, yes=yes))
 
 
 app.command()(jobs)

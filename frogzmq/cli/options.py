@@ -17,12 +17,12 @@ RuntimeDir = Annotated[
     ),
 ]
 Workers = Annotated[
-    str | None,
+    list[str] | None,
     typer.Option(
         "--on",
         metavar="MACHINES",
         help="Ship the working directory to the workers on these machines, and run the script there: 'all', "
-        "or names separated by commas. See 'frogzmq worker'.",
+        "or names separated by commas. Can be repeated. See 'frogzmq worker'.",
     ),
 ]
 Shares = Annotated[
@@ -35,7 +35,7 @@ Shares = Annotated[
     ),
 ]
 OutputDir = Annotated[
-    str | None,
+    list[str] | None,
     typer.Option(
         "--output",
         metavar="DIR",
@@ -50,6 +50,21 @@ Variables = Annotated[
         metavar="NAME[=VALUE]",
         help="With --on: set this environment variable for the script. No others are sent. Can be repeated.",
     ),
+]
+DEFAULT_MAX_RESTARTS = 3
+MaxRestarts = Annotated[
+    int | None,
+    typer.Option(
+        "--max-restarts",
+        metavar="N",
+        min=0,
+        max=4096,
+        help="With --on: how often a member of a Team that has crashed is restarted while the others are "
+        f"still training. Default: {DEFAULT_MAX_RESTARTS}.",
+    ),
+]
+Yes = Annotated[
+    bool, typer.Option("--yes", "-y", help="Do not ask before acting on a job that another machine launched.")
 ]
 Detach = Annotated[
     bool,

@@ -39,6 +39,9 @@ class Rule(NamedTuple):
     ignores: bool  # False for a negation
     directories_only: bool
     start: int | None  # where the part of a path that the pattern sees starts; None for the last component
+    text: str = ""  # as it is written
+    file: Path = Path()
+    line: int = 0
 
 
 class Rules(NamedTuple):
@@ -55,7 +58,13 @@ class Rules(NamedTuple):
             return self
         except OSError as error:  # without its rules, secrets could be shipped
             raise ConfigError(f"Cannot read {path}: {error.strerror}.") from None
-        added = [rule for line in text.split("\n") if (rule := _parse(line.removesuffix("\r"), prefix))]
+        added = [
+            rule._replace(
+                text=line.encode("latin-1").decode(errors="replace").strip(), file=path, line=number
+            )
+            for number, line in enumerate(text.split("\n"), 1)
+            if (rule := _parse(line.removesuffix("\r"), prefix))
+        ]
         unions = [
             (_union(rule.regex for rule in added if rule.start == start), start)
             for start in {rule.start for rule in added}
@@ -77,10 +86,8 @@ class Rules(NamedTuple):
         if not any(regex.match(name if start is None else path[start:]) for regex, start in self.unions):
             return
         for rule in self.rules:
-            regex, _, directories_only, start = rule
-            if (is_directory or not directories_only) and regex.match(
-                name if start is None else path[start:]
-            ):
+            subject = name if rule.start is None else path[rule.start :]
+            if (is_directory or not rule.directories_only) and rule.regex.match(subject):
                 yield rule
 
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import posixpath
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,8 +15,12 @@ from frogzmq.errors import ConfigError
 from frogzmq.keys.keys import KEY_FILE
 from frogzmq.platform.files import home_dir
 from frogzmq.remote.gitignore import Rules, inherited_rules
+from frogzmq.remote.names import quote
 from frogzmq.runtime.directories import default_state_dirs
+from frogzmq.store.listing import MAX_ENTRIES, STAGING_SUFFIX, path_problem
+from frogzmq.store.scanning import inner_target
 
+OTHER_VERSIONS = ".frogzmq-other-versions"  #: Inside the output directory. Each delivery replaces it.
 _NEVER_SHIPPED = frozenset({".git", ".env", "__pycache__"})
 _ENVIRONMENT_MARKERS = frozenset({"pyvenv.cfg", "conda-meta"})
 
@@ -23,15 +29,23 @@ class Selection(NamedTuple):
     """Sorted POSIX paths, relative to the working directory."""
 
     files: list[str]
+    directories: list[str]
+    links: dict[str, str]  # relative symlinks that are shipped as links, and their targets
     skipped_links: dict[str, Path]  # symlinks whose targets are not shipped, and those targets
 
 
 def select_files(root: Path, exclude: Sequence[Path] = ()) -> list[str]:
-    """Return the files that ``select`` ships."""
-    return select(root, exclude).files
+    """Return the files that ``select`` ships, also under the names of the symlinks that lead to them."""
+    return select(root, exclude, keeps_links=False).files
 
 
-def select(root: Path, exclude: Sequence[Path] = (), env: Mapping[str, str] | None = None) -> Selection:
+def select(
+    root: Path,
+    exclude: Sequence[Path] = (),
+    env: Mapping[str, str] | None = None,
+    *,
+    keeps_links: bool = True,
+) -> Selection:
     """Select the files in ``root`` that git would not ignore.
 
     ``.git``, ``.env``, ``.env.*``, ``__pycache__``, virtual environments and frogzmq's state directories are
@@ -39,8 +53,9 @@ def select(root: Path, exclude: Sequence[Path] = (), env: Mapping[str, str] | No
 
     Args:
         root: The working directory.
-        exclude: Files and directories to leave out, absolute or relative to ``root``.
+        exclude: Files and directories that are shipped separately, absolute or relative to ``root``.
         env: Locates the home directory. The default is this process's environment.
+        keeps_links: Whether relative symlinks remain links. Other symlinks become copies.
 
     Raises:
         ConfigError: If ``root`` is not a project's directory, or a directory in it cannot be read.
@@ -50,12 +65,16 @@ def select(root: Path, exclude: Sequence[Path] = (), env: Mapping[str, str] | No
     state_roots = [path.parent for path in default_state_dirs(env)]
     excluded = {path for item in (*exclude, *state_roots) for path in _relative_forms(root, root / item)}
     try:
-        files, links = _walk(root, excluded)
+        files, directories, links = _walk(root, excluded)
+        shipped = {".", *files, *directories}
+        trees = [(root / item).relative_to(root) for item in exclude if (root / item).is_relative_to(root)]
+        kept = _inner_links(root, links, shipped, trees) if keeps_links else {}
     except OSError as error:
         raise ConfigError(
             f"Cannot read {error.filename}: {error.strerror}. If it is not needed, add it to .gitignore."
         ) from None
-    return _add_links(root, files, links)
+    files, skipped = _add_links(root, files, links, kept)
+    return Selection(files, sorted(directories), kept, skipped)
 
 
 def _check_root(root: Path, env: Mapping[str, str]) -> None:
@@ -94,9 +113,15 @@ def is_never_shipped(name: str) -> bool:
     return name in _NEVER_SHIPPED or name.startswith(".env.")
 
 
-def _walk(root: Path, excluded: set[str]) -> tuple[list[str], list[str]]:
-    """Return the regular files and the symlinks that are not ignored."""
+def is_own_directory(name: str) -> bool:
+    """Return whether frogzmq has created a directory of this name for fetched files."""
+    return name == OTHER_VERSIONS or name.endswith(STAGING_SUFFIX)
+
+
+def _walk(root: Path, excluded: set[str]) -> tuple[list[str], list[str], list[str]]:
+    """Return the regular files, the directories and the symlinks that are not ignored."""
     files: list[str] = []
+    directories: list[str] = []
     links: list[str] = []
     secrets: set[str] = set()  # the targets of symlinks such as .env
     inherited, root_prefix = inherited_rules(root)
@@ -105,16 +130,20 @@ def _walk(root: Path, excluded: set[str]) -> tuple[list[str], list[str]]:
         prefix, rules = pending.pop()
         directory = root / prefix
         with os.scandir(directory) as scan:
-            entries = {entry.name: entry for entry in scan}
+            entries = {entry.name: entry for entry in islice(scan, MAX_ENTRIES + 1)}
         is_state = KEY_FILE.parts[0] in entries and os.path.lexists(directory / KEY_FILE)
         if is_state or _ENVIRONMENT_MARKERS & entries.keys():
             continue
+        _check_count(root, max(len(entries), len(files) + len(directories) + len(links)))
+        directories += [prefix[:-1]] * (path_problem(prefix[:-1]) is None)
         rules = rules.inside(directory, root_prefix + prefix, entries)
         for name, entry in entries.items():
             path, is_directory = prefix + name, entry.is_dir(follow_symlinks=False)
             if is_never_shipped(name):
                 secrets.update(_relative_forms(root, root / path) if entry.is_symlink() else ())
-            elif path in excluded or rules.ignores(root_prefix + path, is_directory):
+            elif (
+                path in excluded or is_own_directory(name) or rules.ignores(root_prefix + path, is_directory)
+            ):
                 continue
             elif entry.is_symlink():
                 links.append(path)
@@ -122,11 +151,36 @@ def _walk(root: Path, excluded: set[str]) -> tuple[list[str], list[str]]:
                 pending.append((f"{path}/", rules))
             elif entry.is_file():  # not a socket, pipe or device
                 files.append(path)
-    return [path for path in files if path not in secrets], links
+    return [path for path in files if path not in secrets], directories, links
 
 
-def _add_links(root: Path, files: list[str], links: list[str]) -> Selection:
-    """Add the selected files that symlinks lead to, under the symlinks' names.
+def _check_count(root: Path, count: int) -> None:
+    if count > MAX_ENTRIES:
+        raise ConfigError(
+            f"The working directory {root} exceeds the limit of {MAX_ENTRIES:,} files and directories. Add "
+            "what the job does not need to .gitignore, and pass data in parts with --share."
+        )
+
+
+def _inner_links(root: Path, links: list[str], shipped: set[str], trees: list[Path]) -> dict[str, str]:
+    """Return the targets of the relative symlinks that lead to a ``shipped`` path, or into ``trees``."""
+    kept = {}
+    names = set(links)
+    for link in links:
+        if target := inner_target(os.fspath(root), link):
+            resolved = Path(os.path.realpath(root / link)).relative_to(root)
+            parent = posixpath.dirname(link)
+            if resolved.as_posix() in shipped or any(map(resolved.is_relative_to, trees)):
+                is_direct = (hop := posixpath.normpath(posixpath.join(parent, target))) in names
+                is_direct |= hop == resolved.as_posix()  # otherwise it passes a link that may be left out
+                kept[link] = target if is_direct else posixpath.relpath(resolved.as_posix(), parent or ".")
+    return kept
+
+
+def _add_links(
+    root: Path, files: list[str], links: list[str], kept: Container[str]
+) -> tuple[list[str], dict[str, Path]]:
+    """Add the selected files that the other symlinks lead to, under their names. Return the skipped ones too.
 
     A symlink to a directory is not listed itself, because the store would add everything in that directory.
     """
@@ -134,15 +188,48 @@ def _add_links(root: Path, files: list[str], links: list[str]) -> Selection:
     inside = {k: v.relative_to(root).as_posix() for k, v in targets.items() if v.is_relative_to(root)}
     regular = set(files)
     direct = sorted([*files, *(link for link, target in inside.items() if target in regular)])
-    selected, skipped = list(direct), {}
+    selected, skipped = [path for path in direct if path not in kept], {}
     for link, target in targets.items():
-        if inside.get(link) in regular:
+        if link in kept or inside.get(link) in regular:
             continue
         below = []
         if link in inside and not (root / link).is_relative_to(target):
             start, end = (bisect_left(direct, inside[link] + bound) for bound in "/0")  # "0" follows "/"
             below = direct[start:end]
         selected += [link + path[len(inside[link]) :] for path in below]
+        _check_count(root, len(selected))
         if not below:
             skipped[link] = target
-    return Selection(sorted(selected), skipped)
+    return sorted(selected), skipped
+
+
+def explain_omission(root: Path, path: str, to_share: str = "") -> str:
+    """Return why ``select`` leaves out the existing ``path`` and how to ship it, or "" if it does not.
+
+    The advice is to share ``to_share``, or else the outermost directory that was left out.
+    """
+    rules, root_prefix = inherited_rules(root)
+    prefix = ""
+    for name in path.split("/"):
+        present = [each for each in (".git", ".gitignore") if os.path.lexists(root / prefix / each)]
+        rules = rules.inside(root / prefix, root_prefix + prefix, present)
+        current = prefix + name
+        is_link = (root / current).is_symlink()
+        rule = next(rules.matching(root_prefix + current, (root / current).is_dir() and not is_link), None)
+        if is_never_shipped(name) or is_environment(root / current):
+            return (
+                f"{path} was not shipped, because .git, .env files and virtual environments never are. Pass "
+                "variables with --env NAME."
+            )
+        if rule is not None and rule.ignores:
+            file = os.path.relpath(rule.file, root)
+            reason = f"of the rule `{rule.text}` in {file}, line {rule.line}"
+        elif is_link and not (root / current).resolve().is_relative_to(root):
+            reason = f"{current} is a link that leads out of the working directory"
+        else:
+            prefix = f"{current}/"
+            continue
+        return (
+            f"{path} was not shipped, because {reason}. To ship it, add --share {quote(to_share or current)}."
+        )
+    return ""

@@ -8,9 +8,12 @@ from pathlib import Path
 import pytest
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote.launcher import contents
-from frogzmq.remote.launcher.contents import CommandLine, check_contents
+from frogzmq.remote import project
+from frogzmq.remote.launcher import cautions
+from frogzmq.remote.launcher.contents import CommandLine, Surroundings, check_contents
+from frogzmq.remote.launcher.records import DeliveryRecord, Records
 from frogzmq.remote.launcher.shipping import add_contents
+from frogzmq.store import importing, listing
 from frogzmq.store.checkout import checkout
 from frogzmq.store.disk import Store
 
@@ -27,7 +30,7 @@ def root(tmp_path):
         "project/.gitignore": "data/\nout/\nscratch.py\n",
         "project/train.py": "",
         "project/scratch.py": "",
-        "project/.env": "",
+        "project/.env.local": "",
         "project/data/a.txt": "",
         "project/out/model.pt": "",
         "project/out/.env": "",
@@ -41,10 +44,16 @@ def root(tmp_path):
     return tmp_path / "project"
 
 
-def check(root, script="train.py", **fields):
+def check(root, script="train.py", *, shell=None, store_bytes=1 << 30, **fields):
     notes = []
-    env = {"HOME": os.fspath(root.parent / "home"), "TOKEN": "secret"}
-    return check_contents(CommandLine(script, **fields), root, env, notes.append), "\n".join(notes)
+    env = {"HOME": os.fspath(root.parent / "home"), "TOKEN": "secret"} | (shell or {})
+    store = Store(root.parent / "store", store_bytes)
+    here = Surroundings(root, env, store, Records(root.parent).result_directories())
+    return check_contents(CommandLine(script, **fields), here, notes.append), "\n".join(notes)
+
+
+def paths(found):
+    return [source.entry.path for source in found.sources]
 
 
 def test_shares_and_output_are_shipped_although_ignored(root):
@@ -53,8 +62,18 @@ def test_shares_and_output_are_shipped_although_ignored(root):
         root, os.fspath(root / "train.py"), shares=shares, output="./out/", env=["TOKEN", "A=b=c"]
     )
     assert found.script == "train.py"
-    assert found.files == [".gitignore", "configs/base.toml", "train.py"]
-    assert [(share.name, share.files) for share in found.shares] == [("data", None), ("images", None)]
+    assert paths(found.project) == [
+        ".gitignore",
+        "configs",
+        "configs/base.toml",
+        "out",
+        "out/model.pt",
+        "train.py",
+    ]
+    assert {share.name: paths(share.listing) for share in found.shares} == {
+        "data": ["a.txt"],
+        "images": ["1.png"],
+    }
     assert (found.output, found.output_files) == ("out", ["model.pt"])
     assert found.env == {"TOKEN": "secret", "A": "b=c"}
     assert notes == "../sets/images is outside the working directory. The script finds it as ./images."
@@ -62,7 +81,7 @@ def test_shares_and_output_are_shipped_although_ignored(root):
 
 def test_a_shared_directory_leaves_out_secrets(root):
     write(root, {"data/.env": "", "data/.git/HEAD": "", "data/venv/pyvenv.cfg": ""})
-    assert check(root, shares=["data"])[0].shares[0].files == ["a.txt"]
+    assert paths(check(root, shares=["data"])[0].shares[0].listing) == ["a.txt"]
 
 
 @pytest.mark.parametrize(
@@ -71,13 +90,16 @@ def test_a_shared_directory_leaves_out_secrets(root):
         ({"script": "missing.py"}, "does not exist"),
         ({"script": "configs"}, "is not a file"),
         ({"script": "../outside.py"}, "outside the working directory"),
+        ({"script": "run.sh"}, "run.sh is a shell script"),
+        ({"script": "launch"}, "launch is a shell script"),
+        ({"script": "a.ipynb"}, "a.ipynb is a notebook"),
         ({"script": "scratch.py"}, "ignored by .gitignore"),
         ({"script": "scratch", "module": True}, "scratch.py would not be shipped"),
         ({"script": "a/b", "module": True}, "not the name of a module"),
         ({"shares": ["owner/model"]}, "write hf:owner/model"),
         ({"shares": ["."]}, "is the working directory"),
         ({"shares": [".."]}, "contains the working directory"),
-        ({"shares": [".env"]}, "never shipped"),
+        ({"shares": [".env.local"]}, "never shipped"),
         ({"shares": ["../sets/configs"]}, "configs/base.toml is shipped too"),
         ({"shares": ["data"], "output": "data/out"}, "overlaps --output"),
         ({"output": ""}, "inside the working directory"),
@@ -89,6 +111,7 @@ def test_a_shared_directory_leaves_out_secrets(root):
     ],
 )
 def test_mistakes_are_refused(root, fields, message):
+    write(root, {"run.sh": "python train.py", "launch": "#!/usr/bin/env bash\n", "a.ipynb": "{}"})
     with pytest.raises(ConfigError, match=message):
         check(root, **fields)
 
@@ -111,6 +134,87 @@ def test_arguments_that_name_missing_paths_get_a_warning(root):
     )
 
 
+def test_an_absolute_path_into_the_project_gets_a_warning_before_it_exists(root):
+    notes = check(root, arguments=["--output_dir", os.fspath(root / "new dir/a")])[1]
+    assert "Pass 'new dir/a' instead, and add --output 'new dir/a'" in notes
+    assert check(root, arguments=[f"dir={root / 'out/2'}"], output="out")[1].endswith("Pass out/2 instead.")
+    assert "In --env LOGS" in check(root, env=[f"LOGS={root / 'logs'}"])[1]
+    assert check(root, arguments=[os.fspath(root.parent / "nowhere")])[1] == ""
+
+
+def test_variables_that_the_script_may_depend_on_are_named(root):
+    shell = {"PYTHONPATH": os.pathsep.join([os.fspath(root / "configs"), os.fspath(root.parent)])}
+    assert "add --env PYTHONPATH=configs" in check(root, shell=shell)[1]
+    assert check(root, shell=shell, env=["PYTHONPATH=configs"])[1] == ""
+    write(root, {".env": "A=1"})
+    assert ".env is never shipped" in check(root)[1]
+
+
+CREDENTIALS = [
+    ".netrc",
+    ".aws/credentials",
+    ".ssh/work",
+    "id_ed25519",
+    "a/kaggle.json",
+    "prod.env",
+    "server.pem",
+]
+CREDENTIALS += [".git-credentials", ".pypirc", ".cache/huggingface/token", "wandb.key"]
+
+
+def test_credentials_are_named_unless_they_are_shared_by_name(root):
+    harmless = {
+        "ca.pem": "-----BEGIN CERTIFICATE-----",
+        ".ssh/work.pub": "",
+        "token": "",
+        "credentials.py": "",
+    }
+    write(root, dict.fromkeys(CREDENTIALS, "-----BEGIN OPENSSH PRIVATE KEY-----") | harmless)
+    write(root, {"data/kaggle.json": ""})
+    project_note, share_note = check(root, shares=["data"])[1].splitlines()
+    listed, remedy = project_note.partition("workers: ")[2].split(". To leave them out, ")
+    assert sorted(listed.split(", ")) == sorted(CREDENTIALS)
+    assert remedy.startswith("add them to .gitignore")
+    assert "data/kaggle.json. To leave them out, move them out of data" in share_note
+    assert check(root, shares=["data", "data/kaggle.json", *CREDENTIALS])[1] == ""
+
+
+def test_the_results_of_another_job_get_a_warning(root):
+    write(root, {"runs/first/model.pt": ""})
+    Records(root.parent).save_delivery(root / "runs/first", DeliveryRecord(job="train.py-111111"))
+    assert "add /runs/first/ to .gitignore" in check(root, output="runs/second")[1]
+    assert check(root, output="runs/first")[1] == check(root, shares=["runs/first"])[1] == ""
+
+
+def test_a_link_that_leaves_the_output_directory_gets_a_warning(root):
+    (root / "out/latest").symlink_to("model.pt")
+    (root / "out/images").symlink_to(root.parent / "sets/images")
+    found, notes = check(root, output="out")
+    assert (found.links, found.output_files) == ({"out/latest": "model.pt"}, ["model.pt", "latest"])
+    assert "lead out of out: out/images." in notes
+
+
+def test_limits_are_checked_before_anything_is_read(root, monkeypatch):
+    monkeypatch.setattr(importing, "read_spans", None)
+    write(root, {"big/file": "x" * 5000})
+    with pytest.raises(ConfigError, match=r"store is 4.0 KiB. The largest entries are big/ "):
+        check(root, store_bytes=4096)
+    (root / "data" / ("d/" * 70)).mkdir(parents=True)
+    with pytest.raises(ConfigError, match="limit of 64 levels"):
+        check(root, shares=["data"])
+    for module in (listing, project):
+        monkeypatch.setattr(module, "MAX_ENTRIES", 50)
+    write(root, {f"../sets/images/{number}": "" for number in range(10)})
+    for number in range(10):
+        (root / f"../sets/configs/{number}").symlink_to("../images")
+    (root / "many").symlink_to("../sets/configs")
+    with pytest.raises(ConfigError, match="limit of 50 files"):
+        check(root, shares=["many"])
+    write(root, {f"configs/{number}": "" for number in range(60)})
+    with pytest.raises(ConfigError, match="working directory .* exceeds the limit of 50"):
+        check(root)
+
+
 def test_launch_options_after_the_script_get_a_warning(root):
     notes = check(root, arguments=["--share=data", "--detach", "--output", "x"])[1]
     assert "--share follows the script" in notes
@@ -119,7 +223,7 @@ def test_launch_options_after_the_script_get_a_warning(root):
 
 
 def test_a_large_project_names_its_largest_entries(root, monkeypatch):
-    monkeypatch.setattr(contents, "LARGE_PROJECT_BYTES", 1000)
+    monkeypatch.setattr(cautions, "LARGE_PROJECT_BYTES", 1000)
     write(root, {"wandb/1": "x" * 1024, "wandb/2": "x" * 1024})
     assert "The largest entries are wandb/ (2.0 KiB), " in check(root)[1]
 
@@ -171,8 +275,8 @@ def ship(root, **fields):
     """Return the paths that a worker receives: those of the first share, or else of the project."""
     dest = root.parent / "received"
     with Store(root.parent / "store") as store, ExitStack() as holds:
-        shipment = add_contents(store, check(root, **fields)[0], holds, lambda *_: None, print)
-        checkout(store, shipment.shares[0].digest if shipment.shares else shipment.project, dest)
+        shipment = add_contents(store, check(root, **fields)[0], holds, lambda *_: None)
+        checkout(store, shipment.shares[0].digest if shipment.shares else shipment.project.content, dest)
     return {path.relative_to(dest).as_posix() for path in dest.rglob("*")}
 
 
@@ -209,8 +313,8 @@ def test_editing_any_source_file_sends_under_1_mb_to_three_workers(root):
     with Store(root.parent / "store") as store, ExitStack() as holds:
 
         def chunks():
-            shipment = add_contents(store, check(root)[0], holds, lambda *_: None, print)
-            return set(store.manifest(shipment.project).chunks)
+            shipment = add_contents(store, check(root)[0], holds, lambda *_: None)
+            return {chunk for digest in shipment.project for chunk in store.manifest(digest).chunks}
 
         before = chunks()
         largest = store.read_chunk(max(before, key=lambda chunk: chunk.size).digest)

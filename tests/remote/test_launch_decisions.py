@@ -182,10 +182,10 @@ def test_finding_a_job():
     ]
     jobs = list_jobs({A: WorkerStatus(name="", jobs=rows), B: OFFLINE})
     for text, index in {"": 1, "src/train.py": 1, "train.py-abcd10": 0, "ABCD1": 0, "café.py": 2}.items():
-        assert find_job(jobs, text).info == rows[index]
-    assert find_job(jobs, "f") is None
+        assert find_job(jobs, text, A.peer).info == rows[index]
+    assert find_job(jobs, "f", A.peer) is None
     with pytest.raises(ConfigError, match="matches several jobs"):
-        find_job(jobs, "abcd")
+        find_job(jobs, "abcd", A.peer)
     jobs = list_jobs({A: WorkerStatus(name="", jobs=rows), B: BUSY})
     with pytest.raises(ConfigError, match="train.py-abcd20, train.py-111111"):
-        find_job(jobs, "train.py", must_be_unique=True)
+        find_job(jobs, "train.py", A.peer, must_be_unique=True)

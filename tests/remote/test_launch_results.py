@@ -1,20 +1,24 @@
 """Merging the machines' output directories into the local one, and the launcher's pins."""
 
 import itertools
+import os
 import shutil
+import stat
 from pathlib import Path
 
 import pytest
 from support.launches import A, B, C, status
 
 from frogzmq.errors import PeerUnreachable
+from frogzmq.platform import files as platform_files
 from frogzmq.remote.launcher import records
 from frogzmq.remote.launcher.listing import Job
-from frogzmq.remote.launcher.merging import OTHER_VERSIONS
-from frogzmq.remote.launcher.results import Delivery
-from frogzmq.store.checkout import checkout
+from frogzmq.remote.launcher.results import Delivery, Offer
+from frogzmq.remote.project import OTHER_VERSIONS
+from frogzmq.remote.snapshots import add_snapshot
 from frogzmq.store.disk import Store
 from frogzmq.store.importing import add_path
+from frogzmq.store.scanning import Scope, scan
 from frogzmq.wire.launch import JobState
 
 
@@ -22,7 +26,23 @@ def write(root: Path, files: dict[str, str]) -> None:
     root.mkdir(exist_ok=True)
     for name, text in files.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(text, encoding="utf-8")
+        if callable(text):
+            text(root / name)
+        else:
+            (root / name).write_text(text, encoding="utf-8")
+
+
+def link(target):
+    return lambda path: path.symlink_to(target)
+
+
+def dated(text, mtime, mode=0o644):
+    def create(path):
+        path.mkdir(exist_ok=True) if text is None else path.write_text(text)
+        path.chmod(mode)
+        os.utime(path, (mtime, mtime))
+
+    return create
 
 
 def read(root: Path) -> dict[str, str]:
@@ -42,32 +62,38 @@ class Laptop:
         self.store = Store(root / "store", 1 << 30)
         self.records = records.Records(root)
         self.numbers = itertools.count(1)
+        self.snapshots = {}
         self.offline = []
         self.messages = []
 
     def launch(self) -> int:
         number = next(self.numbers)
+        shipped = (path for path in self.out.rglob("*") if path.is_symlink() or path.is_file())
+        names = [path.relative_to(self.out).as_posix() for path in shipped]
         self.records.save_launch(
-            str(number) * 32, self.root, "out", read(self.out) if self.out.exists() else []
+            str(number) * 32, self.root, "out", [n for n in names if OTHER_VERSIONS not in n]
         )
         return number
 
     def deliver(self, number, finished, stopped=None, directory=None):
-        statuses = {}
+        statuses, offers = {}, []
         for machine, files in (finished | (stopped or {})).items():
             write(self.root / "work", files)
-            digest = add_path(self.store, self.root / "work", copy=True).digest
+            found = scan(Scope(os.path.realpath(self.root / "work"), keeps_links=True), (), print)
+            key = str(files)  # a worker's files keep their times between fetches
+            self.snapshots[key] = self.snapshots.get(key) or add_snapshot(self.store, found, "", copy=True)
+            offers.append(Offer(machine, self.snapshots[key]))
             shutil.rmtree(self.root / "work")
             state = JobState.FINISHED if machine in finished else JobState.STOPPED
             fields = {"id": str(number) * 32, "created_at": float(number), "output": "out"}
-            statuses[machine] = status(state, output_digest=digest, **fields)
-        delivery = Delivery(Job(statuses), directory or self.out, self.records, self.messages.append)
-        return delivery.run(self.store, self.download, again=directory is not None)
+            statuses[machine] = status(state, **fields)
+        self.delivery = Delivery(Job(statuses), directory or self.out, self.records, self.messages.append)
+        return self.delivery.run(self.store, offers, self.fetch, again=directory is not None)
 
-    def download(self, digest, sources, dest):
+    def fetch(self, digest, sources, use):
         if sources == self.offline:
             raise PeerUnreachable("It is offline.")
-        checkout(self.store, digest, dest, keep_chunks=True)
+        use()
 
 
 @pytest.fixture
@@ -116,8 +142,9 @@ def test_only_a_finished_job_deletes_files(laptop):
 def test_results_are_not_written_through_a_link(laptop):
     write(laptop.out, {})
     write(laptop.root / "elsewhere", {})
+    job = laptop.launch()
     (laptop.out / "link").symlink_to(laptop.root / "elsewhere")
-    laptop.deliver(laptop.launch(), {A: {"link/file": "job"}})
+    laptop.deliver(job, {A: {"link/file": "job"}})
     assert read(laptop.root / "elsewhere") == {}
     assert read(laptop.out / OTHER_VERSIONS) == {"a/link/file": "job"}
 
@@ -129,6 +156,7 @@ def test_the_newer_job_wins_in_either_order(laptop, order):
     for job in order:
         laptop.deliver(job, {A: {"model": str(job)}})
     assert read(laptop.out) == {"model": "2"}
+    assert laptop.delivery.received == ({A: True} if order == (1, 2) else {})
     assert laptop.deliver(1, {A: {"model": "1"}}, directory=laptop.root / "other")
     assert read(laptop.root / "other") == {"model": "1"}
 
@@ -165,7 +193,7 @@ def test_results_of_an_offline_machine_are_added_later(laptop):
     outputs = {A: {"model": "final"}}, {B: {"model": "early"}}
     laptop.offline = [A]
     assert not laptop.deliver(job, *outputs)
-    assert read(laptop.out) == {"model": "early"}
+    assert (read(laptop.out), laptop.delivery.received) == ({"model": "early"}, {B: True})
     laptop.offline = []
     assert laptop.deliver(job, *outputs)
     assert read(laptop.out) == {"model": "final", f"{OTHER_VERSIONS}/b/model": "early"}
@@ -205,3 +233,40 @@ def test_fetching_again_without_a_machine_keeps_its_results(laptop):
     laptop.offline = []
     assert laptop.deliver(job, {}, {B: early})
     assert read(laptop.out) == final | {"log": "b", f"{OTHER_VERSIONS}/b/model": "early"}
+
+
+def test_times_private_modes_and_empty_directories_arrive(laptop):
+    write(laptop.out, {"same": dated("x", 100), "old": dated("y", 100)})
+    files = {"same": dated("x", 300), "old": dated("y", 100), "b/key": dated("k", 200, 0o600)}
+    laptop.deliver(
+        laptop.launch(), {A: files | {"b": dated(None, 250, 0o700), "empty": dated(None, 50, 0o755)}}
+    )
+    infos = {path.relative_to(laptop.out).as_posix(): path.stat() for path in laptop.out.rglob("*")}
+    times = {"same": 300, "old": 100, "b/key": 200, "b": 250, "empty": 50}
+    assert {name: info.st_mtime for name, info in infos.items()} == times
+    assert [stat.S_IMODE(infos[name].st_mode) for name in ("b", "b/key")] == [0o700, 0o600]
+
+
+def test_a_link_follows_the_latest_run_and_replaces_a_copy(laptop):
+    write(laptop.out, {"run1/model": "1", "latest/model": "1"})  # older releases followed links
+    laptop.deliver(laptop.launch(), {A: {"run1/model": "1", "run2/model": "2", "latest": link("run2")}})
+    assert os.readlink(laptop.out / "latest") == "run2"
+    laptop.deliver(laptop.launch(), {A: {"run2/model": "2", "run3/model": "3", "latest": link("run3")}})
+    assert os.readlink(laptop.out / "latest") == "run3"
+    assert read(laptop.out) == {"run2/model": "2", "run3/model": "3"}
+    laptop.deliver(laptop.launch(), {A: {"run3/model": "3", "latest/model": "4"}})
+    assert read(laptop.out) == {"run3/model": "3", "latest/model": "4"}
+
+
+def test_a_link_does_not_lead_outside_through_one_of_the_users(laptop):
+    job = laptop.launch()
+    write(laptop.out, {"big": link(laptop.root)})
+    laptop.deliver(job, {A: {"latest": link("big/store")}})
+    assert not os.path.lexists(laptop.out / "latest")
+
+
+def test_a_name_that_this_system_refuses_costs_only_that_file(laptop, monkeypatch):
+    monkeypatch.setattr(platform_files, "is_reserved_name", lambda name: ":" in name)
+    assert laptop.deliver(laptop.launch(), {A: {"a": "1", "bb:c/log": "2", "d": "3"}})
+    assert (read(laptop.out), laptop.delivery.received) == ({"a": "1", "d": "3"}, {A: False})
+    assert "remain on a: 'bb:c' (this system does not allow its name)" in laptop.messages[0]

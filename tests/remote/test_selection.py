@@ -114,12 +114,17 @@ def test_a_symlink_is_shipped_only_if_its_target_is(tmp_path: Path) -> None:
         "lib2": "lib",
         "loop": "loop",
         "lib/up": "..",
+        "absolute": root / "lib",
+        "ignored.pem": "lib/a.py",
+        "c.py": "ignored.pem",
     }.items():
         (root / name).symlink_to(target)
     os.mkfifo(root / "pipe")
     selection = project.select(root)
-    assert selection.files == [".gitignore", "b.py", "lib.txt", "lib/a.py", "lib2/a.py"]
-    assert selection.skipped_links.keys() == {*skipped, "loop", "lib/up"}
+    assert selection.files == [".gitignore", "absolute/a.py", "lib.txt", "lib/a.py"]
+    assert selection.links == {"b.py": "lib/a.py", "lib2": "lib", "lib/up": "..", "c.py": "lib/a.py"}
+    assert selection.skipped_links.keys() == {*skipped, "loop"}
+    assert {"b.py", "lib2/a.py"} < set(project.select_files(root))
     assert selection.skipped_links["data"] == root.parent / "data"
     assert "data" not in project.select(root, [root / "data"]).skipped_links  # it is shared instead
 

@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from frogzmq.cli.options import RuntimeDir
+from frogzmq.cli.options import RuntimeDir, Yes
 
 
 def jobs(
@@ -34,7 +34,7 @@ def logs(
         typer.Argument(
             metavar="JOB",
             help="The job's name, the full name that 'frogzmq jobs' shows, or the start of its id. Default: "
-            "the newest job that has not ended, or else the newest job.",
+            "the newest job that has not ended, preferably this machine's, or else the newest job.",
         ),
     ] = "",
     follow: Annotated[
@@ -50,11 +50,21 @@ def logs(
         ),
     ] = None,
     runtime: RuntimeDir = None,
+    *,
+    other_files: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR",
+            help="Store the files that the job wrote outside its output directory in this directory.",
+        ),
+    ] = None,
+    yes: Yes = False,
 ) -> None:
     """Print the output of a job that was started with 'frogzmq run --on', and fetch its results.
 
     Run it on any machine that the job's workers allow. With -f, the exit code is that of the job.
     """
     from frogzmq.cli.jobs.manage import show_logs
+    from frogzmq.cli.jobs.session import Destinations
 
-    raise typer.Exit(show_logs(runtime, job, follow=follow, output=output))
+    raise typer.Exit(show_logs(runtime, job, Destinations(output, other_files), follow=follow, yes=yes))

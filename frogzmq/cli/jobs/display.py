@@ -16,6 +16,7 @@ from frogzmq.wire.reports import printable
 
 PROGRESS_INTERVAL_S = 0.1
 LOGGED_PROGRESS_INTERVAL_S = 5.0  # if stderr is not a terminal
+RECENT_OUTPUT_BYTES = 32 << 10
 
 
 class _Pipe(Log):
@@ -48,6 +49,7 @@ class JobDisplay:
         self._command = command
         self._name_width = 0
         self._screens: dict[str, RankScreen] = {}
+        self._recent: dict[str, bytes] = {}
         self._progress: dict[str, Row] = {}
         self._shown_at = 0.0
         self._log_progress_at = 0.0
@@ -84,6 +86,7 @@ class JobDisplay:
 
     def output(self, machine: str, data: bytes) -> None:
         """Print the next part of a machine's output. It may end anywhere."""
+        self._recent[machine] = (self._recent.get(machine, b"") + data)[-RECENT_OUTPUT_BYTES:]
         screen = self._screens.get(machine)
         if screen is None:
             screen = self._screens[machine] = RankScreen(
@@ -93,6 +96,9 @@ class JobDisplay:
         if reopened := screen.take_reopened():
             self._stdout.remove(reopened)
         self.refresh()
+
+    def recent_output(self, machine: str) -> str:
+        return self._recent.get(machine, b"").decode(errors="replace")
 
     def end_output(self, machine: str) -> None:
         """Print a machine's unfinished line."""

@@ -3,29 +3,39 @@
 from __future__ import annotations
 
 import math
+import os
 import secrets
-import shlex
 import sys
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from frogzmq.cli.jobs.connect import find_machines, open_cluster
 from frogzmq.cli.jobs.display import JobDisplay
-from frogzmq.cli.jobs.session import JobSession
+from frogzmq.cli.jobs.fetching import fetch_previous_results
+from frogzmq.cli.jobs.session import Destinations, JobSession
+from frogzmq.cli.options import DEFAULT_MAX_RESTARTS
 from frogzmq.client.store import StoreClient
-from frogzmq.config import as_range, environment, state_dir
+from frogzmq.config import as_range, environment, locate_runtime_dir, state_dir
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
-from frogzmq.remote.launcher.contents import CommandLine, Contents, check_contents
+from frogzmq.remote.launcher.contents import (
+    CommandLine,
+    Contents,
+    Surroundings,
+    check_contents,
+    output_directory,
+)
 from frogzmq.remote.launcher.follower import Follower
 from frogzmq.remote.launcher.listing import NAME_CHARS, launch_name
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.remote.launcher.placement import Demand, Placement, is_available, place
-from frogzmq.remote.launcher.records import Records
+from frogzmq.remote.launcher.records import AwaitedRecord, ProjectRecord, Records
 from frogzmq.remote.launcher.shipping import add_contents
 from frogzmq.remote.launcher.supervisor import Supervisor
+from frogzmq.remote.names import quote_job
 from frogzmq.remote.sealing import seal_order
 from frogzmq.remote.worker.validation import check_spec
 from frogzmq.store.disk import Store
@@ -35,11 +45,12 @@ from frogzmq.wire.launch import JobSpec
 ALL = "all"
 ELASTIC_SURVEY_S = 2.0  # A slower machine joins an elastic job a moment later.
 MAX_SURVEY_AGE_S = 10.0  # If reading the files takes longer, the workers are asked again.
+PLACEMENT_ATTEMPTS = 3  # if other launches take the workers first
 EXIT_BROKEN_PIPE = 141  # as if by SIGPIPE, because the job's outcome is unknown
 
 
 class LaunchOptions(NamedTuple):
-    """The options of ``frogzmq run --on`` that do not concern files. ``None`` and 0 select the default."""
+    """The options of ``frogzmq run --on`` that do not concern files. Empty values select the default."""
 
     on: str
     name: str = ""
@@ -48,6 +59,11 @@ class LaunchOptions(NamedTuple):
     timeout_s: float = 1800.0
     detach: bool = False
     runtime: Path | None = None
+    max_restarts: int | None = None
+
+    @property
+    def is_all(self) -> bool:
+        return ALL in (name.strip() for name in self.on.split(","))
 
 
 def launch(command: CommandLine, options: LaunchOptions) -> int:
@@ -69,12 +85,15 @@ def _launch(command: CommandLine, options: LaunchOptions) -> int:
     if not math.isfinite(options.timeout_s):
         raise ConfigError("--timeout: With --on, give a finite number of seconds.")
     nnodes = None if options.nnodes is None else as_range(options.nnodes, "--nnodes")
-    with JobDisplay("run") as display:
-        contents = check_contents(command, Path.cwd(), environment(), display.say)
+    records = Records(state_dir(locate_runtime_dir(explicit=options.runtime)[0]))
+    with JobDisplay("run") as display, Store.of_peer(options.runtime) as store, ExitStack() as holds:
+        _catch_up(command, options, records, display)
+        here = Surroundings(Path.cwd(), environment(), store, records.result_directories())
+        contents = check_contents(command, here, display.say)
         is_elastic = bool(contents.elastic_api) if options.nnodes is None else ":" in options.nnodes
-        demand = Demand(is_elastic, options.on.strip() != ALL, nnodes)
+        demand = Demand(is_elastic, not options.is_all, nnodes, contents.largest_bytes)
         spec = _draft_spec(command, contents, options, is_elastic)
-        with open_cluster(options.runtime, persistent=True) as cluster, ExitStack() as holds:
+        with open_cluster(options.runtime, persistent=True) as cluster:
             seal_order(cluster.keys, [], spec)  # fails if it is too large
             machines = find_machines(cluster, options.on) if demand.is_named else cluster.machines
             placement = _choose_machines(cluster, machines, demand)
@@ -82,16 +101,41 @@ def _launch(command: CommandLine, options: LaunchOptions) -> int:
             spec, size = _ship(cluster, spec, contents, holds, display)
             if time.monotonic() > chosen_at + MAX_SURVEY_AGE_S:
                 placement = _choose_machines(cluster, machines, demand)
+            placement = _reserve(
+                cluster, spec, placement, lambda: _choose_machines(cluster, machines, demand)
+            )
             for note in placement.notes:
                 display.say(note)
-            workers = [machine.peer for machine in placement.addressed]
-            limits = {"min_nodes": placement.min_nodes, "max_nodes": placement.max_nodes}
-            spec = spec.model_copy(update={"workers": workers, **limits})
-            _pin(cluster, spec)
+            spec = _commit(cluster, spec, contents, placement, records)
             display.say(_describe_kind(contents, demand, placement))
+            if options.max_restarts and not is_elastic:
+                display.say(
+                    "warning: --max-restarts has no effect, because only elastic jobs restart members."
+                )
             names = ", ".join(machine.name for machine in placement.accepting)
             display.say(f"Starting job {spec.full_name} on {names}, with {format_bytes(size)} of files.")
             return _run(cluster, spec, placement, options, display)
+
+
+def _catch_up(command: CommandLine, options: LaunchOptions, records: Records, display: JobDisplay) -> None:
+    """Fetch the previous results of the output directory, so that the script can resume from them."""
+    root = Path.cwd().resolve()
+    output = "" if command.output is None else output_directory(root, command.output)
+    if output and records.awaited(root / output):
+        with open_cluster(options.runtime, persistent=True) as cluster:
+            fetch_previous_results(cluster, root / output, output, display)
+
+
+def _reserve(
+    cluster: Cluster, spec: JobSpec, placement: Placement, choose: Callable[[], Placement]
+) -> Placement:
+    for _ in range(PLACEMENT_ATTEMPTS - 1):
+        with suppress(ConfigError):
+            cluster.reserve(placement.accepting, spec.id)
+            return placement
+        placement = choose()
+    cluster.reserve(placement.accepting, spec.id)
+    return placement
 
 
 def _draft_spec(
@@ -112,6 +156,7 @@ def _draft_spec(
         min_nodes=1,
         max_nodes=1,
         nproc=options.nproc,
+        max_restarts=DEFAULT_MAX_RESTARTS if options.max_restarts is None else options.max_restarts,
         timeout_s=float(options.timeout_s),
         workers=[],
     )
@@ -124,7 +169,7 @@ def _choose_machines(cluster: Cluster, machines: list[Machine], demand: Demand) 
         if demand.is_named and not demand.is_elastic:
             return Absence(Cause.OFFLINE) not in answers.values()
         needed = demand.nnodes[0] if demand.nnodes and not demand.is_elastic else 1
-        return sum(map(is_available, answers.values())) >= needed
+        return sum(is_available(answer, demand) for answer in answers.values()) >= needed
 
     survey = Survey(cluster, machines)
     if demand.is_elastic and not demand.is_named:
@@ -145,21 +190,34 @@ def _ship(
             spec.id, contents.root, contents.output, contents.output_files
         )
     store = holds.enter_context(Store.of_peer(runtime))
-    shipment = add_contents(
-        store, contents, holds, display.progress, lambda text: display.say(f"warning: {text}")
-    )
+    shipment = add_contents(store, contents, holds, display.progress)
     with StoreClient(runtime) as client:
         client.refresh()
-    content = {"project": shipment.project, "shares": shipment.shares, "models": shipment.models}
-    spec = spec.model_copy(update=content)
+    project = {"project": shipment.project.content, "project_attributes": shipment.project.attributes}
+    spec = spec.model_copy(update={**project, "shares": shipment.shares, "models": shipment.models})
     check_spec(spec)
     return spec, shipment.size
 
 
-def _pin(cluster: Cluster, spec: JobSpec) -> None:
-    digests = [spec.project, *(share.digest for share in (*spec.shares, *spec.models))]
+def _commit(
+    cluster: Cluster, spec: JobSpec, contents: Contents, placement: Placement, records: Records
+) -> JobSpec:
+    """Record the launch and pin its content. Return the order with its machines."""
+    workers = [machine.peer for machine in placement.addressed]
+    unwilling = [machine.peer for machine in placement.unwilling]
+    limits = {"min_nodes": placement.min_nodes, "max_nodes": placement.max_nodes}
     with Store.of_peer(cluster.calls.directory) as store:
-        Records(state_dir(cluster.calls.directory)).pin(store, spec.id, digests)
+        records.pin(store, spec.id, spec.digests)
+    apart = [share.name for share in contents.shares] + [contents.output] * bool(contents.output)
+    root = os.fspath(contents.root)
+    records.save_project(
+        spec.id, ProjectRecord(root=root, search_path=contents.search_path, shipped_apart=apart)
+    )
+    if contents.output:
+        expected = [machine.peer for machine in placement.accepting]
+        awaited = AwaitedRecord(id=spec.id, job=spec.full_name, workers=[*workers], expected=[*expected])
+        records.save_awaited(contents.root / contents.output, awaited)
+    return spec.model_copy(update={"workers": workers, "unwilling": unwilling, **limits})
 
 
 def _describe_kind(contents: Contents, demand: Demand, placement: Placement) -> str:
@@ -183,17 +241,17 @@ def _run(
     supervisor = Supervisor(
         machines, placement.accepting, is_elastic=spec.elastic, launched_at=time.monotonic()
     )
-    name = shlex.quote(spec.full_name)
+    name = quote_job(spec.full_name)
     with closing(Follower(cluster, spec.id, machines, with_logs=not options.detach)) as follower:
         session = JobSession(cluster, name, follower, supervisor, display)
         follower.offer(spec)
         with session.stopping_on_interrupt():
-            follower.start(add_new_machines=spec.elastic and options.on.strip() == ALL)
+            follower.start(add_new_machines=spec.elastic and options.is_all)
             session.watch(until_independent=options.detach)
     if options.detach:
         print(spec.full_name, flush=True)
     if supervisor.is_done:
-        code = session.conclude(None)
+        code = session.conclude(Destinations())
         if options.detach:
             display.say(f"To see its output, run `frogzmq logs {name}`.")
         return code

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-import shlex
 import sys
 import time
+from collections.abc import Collection
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,8 @@ from typing import Any
 from frogzmq.cli.formatting import Columns, format_duration, table
 from frogzmq.cli.jobs.connect import open_cluster
 from frogzmq.cli.jobs.display import JobDisplay
-from frogzmq.cli.jobs.session import JobSession, fetch_results, release, show_log
+from frogzmq.cli.jobs.fetching import Fetch
+from frogzmq.cli.jobs.session import Destinations, JobSession, explain_omissions, release, show_log
 from frogzmq.commands import EXIT_CHECK_FAILED, EXIT_ERROR, console
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
@@ -21,7 +22,8 @@ from frogzmq.remote.launcher.follower import Follower, read_log
 from frogzmq.remote.launcher.listing import Job, explain_missing, find_job, list_jobs, mismatches, refusals
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.remote.launcher.supervisor import Supervisor, describe
-from frogzmq.wire.launch import JobState, WorkerStatus
+from frogzmq.remote.names import quote_job
+from frogzmq.wire.launch import JobState, Results, WorkerStatus
 from frogzmq.wire.reports import printable
 
 
@@ -45,6 +47,7 @@ def show_jobs(runtime: Path | None, *, as_json: bool) -> None:
     columns: Columns = {
         "job": lambda row: printable(row["name"]),
         "state": lambda row: row["state"],
+        "results": lambda row: "-" if row["results"] == Results.NONE else row["results"],
         "started": lambda row: f"{format_duration(max(1.0, time.time() - row['created_at']))} ago",
         "launched by": lambda row: printable(row["launcher"]),
         "machines": lambda row: ", ".join(map(_machine_cell, row["machines"])),
@@ -57,6 +60,9 @@ def show_jobs(runtime: Path | None, *, as_json: bool) -> None:
         print("No worker is reachable.")
     else:
         print("No worker was found. Start one on each machine with `frogzmq worker --allow NAME`.")
+    if unfetched := [row["name"] for row in rows if row["results"] == Results.UNFETCHED]:
+        command = f"frogzmq logs -f {quote_job(unfetched[0])}"
+        print(f"The workers keep unfetched results. To fetch the newest, run `{command}`.", file=sys.stderr)
     for row in workers:
         if row["state"] not in ("available", Cause.NO_WORKER.value):
             print(printable(f"{row['name']}: {row['detail']}"), file=sys.stderr)
@@ -65,7 +71,7 @@ def show_jobs(runtime: Path | None, *, as_json: bool) -> None:
 def _job_row(job: Job, answers: Answers) -> dict[str, Any]:
     machines = [
         {"name": machine.name, "peer": machine.peer}
-        | status.model_dump(include={"state", "detail", "exit_code"})
+        | status.model_dump(include={"state", "detail", "exit_code", "results", "other_files"})
         for machine, status in job.statuses.items()
     ]
     machines += [
@@ -75,6 +81,8 @@ def _job_row(job: Job, answers: Answers) -> dict[str, Any]:
             "state": "unknown",
             "detail": str(absence),
             "exit_code": None,
+            "results": "unknown",
+            "other_files": "",
         }
         for machine, absence in _silent_machines(job, answers).items()
         if not job.info.elastic or absence.cause is Cause.REFUSED
@@ -90,6 +98,7 @@ def _job_row(job: Job, answers: Answers) -> dict[str, Any]:
         "created_at": job.info.created_at,
         "launcher": job.info.launcher_name,
         "output": job.info.output,
+        "results": job.results.value,
         "machines": machines,
     }
 
@@ -97,6 +106,8 @@ def _job_row(job: Job, answers: Answers) -> dict[str, Any]:
 def _worker_row(machine: Machine, answer: WorkerStatus | Absence) -> dict[str, str]:
     if isinstance(answer, Absence):
         state, detail = answer.cause.value, str(answer)
+    elif answer.no_space and not answer.unavailable:
+        state, detail = "no space", answer.no_space
     else:
         state, detail = "paused" if answer.unavailable else "available", answer.unavailable
     return {"name": machine.name, "peer": machine.peer, "state": state, "detail": detail}
@@ -107,26 +118,53 @@ def _machine_cell(row: dict[str, Any]) -> str:
     return f"{row['name']} ({row['state']}{code})"
 
 
-def show_logs(runtime: Path | None, name: str, *, follow: bool, output: Path | None) -> int:
+def show_logs(runtime: Path | None, name: str, destinations: Destinations, *, follow: bool, yes: bool) -> int:
     """Print a job's output, and return the command's exit code."""
     with JobDisplay("logs") as display, open_cluster(runtime) as cluster:
+        me = cluster.calls.me.peer
         survey = Survey(cluster, cluster.machines)
         survey.of_connected()
-        answers = survey.until(lambda answers: find_job(list_jobs(answers), name))
-        job = find_job(list_jobs(answers), name)
+        answers = survey.until(lambda answers: find_job(list_jobs(answers), name, me))
+        job = find_job(list_jobs(answers), name, me)
         if job is None:
             raise ConfigError(explain_missing(name, answers))
-        if output is not None:
-            _check_output(job, output, follow)
-            output = output.absolute()
-        for machine, absence in _silent_machines(job, answers).items():
+        destinations = _check_destinations(job, destinations, follow)
+        confirm_owner(job, me, "Fetch its files" * any(destinations), yes=yes)
+        silent = _silent_machines(job, answers)
+        for machine, absence in silent.items():
             display.say(f"Any output of {machine.name} is missing: {absence}")
         if follow:
-            return _follow(cluster, job, output, display)
+            return _follow(cluster, job, destinations, display, silent)
         is_complete = _print_logs(cluster, job, display)
-        if output is not None:
-            is_complete &= fetch_results(cluster, job, output, display)
+        fetch = Fetch(cluster, job, display)
+        if destinations.results is not None:
+            is_complete &= fetch.results(destinations.results, silent)
+        elif job.results is Results.UNFETCHED:
+            display.say(f"To fetch its results, run `{_fetch_command(job, me)}`.")
+        if destinations.other_files is None:
+            fetch.list_other_files()
+        else:
+            is_complete &= fetch.other_files(destinations.other_files)
+        explain_omissions(cluster, job, display)
         return 0 if is_complete else EXIT_ERROR
+
+
+def confirm_owner(job: Job, me: str, action: str, *, yes: bool) -> None:
+    """Name the owner of another machine's job. On a terminal, ask before the ``action``, if there is one."""
+    if job.info.launcher == me:
+        return
+    text = printable(f"Job {job.full_name} belongs to {job.info.launcher_name}, which launched it.")
+    if yes or not action or not (sys.stdin and sys.stdin.isatty()):
+        print(text, file=sys.stderr, flush=True)
+        return
+    print(f"{text} {action}? [y/N] ", end="", file=sys.stderr, flush=True)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise ConfigError("Nothing was done. `frogzmq jobs` shows the full name of each job.")
+
+
+def _fetch_command(job: Job, me: str) -> str:
+    name = quote_job(job.full_name)
+    return f"frogzmq logs -f {name}" if job.info.launcher == me else f"frogzmq logs {name} --output DIR"
 
 
 def _silent_machines(job: Job, answers: Answers) -> dict[Machine, Absence]:
@@ -139,13 +177,15 @@ def _silent_machines(job: Job, answers: Answers) -> dict[Machine, Absence]:
     }
 
 
-def _check_output(job: Job, output: Path, follow: bool) -> None:
-    if not job.info.output:
-        raise ConfigError(f"Job {job.full_name} was started without --output, so it has no results to fetch.")
-    if output.exists() and not output.is_dir():
-        raise ConfigError(f"--output {output}: This is not a directory.")
-    if not follow and job.is_active and job.state is not JobState.FINISHED:
+def _check_destinations(job: Job, destinations: Destinations, follow: bool) -> Destinations:
+    for option, path in zip(("--output", "--other-files"), destinations, strict=True):
+        if path is not None and path.exists() and not path.is_dir():
+            raise ConfigError(f"{option} {path}: This is not a directory.")
+    if any(destinations) and not follow and job.is_active and job.state is not JobState.FINISHED:
         raise ConfigError(f"Job {job.full_name} has not ended yet. Add -f to wait for its results.")
+    results, others = (path and path.absolute() for path in destinations)
+    # Without an output directory, whatever the job wrote is what the user wants.
+    return Destinations(results, others) if job.info.output else Destinations(None, others or results)
 
 
 def _print_logs(cluster: Cluster, job: Job, display: JobDisplay) -> bool:
@@ -179,8 +219,10 @@ def _attach(cluster: Cluster, job: Job, *, with_logs: bool) -> tuple[Follower, S
     return Follower(cluster, job.info.id, machines, with_logs=with_logs), supervisor
 
 
-def _follow(cluster: Cluster, job: Job, output: Path | None, display: JobDisplay) -> int:
-    name = shlex.quote(job.full_name)
+def _follow(
+    cluster: Cluster, job: Job, destinations: Destinations, display: JobDisplay, silent: Collection[Machine]
+) -> int:
+    name = quote_job(job.full_name)
     follower, supervisor = _attach(cluster, job, with_logs=True)
     with closing(follower):
         session = JobSession(cluster, name, follower, supervisor, display)
@@ -192,12 +234,12 @@ def _follow(cluster: Cluster, job: Job, output: Path | None, display: JobDisplay
             display.flush()
             display.say(f"Detached. To stop the job, run `frogzmq stop {name}`.")
             raise
-    return session.conclude(output)
+    return session.conclude(destinations, silent)
 
 
 def stop_job(cluster: Cluster, job: Job, answers: Answers, *, force: bool, timeout_s: float) -> int:
     """Stop a job on all its workers, wait until it has ended, and return the command's exit code."""
-    name = shlex.quote(job.full_name)
+    name = quote_job(job.full_name)
     follower, supervisor = _attach(cluster, job, with_logs=False)
     with JobDisplay("stop") as display, closing(follower):
         session = JobSession(cluster, name, follower, supervisor, display)
@@ -216,9 +258,7 @@ def stop_job(cluster: Cluster, job: Job, answers: Answers, *, force: bool, timeo
         if not remaining:
             release(cluster, job.info.id)
         if job.info.output:
-            is_own = job.info.launcher == cluster.calls.me.peer
-            command = f"frogzmq logs -f {name}" if is_own else f"frogzmq logs {name} --output DIR"
-            display.say(f"To fetch its results, run `{command}`.")
+            display.say(f"To fetch its results, run `{_fetch_command(job, cluster.calls.me.peer)}`.")
     if any(each.absence is None for each in remaining):
         return EXIT_ERROR
     had_ended = {machine for machine, status in job.statuses.items() if status.state.is_final}

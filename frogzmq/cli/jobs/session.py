@@ -1,4 +1,4 @@
-"""What the commands for jobs on workers share: the connection, following a job, and fetching its results."""
+"""What the commands for jobs on workers share: following a job, and concluding it."""
 
 from __future__ import annotations
 
@@ -6,22 +6,21 @@ import signal
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from functools import partial
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from frogzmq.cli.jobs.display import JobDisplay
-from frogzmq.client.downloads import download
-from frogzmq.client.store import StoreClient
+from frogzmq.cli.jobs.fetching import Fetch
 from frogzmq.commands import EXIT_ERROR
 from frogzmq.config import state_dir
 from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.follower import Absent, Follower, Report
 from frogzmq.remote.launcher.listing import Job
 from frogzmq.remote.launcher.machines import Machine
+from frogzmq.remote.launcher.omissions import explain_failure
 from frogzmq.remote.launcher.records import Records
-from frogzmq.remote.launcher.results import Delivery
 from frogzmq.remote.launcher.supervisor import Notice, Outcome, Participant, Supervisor, describe, detail_of
 from frogzmq.store.disk import Store
 from frogzmq.text import format_bytes
@@ -29,6 +28,13 @@ from frogzmq.wire.launch import JobState
 
 POLL_INTERVAL_S = 0.1
 REPEAT_S = 0.3  # A wrapper such as `uv run` forwards Ctrl-C, so that it arrives twice.
+
+
+class Destinations(NamedTuple):
+    """Where the user wants a job's files. By default, results go where they were launched from."""
+
+    results: Path | None = None
+    other_files: Path | None = None
 
 
 class JobSession:
@@ -129,8 +135,12 @@ class JobSession:
         for each in participants:
             self._display.line(f"  {each.machine.name:<{width}}  {_describe_end(each)}")
 
-    def conclude(self, output: Path | None) -> int:
-        """Print the summary, fetch the results and release the job's content. Return the exit code."""
+    def conclude(self, destinations: Destinations, unseen: Collection[Machine] = ()) -> int:
+        """Print the summary, fetch the results and release the job's content. Return the exit code.
+
+        Args:
+            unseen: Machines that could not be asked whether they have the job.
+        """
         self.summarize()
         supervisor = self._supervisor
         statuses = {each.machine: each.status for each in supervisor.participants if each.status}
@@ -140,7 +150,17 @@ class JobSession:
         else:
             release(self._cluster, self._follower.job_id)
         if any(status.state.is_final for status in statuses.values()):
-            is_delivered = fetch_results(self._cluster, Job(statuses), output, self._display)
+            fetch = Fetch(self._cluster, Job(statuses), self._display)
+            silent = [
+                each.machine for each in supervisor.participants if not each.status and not each.has_ended
+            ]
+            silent += [machine for machine in unseen if supervisor.is_unreachable(machine)]
+            is_delivered = fetch.results(destinations.results, silent)
+            if destinations.other_files is None:
+                fetch.list_other_files()
+            else:
+                is_delivered &= fetch.other_files(destinations.other_files)
+            explain_omissions(self._cluster, Job(statuses), self._display)
         return supervisor.exit_code or (0 if is_delivered else EXIT_ERROR)
 
 
@@ -158,7 +178,10 @@ def _describe_end(participant: Participant) -> str:
 def show_log(display: JobDisplay, machine: str, data: bytes, skipped_bytes: int) -> None:
     if skipped_bytes:
         display.end_output(machine)
-        display.say(f"{machine} has discarded {format_bytes(skipped_bytes)} of older output.")
+        display.say(
+            f"{format_bytes(skipped_bytes)} of the output of {machine} is missing here. It was discarded, "
+            "because the log had reached its size limit or the disk was full."
+        )
     if data:
         display.output(machine, data)
 
@@ -169,36 +192,10 @@ def release(cluster: Cluster, job_id: str) -> None:
         Records(state_dir(cluster.calls.directory)).unpin(store, job_id)
 
 
-def fetch_results(cluster: Cluster, job: Job, output: Path | None, display: JobDisplay) -> bool:
-    """Store the results in ``output``, or else where they were launched from. Return False on a failure."""
-    runtime = cluster.calls.directory
-    records = Records(state_dir(runtime))
-    launch = records.launch(job.info.id)
-    if not job.info.output:
-        return True
-    # The working directory of the launch may have been moved or deleted.
-    directory = output or (Path(launch.directory) if launch and Path(launch.root).is_dir() else None)
-    if directory is None:
-        display.say(f"To fetch its results, run `frogzmq logs {job.full_name} --output DIR`.")
-        return True
-    with Store.of_peer(runtime) as store, StoreClient(runtime) as client:
-
-        def fetch(digest: str, sources: list[Machine], dest: Path) -> None:
-            progress = partial(display.progress, f"Fetching the results of {sources[0].name}")
-            peers = [machine.peer for machine in sources]
-            try:
-                name = f"output of {job.full_name}"
-                download(
-                    client, store, digest, dest, name=name, sources=peers, keep_chunks=True, progress=progress
-                )
-            finally:
-                progress(0, 0)
-
-        try:
-            return Delivery(job, directory, records, display.say).run(store, fetch, again=output is not None)
-        except KeyboardInterrupt:
-            with suppress(OSError):
-                display.say(
-                    f"Interrupted. To fetch the results later, run `frogzmq logs -f {job.full_name}`."
-                )
-            raise
+def explain_omissions(cluster: Cluster, job: Job, display: JobDisplay) -> None:
+    """If this machine has launched a job that failed on something that was left out, say why it was."""
+    failed = [machine for machine, status in job.statuses.items() if status.state is JobState.FAILED]
+    project = Records(state_dir(cluster.calls.directory)).project(job.info.id) if failed else None
+    if project is not None:
+        for text in explain_failure(project, "\n".join(display.recent_output(each.name) for each in failed)):
+            display.say(text)

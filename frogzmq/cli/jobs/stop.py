@@ -36,7 +36,9 @@ class _TeamNotFound(ConfigError):
     """No running team has the name."""
 
 
-def stop(directory: Path | None, name: str, timeout_s: float, *, force: bool = False) -> int:
+def stop(
+    directory: Path | None, name: str, timeout_s: float, *, force: bool = False, yes: bool = False
+) -> int:
     """Stop the job that the user calls ``name``, and return the command's exit code.
 
     A job on workers takes precedence over a team. If no peer is running, a temporary one is started.
@@ -46,19 +48,20 @@ def stop(directory: Path | None, name: str, timeout_s: float, *, force: bool = F
         DeadlineExceeded: Some members of a team are still in the job after ``timeout_s``.
     """
     with open_cluster(directory) as cluster:
+        me = cluster.calls.me.peer
         survey = Survey(cluster, cluster.machines)
         answers = survey.of_connected(WORKER_SURVEY_S, wait_for_links=False)
-        job = _find_on_workers(answers, name)
+        job = _find_on_workers(answers, name, me)
         if job is None or not job.is_active:
             try:
                 if force:
                     raise _TeamNotFound("--force applies only to jobs that were started with --on.")
                 with closing(Client(directory)) as client:
-                    stopper = TeamStopper(client, _find_team(client, name, survey))
+                    stopper = TeamStopper(client, _find_team(client, name, survey, me))
                     return 0 if stopper.run(timeout_s) else EXIT_CHECK_FAILED
             except ConfigError as error:
                 answers = survey.of_connected()
-                job = _find_on_workers(answers, name)
+                job = _find_on_workers(answers, name, me)
                 if not isinstance(error, _TeamNotFound) and (job is None or not job.is_active):
                     raise
                 if job is None:
@@ -66,13 +69,14 @@ def stop(directory: Path | None, name: str, timeout_s: float, *, force: bool = F
         if not job.is_active and not _may_run_offline(job, answers):
             _print(f"Job {job.full_name} has already ended ({job.state}).")
             return 0
-        from frogzmq.cli.jobs.manage import stop_job
+        from frogzmq.cli.jobs.manage import confirm_owner, stop_job
 
+        confirm_owner(job, me, "Kill it" if force else "Stop it", yes=yes)
         return stop_job(cluster, job, survey.of_connected(), force=force, timeout_s=timeout_s)
 
 
-def _find_on_workers(answers: Answers, name: str) -> Job | None:
-    return find_job(list_jobs(answers), name, must_be_unique=True) if name else None
+def _find_on_workers(answers: Answers, name: str, me: str) -> Job | None:
+    return find_job(list_jobs(answers), name, me, must_be_unique=True) if name else None
 
 
 def _may_run_offline(job: Job, answers: Answers) -> bool:
@@ -95,7 +99,7 @@ def _explain_not_found(name: str, answers: Answers, team_error: ConfigError, *, 
     return f"{team_error}{mismatches(answers)}"
 
 
-def _find_team(client: Client, name: str, survey: Survey) -> str:
+def _find_team(client: Client, name: str, survey: Survey, me: str) -> str:
     """Return the full job name of a team. A peer that has just started gets time to find the job."""
     names = [
         name,
@@ -104,7 +108,7 @@ def _find_team(client: Client, name: str, survey: Survey) -> str:
     ]  # `frogzmq run` shortens a name, and drops a script's directory
     team_names = [name, *(derive_job_name("team", variant) for variant in names)]
     while True:
-        job = _find_on_workers(survey.answers(), name)
+        job = _find_on_workers(survey.answers(), name, me)
         if job is not None and job.is_active:
             raise _TeamNotFound(f"Job {name!r} runs on workers.")
         snapshot = client.peek()

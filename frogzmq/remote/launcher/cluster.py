@@ -6,14 +6,15 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import suppress
 from typing import TypeAlias
 
 from frogzmq.client.calls import RemoteCalls
-from frogzmq.errors import FrogError, PeerUnreachable
+from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.keys.keys import KeyPair
-from frogzmq.remote.channel import WorkerChannel
+from frogzmq.remote.channel import WorkerChannel, read_status
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
-from frogzmq.wire.launch import StatusRequest, WorkerStatus
+from frogzmq.wire.launch import Done, ReserveRequest, WorkerStatus
 
 REQUEST_TIMEOUT_S = 15.0
 CONNECT_GRACE_S = 0.3  # how long a survey waits for a machine that is not connected
@@ -42,9 +43,35 @@ class Cluster:
 
     def ask(self, machine: Machine) -> WorkerStatus | Absence:
         try:
-            return self.channel.request(machine.key, StatusRequest(), WorkerStatus, REQUEST_TIMEOUT_S)
+            return read_status(self.channel, machine.key, REQUEST_TIMEOUT_S)
         except FrogError as error:
             return Absence.of(error)
+
+    def reserve(self, machines: Iterable[Machine], job_id: str) -> None:
+        """Reserve the workers that can be reached for a job.
+
+        All launchers proceed in the same order and wait for each other, so one of them gets all its workers.
+
+        Raises:
+            ConfigError: A worker has been taken by another job. None remains reserved then.
+        """
+        reserved: list[Machine] = []
+        for machine in sorted(machines, key=lambda machine: machine.peer):
+            try:
+                self.channel.request(machine.key, ReserveRequest(id=job_id), Done, REQUEST_TIMEOUT_S)
+                reserved.append(machine)
+            except ConfigError as error:
+                self._cancel_reservations(reserved, job_id)
+                raise ConfigError(f"The job was not started. {error}") from None
+            except FrogError:  # it is reported when it does not accept the order
+                continue
+
+    def _cancel_reservations(self, machines: Iterable[Machine], job_id: str) -> None:
+        for machine in machines:
+            with suppress(FrogError):  # a reservation expires by itself
+                self.channel.request(
+                    machine.key, ReserveRequest(id=job_id, cancel=True), Done, REQUEST_TIMEOUT_S
+                )
 
     def require_peer(self, advice: str = "Run the command again.") -> None:
         """Raise ``PeerUnreachable`` if this machine's peer has stopped."""

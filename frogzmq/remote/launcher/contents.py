@@ -1,29 +1,29 @@
-"""Decides what a launch ships, and checks it before any other machine is contacted."""
+"""Decides what a launch ships, and checks it before any file is read or any other machine is contacted."""
 
 from __future__ import annotations
 
 import os
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
 from frogzmq.keys.keys import KEY_FILE
+from frogzmq.local_launcher.scripts import require_python_script
 from frogzmq.remote import huggingface, project, requirements
+from frogzmq.remote.launcher import cautions
+from frogzmq.remote.launcher.cautions import Report
 from frogzmq.remote.launcher.elasticity import find_elastic_api, module_files
-from frogzmq.remote.launcher.merging import OTHER_VERSIONS
-from frogzmq.store.listing import STAGING_SUFFIX, path_problem
+from frogzmq.remote.launcher.paths import Shipped, is_within, overlap, relative_to
+from frogzmq.remote.names import join_names, quote
+from frogzmq.store.disk import Store
+from frogzmq.store.listing import path_problem
+from frogzmq.store.scanning import Scan, Scope, inner_target, scan
 from frogzmq.text import format_bytes
 from frogzmq.wire import limits
 
-LARGE_PROJECT_BYTES = 100 << 20
-LARGE_PROJECT_FILES = 20_000
-MAX_NAMED = 5  # paths in one message
-
-Report = Callable[[str], None]
+MAX_KEPT_SOURCES = 500_000  # Larger shares are listed again when they are added, which bounds the memory.
 
 
 class CommandLine(NamedTuple):
@@ -37,12 +37,18 @@ class CommandLine(NamedTuple):
     env: Sequence[str] = ()
 
 
-class SharedPath(NamedTuple):
-    """A file or directory that appears as ``name``. ``files`` is None if all of it is shared."""
-
+class _Share(NamedTuple):
     name: str
     path: Path
-    files: list[str] | None = None
+
+
+class SharedPath(NamedTuple):
+    """A file or directory that appears as ``name``, with its listing unless that is too large to keep."""
+
+    name: str
+    scope: Scope
+    size: int
+    listing: Scan | None
 
 
 @dataclass(frozen=True)
@@ -50,105 +56,183 @@ class Contents:
     """What a launch ships. Relative paths are POSIX paths in ``root``."""
 
     root: Path
-    files: list[str]  # the project, without the output directory
+    project: Scan  # with the output directory
+    links: dict[str, str]  # those of the project, and their targets
     script: str
+    search_path: list[str]  # the directories from which the script may import
     shares: list[SharedPath]
     models: list[SharedPath]
     output: str
-    output_files: list[str]  # relative to the output directory
-    output_directories: list[str]  # those that exist, because a script may not create them
+    output_files: list[str]  # and links, relative to the output directory
     env: dict[str, str]
     elastic_api: str  # a clause that names the elastic API that the script uses; empty if it uses none
 
+    @property
+    def largest_bytes(self) -> int:
+        """The size of the largest part, which a worker's store must be able to hold."""
+        return max([self.project.size, *(each.size for each in (*self.shares, *self.models))])
 
-def check_contents(request: CommandLine, root: Path, env: Mapping[str, str], report: Report) -> Contents:
-    """Return what to ship from the working directory ``root``. ``report`` receives notes and warnings.
+
+class Surroundings(NamedTuple):
+    """What the checks need to know about this machine."""
+
+    root: Path  #: The working directory.
+    env: Mapping[str, str]
+    store: Store
+    has_received_results: Callable[[Path], bool]
+
+
+def check_contents(request: CommandLine, here: Surroundings, report: Report) -> Contents:
+    """Return what to ship. ``report`` receives notes and warnings.
 
     Raises:
         ConfigError: The job could not run on a worker as it was requested.
     """
-    root = root.resolve()
+    root, env = here.root.resolve(), here.env
     variables = dict(_variable(text, env) for text in request.env)
     for text in (request.script, *request.arguments, *variables.values()):
         if any("\ud800" <= char <= "\udfff" for char in text):
             raise ConfigError("An argument or an --env value is not valid UTF-8, so it cannot be sent.")
-    output = "" if request.output is None else _output(root, request.output)
+    output = "" if request.output is None else output_directory(root, request.output)
     texts = list(dict.fromkeys(request.shares))
     if len(texts) > limits.SHARES:
         raise ConfigError(f"--share can be given {limits.SHARES} times. Share a common directory instead.")
     model_names = [text for text in texts if text.startswith(huggingface.PREFIX)]
-    shares = _shares(root, [text for text in texts if text not in model_names], output, report)
+    named = _shares(root, [text for text in texts if text not in model_names], output, report)
+    shares = [share for share in named if not any(_includes(other, share) for other in named)]
     excluded = [root / share.name for share in shares if root / share.name == share.path]
     selection = project.select(root, [*excluded, *([root / output] if output else [])], env)
-    _check_share_names(shares, selection.files)
-    has_output = bool(output) and (root / output).is_dir()
-    tree = _list_tree(root / output, follow_links=False) if has_output else _Tree()
-    shipped = _Shipped(root, selection.files, shares, output)
+    _check_share_names(shares, [*selection.files, *selection.links])
+    shipped = Shipped(root, selection, dict(shares), output)
     entry_points = _entry_points(request, shipped)
     script = request.script if request.module else entry_points[0]
-    needs = requirements.read(root, None if request.module else root / script)
-    for path in needs.local_paths():
-        if path != root and not shipped.covers(path.relative_to(root).as_posix()):
-            raise ConfigError(
-                f"The job's requirements need {path}, which is ignored and would not be shipped. Remove it "
-                f"from .gitignore, or add --share {path.relative_to(root)}."
-            )
+    _check_requirements(shipped, None if request.module else root / script, env, report)
+    lister = _Lister(here.store, output, {share.name for share in named}, report)
+    found, links, output_files = lister.project(shipped, selection)
     search_path = ["." if request.module else str(PurePosixPath(script).parent), ".", "src"]
-    _warn_about_arguments(request.arguments, shipped, report)
-    _warn_about_links(selection.skipped_links, report)
-    _warn_about_size(root, selection.files, report)
+    cautions.about_arguments(request.arguments, shipped, report)
+    cautions.about_variables(variables, env, shipped, report)
+    cautions.about_links(selection.skipped_links, report)
+    cautions.about_size(found, selection.files, report)
+    cautions.about_earlier_results(_earlier_results(root, selection, here.has_received_results), report)
+    listed = [lister.share(share) for share in shares]
     models = [huggingface.locate(name.removeprefix(huggingface.PREFIX), env, report) for name in model_names]
     return Contents(
         root=root,
-        files=selection.files,
+        project=found,
+        links=links,
         script=script,
-        shares=shares,
-        models=[SharedPath(model.name, model.root, model.files) for model in models],
+        search_path=search_path,
+        shares=listed,
+        models=[lister.model(model.name, model.root, model.files) for model in models],
         output=output,
-        output_files=tree.files,
-        output_directories=[output, *(f"{output}/{path}" for path in tree.directories)] if has_output else [],
+        output_files=output_files,
         env=variables,
         elastic_api=find_elastic_api(root, shipped, entry_points, search_path),
     )
 
 
-class _Shipped:
-    """The relative paths that will exist on a worker. ``in`` tests for a file that is read from ``root``."""
-
-    def __init__(self, root: Path, files: list[str], shares: list[SharedPath], output: str) -> None:
-        self.root = root
-        self.shares = shares
-        self.output = output
-        self._files = set(files)
-
-    def __contains__(self, path: object) -> bool:
-        assert isinstance(path, str)
-        is_shared = any(_is_within(path, share.name) for share in self.shares)
-        return path in self._files or (is_shared and (self.root / path).is_file())
-
-    def covers(self, path: str) -> bool:
-        """Return whether the file ``path``, or anything in the directory ``path``, is shipped."""
-        trees = [share.name for share in self.shares] + [self.output] * bool(self.output)
-        if path == "." or path in self._files or any(_overlap(path, tree) for tree in trees):
-            return True
-        return any(_overlap(path, file) for file in self._files)  # a file may be a link to a directory
+def _check_requirements(
+    shipped: Shipped, script: Path | None, env: Mapping[str, str], report: Report
+) -> None:
+    root = shipped.root
+    for path in requirements.read(root, script).local_paths():
+        if path != root and not shipped.covers(path.relative_to(root).as_posix()):
+            raise ConfigError(
+                f"The job's requirements need {path}, which is ignored and would not be shipped. Remove it "
+                f"from .gitignore, or add --share {quote(path.relative_to(root))}."
+            )
 
 
-def _is_within(path: str, directory: str) -> bool:
-    return f"{path}/".startswith(f"{directory}/")
+def _earlier_results(
+    root: Path, selection: project.Selection, has_results: Callable[[Path], bool]
+) -> Iterable[str]:
+    for directory in selection.directories:
+        if has_results(root / directory) and any(is_within(file, directory) for file in selection.files):
+            yield directory
 
 
-def _overlap(first: str, second: str) -> bool:
-    return _is_within(first, second) or _is_within(second, first)
+class _Lister:
+    """Lists the parts of a launch, which checks their limits. The ``named`` paths were given to --share."""
+
+    def __init__(self, store: Store, output: str, named: set[str], report: Report) -> None:
+        self._store = store
+        self._output = output
+        self._named = named
+        self._report = report
+        self._kept_sources = 0
+
+    def _scan(self, scope: Scope) -> Scan:
+        return scan(scope, self._store.private_dirs, lambda text: self._report(f"warning: {text}"))
+
+    def project(
+        self, shipped: Shipped, selection: project.Selection
+    ) -> tuple[Scan, dict[str, str], list[str]]:
+        """Return the working directory's scan and links, and the files and links in the output directory."""
+        root, output, store = shipped.root, self._output, self._store
+        paths = [
+            each for each in selection.directories if not any(is_within(each, n) for n in shipped.shares)
+        ]
+        paths += selection.files
+        links, output_files = dict(selection.links), []
+        if output and (root / output).is_dir():
+            results = self._results(os.path.realpath(root / output))
+            paths += [output, *(f"{output}/{source.entry.path}" for source in results.sources)]
+            links |= {f"{output}/{path}": target for path, target in results.links.items()}
+            output_files = [each.entry.path for each in results.sources if not each.entry.is_directory]
+            output_files += results.links
+        found = self._scan(Scope(os.fspath(root), paths))
+        if found.size > store.max_bytes:
+            raise ConfigError(
+                f"The working directory has {format_bytes(found.size)}, but the limit of this machine's "
+                f"store is {format_bytes(store.max_bytes)}. The largest entries are "
+                f"{cautions.largest_entries(found)}. Add what the job does not need to .gitignore, or raise "
+                "the peer's `store_bytes` setting."
+            )
+        cautions.about_credentials(found, "", output, self._named, self._report)
+        return found, links, output_files
+
+    def _results(self, directory: str) -> Scan:
+        outer: list[str] = []
+
+        def excludes(path: str, entry: os.DirEntry[str]) -> bool:
+            if _is_left_out(path, entry):
+                return True
+            is_outer = entry.is_symlink() and inner_target(directory, path) is None
+            outer.extend([f"{self._output}/{path}"] * is_outer)
+            return is_outer
+
+        found = self._scan(Scope(directory, excludes=excludes, keeps_links=True))
+        if outer:
+            self._report(
+                "warning: These symbolic links are not shipped, because they are absolute or lead out of "
+                f"{self._output}: {join_names(sorted(outer))}."
+            )
+        return found
+
+    def share(self, share: _Share) -> SharedPath:
+        found = self._scan(Scope(os.path.realpath(share.path), excludes=_is_left_out, keeps_links=True))
+        cautions.about_credentials(found, share.name, "", self._named, self._report)
+        return self._shared(share.name, found)
+
+    def model(self, name: str, root: Path, files: list[str] | None) -> SharedPath:
+        return self._shared(name, self._scan(Scope(os.path.realpath(root), files)))
+
+    def _shared(self, name: str, found: Scan) -> SharedPath:
+        is_kept = self._kept_sources + len(found.sources) <= MAX_KEPT_SOURCES
+        self._kept_sources += len(found.sources) * is_kept
+        return SharedPath(name, found.scope, found.size, found if is_kept else None)
 
 
-def _relative(root: Path, text: str) -> str | None:
-    """Return ``text`` relative to ``root``, or None if it is outside. Links inside are not resolved."""
-    path = Path(os.path.normpath(root / text))
-    for ancestor in (*reversed(path.parents), path):  # the user may reach `root` through a link
-        if Path(os.path.realpath(ancestor)) == root:
-            return path.relative_to(ancestor).as_posix()
-    return None
+def _is_left_out(path: str, entry: os.DirEntry[str]) -> bool:
+    """Return whether an entry of a shared directory or the output directory is never shipped."""
+    if project.is_own_directory(entry.name) or project.is_never_shipped(entry.name):
+        return True
+    if not (os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()):
+        return False
+    directory = Path(entry.path).resolve()
+    state = directory.parent if directory.name == KEY_FILE.parent.name else directory
+    return project.is_environment(directory) or os.path.lexists(state / KEY_FILE)
 
 
 def _variable(text: str, env: Mapping[str, str]) -> tuple[str, str]:
@@ -160,8 +244,9 @@ def _variable(text: str, env: Mapping[str, str]) -> tuple[str, str]:
     return name, value if has_value else env[name]
 
 
-def _output(root: Path, text: str) -> str:
-    output = _relative(root, text)
+def output_directory(root: Path, text: str) -> str:
+    """Return the value of --output as a POSIX path in ``root``, which has no links."""
+    output = relative_to(root, text)
     if output is None or output == ".":
         raise ConfigError(
             f"--output {text}: Name a directory inside the working directory, such as --output results, and "
@@ -181,10 +266,10 @@ def _output(root: Path, text: str) -> str:
     return output
 
 
-def _shares(root: Path, texts: list[str], output: str, report: Report) -> list[SharedPath]:
-    shares: dict[Path, SharedPath] = {}
+def _shares(root: Path, texts: list[str], output: str, report: Report) -> list[_Share]:
+    shares: dict[Path, _Share] = {}
     for text in texts:
-        relative = _relative(root, os.path.expanduser(text))
+        relative = relative_to(root, os.path.expanduser(text))
         path = Path(os.path.normpath(root / (relative or os.path.expanduser(text))))
         name = relative or path.name
         if not path.is_file() and not path.is_dir():
@@ -203,82 +288,36 @@ def _shares(root: Path, texts: list[str], output: str, report: Report) -> list[S
             )
         if problem := path_problem(name):
             raise ConfigError(f"--share {text}: This path cannot be shared, because {problem}.")
-        if output and _overlap(name, output):
+        if output and overlap(name, output):
             raise ConfigError(
                 f"--share {text} overlaps --output {output}. The output directory is shipped anyway. Keep "
                 "the inputs and the results in separate directories."
             )
         if relative is None:
             report(f"{text} is outside the working directory. The script finds it as ./{name}.")
-        tree = _list_tree(path, follow_links=True) if path.is_dir() else _Tree()
-        shares[path] = SharedPath(name, path, tree.files + tree.directories if tree.has_omissions else None)
-    return [
-        share
-        for share in shares.values()
-        if not any(_includes(other, share) for other in shares.values() if other is not share)
-    ]
+        shares[path] = _Share(name, path)
+    return list(shares.values())
 
 
-def _includes(outer: SharedPath, inner: SharedPath) -> bool:
-    return _is_within(inner.name, outer.name) and outer.path / inner.name[len(outer.name) + 1 :] == inner.path
+def _includes(outer: _Share, inner: _Share) -> bool:
+    return (
+        outer != inner
+        and is_within(inner.name, outer.name)
+        and outer.path / inner.name[len(outer.name) + 1 :] == inner.path
+    )
 
 
-def _check_share_names(shares: list[SharedPath], files: list[str]) -> None:
+def _check_share_names(shares: list[_Share], files: list[str]) -> None:
     for index, share in enumerate(shares):
         names = (*(other.name for other in shares[:index]), *files)
-        if other := next((name for name in names if _overlap(name.lower(), share.name.lower())), ""):
+        if other := next((name for name in names if overlap(name.lower(), share.name.lower())), ""):
             raise ConfigError(
                 f"--share {share.path} would appear as ./{share.name}, but ./{other} is shipped too. Create "
                 "a symbolic link with another name in the working directory, and share that link."
             )
 
 
-@dataclass
-class _Tree:
-    """The relative paths in a directory, and whether any were left out."""
-
-    files: list[str] = field(default_factory=list)
-    directories: list[str] = field(default_factory=list)
-    has_omissions: bool = False
-
-
-def _list_tree(directory: Path, *, follow_links: bool) -> _Tree:
-    """List a directory regardless of .gitignore, without the entries that are never shipped."""
-    tree = _Tree()
-    pending = [("", [directory.resolve()])]  # with the resolved directories that lead there
-    while pending:
-        prefix, ancestors = pending.pop()
-        try:
-            with os.scandir(directory / prefix) as scan:
-                entries = list(scan)
-        except OSError as error:
-            raise ConfigError(f"Cannot read {error.filename}: {error.strerror}.") from None
-        for entry in entries:
-            is_ours = entry.name == OTHER_VERSIONS or entry.name.endswith(STAGING_SUFFIX)
-            is_directory = follow_links and os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
-            if is_ours or project.is_never_shipped(entry.name):
-                tree.has_omissions = True
-            elif is_directory:
-                target = Path(entry.path).resolve()
-                is_loop = entry.is_symlink() and any(each.is_relative_to(target) for each in ancestors)
-                if is_loop or project.is_environment(target) or _has_secret_key(target):
-                    tree.has_omissions = True
-                else:
-                    tree.directories.append(prefix + entry.name)
-                    pending.append((f"{prefix}{entry.name}/", [*ancestors, target]))
-            elif follow_links or entry.is_file(follow_symlinks=False):
-                tree.files.append(prefix + entry.name)
-    tree.files.sort()
-    return tree
-
-
-def _has_secret_key(directory: Path) -> bool:
-    """Return whether this is a peer's state directory, or the key directory in one."""
-    state = directory.parent if directory.name == KEY_FILE.parent.name else directory
-    return os.path.lexists(state / KEY_FILE)
-
-
-def _entry_points(request: CommandLine, shipped: _Shipped) -> list[str]:
+def _entry_points(request: CommandLine, shipped: Shipped) -> list[str]:
     """Return the files that start the job. A module may have none, because it can be a dependency."""
     root = shipped.root
     if request.module:
@@ -291,7 +330,7 @@ def _entry_points(request: CommandLine, shipped: _Shipped) -> list[str]:
         ]
         paths = [path for path in candidates if (root / path).is_file()]
     else:
-        script = _relative(root, request.script)
+        script = relative_to(root, request.script)
         if not (root / request.script).is_file():
             raise ConfigError(
                 f"The script {request.script} does not exist, or is not a file. Name the script without "
@@ -302,83 +341,16 @@ def _entry_points(request: CommandLine, shipped: _Shipped) -> list[str]:
                 f"The script {request.script} is outside the working directory {root}, and only that "
                 "directory is shipped. Run the command in a directory that contains the script."
             )
+        require_python_script(root / request.script, request.script)
         paths = [script]
     for path in paths:
-        if shipped.output and _is_within(path, shipped.output):
+        if shipped.output and is_within(path, shipped.output):
             raise ConfigError(
                 f"--output {shipped.output} contains {path}. Choose a directory for results only."
             )
         if not shipped.covers(path):
             raise ConfigError(
                 f"{path} would not be shipped, because it is ignored by .gitignore, is in a virtual "
-                f"environment, or links to a file that is not shipped. Move it, or add --share {path}."
+                f"environment, or links to a file that is not shipped. Move it, or add --share {quote(path)}."
             )
     return paths
-
-
-def _warn_about_arguments(arguments: Sequence[str], shipped: _Shipped, report: Report) -> None:
-    names = {argument.partition("=")[0] for argument in arguments}
-    for option in sorted(names & {"--detach", "--share"}):  # scripts often have their own --output or --env
-        report(
-            f"warning: {option} follows the script, so it is passed to the script. If it is meant for "
-            "`frogzmq run`, put it before the script."
-        )
-    values = (argument.partition("=")[2] or argument for argument in arguments)
-    for value in dict.fromkeys(values):
-        if not value or not os.path.exists(shipped.root / value):
-            continue
-        if not os.path.isfile(shipped.root / value) and not os.path.isdir(shipped.root / value):
-            continue  # such as /dev/null
-        relative = _relative(shipped.root, value)
-        path = Path(os.path.normpath(shipped.root / value))
-        if relative is None:
-            share = next((share for share in shipped.shares if path.is_relative_to(share.path)), None)
-            name = path.name if share is None else PurePosixPath(share.name, path.relative_to(share.path))
-            advice = f"Pass {name} instead" if share else f"Add --share {value} and pass {name} instead"
-            report(
-                f"warning: The argument {value} is a path on this machine. {advice}, unless workers have it."
-            )
-        elif not shipped.covers(relative):
-            report(
-                f"warning: The argument {value} names a path that is not shipped. If the script reads it, "
-                f"add --share {value}. If it writes there, add --output {value}."
-            )
-        elif os.path.isabs(value):
-            report(f"warning: The argument {value} is a path on this machine. Pass {relative} instead.")
-
-
-def _warn_about_links(links: Mapping[str, Path], report: Report) -> None:
-    if links:
-        report(
-            "warning: These symbolic links are not shipped, because their targets are not: "
-            f"{join_names(links)}. Use --share for those that the script needs."
-        )
-
-
-def _warn_about_size(root: Path, files: list[str], report: Report) -> None:
-    sizes: Counter[str] = Counter()
-    counts: Counter[str] = Counter()
-    for file in files:
-        top = "".join(file.partition("/")[:2])
-        counts[top] += 1
-        with suppress(OSError):
-            sizes[top] += os.stat(os.path.join(root, file)).st_size
-    if sizes.total() > LARGE_PROJECT_BYTES:
-        largest = [f"{name} ({format_bytes(size)})" for name, size in sizes.most_common(3)]
-    elif len(files) > LARGE_PROJECT_FILES:
-        largest = [f"{name} ({count:,} files)" for name, count in counts.most_common(3) if count > 1]
-    else:
-        return
-    report(
-        f"warning: The working directory has {len(files):,} files with {format_bytes(sizes.total())}, which "
-        f"are copied for every launch. The largest entries are {', '.join(largest) or 'single files'}. Pass "
-        "data with --share, which avoids the copies, and add anything that the job does not need to "
-        ".gitignore."
-    )
-
-
-def join_names(names: Iterable[str]) -> str:
-    """List the first few names, and count the rest."""
-    items = list(names)
-    rest = len(items) - MAX_NAMED
-    return ", ".join(items[:MAX_NAMED]) + (f" and {rest:,} more" if rest > 0 else "")

@@ -40,7 +40,7 @@ class Update(NamedTuple):
     machine: Machine
     status: JobStatus
     data: bytes = b""
-    skipped_bytes: int = 0  #: Output before ``data`` that the worker has already discarded.
+    skipped_bytes: int = 0  #: Output before ``data`` that the worker no longer has.
     is_complete: bool = False
 
 
@@ -203,7 +203,12 @@ class Follower:
                 machines = [*self._machines, *new][: limits.JOB_WORKERS]
                 if self._spec is None or machines == self._machines:
                     continue
-                self._spec = self._spec.model_copy(update={"workers": [machine.peer for machine in machines]})
+                added = [machine.peer for machine in machines[len(self._machines) :]]
+                update = {
+                    "workers": [*self._spec.workers, *added],
+                    "unwilling": [*self._spec.unwilling, *added],
+                }
+                self._spec = self._spec.model_copy(update=update)
                 self._order = self._seal(self._spec, machines)
                 for machine in machines[len(self._machines) :]:
                     self._watch_in_background(machine)

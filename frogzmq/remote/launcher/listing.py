@@ -8,7 +8,7 @@ from pathlib import PurePath
 
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
-from frogzmq.wire.launch import JobState, JobStatus, WorkerStatus
+from frogzmq.wire.launch import JobState, JobStatus, Results, WorkerStatus
 
 NAME_CHARS = 48
 MAX_LISTED = 10
@@ -33,7 +33,14 @@ class Job:
 
     @property
     def full_name(self) -> str:
-        return f"{self.info.name}-{self.info.id[:6]}"
+        return self.info.full_name
+
+    @property
+    def results(self) -> Results:
+        """The results on the machine from which the least has been fetched."""
+        states = {status.results for status in self.statuses.values()}
+        order = (Results.UNFETCHED, Results.PARTLY_FETCHED, Results.FETCHED, Results.NONE)
+        return next(state for state in order if state in states)
 
     @property
     def workers(self) -> set[str]:
@@ -64,8 +71,10 @@ def list_jobs(answers: Mapping[Machine, WorkerStatus | Absence]) -> list[Job]:
     return sorted(jobs.values(), key=lambda job: (-job.info.created_at, job.info.id))
 
 
-def find_job(jobs: list[Job], text: str, *, must_be_unique: bool = False) -> Job | None:
+def find_job(jobs: list[Job], text: str, me: str, *, must_be_unique: bool = False) -> Job | None:
     """Return the job that ``text`` names, or any job if it is empty: the newest active one, else the newest.
+
+    Among active jobs, those that the machine with the peer id ``me`` has launched come first.
 
     Raises:
         ConfigError: With ``must_be_unique``, if several active jobs match. Also if an id prefix is ambiguous.
@@ -74,6 +83,7 @@ def find_job(jobs: list[Job], text: str, *, must_be_unique: bool = False) -> Job
     matches = [job for job in jobs if text.removeprefix("team ") == job.full_name]
     matches = matches or [job for job in jobs if not text or job.info.name in names]
     candidates = [job for job in matches if job.is_active]
+    candidates = [job for job in candidates if job.info.launcher == me] or candidates
     if not matches and len(text) >= MIN_ID_PREFIX:
         matches = candidates = [job for job in jobs if job.info.id.startswith(text.lower())]
         must_be_unique = True

@@ -12,12 +12,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
-OTHER_VERSIONS = ".frogzmq-other-versions"  #: Inside the output directory. Each delivery replaces it.
-
 _MANIFEST = re.compile(r"(.*/|)step-(\d{12})\.json")
 _CHECKPOINT_FILE = re.compile(r"(.*/|)(?:step-\d{12}\.\w+|chunks/[0-9a-f]{64}|lock)")
 
-Digests: TypeAlias = Mapping[str, str]  # relative path -> digest of the file
+Digests: TypeAlias = Mapping[str, str]  # relative path -> digest of the file, or the target of the link
 
 
 class Version(NamedTuple):

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
+from frogzmq.remote.names import quote, quote_job
+from frogzmq.text import format_bytes
 from frogzmq.wire import limits
 from frogzmq.wire.launch import JobState, JobStatus, WorkerStatus
 
@@ -17,6 +19,7 @@ class Demand(NamedTuple):
     is_elastic: bool
     is_named: bool  #: Whether the machines were named, instead of ``all``.
     nnodes: tuple[int, int] | None = None
+    largest_bytes: int = 0  #: The size of the largest directory that is shipped.
 
 
 class Placement(NamedTuple):
@@ -25,10 +28,27 @@ class Placement(NamedTuple):
     min_nodes: int
     max_nodes: int
     notes: list[str]
+    unwilling: Sequence[Machine] = ()  #: The addressed machines that have no worker or would refuse the job.
 
 
-def is_available(answer: WorkerStatus | Absence) -> bool:
+def is_available(answer: WorkerStatus | Absence, demand: Demand) -> bool:
+    answer = _check_space(answer, demand)
     return isinstance(answer, WorkerStatus) and not answer.unavailable and _current_job(answer) is None
+
+
+def _check_space(answer: WorkerStatus | Absence, demand: Demand) -> WorkerStatus | Absence:
+    """Turn the status of a worker that has no space for the job into a refusal."""
+    if isinstance(answer, Absence):
+        return answer
+    if answer.no_space:
+        return Absence(Cause.REFUSED, answer.no_space)
+    if answer.max_content_bytes is not None and demand.largest_bytes > answer.max_content_bytes:
+        return Absence(
+            Cause.REFUSED,
+            f"The job ships a directory of {format_bytes(demand.largest_bytes)}, which exceeds the limit of "
+            "its store. Raise the peer's `store_bytes` setting there, or share the data in parts.",
+        )
+    return answer
 
 
 def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own_name: str) -> Placement:
@@ -37,8 +57,11 @@ def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own
     Raises:
         ConfigError: A named machine cannot take part, or there are too few machines.
     """
+    answers = {machine: _check_space(answer, demand) for machine, answer in answers.items()}
     reasons = {
-        machine: _reason(answer, own_name) for machine, answer in answers.items() if not is_available(answer)
+        machine: _reason(answer, own_name)
+        for machine, answer in answers.items()
+        if not is_available(answer, demand)
     }
     available = [machine for machine in answers if machine not in reasons]
     paused = [machine for machine in reasons if _accepts_elastic_job(answers[machine])]
@@ -63,7 +86,8 @@ def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own
         if low > len(available):
             notes.append(f"Training waits until {low} of the machines can run it; {len(available)} can now.")
         accepting = [machine for machine in addressed if _accepts_elastic_job(answers[machine])]
-        return Placement(addressed, accepting, low, high, notes)
+        unwilling = [machine for machine in addressed if machine in reasons and machine not in may_join]
+        return Placement(addressed, accepting, low, high, notes, unwilling)
     count = demand.nnodes[0] if demand.nnodes else min(len(available), limits.JOB_WORKERS)
     if count > min(len(available), limits.JOB_WORKERS):
         raise ConfigError(
@@ -94,10 +118,12 @@ def _reason(answer: WorkerStatus | Absence, own_name: str) -> str:
         job = _current_job(answer)
         if job is None:
             return as_sentence(answer.unavailable)
-        name = f"{job.name}-{job.id[:6]}"
-        return f"It is busy with job {name} from {job.launcher_name}. To end that, run `frogzmq stop {name}`."
+        return (
+            f"It is busy with job {job.full_name} from {job.launcher_name}. To end that, run `frogzmq stop "
+            f"{quote_job(job.full_name)}`."
+        )
     if answer.cause is Cause.NO_WORKER:
-        return f"{answer} Start one with `frogzmq worker --allow {own_name}`."
+        return f"{answer} Start one with `frogzmq worker --allow {quote(own_name)}`."
     return str(answer)
 
 

@@ -6,8 +6,9 @@ The records are JSON files in ``launches/`` in the peer's state directory.
 from __future__ import annotations
 
 import os
+import stat
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Literal, NamedTuple, TypeVar
@@ -25,6 +26,7 @@ MAX_PINNED_LAUNCHES = 8
 MAX_PIN_AGE_S = 14 * 86400.0
 LOCK_TIMEOUT_S = 60.0
 READ_BYTES = 1 << 20
+LINK_PREFIX = "link:"  # followed by its target, in place of a digest
 
 
 class Fingerprint(NamedTuple):
@@ -36,8 +38,10 @@ class Fingerprint(NamedTuple):
 
 
 def fingerprint(path: Path, *known: Fingerprint | None) -> Fingerprint:
-    """Hash a file, unless its metadata matches one of the ``known`` fingerprints."""
-    info = path.stat()
+    """Hash a file, unless its metadata matches one of the ``known`` fingerprints. A link is not followed."""
+    info = path.lstat()
+    if stat.S_ISLNK(info.st_mode):
+        return Fingerprint(0, 0, LINK_PREFIX + os.readlink(path).replace(os.sep, "/"))
     for candidate in known:
         if candidate is not None and candidate[:2] == (info.st_size, info.st_mtime_ns):
             return candidate
@@ -62,6 +66,23 @@ class LaunchRecord(_Record):
     shipped: dict[str, Fingerprint]  #: Its files at the launch.
 
 
+class ProjectRecord(_Record):
+    """Where a launch from this machine took its files from."""
+
+    root: str  #: The working directory.
+    search_path: list[str]  #: The directories in it from which the script may import.
+    shipped_apart: list[str]  #: The shared paths and the output directory.
+
+
+class AwaitedRecord(_Record):
+    """The latest launch into an output directory, until this machine has fetched its results."""
+
+    id: str
+    job: str  #: The job's full name.
+    workers: list[str]  #: The peer ids of the machines that may have run it.
+    expected: list[str]  #: Those that were available at the launch.
+
+
 class OutputSource(NamedTuple):
     """A machine that has produced an output directory."""
 
@@ -75,7 +96,7 @@ class DeliveryRecord(_Record):
 
     job: str = ""  #: The job's full name.
     created_at: float = 0.0  #: When that job was launched.
-    digests: list[str] = []  #: The machines' output directories that were merged.
+    digests: list[str] = []  #: The machines' output directories that were merged (see ``results``).
     sources: dict[str, OutputSource] = {}  #: By digest. Also set if the merge was interrupted.
     files: dict[str, Fingerprint] = {}  #: The files that deliveries have written.
 
@@ -91,6 +112,7 @@ class _Pins(_Record):
     launches: dict[str, _PinnedLaunch] = {}  # by job id, oldest first
 
 
+DeliveryKind = Literal["output", "others"]  #: A job's results, or its other files.
 RecordT = TypeVar("RecordT", bound=_Record)
 
 
@@ -117,12 +139,38 @@ class Records:
         )
         self._prune("job")
 
-    def delivery(self, directory: Path) -> DeliveryRecord:
-        return self._read(_delivery_name(directory), DeliveryRecord) or DeliveryRecord()
+    def project(self, job_id: str) -> ProjectRecord | None:
+        return self._read(f"project-{job_id}", ProjectRecord)
 
-    def save_delivery(self, directory: Path, record: DeliveryRecord) -> None:
-        self._write(_delivery_name(directory), record)
-        self._prune("output")
+    def save_project(self, job_id: str, record: ProjectRecord) -> None:
+        self._write(f"project-{job_id}", record)
+        self._prune("project")
+
+    def awaited(self, directory: Path) -> AwaitedRecord | None:
+        return self._read(_name_for("awaited", directory), AwaitedRecord)
+
+    def save_awaited(self, directory: Path, record: AwaitedRecord) -> None:
+        self._write(_name_for("awaited", directory), record)
+        self._prune("awaited")
+
+    def settle(self, job_id: str) -> None:
+        """Stop awaiting a job's results."""
+        launch = self.launch(job_id)
+        if launch and (awaited := self.awaited(Path(launch.directory))) and awaited.id == job_id:
+            with suppress(OSError):
+                files.remove(self._directory / f"{_name_for('awaited', Path(launch.directory))}.json")
+
+    def delivery(self, directory: Path, kind: DeliveryKind = "output") -> DeliveryRecord:
+        return self._read(_name_for(kind, directory), DeliveryRecord) or DeliveryRecord()
+
+    def save_delivery(self, directory: Path, record: DeliveryRecord, kind: DeliveryKind = "output") -> None:
+        self._write(_name_for(kind, directory), record)
+        self._prune(kind)
+
+    def result_directories(self) -> Callable[[Path], bool]:
+        """Return a test for whether a directory, given without links, has received results."""
+        names = {path.stem for path in self._directory.glob("output-*.json")}
+        return lambda directory: bool(names) and f"output-{_hash_path(directory)}" in names
 
     def pin(self, store: Store, job_id: str, digests: Iterable[str]) -> None:
         """Pin a job's content until ``unpin``, or until it is old. The user's own pins are left alone."""
@@ -190,8 +238,12 @@ class Records:
                 files.remove(path)
 
 
-def _delivery_name(directory: Path) -> str:
-    return f"output-{blake3(os.fsencode(os.path.realpath(directory))).hexdigest(16)}"
+def _name_for(kind: str, directory: Path) -> str:
+    return f"{kind}-{_hash_path(Path(os.path.realpath(directory)))}"
+
+
+def _hash_path(path: Path) -> str:
+    return blake3(os.fsencode(path)).hexdigest(16)
 
 
 def _pinned_digests(launches: Mapping[str, _PinnedLaunch]) -> set[str]:

@@ -1,244 +1,263 @@
-"""Fetches a job's output from its machines, and merges it into a local directory (see ``merging``)."""
+"""Fetches a job's output from its machines, and merges it into a local directory (see ``merging``).
+
+In the records, a machine's output is identified by the digests of its snapshot, one after the other.
+"""
 
 from __future__ import annotations
 
 import os
-import re
-import shutil
-from collections.abc import Callable, Iterable
+import stat
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import describe_os_error
 from frogzmq.platform import files
-from frogzmq.remote.launcher.contents import join_names
+from frogzmq.remote.launcher.destination import Destination
 from frogzmq.remote.launcher.listing import Job
 from frogzmq.remote.launcher.machines import Machine
-from frogzmq.remote.launcher.merging import (
-    OTHER_VERSIONS,
-    Choice,
-    LocalFile,
-    Merge,
-    Version,
-    checkpoint_directories,
-    plan_merge,
-)
-from frogzmq.remote.launcher.records import DeliveryRecord, Fingerprint, OutputSource, Records, fingerprint
+from frogzmq.remote.launcher.merging import Version, plan_merge
+from frogzmq.remote.launcher.records import DeliveryKind, DeliveryRecord, OutputSource, Records, fingerprint
+from frogzmq.remote.names import join_names, quote, quote_job
+from frogzmq.remote.project import OTHER_VERSIONS
+from frogzmq.remote.snapshots import Snapshot, Tree
 from frogzmq.store import staging
+from frogzmq.store.checkout import extract
 from frogzmq.store.disk import Store
 from frogzmq.wire.launch import JobState
 
+_DIGEST_CHARS = 64
 
-class Downloader(Protocol):
-    def __call__(self, digest: str, sources: list[Machine], dest: Path) -> None:
-        """Write content to the new directory ``dest``. Raises ``FrogError``."""
+
+class Fetcher(Protocol):
+    def __call__(self, digest: str, sources: list[Machine], use: Callable[[], None]) -> None:
+        """Bring content into the store, and call ``use``. Raises ``FrogError``."""
+
+
+class Offer(NamedTuple):
+    """What a machine has of a job."""
+
+    machine: Machine
+    snapshot: Snapshot
 
 
 class Delivery:
-    """Brings the results of a job that has ended into ``directory``. ``report`` receives the messages."""
+    """Brings the results of a job that has ended into ``directory``. ``report`` receives the messages.
 
-    def __init__(self, job: Job, directory: Path, records: Records, report: Callable[[str], None]) -> None:
+    Attributes:
+        received: The machines whose files are now here, and whether none of them was skipped.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        directory: Path,
+        records: Records,
+        report: Callable[[str], None],
+        kind: DeliveryKind = "output",
+    ) -> None:
+        self.received: dict[Machine, bool] = {}
         self._job = job
+        self._kind = kind
+        self._what = "results" if kind == "output" else "other files"
         self._directory = Path(os.path.realpath(directory))
         self._name = _display_name(directory)
         self._records = records
         self._report = report
-        launch = records.launch(job.info.id)
+        launch = records.launch(job.info.id) if kind == "output" else None
         self._base = launch.shipped if launch else {}
         is_same = launch is not None and Path(os.path.realpath(launch.directory)) == self._directory
-        self._shipped = self._base if is_same else {}
-        self._staged: dict[tuple[str, str], Path] = {}  # by relative path and digest
-        self._local: dict[str, Fingerprint] = {}
+        self._destination = Destination(self._directory, self._name, self._base if is_same else {}, report)
+        self._incomplete: set[str] = set()  # the outputs of which this system cannot store every file
 
-    def run(self, store: Store, download: Downloader, *, again: bool = False) -> bool:
-        """Return whether all results are now here. With ``again``, an earlier delivery is repeated.
+    def run(self, store: Store, offers: Iterable[Offer], fetch: Fetcher, *, again: bool = False) -> bool:
+        """Return whether all offers are now here. With ``again``, an earlier delivery is repeated.
 
         Raises:
             ConfigError: The directory cannot be written.
         """
         outputs: dict[str, list[Machine]] = {}
-        for machine, status in self._job.statuses.items():
-            if status.output_digest:
-                outputs.setdefault(status.output_digest, []).append(machine)
-        if not outputs:
-            self._report(f"No machine has results to send for {self._job.info.output}.")
-            return True
+        for machine, snapshot in offers:
+            outputs.setdefault("".join(snapshot), []).append(machine)
         try:
+            is_new = not self._directory.exists()
             self._directory.mkdir(parents=True, exist_ok=True)
             # The lock of the staging directory also serializes deliveries.
-            with staging.staged(
-                store.index, staging.directory_for(self._directory), lambda: None
-            ) as incoming:
-                return self._deliver(outputs, download, incoming, again)
+            with staging.staged(store.index, staging.directory_for(self._directory), lambda: None) as path:
+                path.mkdir()
+                incoming = _Incoming(store, fetch, path, self._job.info.output.rpartition("/")[2])
+                is_complete = self._deliver(outputs, incoming, again)
+            if is_new and (mode := incoming.directories.get("")):
+                with suppress(OSError):
+                    self._directory.chmod(mode[1])
         except OSError as error:
             raise ConfigError(
-                f"Cannot store the results in {self._name}: {describe_os_error(error, self._directory)}. "
-                f"{self._advice('DIR')}"
+                f"Cannot store the {self._what} in {self._name}: "
+                f"{describe_os_error(error, self._directory)}. {self._advice('DIR')}"
             ) from None
+        return is_complete
 
     def _advice(self, directory: str) -> str:
-        return f"To fetch them, run `frogzmq logs {self._job.full_name} --output {directory}`."
+        option = "--output" if self._kind == "output" else "--other-files"
+        return (
+            f"To fetch them, run `frogzmq logs {quote_job(self._job.full_name)} {option} {quote(directory)}`."
+        )
 
-    def _deliver(
-        self, outputs: dict[str, list[Machine]], download: Downloader, incoming: Path, again: bool
-    ) -> bool:
-        previous = self._records.delivery(self._directory)
-        if previous.job != self._job.full_name and previous.created_at > self._job.info.created_at:
+    def _deliver(self, outputs: dict[str, list[Machine]], incoming: _Incoming, again: bool) -> bool:
+        previous = self._records.delivery(self._directory, self._kind)
+        is_same_job = previous.job == self._job.full_name
+        if not is_same_job and previous.created_at > self._job.info.created_at:
             self._report(
-                f"{self._name} has the results of the newer job {previous.job}, so those of this job are not "
-                f"stored there. {self._advice('OTHER_DIRECTORY')}"
+                f"{self._name} has the {self._what} of the newer job {previous.job}, so those of this job "
+                f"are not stored there. {self._advice('OTHER_DIRECTORY')}"
             )
             return not again
-        if previous.job == self._job.full_name and outputs.keys() <= set(previous.digests) and not again:
-            self._report(f"The results were already stored in {self._name}.")
+        if is_same_job and outputs.keys() <= set(previous.digests) and not again:
+            self._report(f"The {self._what} were already stored in {self._name}.")
+            self.received = {machine: True for machines in outputs.values() for machine in machines}
             return True
+        sources = {key: self._source(machines) for key, machines in outputs.items()}
         # A machine that is absent now still takes part in the merge, or worse results could replace its own.
-        earlier = previous.sources if previous.job == self._job.full_name else {}
-        sources = {digest: self._source(machines) for digest, machines in outputs.items()}
-        sources |= {
-            digest: each for digest, each in earlier.items() if each.is_finished or digest not in outputs
-        }
-        outputs = {digest: [Machine(each.key, each.name)] for digest, each in earlier.items()} | outputs
-        versions = {}
-        for index, (digest, machines) in enumerate(outputs.items()):
-            try:
-                download(digest, machines, incoming / str(index))
-            except FrogError as error:
-                problem = f"Cannot fetch the results of {machines[0].name}: {error}"
-                if digest in earlier:
-                    self._report(
-                        f"{problem} {self._name} has received them before, so the other machines' results "
-                        f"are not stored there. {self._advice('OTHER_DIRECTORY')}"
-                    )
-                    return False
-                self._report(f"{problem} {self._advice(self._name)}")
-            else:
-                versions[digest] = self._read_version(sources[digest], incoming / str(index))
+        present = {machine.key for machines in outputs.values() for machine in machines}
+        earlier = previous.sources if is_same_job else {}
+        earlier = {key: each for key, each in earlier.items() if each.key not in present}
+        sources |= {key: each for key, each in earlier.items() if each.is_finished or key not in outputs}
+        wanted = {key: [Machine(each.key, each.name)] for key, each in earlier.items()} | outputs
+        versions = self._download(wanted, sources, incoming, previous.sources if is_same_job else {})
         if versions:
-            local = self._read_local(versions.values(), previous)
-            base = {path: file.digest for path, file in self._base.items()}
-            merge = plan_merge(list(versions.values()), base, local)
-            record = DeliveryRecord(job=self._job.full_name, created_at=self._job.info.created_at)
-            record.sources = {digest: sources[digest] for digest in versions}
-            record.files = {
-                path: self._local[path] for path in local if previous.files.get(path) == self._local[path]
-            }
+            self._merge(versions, sources, incoming, previous)
+            for key in versions.keys() & outputs.keys():
+                self.received |= dict.fromkeys(outputs[key], key not in self._incomplete)
+        return len(versions) == len(wanted)
+
+    def _download(
+        self,
+        wanted: Mapping[str, list[Machine]],
+        sources: Mapping[str, OutputSource],
+        incoming: _Incoming,
+        received_before: Mapping[str, OutputSource],
+    ) -> dict[str, Version]:
+        versions = {}
+        for key in sorted(wanted, key=lambda key: not sources[key].is_finished):
+            source = sources[key]
             try:
-                self._apply(merge, record)
-                record.digests = list(versions)
-            finally:  # after an interruption, the files that were written must not count as the user's
-                self._records.save_delivery(self._directory, record)
-        return len(versions) == len(outputs)
+                digests, skipped = incoming.add(
+                    Snapshot(key[:_DIGEST_CHARS], key[_DIGEST_CHARS:]), wanted[key]
+                )
+            except FrogError as error:
+                problem = f"Cannot fetch the {self._what} of {source.name}: {error}"
+                if any(each.key == source.key for each in received_before.values()):
+                    self._report(
+                        f"{problem} {self._name} has received them before, so the other machines' "
+                        f"{self._what} are not stored there. {self._advice('OTHER_DIRECTORY')}"
+                    )
+                    return {}
+                self._report(f"{problem} {self._advice(self._name)}")
+                continue
+            versions[key] = Version(source.name, source.is_finished, digests)
+            if skipped:
+                self._incomplete.add(key)
+                reasons = join_names(f"{path!r} ({why})" for path, why in skipped.items())
+                self._report(
+                    f"warning: These files cannot be stored, and remain on {source.name}: {reasons}."
+                )
+        return versions
+
+    def _merge(
+        self,
+        versions: Mapping[str, Version],
+        sources: Mapping[str, OutputSource],
+        incoming: _Incoming,
+        previous: DeliveryRecord,
+    ) -> None:
+        destination = self._destination
+        local = destination.read(versions.values(), previous.files)
+        merge = plan_merge(
+            list(versions.values()), {path: file.digest for path, file in self._base.items()}, local
+        )
+        record = DeliveryRecord(job=self._job.full_name, created_at=self._job.info.created_at)
+        record.sources = {key: sources[key] for key in versions}
+        is_output = self._kind == "output"
+        try:
+            empty = incoming.empty_directories - _parents_of(self._base) if is_output else set()
+            destination.apply(merge, incoming.staged, incoming.directories, empty, self._what)
+            destination.set_aside(merge, incoming.staged, replace=is_output)
+            record.digests = [key for key in versions if key not in self._incomplete]
+        finally:  # after an interruption, the files that were written must not count as the user's
+            record.files = destination.delivered
+            self._records.save_delivery(self._directory, record, self._kind)
 
     def _source(self, machines: list[Machine]) -> OutputSource:
         finished = [machine for machine in machines if self._job.statuses[machine].state is JobState.FINISHED]
         machine = (finished or machines)[0]
         return OutputSource(machine.key, machine.name, bool(finished))
 
-    def _read_version(self, source: OutputSource, root: Path) -> Version:
-        """Hash a downloaded directory, and delete the files that an earlier one has too."""
-        if root.is_file():  # the script wrote a file under the directory's name
-            file = root.rename(root.with_suffix(".file"))
+
+class _Incoming:
+    """The machines' outputs in the staging directory ``root``. Each version of a file is kept once.
+
+    Attributes:
+        staged: By relative path and digest.
+        directories: Their latest modification times, and their modes.
+    """
+
+    def __init__(self, store: Store, fetch: Fetcher, root: Path, file_name: str) -> None:
+        self.staged: dict[tuple[str, str], Path] = {}
+        self.directories: dict[str, tuple[int, int]] = {}
+        self.empty_directories: set[str] = set()
+        self._store = store
+        self._fetch = fetch
+        self._root = root
+        self._file_name = file_name  # for a script that wrote a file under the directory's name
+        self._allowed = stat.S_IMODE(root.stat().st_mode)  # what the umask allows
+        self._known: dict[tuple[str, str], tuple[dict[str, str], dict[str, str]]] = {}
+
+    def add(self, snapshot: Snapshot, sources: list[Machine]) -> tuple[dict[str, str], dict[str, str]]:
+        """Return the digests of an output's files, and the paths that cannot be stored with the reasons."""
+        results = []
+
+        def use() -> None:
+            tree = Tree.read(self._store, snapshot)
+            key = snapshot.content, str(tree.links)  # machines with equal files differ in their times
+            if key not in self._known:
+                self._known[key] = self._write(snapshot, tree)
+            results.append(self._known[key])
+
+        if snapshot.attributes:
+            self._fetch(snapshot.attributes, sources, lambda: None)
+        self._fetch(snapshot.content, sources, use)
+        return results[-1]
+
+    def _write(self, snapshot: Snapshot, tree: Tree) -> tuple[dict[str, str], dict[str, str]]:
+        root = self._root / os.urandom(8).hex()
+        is_directory = tree.items[""].is_directory
+        if not is_directory:
             root.mkdir()
-            file.rename(root / self._job.info.output.rpartition("/")[2])
+        target = root if is_directory else root / self._file_name
+        skipped = extract(self._store, snapshot.content, target)
+        failed = tree.apply(target, allowed=self._allowed, skipped=skipped)
+        skipped |= dict.fromkeys(failed, "this system cannot create the link")
         digests = {}
-        for path in _files_in(root):
-            if not path.startswith(f"{OTHER_VERSIONS}/"):
-                digests[path] = fingerprint(root / path).digest
-                if self._staged.setdefault((path, digests[path]), root / path) != root / path:
-                    files.remove(root / path)
-        return Version(source.name, source.is_finished, digests)
-
-    def _read_local(self, versions: Iterable[Version], previous: DeliveryRecord) -> dict[str, LocalFile]:
-        paths = {path for version in versions for path in version.files}
-        for prefix in checkpoint_directories(paths):
-            paths |= {f"{prefix}{file.name}" for file in (self._directory / prefix).glob("step-*")}
-            paths |= {f"{prefix}chunks/{file.name}" for file in (self._directory / prefix).glob("chunks/*")}
-        local = {}
-        for path in paths | self._shipped.keys() | previous.files.keys():
-            if (self._directory / path).is_file():
-                known = [file for file in (self._shipped.get(path), previous.files.get(path)) if file]
-                current = self._local[path] = fingerprint(self._directory / path, *known)
-                local[path] = LocalFile(current.digest, any(file.digest == current.digest for file in known))
-        return local
-
-    def _apply(self, merge: Merge, record: DeliveryRecord) -> None:
-        written = []
-        for choice in merge.writes:
-            if self._is_unchanged(choice.path):
-                self._move(choice, self._directory / choice.path)
-                info = (self._directory / choice.path).stat()
-                record.files[choice.path] = Fingerprint(info.st_size, info.st_mtime_ns, choice.digest)
-                written.append(self._directory / choice.path)
-            else:
-                merge.conflicts.append(choice)
-        files.sync_many((), {path.parent for path in written})
-        deletions = [path for path in merge.deletions if self._is_unchanged(path)]
-        for path in deletions:
-            files.remove(self._directory / path)
-            record.files.pop(path, None)
-            self._remove_empty_parents(path)
-        removed = f", and removed {_count(deletions)} that the job had deleted" if deletions else ""
-        self._report(f"Stored the results in {self._name}: {_count(written)} new or changed{removed}.")
-        for note in merge.notes:
-            self._report(note)
-        self._set_aside(merge)
-
-    def _is_unchanged(self, path: str) -> bool:
-        """Return whether ``path`` is as it was when the merge was planned, and nothing else is in its way."""
-        target = self._directory / path
-        parent = next(parent for parent in target.parents if os.path.lexists(parent))
-        if not parent.is_dir() or not parent.resolve().is_relative_to(self._directory) or target.is_symlink():
-            return False
-        known = self._local.get(path)
-        if not target.exists():
-            return True
-        return known is not None and target.is_file() and fingerprint(target, known) == known
-
-    def _move(self, choice: Choice, target: Path) -> None:
-        target.parent.mkdir(parents=True, exist_ok=True)
-        files.replace(self._staged[choice.path, choice.digest], target)
-
-    def _remove_empty_parents(self, path: str) -> None:
-        with suppress(OSError):
-            for parent in list(Path(path).parents)[:-1]:
-                (self._directory / parent).rmdir()
-
-    def _set_aside(self, merge: Merge) -> None:
-        root = self._directory / OTHER_VERSIONS
-        if root.exists():
-            shutil.rmtree(root)
-        if not merge.differing and not merge.conflicts:
-            return
-        root.mkdir()
-        (root / ".gitignore").write_text("*\n", encoding="utf-8")
-        for choice in (*merge.differing, *merge.conflicts):
-            self._move(choice, root / re.sub(r"^\.|[^\w.-]", "_", choice.machine) / choice.path)
-        where = f"{os.path.join(self._name, OTHER_VERSIONS)} until the next results arrive"
-        if merge.conflicts:
-            paths = join_names(sorted({choice.path for choice in merge.conflicts}, key=len))
-            self._report(
-                "warning: These results would replace local changes, so they were not stored in place: "
-                f"{paths}. They are in {where}."
-            )
-        if merge.differing:
-            paths = join_names(sorted({choice.path for choice in merge.differing}))
-            machines = join_names(sorted({choice.machine for choice in merge.differing}))
-            self._report(
-                f"These files differ between the machines: {paths}. The versions of {machines} are in "
-                f"{where}."
-            )
+        for parent, directories, names in os.walk(root):
+            prefix = "" if parent == os.fspath(root) else f"{Path(parent).relative_to(root).as_posix()}/"
+            directories[:] = [name for name in directories if prefix + name != OTHER_VERSIONS]
+            info = os.stat(parent)
+            newest = self.directories.setdefault(prefix[:-1], (info.st_mtime_ns, stat.S_IMODE(info.st_mode)))
+            self.directories[prefix[:-1]] = max(newest[0], info.st_mtime_ns), newest[1]
+            self.empty_directories.update([prefix[:-1]] * (not directories and not names))
+            for name in (*names, *(name for name in directories if os.path.islink(Path(parent, name)))):
+                path = Path(parent, name)
+                digests[prefix + name] = fingerprint(path).digest
+                if self.staged.setdefault((prefix + name, digests[prefix + name]), path) != path:
+                    directories[:] = [each for each in directories if each != name]
+                    files.remove(path)
+        return digests, skipped
 
 
-def _files_in(root: Path) -> list[str]:
-    paths = (Path(parent, name) for parent, _, names in os.walk(root) for name in names)
-    return [path.relative_to(root).as_posix() for path in paths]
-
-
-def _count(items: list[str] | list[Path]) -> str:
-    return f"{len(items):,} file{'s' * (len(items) != 1)}"
+def _parents_of(paths: Iterable[str]) -> set[str]:
+    return {parent.as_posix() for path in paths for parent in Path(path).parents}
 
 
 def _display_name(directory: Path) -> str:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import NamedTuple
 
 from frogzmq.remote.launcher.contents import Contents, SharedPath
+from frogzmq.remote.snapshots import Snapshot, add_snapshot
 from frogzmq.store.disk import Store
-from frogzmq.store.importing import PACK_BYTES, add_path
+from frogzmq.store.importing import add_scan
+from frogzmq.store.scanning import Scan, scan
 from frogzmq.wire.launch import Share
 
 PROJECT_PACK_BYTES = 16 << 10  # small, because each edit sends a whole pack to every worker
@@ -18,38 +21,43 @@ Progress = Callable[[str, int, int], None]  # a description, the bytes that are 
 
 
 class Shipment(NamedTuple):
-    project: str
+    project: Snapshot
     shares: list[Share]
     models: list[Share]
     size: int
 
 
-def add_contents(
-    store: Store, contents: Contents, holds: ExitStack, progress: Progress, warn: Callable[[str], None]
-) -> Shipment:
-    """Store a snapshot of the project, and references to everything else. ``holds`` prevents eviction."""
-    sizes = []
+def add_contents(store: Store, contents: Contents, holds: ExitStack, progress: Progress) -> Shipment:
+    """Store a copy of the project, and references to everything else. ``holds`` prevents eviction."""
 
-    def add(shared: SharedPath, *, copy: bool = False, pack_bytes: int = PACK_BYTES) -> Share:
-        report = partial(progress, f"Reading {shared.name}")
-        manifest = add_path(
-            store,
-            shared.path,
-            files=shared.files,
-            copy=copy,
-            pack_bytes=pack_bytes,
-            progress=report,
-            warn=warn,
-        )
-        holds.enter_context(store.hold(manifest.digest))
-        sizes.append(manifest.size)
-        return Share(name=shared.name, digest=manifest.digest)
+    def hold(snapshot: Snapshot) -> Snapshot:
+        for digest in snapshot.digests:
+            holds.enter_context(store.hold(digest))
+        return snapshot
 
-    files = [*contents.files, *(f"{contents.output}/{path}" for path in contents.output_files)]
-    files += contents.output_directories
-    project = add(
-        SharedPath("the working directory", contents.root, files), copy=True, pack_bytes=PROJECT_PACK_BYTES
+    def listing(shared: SharedPath) -> Scan:
+        return shared.listing or scan(shared.scope, store.private_dirs, lambda text: None)
+
+    project = add_snapshot(
+        store,
+        contents.project,
+        os.fspath(contents.root),
+        links=contents.links,
+        copy=True,
+        pack_bytes=PROJECT_PACK_BYTES,
+        progress=partial(progress, "Reading the working directory"),
     )
-    shares = [add(share) for share in contents.shares]
-    models = [add(model) for model in contents.models]
-    return Shipment(project.digest, shares, models, sum(sizes))
+    hold(project)
+    shares, models = [], []
+    for share in contents.shares:
+        report = partial(progress, f"Reading {share.name}")
+        snapshot = hold(add_snapshot(store, listing(share), share.scope.root, progress=report))
+        shares.append(Share(name=share.name, digest=snapshot.content, attributes=snapshot.attributes))
+    for model in contents.models:
+        commit = partial(store.commit, name=model.scope.root, announce=False)
+        manifest, _ = add_scan(
+            store, listing(model), commit, progress=partial(progress, f"Reading {model.name}")
+        )
+        models.append(Share(name=model.name, digest=hold(Snapshot(manifest.digest)).content))
+    size = contents.project.size + sum(each.size for each in (*contents.shares, *contents.models))
+    return Shipment(project, shares, models, size)

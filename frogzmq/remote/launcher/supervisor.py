@@ -115,6 +115,10 @@ class Supervisor:
         self._stop_deadline = math.inf
         self._remind_at = 0.0
         self._absence_deadline = math.inf
+        self._has_reconnected = False  # to any machine, since the last tick
+        self._reconnected_at = (
+            -math.inf
+        )  # The outage may have been this machine's, so others get time to follow.
         self.was_stop_requested = False
         self.is_done = False
 
@@ -141,10 +145,18 @@ class Supervisor:
             not each.has_ended and not each.was_stopped for each in present
         )
 
+    def is_unreachable(self, machine: Machine) -> bool:
+        """Return whether a machine has neither reported the job, nor said that it does not have it."""
+        each = self._all.get(machine, Participant(machine))
+        return each.status is None and (each.absence is None or each.absence.is_unreachable)
+
     # ------------------------------------------------------------------------ reports
     def on_status(self, machine: Machine, status: JobStatus, *, is_complete: bool) -> None:
         each = self._all.setdefault(machine, Participant(machine))
         previous = each.status
+        self._has_reconnected |= (
+            each.may_have_run and each.absence is not None and each.absence.is_unreachable
+        )
         if previous is not None and each.absence is not None:
             self._notice(f"{machine.name} is reachable again.")
         elif previous is None and not each.is_expected and not status.state.is_final:
@@ -186,6 +198,8 @@ class Supervisor:
     # ---------------------------------------------------------------------- decisions
     def tick(self, now: float) -> list[Effect]:
         """Return the effects since the last call, and update ``is_done``."""
+        if self._has_reconnected:
+            self._has_reconnected, self._reconnected_at = False, now
         if not self.was_stop_requested:
             (self._supervise_elastic if self._is_elastic else self._supervise_fixed)(now)
         self._check_end(now)
@@ -238,6 +252,9 @@ class Supervisor:
 
     def _check_end(self, now: float) -> None:
         waiting = [each for each in self.participants if not each.is_complete and not each.has_declined]
+        if now < self._reconnected_at + ABSENCE_GRACE_S:  # a machine may have joined during the outage
+            unseen = (each for each in self._all.values() if not each.takes_part)
+            waiting += [each for each in unseen if each.absence and each.absence.cause is Cause.OFFLINE]
         names = ", ".join(each.machine.name for each in waiting)
         present = [each for each in waiting if each.absence is None]
         if not waiting:
@@ -265,7 +282,7 @@ class Supervisor:
             for each in absent
         )
         timeout_s = ABSENCE_TIMEOUT_S if may_return and self.accepts_machines else ABSENCE_GRACE_S
-        deadline = max(each.absent_since for each in absent) + timeout_s
+        deadline = max(self._reconnected_at, *(each.absent_since for each in absent)) + timeout_s
         if now >= deadline:
             self.is_done = True
         elif deadline != self._absence_deadline:

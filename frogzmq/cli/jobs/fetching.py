@@ -1,0 +1,206 @@
+"""Fetches a job's results or its other files from its workers, and says how to get what is missing."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from frogzmq.cli.jobs.display import JobDisplay
+from frogzmq.client.downloads import use_content
+from frogzmq.client.store import StoreClient
+from frogzmq.config import state_dir
+from frogzmq.errors import FrogError
+from frogzmq.remote.launcher.cluster import REQUEST_TIMEOUT_S, Cluster, Survey
+from frogzmq.remote.launcher.listing import Job, list_jobs
+from frogzmq.remote.launcher.machines import Absence, Machine
+from frogzmq.remote.launcher.records import DeliveryKind, Records
+from frogzmq.remote.launcher.results import Delivery, Offer
+from frogzmq.remote.names import join_names, quote, quote_job
+from frogzmq.remote.snapshots import Snapshot
+from frogzmq.store.disk import Store
+from frogzmq.wire.launch import Done, FetchedRequest, FilesReply, FilesRequest, Results
+
+POLL_S = 1.0
+STALL_TIMEOUT_S = 600.0  # for a worker that makes no progress in reading the files
+
+
+class Fetch:
+    """Fetches the files of ``job``, from the machines on which it has ended."""
+
+    def __init__(self, cluster: Cluster, job: Job, display: JobDisplay) -> None:
+        self._cluster = cluster
+        self._job = job
+        self._display = display
+        self._records = Records(state_dir(cluster.calls.directory))
+        self._name = quote_job(job.full_name)
+
+    def results(self, output: Path | None, silent: Collection[Machine] = ()) -> bool:
+        """Store the results in ``output``, or else where they were launched from. Return False on a failure.
+
+        Args:
+            silent: The machines that may have results, but have not said so.
+        """
+        job, say = self._job, self._display.say
+        if not job.info.output:
+            return True
+        launch = self._records.launch(job.info.id)
+        # The working directory of the launch may have been moved or deleted.
+        directory = output or (Path(launch.directory) if launch and Path(launch.root).is_dir() else None)
+        if directory is None:
+            say(f"To fetch its results, run `frogzmq logs {self._name} --output DIR`.")
+            return True
+        machines = [machine for machine, status in job.statuses.items() if status.results is not Results.NONE]
+        pending = [machine for machine, status in job.statuses.items() if not status.state.is_final]
+        if not machines:
+            say(f"No machine has results to send for {job.info.output}.")
+        command = f"frogzmq logs -f {self._name}" + (f" --output {quote(output)}" if output else "")
+        received, is_stored = self._deliver(machines, directory, "output", command, again=output is not None)
+        for machine, is_complete in received.items():
+            with suppress(FrogError):  # the worker then keeps the results
+                request = FetchedRequest(id=job.info.id, is_complete=is_complete)
+                self._cluster.channel.request(machine.key, request, Done, REQUEST_TIMEOUT_S)
+        if absent := dict.fromkeys([*pending, *silent]):
+            say(
+                f"warning: The results may be incomplete, because {join_names(each.name for each in absent)} "
+                f"has not reported the end of the job. To fetch the rest later, run `{command}`."
+            )
+        elif len(received) == len(machines):
+            self._records.settle(job.info.id)
+        return is_stored
+
+    def other_files(self, directory: Path) -> bool:
+        """Store what the job wrote outside its output directory. Return False on a failure."""
+        machines = [machine for machine, status in self._job.statuses.items() if status.other_files]
+        if not machines:
+            self._display.say(
+                f"No reachable worker has other files of job {self._job.full_name}. The job wrote none, or "
+                "they were deleted: a worker keeps them only for its most recent jobs."
+            )
+            return False
+        command = f"frogzmq logs {self._name} --other-files {quote(directory)}"
+        return self._deliver(machines, directory, "others", command, again=True)[1]
+
+    def list_other_files(self) -> None:
+        statuses = {machine: status for machine, status in self._job.statuses.items() if status.other_files}
+        if not statuses:
+            return
+        output = self._job.info.output
+        where = f"outside {output}" if output else "and it has no --output"
+        self._display.say(
+            f"The job wrote files{',' * (not output)} {where}. They remain on the workers for now:"
+        )
+        for machine, status in statuses.items():
+            self._display.line(f"  {machine.name}: {status.other_files}")
+        self._display.line(f"  To fetch them, run `frogzmq logs {self._name} --other-files DIR`.")
+
+    def _deliver(
+        self, machines: list[Machine], directory: Path, kind: DeliveryKind, command: str, *, again: bool
+    ) -> tuple[dict[Machine, bool], bool]:
+        """Return ``Delivery.received``, and whether the files of all ``machines`` were stored."""
+        if not machines:
+            return {}, True
+        runtime = self._cluster.calls.directory
+        delivery = Delivery(self._job, directory, self._records, self._display.say, kind)
+        try:
+            replies = self._request(machines, command, other_files=kind == "others")
+            if not replies:
+                return {}, False
+            offers = [
+                Offer(each, Snapshot(reply.content, reply.attributes)) for each, reply in replies.items()
+            ]
+            with Store.of_peer(runtime) as store, StoreClient(runtime) as client:
+                is_stored = delivery.run(store, offers, partial(self._fetch, client, store), again=again)
+        except KeyboardInterrupt:
+            with suppress(OSError):
+                self._display.say(f"Interrupted. To fetch the files later, run `{command}`.")
+            raise
+        received = {each: whole and not replies[each].omitted for each, whole in delivery.received.items()}
+        return received, is_stored and len(replies) == len(machines)
+
+    def _request(
+        self, machines: list[Machine], command: str, *, other_files: bool
+    ) -> dict[Machine, FilesReply]:
+        """Have the workers add the files to their stores, all at the same time."""
+        replies: dict[Machine, FilesReply] = {}
+        waiting = dict.fromkeys(machines, (0, time.monotonic()))  # the progress, and when it was made
+        wait_s = POLL_S * (len(machines) == 1)
+        while waiting:
+            for machine in list(waiting):
+                request = FilesRequest(id=self._job.info.id, other_files=other_files, wait_s=wait_s)
+                try:
+                    reply = self._cluster.channel.request(machine.key, request, FilesReply, REQUEST_TIMEOUT_S)
+                    if reply.done_bytes != waiting[machine][0]:
+                        waiting[machine] = reply.done_bytes, time.monotonic()
+                    if not reply.content and time.monotonic() < waiting[machine][1] + STALL_TIMEOUT_S:
+                        self._display.activity(machine.name, "Reading", reply.done_bytes, reply.total_bytes)
+                        continue
+                    problem = "" if reply.content else f"It has made no progress for {STALL_TIMEOUT_S:g} s."
+                except FrogError as error:
+                    problem = str(Absence.of(error))
+                del waiting[machine]
+                self._display.activity(machine.name, "")
+                if problem:
+                    self._display.say(
+                        f"Cannot fetch the files of {machine.name}: {problem} To try again, run `{command}`."
+                    )
+                    continue
+                replies[machine] = reply
+                if reply.omitted:
+                    self._display.say(f"warning: {machine.name}: {reply.omitted}")
+            wait_s = POLL_S
+        return replies
+
+    def _fetch(
+        self, client: StoreClient, store: Store, digest: str, sources: list[Machine], use: Callable[[], None]
+    ) -> None:
+        progress = partial(self._display.progress, f"Fetching the files of {sources[0].name}")
+        fetch = partial(
+            client.fetch,
+            digest,
+            sources=[machine.peer for machine in sources],
+            audience=[machine.peer for machine in self._job.statuses],
+            name=f"output of {self._job.full_name}",
+            progress=progress,
+        )
+        try:
+            use_content(store, digest, fetch, lambda manifest: use())
+        finally:
+            progress(0, 0)
+
+
+def fetch_previous_results(cluster: Cluster, directory: Path, name: str, display: JobDisplay) -> None:
+    """Before a launch, fetch the results that the output ``directory`` is still waiting for, or warn."""
+    records = Records(state_dir(cluster.calls.directory))
+    awaited = records.awaited(directory)
+    if awaited is None:
+        return
+    answers = Survey(
+        cluster, [each for each in cluster.machines if each.peer in awaited.workers]
+    ).of_connected()
+    job = next((job for job in list_jobs(answers) if job.info.id == awaited.id), None)
+    silent = [
+        machine
+        for machine, answer in answers.items()
+        if isinstance(answer, Absence)
+        and (machine.peer in awaited.expected or (answer.is_unreachable and not job))
+    ]
+    later = f"To fetch them later, run `frogzmq logs -f {quote_job(awaited.job)} --output DIR`."
+    if job is not None and job.is_active:
+        problem = "it has not ended"
+    elif job is not None and job.results is not Results.NONE:
+        display.say(f"Fetching the results of job {job.full_name} into {name} first.")
+        if Fetch(cluster, job, display).results(None, silent):
+            return
+        problem = "they could not be fetched"
+    elif silent:
+        problem = f"{join_names(machine.name for machine in silent)} cannot be reached"
+    else:
+        records.settle(awaited.id)
+        return
+    display.say(
+        f"warning: {name} lacks the results of the previous job {awaited.job}, because {problem}. This job "
+        f"starts without them. {later}"
+    )

@@ -1,0 +1,184 @@
+"""Warns before a launch about what will differ on the workers, and about what should not be sent."""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import re
+from collections import Counter
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+
+from frogzmq.remote.launcher.paths import Shipped, is_within, relative_to
+from frogzmq.remote.names import join_names, quote
+from frogzmq.store.scanning import Scan
+from frogzmq.text import format_bytes, list_some
+
+LARGE_PROJECT_BYTES = 100 << 20
+LARGE_PROJECT_FILES = 20_000
+MAX_KEY_BYTES = 64 << 10
+
+Report = Callable[[str], None]
+
+_CREDENTIALS = re.compile(
+    r"[._]netrc|\.(git-credentials|pypirc|npmrc|pgpass|envrc|s3cfg|boto)|.+\.(env|p12|pfx|ppk)"
+    r"|id_(rsa|dsa|ecdsa|ed25519)(_sk)?|(kaggle|credentials|client_secrets?[^/]*|service[-_]account[^/]*)\.json"
+    r"|application_default_credentials\.json|rclone\.conf|secrets\.toml|(?P<key>.+\.(key|pem))"
+)
+_CREDENTIAL_PATHS = (
+    "/.aws/credentials",
+    "/.docker/config.json",
+    "/.dvc/config.local",
+    "/.kube/config",
+    "/huggingface/stored_tokens",
+    "/huggingface/token",
+    "/.huggingface/token",
+)
+
+
+def about_arguments(arguments: Sequence[str], shipped: Shipped, report: Report) -> None:
+    names = {argument.partition("=")[0] for argument in arguments}
+    # Scripts often have their own --output or --env.
+    for option in sorted(names & {"--detach", "--share"}):
+        report(
+            f"warning: {option} follows the script, so it is passed to the script. If it is meant for "
+            "`frogzmq run`, put it before the script."
+        )
+    for value in dict.fromkeys(argument.partition("=")[2] or argument for argument in arguments):
+        if problem := _path_problem(value, shipped):
+            report(f"warning: The argument {value} {problem}")
+
+
+def about_variables(
+    named: Mapping[str, str], env: Mapping[str, str], shipped: Shipped, report: Report
+) -> None:
+    for name, value in named.items():  # only paths into the project are quoted, because values may be secret
+        for part in value.split(os.pathsep):
+            if os.path.isabs(part) and relative_to(shipped.root, part) is not None:
+                report(f"warning: In --env {name}, {part} {_path_problem(part, shipped)}")
+    entries = env.get("PYTHONPATH", "").split(os.pathsep)
+    inside = [path for entry in entries if entry and (path := relative_to(shipped.root, entry))]
+    if inside and "PYTHONPATH" not in named:
+        setting = quote(f"PYTHONPATH={os.pathsep.join(inside)}")
+        report(f"warning: PYTHONPATH is not sent. If the script's imports depend on it, add --env {setting}.")
+    if (shipped.root / ".env").is_file():
+        report(".env is never shipped. If the script reads it, pass its variables with --env NAME.")
+
+
+def _path_problem(value: str, shipped: Shipped) -> str:
+    """Return the rest of a sentence about ``value``, if it is a path that a worker will not have."""
+    if not value or "\0" in value:
+        return ""
+    path = Path(os.path.normpath(shipped.root / value))
+    exists = os.path.isfile(path) or os.path.isdir(path)  # not a device such as /dev/null
+    if not exists and not os.path.isabs(value):
+        return ""
+    relative = relative_to(shipped.root, value)
+    if relative is None:
+        if not exists:
+            return ""
+        for name, shared in shipped.shares.items():
+            if path.is_relative_to(shared):
+                there = quote(str(PurePosixPath(name, *path.relative_to(shared).parts)))
+                return f"is a path on this machine. Pass {there} instead, unless workers have it."
+        advice = f"Add --share {quote(value)} and pass {quote(path.name)} instead"
+        return f"is a path on this machine. {advice}, unless workers have it."
+    if os.path.isabs(value) and (not exists or shipped.covers(relative)):
+        is_result = bool(shipped.output) and is_within(relative, shipped.output)
+        extra = f", and add --output {quote(relative)} if the script writes there" * (
+            not exists and not is_result
+        )
+        return (
+            f"is a path on this machine, and the job runs elsewhere. Pass {quote(relative)} instead{extra}."
+        )
+    if shipped.covers(relative):
+        return ""
+    return (
+        f"names a path that is not shipped. If the script reads it, add --share {quote(relative)}. If it "
+        "writes there, add --output "
+        f"{quote(relative)}.{f' Pass {quote(relative)} instead.' * os.path.isabs(value)}"
+    )
+
+
+def about_links(links: Iterable[str], report: Report) -> None:
+    if names := join_names(links):
+        report(
+            f"warning: These symbolic links are not shipped, because their targets are not: {names}. Use "
+            "--share for those that the script needs."
+        )
+
+
+def about_credentials(found: Scan, share: str, output: str, named: Container[str], report: Report) -> None:
+    """Check the working directory, or what is shared as ``share``. Skip the ``named`` paths."""
+    paths = [
+        entry.path
+        for entry, _, _ in found.sources
+        if entry.path and not entry.is_directory and _is_credential(found.scope.root, entry.path)
+        if posixpath.join(share, entry.path) not in named
+    ]
+    if not paths:
+        return
+    if share:
+        names = list_some([f"{share}/{path}" for path in paths])
+        remedy = f"move them out of {share}"
+    else:
+        names = list_some(paths)
+        remedy = "add them to .gitignore"
+        remedy += f", or move them out of {output}" * any(is_within(path, output) for path in paths)
+    report(
+        f"warning: These files usually hold credentials, and are about to be sent to the workers: {names}. "
+        f"To leave them out, {remedy}. If the job needs one, name it with --share, which silences this "
+        "warning."
+    )
+
+
+def _is_credential(root: str, path: str) -> bool:
+    name = path.rpartition("/")[2].lower()
+    match = _CREDENTIALS.fullmatch(name)
+    if match is None:
+        is_key = (path.startswith(".ssh/") or "/.ssh/" in path) and not name.endswith(
+            (".pub", "hosts", "config")
+        )
+        return is_key or f"/{os.path.basename(root)}/{path}".endswith(_CREDENTIAL_PATHS)
+    if match["key"]:
+        with suppress(OSError), open(os.path.join(root, path), "rb") as file:
+            text = file.read(MAX_KEY_BYTES)
+            return b"PRIVATE KEY" in text or b"-----BEGIN " not in text  # a certificate is public
+    return True
+
+
+def about_earlier_results(directories: Iterable[str], report: Report) -> None:
+    for directory in directories:
+        report(
+            f"warning: {directory} has the results of another job, and is shipped with the working "
+            f"directory. To leave it out, add /{directory}/ to .gitignore. If the script reads it, add "
+            f"--share {quote(directory)}."
+        )
+
+
+def largest_entries(found: Scan, *, by_count: bool = False) -> str:
+    """Name the three largest files and directories at the top of a directory."""
+    amounts: Counter[str] = Counter()
+    for entry, _, _ in found.sources:
+        if not entry.is_directory:
+            amounts["".join(entry.path.partition("/")[:2])] += 1 if by_count else entry.size
+    return ", ".join(
+        f"{name} ({f'{amount:,} files' if by_count else format_bytes(amount)})"
+        for name, amount in amounts.most_common(3)
+        if amount > 1
+    )
+
+
+def about_size(project: Scan, files: Sequence[str], report: Report) -> None:
+    """``files`` are those outside the output directory, which is large for a reason."""
+    names = set(files)
+    own = Scan(project.scope, project.info, [each for each in project.sources if each.entry.path in names])
+    size = sum(source.entry.size for source in own.sources)
+    if size > LARGE_PROJECT_BYTES or len(files) > LARGE_PROJECT_FILES:
+        largest = largest_entries(own, by_count=size <= LARGE_PROJECT_BYTES) or "single files"
+        report(
+            f"warning: The working directory has {len(files):,} files with {format_bytes(size)}, which are "
+            f"copied for every launch. The largest entries are {largest}. Pass data with --share, which "
+            "avoids the copies, and add anything that the job does not need to .gitignore."
+        )

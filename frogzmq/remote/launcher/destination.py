@@ -1,0 +1,188 @@
+"""Applies a merge (see ``merging``) to a local directory, without overwriting what the user has changed."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from frogzmq.platform import files
+from frogzmq.remote.launcher.merging import Choice, LocalFile, Merge, Version, checkpoint_directories
+from frogzmq.remote.launcher.records import LINK_PREFIX, Fingerprint, fingerprint
+from frogzmq.remote.names import count_files, join_names
+from frogzmq.remote.project import OTHER_VERSIONS
+
+Staged = Mapping[tuple[str, str], Path]  # by relative path and digest
+
+
+class Destination:
+    """The ``directory``, which has no links in its path and is called ``name`` in messages.
+
+    Args:
+        shipped: The files with which it was shipped to the job.
+
+    Attributes:
+        delivered: The files that deliveries have written, and that the user has not changed since.
+    """
+
+    def __init__(
+        self, directory: Path, name: str, shipped: Mapping[str, Fingerprint], report: Callable[[str], None]
+    ) -> None:
+        self.delivered: dict[str, Fingerprint] = {}
+        self._directory = directory
+        self._name = name
+        self._shipped = shipped
+        self._report = report
+        self._local: dict[str, Fingerprint] = {}
+
+    def read(self, versions: Iterable[Version], delivered: Mapping[str, Fingerprint]) -> dict[str, LocalFile]:
+        """Return the local files that a merge of ``versions`` could affect."""
+        paths = {path for version in versions for path in version.files}
+        for prefix in checkpoint_directories(paths):
+            paths |= {f"{prefix}{file.name}" for file in (self._directory / prefix).glob("step-*")}
+            paths |= {f"{prefix}chunks/{file.name}" for file in (self._directory / prefix).glob("chunks/*")}
+        local = {}
+        for path in paths | self._shipped.keys() | delivered.keys():
+            target = self._directory / path
+            if (target.is_symlink() or target.is_file()) and self._is_direct(target):
+                known = [file for file in (self._shipped.get(path), delivered.get(path)) if file]
+                current = self._local[path] = fingerprint(target, *known)
+                local[path] = LocalFile(current.digest, any(file.digest == current.digest for file in known))
+        self.delivered = {path: file for path, file in self._local.items() if delivered.get(path) == file}
+        return local
+
+    def apply(
+        self,
+        merge: Merge,
+        staged: Staged,
+        directories: Mapping[str, tuple[int, int]],
+        empty: Iterable[str],
+        what: str,
+    ) -> None:
+        """Write and delete files. What cannot be written is added to the merge's conflicts.
+
+        Args:
+            directories: The modification time and the mode of each of the job's directories.
+            empty: The directories to create although no file needs them.
+        """
+        paths = (path for path in directories if path and self._is_directory(path))
+        times = {path: (self._directory / path).stat().st_mtime_ns for path in paths}
+        self._touch_rewritten(staged)
+        # A link comes after its target, and a file or link can replace a directory that the job has deleted.
+        ordered = sorted(merge.writes, key=lambda choice: choice.digest.startswith(LINK_PREFIX))
+        blocked = [choice for choice in ordered if not self._write(choice, staged)]
+        files.sync_many((), self._parents(ordered))
+        deletions = [path for path in merge.deletions if self._delete(path)]
+        conflicts = [choice for choice in blocked if not self._write(choice, staged)]
+        for path in empty:
+            if self._is_direct(self._directory / path) and not os.path.lexists(self._directory / path):
+                (self._directory / path).mkdir(parents=True)
+        for path, (mtime_ns, mode) in directories.items():
+            if path and self._is_directory(path):
+                with suppress(OSError):
+                    os.utime(self._directory / path, ns=(max(mtime_ns, times.get(path, 0)),) * 2)
+                    if path not in times:
+                        (self._directory / path).chmod(mode)
+        files.sync_many((), self._parents(blocked))
+        merge.conflicts += conflicts
+        removed = f", and removed {count_files(len(deletions))} that the job had deleted" if deletions else ""
+        written = count_files(len(ordered) - len(conflicts))
+        self._report(f"Stored the {what} in {self._name}: {written} new or changed{removed}.")
+        for note in merge.notes:
+            self._report(note)
+
+    def _parents(self, choices: Iterable[Choice]) -> set[Path]:
+        parents = {(self._directory / choice.path).parent for choice in choices}
+        return {self._directory, *(parent for parent in parents if parent.is_dir())}
+
+    def _touch_rewritten(self, staged: Staged) -> None:
+        """Update the time of the files that the job has written again with the same content."""
+        for path, file in self._local.items():
+            source = staged.get((path, file.digest))
+            if source and not source.is_symlink() and (mtime_ns := source.stat().st_mtime_ns) > file.mtime_ns:
+                with suppress(OSError):
+                    os.utime(self._directory / path, ns=(mtime_ns, mtime_ns))
+                    self._local[path] = self._note_delivered(path, file.digest)
+
+    def _note_delivered(self, path: str, digest: str) -> Fingerprint:
+        info = (self._directory / path).lstat()
+        stamp = (0, 0) if digest.startswith(LINK_PREFIX) else (info.st_size, info.st_mtime_ns)
+        self.delivered[path] = Fingerprint(*stamp, digest)
+        return self.delivered[path]
+
+    def _write(self, choice: Choice, staged: Staged) -> bool:
+        target = self._directory / choice.path
+        if choice.digest.startswith(LINK_PREFIX):  # one of the user's own links could make it lead outside
+            resolved = os.path.realpath(target.parent / choice.digest.removeprefix(LINK_PREFIX))
+            if not Path(resolved).is_relative_to(self._directory):
+                return False
+        if not self._is_unchanged(choice.path):
+            return False
+        _move(staged[choice.path, choice.digest], target)
+        self._note_delivered(choice.path, choice.digest)
+        return True
+
+    def _delete(self, path: str) -> bool:
+        if not self._is_unchanged(path):
+            return False
+        files.remove(self._directory / path)
+        self.delivered.pop(path, None)
+        with suppress(OSError):
+            for parent in list(Path(path).parents)[:-1]:
+                (self._directory / parent).rmdir()
+        return True
+
+    def _is_directory(self, path: str) -> bool:
+        target = self._directory / path
+        return target.is_dir() and os.path.realpath(target) == os.fspath(target)
+
+    def _is_direct(self, target: Path) -> bool:
+        """Return whether the way to ``target`` passes neither a link nor a file."""
+        parent = next(parent for parent in target.parents if os.path.lexists(parent))
+        return parent.is_dir() and os.path.realpath(parent) == os.fspath(parent)
+
+    def _is_unchanged(self, path: str) -> bool:
+        """Return whether ``path`` is as it was when the merge was planned, and nothing else is in its way."""
+        target = self._directory / path
+        if not self._is_direct(target):
+            return False
+        if not os.path.lexists(target):
+            return True
+        known = self._local.get(path)
+        is_file = target.is_symlink() or target.is_file()
+        return known is not None and is_file and fingerprint(target, known) == known
+
+    def set_aside(self, merge: Merge, staged: Staged, *, replace: bool) -> None:
+        """Keep the versions that were not stored in place. With ``replace``, earlier ones are deleted."""
+        root = self._directory / OTHER_VERSIONS
+        if replace and root.exists():
+            shutil.rmtree(root)
+        if not merge.differing and not merge.conflicts:
+            return
+        root.mkdir(exist_ok=True)
+        (root / ".gitignore").write_text("*\n", encoding="utf-8")
+        for choice in (*merge.differing, *merge.conflicts):
+            machine = re.sub(r"^\.|[^\w.-]", "_", choice.machine)
+            _move(staged[choice.path, choice.digest], root / machine / choice.path)
+        where = os.path.join(self._name, OTHER_VERSIONS) + " until the next results arrive" * replace
+        if merge.conflicts:
+            paths = join_names(sorted({choice.path for choice in merge.conflicts}, key=len))
+            self._report(
+                "warning: These files would replace local changes, so they were not stored in place: "
+                f"{paths}. They are in {where}."
+            )
+        if merge.differing:
+            paths = join_names(sorted({choice.path for choice in merge.differing}))
+            machines = join_names(sorted({choice.machine for choice in merge.differing}))
+            self._report(
+                f"These files differ between the machines: {paths}. The versions of {machines} are in "
+                f"{where}."
+            )
+
+
+def _move(source: Path, target: Path) -> None:
+    target.parent.mkdir(parents=True, exist_ok=True)
+    files.replace(source, target)

@@ -1,0 +1,66 @@
+"""Explains a failure by a file or module that exists here, but was not shipped."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+from frogzmq.errors import ConfigError
+from frogzmq.remote.launcher.paths import overlap, relative_to
+from frogzmq.remote.launcher.records import ProjectRecord
+from frogzmq.remote.project import explain_omission
+
+MAX_EXPLANATIONS = 3
+MAX_CANDIDATES = 200
+MAX_CHILDREN = 50  # of a directory, to tell whether all of its content was left out
+
+_ERROR = re.compile(r"Error|Exception|No such file|not found|not exist|[Cc]annot find|No module named")
+_MISSING_FILE = re.compile(r"FileNotFoundError|No such file|not exist")
+_MODULE = re.compile(r"No module named '?([\w.]+)|cannot import name '(\w+)' from '([\w.]+)'")
+_QUOTED = re.compile(r"""'([^']+)'|"([^"]+)\"|`([^`]+)`""")
+_JOB_DIRECTORY = re.compile(r".*/jobs/[0-9a-f]{32}/work/")
+
+
+def explain_failure(project: ProjectRecord, output: str) -> list[str]:
+    """Return a message for each path that the errors in a job's ``output`` name, and that was left out."""
+    root = Path(project.root)
+    explanations: dict[str, str] = {}  # by remedy, because many files of one directory may be named
+    for text in islice(dict.fromkeys(_candidates(output, project.search_path)), MAX_CANDIDATES):
+        with suppress(OSError, ValueError, RuntimeError, ConfigError):
+            path = relative_to(root, text)
+            if not path or path == "." or any(overlap(path, other) for other in project.shipped_apart):
+                continue
+            if explanation := _explain(root, path):
+                explanations.setdefault(explanation.rpartition(". ")[2], explanation)
+    return list(explanations.values())[:MAX_EXPLANATIONS]
+
+
+def _candidates(output: str, search_path: list[str]) -> Iterator[str]:
+    """Yield what may be a path in the errors, the last error first."""
+    for line in reversed(output.splitlines()):
+        if not _ERROR.search(line):
+            continue
+        if match := _MODULE.search(line):
+            module = (match[1] or f"{match[3]}.{match[2]}").replace(".", "/")
+            yield from (f"{directory}/{module}{end}" for directory in search_path for end in (".py", ""))
+            continue
+        words = [word.strip("'\"`()[]:,;").rstrip(".") for word in line.split()]
+        words = [word for word in words if "/" in word or "." in word or _MISSING_FILE.search(line)]
+        for text in (*("".join(groups) for groups in _QUOTED.findall(line)), *words):
+            yield _JOB_DIRECTORY.sub("", re.sub(r"\\+", "/", text))
+
+
+def _explain(root: Path, path: str) -> str:
+    if not (root / path).exists():
+        return ""
+    explanation = explain_omission(root, path)
+    if explanation or not (root / path).is_dir():
+        return explanation
+    with os.scandir(root / path) as entries:  # a rule such as data/* leaves the directory itself
+        names = (entry.name for entry in entries if not entry.name.startswith((".", "__pycache__", "README")))
+        children = [explain_omission(root, f"{path}/{name}", path) for name in islice(names, MAX_CHILDREN)]
+    return children[0] if children and all(children) else ""
