@@ -6,16 +6,21 @@ which names a commit, and ``snapshots/COMMIT/``. On a worker, the job gets a cac
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
-from collections.abc import Callable, Iterable, Mapping
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
+from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import describe_os_error, expand_path, read_json
+from frogzmq.files import describe_os_error, expand_path, read_json, write_atomic
 from frogzmq.platform.files import home_dir
 
 PREFIX = "hf:"
@@ -24,6 +29,9 @@ OFFLINE_NOTICE = (
     "Hugging Face libraries run in offline mode, because a model is shared. They find the shared models and "
     "those cached on this machine. To allow downloads and uploads, add --env HF_HUB_OFFLINE=0."
 )
+LISTING_TIMEOUT_S = 5
+RETRY_AFTER_S = 3600  # how long launches of a cached model skip the Hub after a failed request
+_CHECKS = ".frogzmq"
 _CACHE_OVERRIDES = ("HUGGINGFACE_HUB_CACHE", "TRANSFORMERS_CACHE", "SENTENCE_TRANSFORMERS_HOME")
 _WORD = r"\w(?:[\w.-]*\w)?"
 _NAME = re.compile(rf"((?:{_WORD}/)?{_WORD})(?:@({_WORD}(?:/{_WORD})*))?", re.ASCII)
@@ -83,28 +91,35 @@ def _list_files(directory: Path) -> list[str]:
 
 # -------------------------------------------------------------------------------- the launching machine
 def locate(name: str, env: Mapping[str, str], log: Callable[[str], None] | None = None) -> CachedModel:
-    """Find ``OWNER/MODEL`` or ``OWNER/MODEL@REVISION`` in the cache, and download it if it is not there.
+    """Find ``OWNER/MODEL`` or ``OWNER/MODEL@REVISION`` in the cache, and download the files that it lacks.
 
-    The network is not used if the cached copy is complete.
+    Libraries cache only the files that they read, so the Hub is asked for the model's files once per commit.
+    If it cannot be reached but the weights are cached, ``log`` receives a warning.
 
     Raises:
-        ConfigError: If the name is invalid, or the model is not cached and cannot be downloaded.
+        ConfigError: If the name is invalid, or the weights are not cached and cannot be downloaded.
     """
     repository, revision = _parse_name(name)
     root = cache_dir(env) / _directory_name(repository)
+    log = log or (lambda _: None)
     commit, files = _cached(root, revision)
-    if not _has_weights(files) or _lacks_tokenizer(root / "snapshots" / commit, files):
+    check = _read_check(root, commit)
+    is_complete = bool(check.files) and set(check.files) <= set(files)
+    if not is_complete and not (_has_weights(files) and 0 <= time.time() - check.failed_at < RETRY_AFTER_S):
         try:
-            _download(repository, commit or revision, env, log)
+            check = _Check(_download(repository, commit or revision, files, env, log))
+            is_complete = True
         except ConfigError as error:
             if not _has_weights(files):
                 raise ConfigError(
                     f"The model {repository} is {'incomplete' if files else 'not'} in the Hugging Face cache "
                     f"{root.parent}, and cannot be downloaded: {error}"
                 ) from None
-            if log:
-                log(f"The cached copy of {repository} has no tokenizer, and none can be downloaded: {error}")
+            check = _Check(check.files, time.time() if isinstance(error, _HubError) else 0, str(error))
+        _write_check(root, _cached(root, revision)[0], check)
         commit, files = _cached(root, revision)
+    if not is_complete:
+        log(_incompleteness(repository, root / "snapshots" / commit, files, check))
     if not files:
         raise ConfigError(f"The model {repository} has no files in {root}. Check the spelling of its name.")
     # .no_exist records the optional files that the model lacks, which saves requests if the job is online.
@@ -123,7 +138,46 @@ def _cached(root: Path, revision: str) -> tuple[str, list[str]]:
             commit = (root / "refs" / revision).read_text("utf-8").strip()
     if not _COMMIT.fullmatch(commit):
         return "", []
-    return commit, needed_files(_list_files(root / "snapshots" / commit))
+    cached = _list_files(root / "snapshots" / commit)
+    return commit, sorted({*needed_files(cached), *set(cached).intersection(_read_check(root, commit).files)})
+
+
+class _Check(NamedTuple):
+    """The outcome of comparing a cached commit with the Hub. It is stored in the model's cache directory."""
+
+    files: Sequence[str] = ()  # those of the complete model, if they are known
+    failed_at: float = 0
+    error: str = ""
+
+
+class _HubError(ConfigError):
+    """A request to the Hub has failed."""
+
+
+def _read_check(root: Path, commit: str) -> _Check:
+    with suppress(ConfigError, KeyError, TypeError, ValueError):
+        data = read_json(root / _CHECKS / f"{commit}.json", "list of the model's files")
+        return _Check(list(map(str, data["files"])), float(data["failed_at"]), str(data["error"]))
+    return _Check()
+
+
+def _write_check(root: Path, commit: str, check: _Check) -> None:
+    with suppress(ConfigError, OSError):  # the cache may be read-only
+        (root / _CHECKS).mkdir(exist_ok=True)
+        write_atomic(root / _CHECKS / f"{commit}.json", json.dumps(check._asdict()), "list of files")
+
+
+def _incompleteness(repository: str, snapshot: Path, files: list[str], check: _Check) -> str:
+    missing = ", ".join(sorted(set(check.files) - set(files)))
+    if not missing and _lacks_tokenizer(snapshot, files):
+        missing = "a tokenizer"
+    state = (
+        f"lacks {missing}" if missing else "may lack files that were never loaded here, such as a processor"
+    )
+    return (
+        f"warning: The cached copy of {repository} is shipped as it is, and {state}. It cannot be completed "
+        f"from the Hub: {check.error}"
+    )
 
 
 def needed_files(files: Iterable[str]) -> list[str]:
@@ -164,8 +218,9 @@ def _lacks_tokenizer(snapshot: Path, files: list[str]) -> bool:
 
 
 def _download(
-    repository: str, revision: str, env: Mapping[str, str], log: Callable[[str], None] | None
-) -> None:
+    repository: str, revision: str, cached: list[str], env: Mapping[str, str], log: Callable[[str], None]
+) -> list[str]:
+    """Download the files that ``cached`` lacks, and return those of the complete model."""
     if env.get(OFFLINE_VARIABLE, "").upper() in ("1", "ON", "YES", "TRUE"):
         raise ConfigError(f"{OFFLINE_VARIABLE} is set. Unset it to allow the download.")
     try:
@@ -176,24 +231,49 @@ def _download(
         ) from None
     api = huggingface_hub.HfApi(endpoint=env.get("HF_ENDPOINT"), token=env.get("HF_TOKEN"))
     try:
-        files = _files_to_download(repository, api.list_repo_files(repository, revision=revision))
-        if log:
-            log(f"Downloading {repository} into the Hugging Face cache.")
-        patterns = [re.sub(r"[*?[]", r"[\g<0>]", file) for file in files]
-        api.snapshot_download(
-            repository, revision=revision, cache_dir=cache_dir(env), allow_patterns=patterns
-        )
+        # A launch that can do without the Hub must not wait for its retries.
+        timeout_s = LISTING_TIMEOUT_S if _has_weights(cached) else None
+        available = _call(lambda: api.list_repo_files(repository, revision=revision), timeout_s)
+        files = _files_to_download(repository, available, cached)
+        if missing := [file for file in files if file not in cached]:
+            log(f"Downloading {len(missing)} of the files of {repository} into the Hugging Face cache.")
+            patterns = [re.sub(r"[*?[]", r"[\g<0>]", file) for file in missing]
+            api.snapshot_download(
+                repository, revision=revision, cache_dir=cache_dir(env), allow_patterns=patterns
+            )
+        return sorted({*files, *cached})
     except ConfigError:
         raise
     except Exception as error:  # the types depend on the HTTP library of huggingface_hub's version
         reason = " ".join(str(error).split()).rstrip(".") or type(error).__name__
-        raise ConfigError(
+        raise _HubError(
             f"{reason}. Check the name and the connection. A private or gated model needs `hf auth login`."
         ) from None
 
 
-def _files_to_download(repository: str, available: list[str]) -> list[str]:
+def _call(function: Callable[[], list[str]], timeout_s: float | None) -> list[str]:
+    future: Future[list[str]] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(function())
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    if not wait([future], timeout_s).done:
+        raise TimeoutError(f"There was no answer within {timeout_s} s")
+    return future.result()
+
+
+def _files_to_download(repository: str, available: list[str], cached: list[str]) -> list[str]:
     files = [file for file in needed_files(available) if not file.startswith("runs/")]
+    if _has_weights(cached):  # do not download the same weights in a second format
+        pickled = {
+            PurePosixPath(file).parent for file in cached if _PICKLED.fullmatch(file) and "model" in file
+        }
+        files = [f for f in files if not (_SAFETENSORS.fullmatch(f) and PurePosixPath(f).parent in pickled)]
+        files = [file for file in files if not _OTHER_FORMAT.fullmatch(file)]
     if not any(map(_is_torch_weights, files)) and sum(map(bool, map(_OTHER_FORMAT.fullmatch, files))) > 1:
         raise ConfigError(
             f"it has several weight files, and none for PyTorch. Choose one: hf download {repository} FILE"

@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -94,6 +95,51 @@ def test_an_incomplete_model_is_completed(
     cache_model(tmp_path, "tiny", [file for file in files if file != missing])
     fake_hub(monkeypatch, files)
     assert snapshot(huggingface.locate("tiny", {"HF_HUB_CACHE": os.fspath(tmp_path)})) == files
+
+
+def test_a_model_that_one_library_cached_is_completed_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    env, warnings = {"HF_HUB_CACHE": os.fspath(tmp_path)}, []
+    cached, others = (
+        ["config.json", "pytorch_model.bin", "tokenizer.json"],
+        ["1_Pooling/config.json", "modules.json"],
+    )
+    cache_model(tmp_path, "tiny", cached)
+    fake_hub(monkeypatch, [*cached, *others, "model.safetensors", "onnx/model.onnx"])
+    assert snapshot(huggingface.locate("tiny", env)) == sorted(cached + others)
+    fake_hub(monkeypatch, RuntimeError("No connection"))
+    model = huggingface.locate("tiny", env, warnings.append)
+    assert (snapshot(model), warnings) == (sorted(cached + others), [])
+    (model.root / "snapshots" / COMMIT / "modules.json").unlink()
+    huggingface.locate("tiny", env, warnings.append)
+    assert "lacks modules.json" in warnings[0]
+
+
+def test_cached_weights_in_another_format_stay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache_model(tmp_path, "tiny", ["onnx/model.onnx"])
+    fake_hub(monkeypatch, [*MODEL, "onnx/model.onnx", "onnx/model_int8.onnx"])
+    model = huggingface.locate("tiny", {"HF_HUB_CACHE": os.fspath(tmp_path)})
+    assert snapshot(model) == sorted([*MODEL, "onnx/model.onnx"])
+
+
+def test_without_the_hub_the_cached_files_are_shipped_with_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    env, warnings = {"HF_HUB_CACHE": os.fspath(tmp_path)}, []
+    cache_model(tmp_path, "tiny", MODEL[:2])
+    answer = threading.Event()
+    api = SimpleNamespace(list_repo_files=lambda *_, **__: answer.wait())
+    monkeypatch.setitem(sys.modules, "huggingface_hub", SimpleNamespace(HfApi=lambda **_: api))
+    with monkeypatch.context() as patch:
+        patch.setattr(huggingface, "LISTING_TIMEOUT_S", 0)
+        assert snapshot(huggingface.locate("tiny", env, warnings.append)) == MODEL[:2]
+    answer.set()
+    fake_hub(monkeypatch, MODEL)
+    assert snapshot(huggingface.locate("tiny", env, warnings.append)) == MODEL[:2]  # the Hub is not asked
+    assert ["lacks a tokenizer" in text and "no answer" in text for text in warnings] == [True, True]
+    monkeypatch.setattr(huggingface, "RETRY_AFTER_S", 0)
+    assert snapshot(huggingface.locate("tiny", env)) == MODEL
 
 
 def test_errors_explain_how_to_get_the_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
