@@ -11,8 +11,6 @@ import dataclasses
 import hashlib
 import json
 import os
-import platform
-import re
 import shutil
 import sys
 import sysconfig
@@ -23,20 +21,22 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from blake3 import blake3
-from packaging.specifiers import SpecifierSet
 
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.files import describe_os_error, read_json, write_atomic
 from frogzmq.platform import files
-from frogzmq.remote import installer, requirements
-from frogzmq.remote.installed import TORCH_COMPANIONS, Installed, Package, pins_torch
-from frogzmq.remote.installer import Canceled
+from frogzmq.remote.dependencies import installer, reader
+from frogzmq.remote.dependencies.adaptation import adapt, for_this_machine, warnings_about
+from frogzmq.remote.dependencies.installed import Installed
+from frogzmq.remote.dependencies.installer import Canceled
+from frogzmq.remote.dependencies.requirements import Requirements
+from frogzmq.remote.dependencies.startup import PROJECT_VARIABLE
 from frogzmq.remote.project import select_files
-from frogzmq.remote.requirements import Dependency, Requirements
+from frogzmq.wire.launch import LocalEnvironment
 
-__all__ = ["Canceled", "hold", "prepare", "variables"]
+__all__ = ["Canceled", "clean", "hold", "prepare", "variables"]
 
-FORMAT = 1
+FORMAT = 2
 INSTALL_TIMEOUT_S = 3600.0
 LOCK_TIMEOUT_S = 60.0
 MAX_ENTRIES = 16
@@ -44,10 +44,8 @@ MAX_BYTES = 10 << 30
 MIN_IDLE_S = 600.0  # an entry is not evicted sooner after its use, so the caller has time to hold it
 _READY = "ready.json"
 _HOLDS = "holds"
-_TORCH_LIBRARY = re.compile(
-    r"triton|cuda-toolkit|nvidia-(cublas|cuda-(cupti|nvrtc|runtime)|cudnn|cufft|cufile|curand|cusolver|cusparse"
-    r"|cusparselt|nccl|nvjitlink|nvshmem|nvtx)(-cu\d+)?"
-)
+_BUILD_INPUTS = ("pyproject.toml", "setup.py", "setup.cfg", "*requirements*.*", "requirements/*", "VERSION*")
+_INDEX_FILES = ("*.whl", "*.gz", "*.zip", "*/index.html", "*/*.whl")
 _ENTRY_PATTERN = f"{'[0-9a-f]' * 16}-*"
 
 
@@ -59,8 +57,9 @@ def prepare(
     log: Callable[[str], None],
     cancel: threading.Event,
     *,
+    local: LocalEnvironment | None = None,
+    data: Sequence[str] = (),
     base: Installed | None = None,
-    timeout_s: float = INSTALL_TIMEOUT_S,
 ) -> Path:
     """Return a Python interpreter that has the dependencies of a project, installing them if necessary.
 
@@ -74,8 +73,9 @@ def prepare(
         env: The environment variables for uv.
         log: Receives progress messages and warnings.
         cancel: Stops the installation when it is set.
+        local: What ``check_dependencies`` found on the launching machine.
+        data: Paths relative to ``root`` that builds do not need, such as shared data and the output.
         base: The packages to build on. The default is this process's.
-        timeout_s: The time limit for the installation.
 
     Raises:
         ConfigError: If the requirements are invalid or cannot be installed.
@@ -83,22 +83,26 @@ def prepare(
         Canceled: If ``cancel`` was set.
     """
     root, cache_dir = root.resolve(), cache_dir.absolute()
-    wanted = _for_this_machine(requirements.read(root, script))
-    if not wanted.dependencies and not wanted.import_paths:
+    wanted = for_this_machine(reader.read(root, script, local))
+    if not wanted.dependencies and not wanted.editables:
         return Path(sys.executable)
-    base = base or Installed.of_this_process()
+    base, sources = base or Installed.of_this_process(), _Sources(root, [root / name for name in data])
     try:
         key = _cache_key(root, wanted, base)
         files.make_private_dir(cache_dir)
         with ExitStack() as stack:
             with _locked(cache_dir):
-                if python := _reuse(cache_dir, key, log):
+                if python := _reuse(cache_dir, key, sources, log):
                     return python
                 entry = cache_dir / f"{key}-{os.urandom(4).hex()}"
                 stack.enter_context(_hold_entry(entry))
             stack.callback(_evict, cache_dir)
             stack.callback(_remove_unless_ready, entry)
-            _build(root, installer.Installation(entry, base, wanted, env, cancel, timeout_s), log)
+            env = {**_versions_without_git(local), **env}
+            job = installer.Installation(
+                entry, root, base, env, sources.files, log, cancel, INSTALL_TIMEOUT_S
+            )
+            _build(job, wanted, sources)
             return _use(entry, log)
     except OSError as error:
         raise ConfigError(
@@ -111,7 +115,7 @@ def variables(python: Path, root: Path, env: Mapping[str, str]) -> dict[str, str
     path = [os.fspath(python.parent), sysconfig.get_path("scripts"), env.get("PATH") or os.defpath]
     return {
         "PATH": os.pathsep.join(dict.fromkeys(path)),
-        installer.PROJECT_VARIABLE: os.fspath(root.absolute()),
+        PROJECT_VARIABLE: os.fspath(root.absolute()),
     }
 
 
@@ -126,123 +130,82 @@ def hold(python: Path) -> Iterator[None]:
         yield
 
 
+def clean(cache_dir: Path) -> None:
+    """Delete every environment that is not held."""
+    if cache_dir.is_dir():
+        _evict(cache_dir, everything=True)
+
+
 # ------------------------------------------------------------------------------------------- building
-def _for_this_machine(wanted: Requirements) -> Requirements:
-    version = platform.python_version().rstrip("+")
-    if not wanted.python.contains(version, prereleases=True):
-        raise ConfigError(
-            f"{wanted.source} requires Python {wanted.python}, but the worker runs Python {version}. Change "
-            "requires-python, or start the worker in an environment with a matching Python."
-        )
-    return dataclasses.replace(
-        wanted,
-        dependencies=[item for item in wanted.dependencies if item.applies()],
-        constraints=[item for item in wanted.constraints if item.applies()],
-    )
+@dataclasses.dataclass
+class _Sources:
+    """The source directories in a job's working directory."""
+
+    root: Path
+    data: list[Path]
+    _digests: dict[str, str] = dataclasses.field(default_factory=dict)
+
+    def files(self, directory: Path) -> list[str]:
+        return select_files(directory, [path for path in self.data if directory in path.parents])
+
+    def digest(self, name: str) -> str:
+        if name not in self._digests:
+            directory = self.root / name
+            paths = [directory / file for file in self.files(directory)] if directory.is_dir() else []
+            self._digests[name] = _digest_files(self.root, paths)
+        return self._digests[name]
 
 
-def _build(root: Path, installation: installer.Installation, log: Callable[[str], None]) -> None:
-    entry, base, wanted = installation.directory, installation.base, installation.requirements
-    warnings = _mismatches(wanted.source, [*wanted.dependencies, *wanted.constraints], base)
-    dependencies = _fit_to_torch(wanted.dependencies, base)
-    dependencies = _without_protected(dependencies, base)
-    constraints = [item for item in wanted.constraints if item.name not in base.protected]
-    must_install = not base.satisfies(dependencies, constraints)
-    has_interpreter = must_install or bool(wanted.import_paths)
-    if has_interpreter:
-        installer.create(entry)
-    if must_install:
-        log(f"Installing the dependencies in {wanted.source}.")
-        remaining = dataclasses.replace(wanted, dependencies=dependencies, constraints=constraints)
-        added = dataclasses.replace(installation, requirements=remaining).run()
-        log(f"Installed {', '.join(map(_describe, added)) or 'nothing'}.")
-        for package in added:
-            warnings += _mismatches(_describe(package), package.dependencies(), base)
-            warnings += _other_build(package, base)
-    if has_interpreter:
-        installer.link_to_base(
-            entry, base, [path.relative_to(root).as_posix() for path in wanted.import_paths]
-        )
+def _versions_without_git(local: LocalEnvironment | None) -> dict[str, str]:
+    """Give setuptools-scm the launching machine's versions, because ``.git`` is not shipped."""
+    return {
+        f"SETUPTOOLS_SCM_PRETEND_VERSION_FOR_{each.name.upper().replace('-', '_')}": each.version
+        for each in (local.editables if local else [])
+    }
+
+
+def _build(installation: installer.Installation, wanted: Requirements, sources: _Sources) -> None:
+    entry, base = installation.directory, installation.base
+    wanted, warnings = adapt(wanted, base)
+    must_resolve = not base.satisfies(wanted, {each.name for each in wanted.editables if each.name})
+    has_interpreter = must_resolve or bool(wanted.editables)
+    for package in installation.run(wanted, must_resolve) if has_interpreter else []:
+        warnings += warnings_about(package, base)
     size = sum(os.lstat(Path(parent, name)).st_size for parent, _, names in os.walk(entry) for name in names)
-    record = {"format": FORMAT, "has_interpreter": has_interpreter, "size": size, "warnings": warnings}
+    record = {
+        "format": FORMAT,
+        "has_interpreter": has_interpreter,
+        "size": size,
+        "warnings": warnings + installation.warnings,
+        "sources": {name: sources.digest(name) for name in installation.copied_sources},
+    }
     write_atomic(entry / _READY, json.dumps(record), "description of the environment")
 
 
-def _describe(package: Package) -> str:
-    return f"{package.name} {package.version}"
-
-
-def _fit_to_torch(dependencies: Sequence[Dependency], base: Installed) -> list[Dependency]:
-    """Undo the pins that belong to the author's torch, such as those in the output of ``pip freeze``.
-
-    Its CUDA libraries would shadow the worker's, and its torchvision would not load with another torch.
-    """
-    torch, named = base.get("torch"), [item for item in dependencies if item.name == "torch"]
-    if torch is None or not named:
-        return list(dependencies)
-    kept = [item for item in dependencies if not (item.is_pinned and _TORCH_LIBRARY.fullmatch(item.name))]
-    if all(map(torch.satisfies, named)):
-        return kept
-    return [
-        item._replace(specifier=SpecifierSet(), hashes=()) if item.name in TORCH_COMPANIONS else item
-        for item in kept
-    ]
-
-
-def _other_build(package: Package, base: Installed) -> list[str]:
-    """Warn if a compiled extension of torch may be for another accelerator, as the +cu128 label tells."""
-    torch = base.get("torch")
-    if not (torch and torch.version and package.version and pins_torch(package)):
-        return []
-    if torch.version.local == package.version.local:
-        return []
-    return [
-        f"Warning: {_describe(package)} may not be built for the worker's {_describe(torch)}. If it fails to "
-        f"load, install {package.name} in the worker's environment, from the same index as torch."
-    ]
-
-
-def _without_protected(dependencies: Sequence[Dependency], base: Installed) -> list[Dependency]:
-    """Replace each protected package with the dependencies of its requested extras."""
-    result, pending = [], list(dependencies)
-    seen: set[tuple[str, str]] = set()
-    while pending:
-        item = pending.pop(0)
-        if item.name not in base.protected:
-            result.append(item)
-            continue
-        for extra in sorted(item.extras):
-            if (item.name, extra) not in seen:
-                seen.add((item.name, extra))
-                pending += base.protected[item.name].dependencies(extra)
-    return result
-
-
-def _mismatches(origin: str, dependencies: Sequence[Dependency], base: Installed) -> list[str]:
-    return [
-        f"Warning: {origin} requires {item}, but the job uses the worker's own {_describe(package)}."
-        for item in dependencies
-        if (package := base.protected.get(item.name)) and not package.satisfies(item)
-    ]
-
-
 def _cache_key(root: Path, wanted: Requirements, base: Installed) -> str:
-    """A digest of everything that determines the environment, apart from the path of ``root``."""
-    parts: list[object] = [FORMAT, base.fingerprint(), wanted.source, wanted.options]
+    """A digest of what determines the environment, apart from ``root`` and the code in source directories."""
+    parts: list[object] = [FORMAT, base.fingerprint(), wanted.source, wanted.options, wanted.settings]
     parts += [
-        [[str(item).replace(root.as_uri(), ""), item.hashes] for item in items]
-        for items in (wanted.dependencies, wanted.constraints)
+        [
+            [item.applies(), str(item), item.hashes, item.source, item.is_editable, item.is_from_conda]
+            for item in items
+        ]
+        for items in (wanted.dependencies, wanted.constraints, wanted.overrides)
     ]
-    parts.append([path.relative_to(root).as_posix() for path in wanted.import_paths])
+    parts += [each.model_dump() for each in wanted.editables]
     inputs: list[Path] = []
-    for path in wanted.find_links:
-        archives = (file for file in path.glob("*") if file.suffix in (".whl", ".gz", ".zip"))
-        inputs += sorted(archives) if path.is_dir() else [path]
+    for path in wanted.local_indexes:
+        inputs += [path, *sorted(file for pattern in _INDEX_FILES for file in path.glob(pattern))]
     for item in wanted.dependencies:
         if isinstance(source := item.location, Path):
-            inputs += [source / file for file in select_files(source)] if source.is_dir() else [source]
-    parts += [[path.relative_to(root).as_posix(), _digest_file(path)] for path in inputs if path.is_file()]
-    return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:16]
+            inputs += [source, *sorted(file for pattern in _BUILD_INPUTS for file in source.glob(pattern))]
+    text = json.dumps([*parts, _digest_files(root, inputs)], default=str).replace(root.as_uri(), "")
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def _digest_files(root: Path, paths: Sequence[Path]) -> str:
+    parts = [[path.relative_to(root).as_posix(), _digest_file(path)] for path in paths if path.is_file()]
+    return hashlib.sha256(json.dumps(parts).encode()).hexdigest()
 
 
 def _digest_file(path: Path) -> str:
@@ -261,6 +224,7 @@ class _Record:
     has_interpreter: bool  # False if the worker's own environment has everything
     size: int
     warnings: list[str]
+    sources: dict[str, str]  # the digests of the directories whose code was copied into the environment
     used_at: float
 
 
@@ -271,13 +235,22 @@ def _read_record(entry: Path) -> _Record | None:
         is_intact = not data["has_interpreter"] or installer.interpreter(entry).exists()
         if data["format"] == FORMAT and is_intact:
             used_at = (entry / _READY).stat().st_mtime
-            return _Record(data["has_interpreter"], int(data["size"]), list(data["warnings"]), used_at)
+            return _Record(
+                data["has_interpreter"],
+                int(data["size"]),
+                list(data["warnings"]),
+                dict(data["sources"]),
+                used_at,
+            )
     return None
 
 
-def _reuse(cache_dir: Path, key: str, log: Callable[[str], None]) -> Path | None:
-    entry = next(filter(_read_record, sorted(cache_dir.glob(f"{key}-*"))), None)
-    return None if entry is None else _use(entry, log)
+def _reuse(cache_dir: Path, key: str, sources: _Sources, log: Callable[[str], None]) -> Path | None:
+    for entry in sorted(cache_dir.glob(f"{key}-*")):
+        record = _read_record(entry)
+        if record and all(sources.digest(name) == digest for name, digest in record.sources.items()):
+            return _use(entry, log)
+    return None
 
 
 def _use(entry: Path, log: Callable[[str], None]) -> Path:
@@ -336,12 +309,12 @@ def _remove_unless_ready(entry: Path) -> None:
         shutil.rmtree(entry, ignore_errors=True)
 
 
-def _evict(cache_dir: Path) -> None:
+def _evict(cache_dir: Path, *, everything: bool = False) -> None:
     """Remove abandoned installations, and the least recently used entries beyond the limits."""
     with _locked(cache_dir):
         records = {entry: _read_record(entry) for entry in cache_dir.glob(_ENTRY_PATTERN)}
-        victims = [entry for entry, record in records.items() if record is None]
-        complete = [(record, entry) for entry, record in records.items() if record is not None]
+        victims = [entry for entry, record in records.items() if record is None or everything]
+        complete = [(record, entry) for entry, record in records.items() if record and entry not in victims]
         total = 0
         for count, (record, entry) in enumerate(sorted(complete, key=lambda item: -item[0].used_at), 1):
             total += record.size

@@ -7,107 +7,25 @@ import os
 import shutil
 import subprocess
 import sys
-import threading
-import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
 import pytest
+from support.environments import Worker, added, build_wheel
 from support.waiting import wait_until
 
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.platform import processes, signals
-from frogzmq.remote import environments, installer
-from frogzmq.remote.installed import Installed
+from frogzmq.remote import environments
+from frogzmq.remote.dependencies import installer
+from frogzmq.wire.launch import LocalEnvironment
 
 pytestmark = pytest.mark.integration
-
-# A build backend that needs no download. It returns the wheel that lies in its directory.
-BACKEND = """
-import glob, os, shutil, time
-def build_wheel(directory, config_settings=None, metadata_directory=None):
-    if "HANG" in os.environ:
-        with open(os.environ["HANG"], "w") as file:
-            print(os.getpid(), file=file)
-        time.sleep(100)
-    open("litter.txt", "w").close()
-    return os.path.basename(shutil.copy(glob.glob("*.whl")[0], directory))
-"""
-
-
-def build_wheel(directory: Path, name: str, version: str, *requires: str, value: str = "") -> Path:
-    info = f"{name}-{version}.dist-info"
-    metadata = [f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\nProvides-Extra: more"]
-    content = {
-        f"{name}.py": f"VALUE = {value or version!r}",
-        f"{info}/METADATA": "\n".join([*metadata, *(f"Requires-Dist: {line}" for line in requires)]) + "\n",
-        f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
-    }
-    content[f"{info}/RECORD"] = "".join(f"{path},,\n" for path in (*content, f"{info}/RECORD"))
-    directory.mkdir(parents=True, exist_ok=True)
-    path = directory / f"{name}-{version}-py3-none-any.whl"
-    with zipfile.ZipFile(path, "w") as wheel:
-        for member, text in content.items():
-            wheel.writestr(member, text)
-    return path
-
-
-class Worker:
-    """A worker whose own environment has a fake torch, and the working directory of its job."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory, self.site = directory, directory / "site-packages"
-        self.root, self.cache = directory / "my job", directory / "the cache"
-        self.wheels = self.root / "wheels"
-        self.wheels.mkdir(parents=True)
-        self.env = {name: value for name, value in os.environ.items() if not name.startswith(("UV_", "PIP_"))}
-        self.env |= {"UV_CACHE_DIR": os.fspath(directory / "uv"), "UV_OFFLINE": "1", "UV_NO_CONFIG": "1"}
-        self.messages: list[str] = []
-        self.cancel = threading.Event()
-        self.has("torch", "2.9.0+cu128", "cudalib==12.8", "symbols>=1")
-        self.has("cudalib", "12.8")
-        self.has("symbols", "1.5")
-
-    def has(self, name: str, version: str, *requires: str) -> None:
-        with zipfile.ZipFile(build_wheel(self.directory / "base", name, version, *requires)) as wheel:
-            wheel.extractall(self.site)
-
-    def require(self, *lines: str) -> None:
-        (self.root / "requirements.txt").write_text("\n".join(["--no-index", "-f wheels", *lines]))
-
-    def prepare(self, *lines: str, **options: Any) -> Path:
-        if lines:
-            self.require(*lines)
-        options.setdefault("base", Installed([self.site]))
-        log = self.messages.append
-        return environments.prepare(self.root, None, self.cache, self.env, log, self.cancel, **options)
-
-    def run(self, python: Path, *arguments: str) -> str:
-        env = self.env | environments.variables(python, self.root, self.env)
-        return subprocess.check_output([python, *arguments], cwd=self.directory, env=env, text=True).strip()
-
-    def values(self, python: Path, modules: str) -> str:
-        return self.run(python, "-c", f"print(*(__import__(name).VALUE for name in {modules.split()}))")
-
-    def entries(self) -> list[Path]:
-        return [path for path in self.cache.iterdir() if path.is_dir()]
-
-    def add_source_package(self) -> None:
-        build_wheel(self.root / "ext", "ext", "1.0", "torch==1.0", "symbols")
-        (self.root / "ext/backend.py").write_text(BACKEND)
-        build_system = '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]'
-        (self.root / "ext/pyproject.toml").write_text(build_system)
-        self.require("-e ./ext")
 
 
 @pytest.fixture
 def worker(tmp_path: Path) -> Worker:
     return Worker(tmp_path)
-
-
-def added(python: Path) -> list[str]:
-    return sorted(path.stem for path in python.parent.parent.rglob("*.dist-info"))
 
 
 def forbid_uv(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -202,13 +120,13 @@ def test_the_environment_is_reused_until_an_input_changes(
 def test_a_src_layout_is_imported_from_the_current_run(
     worker: Worker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    forbid_uv(monkeypatch)
     worker.has("app", "0.1")
     (worker.root / "pyproject.toml").write_text('[project]\nname = "app"\ndependencies = ["torch"]')
     (worker.root / "src").mkdir()
     first = worker.prepare()
     worker.root = worker.root.rename(worker.directory / "second run")
     (worker.root / "src/app.py").write_text("VALUE = 'edited'")
+    forbid_uv(monkeypatch)
     assert worker.prepare() == first
     child = "import subprocess; subprocess.run(['python', '-c', 'import app; print(app.VALUE)'], cwd='..')"
     assert worker.run(first, "-c", child) == "edited"
@@ -254,20 +172,23 @@ def test_another_python_version_is_refused(worker: Worker) -> None:
         worker.prepare()
 
 
-def test_an_installation_can_be_canceled_and_has_a_deadline(worker: Worker) -> None:
+def test_an_installation_can_be_canceled_and_has_a_deadline(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     worker.add_source_package()
     pid_file = worker.directory / "pid"
     worker.env["HANG"] = os.fspath(pid_file)
     with ThreadPoolExecutor(1) as pool:
-        future = pool.submit(worker.prepare, timeout_s=60)
+        future = pool.submit(worker.prepare)
         wait_until(lambda: future.done() or (pid_file.exists() and pid_file.read_text()))
         worker.cancel.set()
         with pytest.raises(environments.Canceled):
             future.result()
     wait_until(lambda: not processes.is_alive(int(pid_file.read_text())))
     worker.cancel.clear()
+    monkeypatch.setattr(environments, "INSTALL_TIMEOUT_S", 0.2)
     with pytest.raises(DeadlineExceeded, match="more than 0.2 s"):
-        worker.prepare(timeout_s=0.2)
+        worker.prepare()
     assert worker.entries() == []
 
 
@@ -315,6 +236,31 @@ def test_eviction_spares_environments_in_use(
     assert [python.exists() for python in (held, idle, recent, newest)] == [True, False, True, True]
     worker.prepare("lib>4")
     assert not held.exists()
+
+
+def test_cleaning_spares_only_held_environments(worker: Worker) -> None:
+    environments.clean(worker.cache)
+    build_wheel(worker.wheels, "lib", "9")
+    held, _ = (worker.prepare(f"lib>{number}") for number in range(2))
+    with environments.hold(held):
+        environments.clean(worker.cache)
+    assert worker.entries() == [held.parent.parent]
+    environments.clean(worker.cache)
+    assert worker.entries() == []
+
+
+def test_a_conda_package_gets_the_closest_match_in_the_index(worker: Worker) -> None:
+    for name, version in ("exact", "1.0"), ("exact", "2.0"), ("other", "2.0"):
+        build_wheel(worker.wheels, name, version)
+    names = ("exact", "other", "only-in-conda", "symbols")
+    local = LocalEnvironment(versions=dict.fromkeys(names[:3], "1.0"))
+    python = worker.prepare(
+        *(f"{name} @ file:///croot/{name}_1700000000000/work" for name in names), local=local
+    )
+    assert added(python) == ["exact-1.0", "other-2.0"]
+    assert "only-in-conda cannot be installed from an index, so the job runs without it" in str(
+        worker.messages
+    )
 
 
 def test_a_damaged_environment_is_built_again(worker: Worker) -> None:

@@ -5,9 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from support.environments import write_files
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote import requirements
+from frogzmq.remote.dependencies import reader
+from frogzmq.remote.dependencies.requirements import Requirements
+from frogzmq.wire.launch import LocalEnvironment
 
 INLINE = '# /// script\n# requires-python = ">=3.9"\n#\n# dependencies = [\n#   "inline",\n# ]\n# ///\n'
 PROJECT = """
@@ -20,15 +23,17 @@ all = ["my-project[train]", "plots"]
 """
 
 
-def read(root: Path, files: dict[str, str], script: str = "train.py") -> requirements.Requirements:
-    for name, text in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_bytes(text.encode())
-    return requirements.read(root, Path(script))
+def read(root: Path, files: dict[str, str], script: str = "train.py") -> Requirements:
+    write_files(root, files)
+    return reader.read(root, Path(script))
 
 
-def names(result: requirements.Requirements) -> list[str]:
+def names(result: Requirements) -> list[str]:
     return [str(item) for item in result.dependencies if item.applies()]
+
+
+def import_paths(result: Requirements) -> list[str]:
+    return [path for project in result.editables for path in project.paths]
 
 
 def test_precedence(tmp_path: Path) -> None:
@@ -42,14 +47,14 @@ def test_precedence(tmp_path: Path) -> None:
     for files, source, expected in steps:
         result = read(tmp_path, files, "job/train.py")
         assert (result.source, names(result)) == (source, expected)
-    assert requirements.read(tmp_path, None).source == "requirements.txt"
+    assert reader.read(tmp_path, None).source == "requirements.txt"
 
 
 def test_a_script_in_a_linked_directory_keeps_its_metadata(tmp_path: Path) -> None:
     read(tmp_path, {"checkout/train.py": INLINE, "real/requirements.txt": "outer"})
     (tmp_path / "real/shared").symlink_to(tmp_path / "checkout")
     (tmp_path / "job").symlink_to(tmp_path / "real")
-    assert names(requirements.read(tmp_path / "job", tmp_path / "job/shared/train.py")) == ["inline"]
+    assert names(reader.read(tmp_path / "job", tmp_path / "job/shared/train.py")) == ["inline"]
 
 
 def test_the_requirements_file_format(tmp_path: Path) -> None:
@@ -80,8 +85,9 @@ def test_the_requirements_file_format(tmp_path: Path) -> None:
     ]
     assert result.dependencies[3].hashes == ("sha256:aa", "sha256:bb")
     assert list(map(str, result.constraints)) == ["pinned<2"]
-    assert result.options == ["--no-index", "--extra-index-url=https://example.com/simple"]
-    assert (result.find_links, result.import_paths) == ([root / "my wheels"], [root / "src"])
+    links = f"--find-links={(root / 'my wheels').as_uri()}"
+    assert result.options == ["--no-index", links, "--extra-index-url=https://example.com/simple"]
+    assert (result.local_indexes, import_paths(result)) == ([root / "my wheels"], ["src"])
 
 
 def test_uv_sources_are_not_replaced_by_packages_from_the_index(tmp_path: Path) -> None:
@@ -95,8 +101,74 @@ def test_uv_sources_are_not_replaced_by_packages_from_the_index(tmp_path: Path) 
         torch = [{ index = "cuda", marker = "sys_platform == 'linux'" }]
     """
     result = read(tmp_path, {"pyproject.toml": text, "lib/pyproject.toml": PROJECT})
-    assert names(result) == ["base>=1", "tool @ git+https://example.com/tool@v1", "torch"]
-    assert (result.import_paths, result.options) == ([tmp_path.resolve(), tmp_path.resolve() / "lib"], [])
+    assert (names(result), import_paths(result)) == (["base>=1", "tool", "torch"], [".", "lib"])
+    assert result.dependencies[1].source == {"git": "https://example.com/tool", "tag": "v1"}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "-e git+https://example.com/lab.git@0123abc#egg=My_Project",
+        "-e git+ssh://git@example.com/all.git@0123abc#egg=my_project&subdirectory=lab",
+        "-e git+git@example.com:lab.git@0123abc#egg=my_project",
+        "# Editable install with no version control (My_Project==1.0)\n-e /home/other/lab",
+        "# Editable Git install with no remote (my-project==1.0)\r\n-e c:\\users\\other\\lab",
+        "-e /home/me/my lab",
+        "-e file:///home/me/my%20lab",
+        "my-project==0.9",
+        "my-project @ file:///home/other/lab",
+        "my-project @ git+https://example.com/lab.git@0123abc",
+    ],
+)
+def test_a_line_that_names_the_project_means_the_shipped_files(tmp_path: Path, line: str) -> None:
+    write_files(tmp_path, {"requirements.txt": line, "pyproject.toml": PROJECT})
+    result = reader.read(tmp_path, None, LocalEnvironment(root="file:///home/me/my%20lab"))
+    assert (names(result), import_paths(result)) == (["base>=1"], ["."])
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"setup.py": "Extension(name='ext')\nsetup(\n  packages=find(skip=('a',)),\n  name='lab')"},
+        {"setup.py": "setup()", "setup.cfg": "[metadata]\nversion = 1\nname = lab"},
+        {"pyproject.toml": "[tool.poetry]\nname = 'Lab'"},
+    ],
+)
+def test_the_project_is_recognized_without_a_project_table(tmp_path: Path, files: dict[str, str]) -> None:
+    result = read(tmp_path, files | {"requirements.txt": "lab==1.0\next"})
+    assert [item.location for item in result.dependencies] == [tmp_path.resolve(), ""]
+
+
+@pytest.mark.parametrize(
+    ("settings", "path"),
+    [
+        ("[tool.setuptools]\npackage-dir = { '' = 'lib' }", "lib"),
+        ("[tool.setuptools]\npackages = ['src']", "."),
+        ("[tool.hatch.build.targets.wheel]\npackages = ['lib/lab']", "lib"),
+        ("[tool.poetry]\npackages = [{ include = 'lab', from = 'lib' }]", "lib"),
+        ("[tool.pdm.build]\npackage-dir = 'lib'", "lib"),
+        ("[tool.uv.build-backend]\nmodule-root = ''", "."),
+    ],
+)
+def test_the_backends_settings_locate_the_package(tmp_path: Path, settings: str, path: str) -> None:
+    assert import_paths(read(tmp_path, {"pyproject.toml": PROJECT + settings, "src/x.py": ""})) == [path]
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("frogzmq[torch] @ file:///home/me/frogzmq", ["frogzmq[torch]"]),
+        ("-e git+https://example.com/frogzmq@0123abc#egg=frogzmq", ["frogzmq"]),
+        ("# Editable install with no version control (frogzmq==0.1)\n-e /home/me/clone", ["frogzmq"]),
+        ("torch @ file:///home/me/torch-2.9.0-cp311-cp311-linux_x86_64.whl#sha256=00", ["torch"]),
+        ("numpy @ file:///croot/numpy_and_numpy_base_1708638617955/work/dist/numpy-1.26.4-a.whl", ["numpy"]),
+        ("idna @ file:///home/conda/feedstock_root/build_artifacts/idna_1726459485162/work", ["idna"]),
+        ("PyYAML @ file:///C:/b/abs_782o3mbw7z/croot/pyyaml_1698096085010/work", ["pyyaml"]),
+        ("pkg_resources==0.0.0", []),
+    ],
+)
+def test_frozen_origins_are_not_paths_to_ship(tmp_path: Path, line: str, expected: list[str]) -> None:
+    assert names(read(tmp_path, {"requirements.txt": line})) == expected
 
 
 @pytest.mark.parametrize(
@@ -108,6 +180,9 @@ def test_uv_sources_are_not_replaced_by_packages_from_the_index(tmp_path: Path) 
             "requirements.txt, line 2: 'numpy=1.2' is not a valid requirement",
         ),
         ("requirements.txt", "pip install numpy", "not a valid requirement"),
+        ("requirements.txt", "# platform: linux-64\nnumpy=1.26.4=py311h08b1b3b_0", "conda list --export"),
+        ("requirements.txt", "@EXPLICIT\nhttps://example.com/a.conda", "conda list --export"),
+        ("pyproject.toml", "[project]\n[[tool.uv.index]]\nname = 'a'", "pyproject.toml: .* has no url"),
         ("requirements.txt", "-r missing.txt", "missing.txt does not exist"),
         ("requirements.txt", "-r", "needs a value"),
         ("requirements.txt", "-r .", "Cannot read"),

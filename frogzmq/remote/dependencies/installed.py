@@ -1,24 +1,32 @@
-"""The packages in the worker's own environment, on top of which a job's dependencies are installed."""
+"""The packages in a Python environment, such as the worker's, on top of which dependencies are installed."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import cached_property
 from importlib.metadata import PathDistribution
 from pathlib import Path
+from typing import NamedTuple
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
-from frogzmq.remote.requirements import Dependency
+from frogzmq.remote.dependencies.requirements import TORCH_COMPANIONS, Dependency, Requirements
 
-_METADATA_SUFFIXES = (".dist-info", ".egg-info")
-TORCH_COMPANIONS = ("torchvision", "torchaudio", "torchcodec", "xformers", "flash-attn", "triton")
+_METADATA_SUFFIXES = (".dist-info", ".egg-info", ".egg-link")
+
+
+class Origin(NamedTuple):
+    """Where a package was installed from. ``url`` is empty for an index."""
+
+    url: str = ""
+    is_editable: bool = False
 
 
 class Package:
@@ -35,9 +43,29 @@ class Package:
             text = (self.path / "METADATA").read_text("utf-8", "replace").partition("\n\n")[0]
             return re.findall(r"(?m)^(Version|Requires-Dist|Provides-Extra): *(.*)$", text)
         egg = PathDistribution(self.path)
-        if not (egg.read_text("PKG-INFO") or egg.read_text("")):
+        if "Version:" not in (self.read("PKG-INFO") or self.read("")):
             return []
         return [("Version", str(egg.version)), *(("Requires-Dist", line) for line in egg.requires or [])]
+
+    def read(self, name: str) -> str:
+        """Return a file of the metadata, or "" if it is missing."""
+        try:
+            return (self.path / name).read_text("utf-8", "replace")
+        except OSError:
+            return ""
+
+    @cached_property
+    def origin(self) -> Origin:
+        if not os.access(f"{self.path}/direct_url.json", os.R_OK):  # every launch asks this of every package
+            return Origin()
+        with suppress(ValueError, KeyError, TypeError, AttributeError):
+            data = json.loads(self.read("direct_url.json"))
+            return Origin(str(data["url"]), bool(data.get("dir_info", {}).get("editable")))
+        return Origin()
+
+    def top_level_files(self) -> list[str]:
+        """The names of the package's files and directories in ``site-packages``."""
+        return sorted(set(re.findall(r"(?m)^\w[^/\\,\n]*", self.read("RECORD"))))
 
     def values(self, key: str) -> list[str]:
         return [value.strip() for name, value in self._headers if name == key]
@@ -68,7 +96,7 @@ class Package:
         return [item._replace(markers=(), location="") for item in applying]
 
     def satisfies(self, dependency: Dependency) -> bool:
-        if self.version is None or dependency.location:
+        if self.version is None or not dependency.is_from_index:
             return False
         return dependency.specifier.contains(self.version, prereleases=True)
 
@@ -125,17 +153,21 @@ class Installed:
                     pending += package.dependencies(extra)
         return {name for name, _ in seen}
 
-    def satisfies(self, dependencies: Iterable[Dependency], constraints: Sequence[Dependency]) -> bool:
-        """Whether the dependencies, and theirs in turn, are installed in versions that fit."""
+    def satisfies(self, wanted: Requirements, provided: Collection[str]) -> bool:
+        """Whether the dependencies, and theirs in turn, are ``provided`` or installed in fitting versions."""
         seen: set[tuple[str, str]] = set()
-        pending = list(dependencies)
+        pending = list(wanted.dependencies)
         while pending:
             item = pending.pop()
+            overrides = [each for each in wanted.overrides if each.name == item.name]
+            limits = [each for each in overrides if each.applies()] if overrides else [item]
+            if item.name in provided or not limits:
+                continue
             package = self.get(item.name)
             if package is None:
                 return False
             is_protected = item.name in self.protected
-            limits = [item, *(constraint for constraint in constraints if constraint.name == item.name)]
+            limits += [each for each in wanted.constraints if each.name == item.name]
             if not is_protected and not all(map(package.satisfies, limits)):
                 return False
             for extra in item.extras if is_protected else ("", *item.extras):
