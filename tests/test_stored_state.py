@@ -37,7 +37,7 @@ from frogzmq.wire import launch
 FINISHED_JOB = "378bc5059cf8f3f1f59237979223c213"
 STOPPED_JOB = "5a6fcafa5baa3c65f152753fb09c3723"
 OUTPUT_DIGEST = "c0793db82bf899a925129c42e1f507f9e18093e1fa2577b3521a51ceb865450d"
-OUTPUT_FILES = {"notes.txt": b"shipped", "result.txt": b'42'}
+OUTPUT_FILES = {"notes.txt": b"shipped", "result.txt": b"42"}
 LAPTOP_KEY = "OD@Cy2NP8Y.Im?Cm2ybu2W]gOfDqb<hhEQ]qO4-A"
 
 

@@ -32,6 +32,26 @@ class Share(WireModel):
     attributes: MaybeDigest = ""  #: Its modification times, modes and links (see ``remote.snapshots``).
 
 
+class EditableProject(WireModel):
+    """A project in the working directory that is imported in place, as after ``pip install -e``."""
+
+    name: Annotated[str, Field(pattern=r"^[a-z0-9-]{0,256}$")]  #: Normalized. Empty if it has no metadata.
+    version: Annotated[str, Field(pattern=r"^[a-z0-9.+!]{1,256}$")] = "0"
+    directory: RelativePath
+    paths: list[RelativePath] = Field(default=[])  #: Entries of ``sys.path``.
+    modules: dict[str, RelativePath] = Field(default={})  #: Locations of modules, without ``.py``.
+    entry_points: str = ""  #: The content of ``entry_points.txt``.
+
+
+class LocalEnvironment(WireModel):
+    """Facts about the launching machine's Python environment that the project's files do not contain."""
+
+    root: str = ""  #: The URL of the working directory, if the requirements use absolute paths into it.
+    editables: list[EditableProject] = Field(default=[])
+    names: dict[str, Name] = Field(default={})  #: The packages at paths that the requirements do not name.
+    versions: dict[Name, Name] = Field(default={})  #: Of the conda packages in the requirements.
+
+
 class JobSpec(WireModel):
     """An order to run a job."""
 
@@ -48,6 +68,7 @@ class JobSpec(WireModel):
     arguments: list[str] = Field(default=[])
     env: dict[Name, str] = Field(default={})  #: Only the variables that the user has named.
     output: RelativePath = ""  #: The directory that is brought back; empty for none.
+    local_environment: LocalEnvironment | None = None
     elastic: bool  #: Whether machines can join and leave, as with ``--nnodes MIN:MAX``.
     min_nodes: ProcessCount
     max_nodes: ProcessCount

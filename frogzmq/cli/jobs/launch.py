@@ -152,6 +152,7 @@ def _draft_spec(
         arguments=list(command.arguments),
         env=contents.env,
         output=contents.output,
+        local_environment=contents.local_environment,
         elastic=is_elastic,
         min_nodes=1,
         max_nodes=1,

@@ -11,7 +11,8 @@ from typing import NamedTuple
 from frogzmq.errors import ConfigError
 from frogzmq.keys.keys import KEY_FILE
 from frogzmq.local_launcher.scripts import require_python_script
-from frogzmq.remote import huggingface, project, requirements
+from frogzmq.remote import huggingface, project
+from frogzmq.remote.dependencies.checking import check_dependencies
 from frogzmq.remote.launcher import cautions
 from frogzmq.remote.launcher.cautions import Report
 from frogzmq.remote.launcher.elasticity import find_elastic_api, module_files
@@ -22,6 +23,7 @@ from frogzmq.store.listing import path_problem
 from frogzmq.store.scanning import Scan, Scope, inner_target, scan
 from frogzmq.text import format_bytes
 from frogzmq.wire import limits
+from frogzmq.wire.launch import LocalEnvironment
 
 MAX_KEPT_SOURCES = 500_000  # Larger shares are listed again when they are added, which bounds the memory.
 
@@ -66,6 +68,7 @@ class Contents:
     output_files: list[str]  # and links, relative to the output directory
     env: dict[str, str]
     elastic_api: str  # a clause that names the elastic API that the script uses; empty if it uses none
+    local_environment: LocalEnvironment | None = None
 
     @property
     def largest_bytes(self) -> int:
@@ -106,10 +109,11 @@ def check_contents(request: CommandLine, here: Surroundings, report: Report) -> 
     shipped = Shipped(root, selection, dict(shares), output)
     entry_points = _entry_points(request, shipped)
     script = request.script if request.module else entry_points[0]
-    _check_requirements(shipped, None if request.module else root / script, env, report)
+    local = _check_requirements(shipped, None if request.module else root / script, report)
     lister = _Lister(here.store, output, {share.name for share in named}, report)
     found, links, output_files = lister.project(shipped, selection)
     search_path = ["." if request.module else str(PurePosixPath(script).parent), ".", "src"]
+    search_path += [path for each in (local.editables if local else ()) for path in each.paths]
     cautions.about_arguments(request.arguments, shipped, report)
     cautions.about_variables(variables, env, shipped, report)
     cautions.about_links(selection.skipped_links, report)
@@ -129,19 +133,20 @@ def check_contents(request: CommandLine, here: Surroundings, report: Report) -> 
         output_files=output_files,
         env=variables,
         elastic_api=find_elastic_api(root, shipped, entry_points, search_path),
+        local_environment=local,
     )
 
 
-def _check_requirements(
-    shipped: Shipped, script: Path | None, env: Mapping[str, str], report: Report
-) -> None:
+def _check_requirements(shipped: Shipped, script: Path | None, report: Report) -> LocalEnvironment | None:
     root = shipped.root
-    for path in requirements.read(root, script).local_paths():
+    needs = check_dependencies(root, script, shipped.covers, report)
+    for path in needs.paths:
         if path != root and not shipped.covers(path.relative_to(root).as_posix()):
             raise ConfigError(
                 f"The job's requirements need {path}, which is ignored and would not be shipped. Remove it "
                 f"from .gitignore, or add --share {quote(path.relative_to(root))}."
             )
+    return needs.local_environment
 
 
 def _earlier_results(

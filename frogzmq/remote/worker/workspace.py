@@ -114,7 +114,14 @@ class Workspace:
             raise ConfigError(f"The script {spec.script} is not among the files that were shipped.")
         self._report("Preparing the Python environment.", 0, 0)
         python = environments.prepare(
-            self._root, script, resources.environments_dir, env, self._note, self.cancel
+            self._root,
+            script,
+            resources.environments_dir,
+            env,
+            self._note,
+            self.cancel,
+            local=spec.local_environment,
+            data=[name for name in (spec.output, *(share.name for share in spec.shares)) if name],
         )
         self._inputs.enter_context(environments.hold(python))
         env |= environments.variables(python, self._root, env)
