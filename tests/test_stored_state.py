@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import json
 import shutil
+import sqlite3
 import subprocess
 import sys
 import threading
+from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -87,6 +89,13 @@ def test_a_store_keeps_its_content_names_and_pins(stored: Path, tmp_path: Path) 
         checkout(store, state.digest, tmp_path / "state.safetensors")
     assert [(tmp_path / "data" / name).read_text() for name in ("a.txt", "sub/b.txt")] == ["first", "second"]
     assert load_file(tmp_path / "state.safetensors")["weight"].tolist() == [0, 1, 2]
+
+
+def test_the_content_of_earlier_jobs_is_no_longer_announced(stored: Path) -> None:
+    with closing(sqlite3.connect(stored / "store" / "index.sqlite")) as db, db:
+        db.execute("UPDATE entries SET name = 'data (for a job)' WHERE name = 'data'")
+    with Store(stored / "store") as store:
+        assert [entry.name for entry in store.entries() if entry.announced] == ["state"]
 
 
 def test_a_worker_keeps_its_settings_jobs_and_logs(stored: Path) -> None:

@@ -189,3 +189,39 @@ def test_finding_a_job():
     jobs = list_jobs({A: WorkerStatus(name="", jobs=rows), B: BUSY})
     with pytest.raises(ConfigError, match="train.py-abcd20, train.py-111111"):
         find_job(jobs, "train.py", A.peer, must_be_unique=True)
+
+
+def test_among_running_jobs_this_machines_comes_first():
+    rows = [status(RUNNING, id="2" * 32, created_at=2.0, launcher=B.peer), status(RUNNING)]
+    jobs = list_jobs({C: WorkerStatus(name="", jobs=rows)})
+    assert find_job(jobs, "train.py", A.peer, must_be_unique=True).info == rows[1]
+    assert find_job(jobs, "", A.peer).info == rows[1]
+    assert find_job(jobs, "train.py", C.peer).info == rows[0]
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [({"no_space": "The disk is full."}, "The disk is full."), ({"max_content_bytes": 9}, "`store_bytes`")],
+)
+def test_a_worker_without_space_does_not_take_part(fields, message):
+    answers = {A: IDLE, B: WorkerStatus(name="", jobs=[], **fields), C: OFFLINE}
+    placement = place(answers, Demand(is_elastic=True, is_named=False, largest_bytes=10), "")
+    assert (placement.accepting, placement.unwilling) == ([A], [B])
+    with pytest.raises(ConfigError, match=message):
+        place(answers, Demand(is_elastic=True, is_named=True, largest_bytes=10), "")
+
+
+@pytest.mark.parametrize("had_joined", [True, False])
+def test_a_launcher_that_returns_from_an_outage_waits_for_the_other_workers(had_joined):
+    supervisor = Supervisor([A, B], [A, B] if had_joined else [A], is_elastic=True, launched_at=0.0)
+    for machine in [A, B] if had_joined else [A]:
+        supervisor.on_status(machine, status(RUNNING), is_complete=False)
+    for machine in (A, B):
+        supervisor.on_absence(machine, OFFLINE, 10.0)
+    supervisor.tick(10.0)
+    supervisor.on_status(A, status(FINISHED), is_complete=True)
+    for now in (100.0, 99.0 + rules.ABSENCE_GRACE_S):
+        supervisor.tick(now)
+        assert not supervisor.is_done
+    supervisor.tick(100.0 + rules.ABSENCE_GRACE_S)
+    assert supervisor.is_done

@@ -8,14 +8,16 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 
 import pytest
 from support.stores import noise, store_raw, write_tree
 
 from frogzmq.errors import ConfigError, IntegrityError, StoreFull
 from frogzmq.store.disk import MissingChunks, Store, match_prefix
-from frogzmq.store.importing import add_path
+from frogzmq.store.importing import add_path, add_scan
 from frogzmq.store.listing import FileEntry
+from frogzmq.store.scanning import Scope, scan
 from frogzmq.wire.content import ChunkRef, build_manifest
 
 SIZE = 100_000
@@ -227,3 +229,13 @@ def test_concurrent_writers_stay_within_the_limit(tmp_path):
     with Store(tmp_path / "shared") as store:
         assert 10 * SIZE < store.used_bytes() <= 20 * SIZE
         assert all(store.check(digest, read=True) for digest in digests(store))
+
+
+def test_content_stays_announced_once_it_has_been(store, tmp_path):
+    (tmp_path / "file").write_text("data")
+    found = scan(Scope(str(tmp_path / "file")), (), print)
+    states = []
+    for announce in (False, True, False):
+        digest = add_scan(store, found, partial(store.commit, announce=announce))[0].digest
+        states.append(store.entry(digest).announced)
+    assert states == [False, True, True]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from contextlib import suppress
@@ -59,8 +60,8 @@ def call_exit():
     sys.exit(0)
 
 
-CRASHED = "left at step 1: it crashed with "
-LEFT = "left at step 1: it exited its training loop"
+CRASHED = "it crashed with "
+LEFT = "it exited its training loop"
 CASES = {
     "exception": (partial(train, run_out_of_memory), f"{CRASHED}an exception in test_departure.py, line"),
     "wrapped": (partial(train, run_out_of_memory, like_a_progress_bar), f"{CRASHED}an exception in"),
@@ -77,7 +78,7 @@ def test_the_survivor_logs_why_a_member_is_gone(scripted, case):
     script, text = CASES[case]
     survivor, other = scripted.run(train, script)
     check_finished(survivor)
-    assert f"{other} {text}" in survivor.log
+    assert re.search(rf"{re.escape(str(other))} left at step [01]: {text}", survivor.log)
 
 
 KEEPS_ITS_ITERATOR = """

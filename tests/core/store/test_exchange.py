@@ -221,3 +221,18 @@ def test_failures_name_the_machines_that_were_asked():
     network.run()
     assert failure(machine, stalled)[1].startswith("DeadlineExceeded: No data of content cccccccccccc")
     assert "source (does not respond)" in failure(machine, stalled)[1]
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_a_fetch_with_an_audience_tells_no_other_machine_the_digest(is_private):
+    network = Network(0)
+    chunks = chunks_of(2 * MB)
+    holder, outsider, receiver = (network.add(name) for name in ("holder", "outsider", "receiver"))
+    holder.hold(chunks)
+    receiver.exchange.fetcher._holders = lambda content: []  # it is not announced
+    addressed, send = set(), network.send_message
+    network.send_message = lambda sender, peer, message: addressed.add(peer) or send(sender, peer, message)
+    receiver.fetch(chunks, audience=[holder.me] if is_private else None)
+    network.run(60)
+    assert finished_at(receiver)
+    assert (outsider.me in addressed) != is_private
