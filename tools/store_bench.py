@@ -83,7 +83,7 @@ def wait_until(condition: Callable[[], object], subject: str) -> None:
 
 
 def build_network(machines: Sequence[Machine], mbit: float, stack: ExitStack) -> None:
-    switch = f"storebench{os.getpid()}switch"
+    switch = f"{machines[0].namespace}switch"
     for namespace in (switch, *(machine.namespace for machine in machines)):
         stack.callback(namespaces.delete, namespace)
         namespaces.create(namespace)
