@@ -81,6 +81,7 @@ nav:
       - reference/api.md
       - reference/cli.md
       - reference/configuration.md
+      - reference/remote-jobs.md
       - reference/dependencies.md
       - reference/torch-compatibility.md
       - reference/reproducibility.md
