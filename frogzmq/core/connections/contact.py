@@ -220,6 +220,7 @@ class Contact:
     dormant: bool = True  # down and not redialed, because it sent Bye or nothing needs it
     last_seen: float = -math.inf  # when anything last arrived from it
     link_active_at: float = -math.inf  # when the outbound link last delivered a reply or chunk data
+    reply_by: float = math.inf  # an idle link that is being checked is closed unless it replies by then
     replace_at: float = -math.inf  # earliest time to dial another replacement for a silent link
     stale: bool = False  # the link was silent for so long that it will be replaced even if it recovers
     inbound_streak: int = 0  # consecutive replacement rounds with inbound traffic from the peer
@@ -262,9 +263,13 @@ class Contact:
         """Whether only the peer's key is known, because it has never sent its identity."""
         return not self.who.instance
 
+    def is_on_machine_of(self, me: Identity) -> bool:
+        """Whether the peer is reached over loopback, so that it does not depend on the network."""
+        return bool(self.who.netns and self.who.netns == me.netns and self.who.local_endpoint)
+
     def candidates(self, me: Identity) -> list[tuple[str, str]]:
         """Return ``(address, key)`` pairs to dial, best first. An empty key means no encryption."""
-        if self.who.netns and self.who.netns == me.netns and self.who.local_endpoint:
+        if self.is_on_machine_of(me):
             rows = [(self.who.local_endpoint, "")]
         else:
             rows = [(endpoint, self.who.key) for endpoint in self.who.endpoints]

@@ -54,6 +54,9 @@ RELAY_IDLE_S = 30.0  # a link that is needed only for relaying becomes idle afte
 # An unreachable peer counts as offline again if it has not used its other protocol version for this long.
 # That exceeds the delay between redials, because it may be the only side that can connect.
 MISMATCH_RETENTION_S = 60.0
+# Gossip probes arrive every few seconds. If no other machine is heard from for this long, this one may have
+# been offline.
+ISOLATED_AFTER_S = 6.0
 
 
 class PeerTable:
@@ -88,6 +91,7 @@ class PeerTable:
         self._changed: list[Contact | Seed] = []
         self._timers: list[tuple[float, int, Contact | Seed]] = []
         self._timer_count = self._nonce = self._last_epoch = 0
+        self._network_heard_at = -math.inf  # when anything last arrived from another machine
 
     @property
     def me(self) -> Identity:
@@ -136,6 +140,7 @@ class PeerTable:
     def _activate_for_job(self, contact: Contact, who: Identity, now: float) -> None:
         if contact.idle or contact.relaying:  # no local job needed this peer until now
             contact.idle = contact.relaying = False
+            contact.reply_by = math.inf
             contact.last_seen = contact.link_active_at = contact.ping_at = contact.since = now
             self._search.on_linked(contact, now, first=True)
             if contact.state in ATTACHED:
@@ -198,9 +203,12 @@ class PeerTable:
         contact = self._get_or_create(who) if who.peer != self.me.peer else None
         if contact is not None:
             contact.persistent = True
+            previous = set(contact.candidates(self.me))
             contact.seeds = dict.fromkeys(addresses, who.key)
             if contact.state == State.DOWN and contact.candidates(self.me) and contact.is_disconnected:
                 self._start_dialing(contact, now)
+            elif not previous.issuperset(contact.candidates(self.me)):
+                self._reconnect(contact, now, addresses_changed=True)
         return self._finish(now)
 
     def deny(self, peer: PeerId, now: float, *, denied: bool) -> list[Effect]:
@@ -229,13 +237,15 @@ class PeerTable:
 
     # -------------------------------------------------- other input from the driver
     def on_identity_changed(self, me: Identity, now: float) -> list[Effect]:
-        """Send this peer's new identity to all reachable peers, and search for better paths to them."""
+        """Send this peer's new identity to all peers, reconnect where needed, and search for better paths."""
+        addresses_changed = set(me.endpoints) != set(self.me.endpoints)
         self._dialer.me = me
         for contact in self.contacts.values():
             if contact.state in REACHABLE:
                 self._dialer.send_hello(contact.endpoint)
                 self._search.on_addresses_changed(contact, now)
                 self._changed.append(contact)
+        self._reconnect_all(now, addresses_changed=addresses_changed)
         return self._finish(now)
 
     def ping_idle(self, peers: list[PeerId], now: float) -> list[Effect]:
@@ -259,9 +269,11 @@ class PeerTable:
                 contact.received.add(nbytes, now)
             if contact.state == State.UP:
                 contact.last_seen = now  # this only postpones deadlines, so no timer needs to change
+                self._on_network_traffic(contact, now)
             else:
                 self._on_sign_of_life(contact, now)
-                self._schedule(contact)
+                self._changed.append(contact)
+            self._schedule_changed()
 
     def on_relay_traffic(self, peer: PeerId, now: float) -> None:
         """Record relayed traffic from or to ``peer``, which means that a job elsewhere needs the link."""
@@ -272,6 +284,7 @@ class PeerTable:
         if contact.idle and contact.state in REACHABLE:
             contact.idle = False
             contact.relaying = True
+            contact.reply_by = math.inf
             contact.last_seen = contact.link_active_at = contact.ping_at = now
             self._schedule(contact)
 
@@ -455,8 +468,6 @@ class PeerTable:
             self._accept(contact, who, event.route, now)
             if contact.state == State.DOWN:
                 contact.dormant = False
-            if contact.state in (State.DOWN, State.DIALING) and contact.is_disconnected:
-                contact.deadline = now
         elif contact.state in REACHABLE:
             self._challenge(contact, who, event.route, now)
         else:
@@ -476,6 +487,7 @@ class PeerTable:
             self._refuse(route, "this peer is stopping")
 
     def _accept(self, contact: Contact, who: Identity, route: bytes, now: float) -> None:
+        previous = set(contact.candidates(self.me))
         if set(who.endpoints) != set(contact.who.endpoints):
             self._search.on_addresses_changed(contact, now)
         contact.who = who
@@ -483,6 +495,7 @@ class PeerTable:
         contact.other_protocol = None
         self._reply(route, Welcome(who=self.me))
         self._on_sign_of_life(contact, now)
+        self._reconnect(contact, now, addresses_changed=not previous.issuperset(contact.candidates(self.me)))
 
     def _challenge(self, contact: Contact, who: Identity, route: bytes, now: float) -> None:
         """Handle a claim to a live peer's identity by checking which instance answers on the link."""
@@ -563,6 +576,7 @@ class PeerTable:
             return
         if isinstance(owner, Contact) and endpoint == owner.endpoint:
             owner.link_active_at = now
+            owner.reply_by = math.inf
         elif isinstance(owner, Contact) and endpoint in owner.trials:
             self._on_sign_of_life(owner, now)
             if not self._search.on_trial_message(owner, endpoint, message, now):
@@ -661,9 +675,11 @@ class PeerTable:
         contact.auth_failures = 0
         contact.dormant = False
         contact.stale = False
-        contact.last_seen = contact.link_active_at = contact.ping_at = now
+        contact.link_active_at = contact.ping_at = now
+        contact.reply_by = math.inf
         contact.pings.clear()
         contact.dial_errors.clear()
+        self._on_sign_of_life(contact, now)
         self._last_epoch += 1
         contact.epoch = self._last_epoch
         pub = "" if contact.idle else contact.pub_endpoint(contact.endpoint)
@@ -798,8 +814,63 @@ class PeerTable:
         seed.deadline = now + self._dialer.backoff(seed.failures)
         seed.failures += 1
 
+    # ------------------------------------------------------- when the network changes
+    # A connection whose address is gone does not close: it just stays silent. And after an outage, both TCP
+    # and the redials wait for about as long as it lasted. Neither is waited for if there is evidence that the
+    # network has changed: either machine has new addresses, the other peer has opened a new connection, or
+    # this machine hears from the network again.
+
+    def _on_network_traffic(self, sender: Contact, now: float) -> None:
+        if sender.is_on_machine_of(self._dialer.me):
+            return
+        if now - self._network_heard_at > ISOLATED_AFTER_S:
+            self._reconnect_all(now, addresses_changed=False, skip=sender)
+        self._network_heard_at = now
+
+    def _reconnect_all(self, now: float, *, addresses_changed: bool, skip: Contact | None = None) -> None:
+        for contact in self.contacts.values():
+            if contact is not skip and not contact.is_on_machine_of(self.me):
+                if contact.state not in ATTACHED:
+                    contact.rounds = 0  # the earlier failures may have been this machine's fault
+                self._reconnect(contact, now, addresses_changed=addresses_changed)
+        for seed in self._seeds.values():
+            if seed.peer is None:
+                seed.failures = 0
+                if not seed.dialed:
+                    self._schedule_seed(seed, now)
+
+    def _reconnect(self, contact: Contact, now: float, *, addresses_changed: bool) -> None:
+        """Check that the link to ``contact`` still works, or dial it without waiting if there is none.
+
+        Unless the addresses have changed, a recent reply or dialing round is sufficient.
+        """
+        settings = self.settings
+        self._changed.append(contact)
+        if addresses_changed:
+            contact.rounds = 0
+            contact.replace_at = min(contact.replace_at, now)
+        if contact.state in ATTACHED:
+            # A link that a job needs is pinged all the time, and replaced if it is silent.
+            in_doubt = addresses_changed or now - contact.link_active_at > settings.probe_timeout_s
+            if contact.idle and in_doubt and not contact.is_on_machine_of(self.me):
+                timeout_s = settings.probe_timeout_s + 4 * max(contact.rtt.smoothed, 0.0)
+                contact.reply_by = min(contact.reply_by, now + timeout_s)
+                contact.ping_at = now
+        elif not any(attempt.connected for attempt in contact.attempts.values()):
+            is_recent = bool(contact.attempts) and now - contact.round_at < settings.hello_timeout_s
+            if addresses_changed or not is_recent:
+                self._dialer.drop_attempts(contact)
+                contact.deadline = now
+
+    def _on_link_check_failed(self, contact: Contact, now: float) -> None:
+        description = f"peer {describe_peer(contact.who)} at {address_of(contact.endpoint)}"
+        self._mark_down(contact, f"{description}: no reply after a change in the network", now)
+        if contact.state == State.DOWN:  # otherwise a challenger has taken over
+            self._start_dialing(contact, now)
+
     # ----------------------------------------------------------------------- timers
     def _on_sign_of_life(self, contact: Contact, now: float) -> None:
+        self._on_network_traffic(contact, now)
         contact.last_seen = now
         if contact.state == State.SLOW:
             contact.state = State.UP
@@ -822,6 +893,7 @@ class PeerTable:
             contact.link_active_at += suspended_s
             contact.deadline += suspended_s
             contact.next_attempt_at += suspended_s
+            contact.reply_by += suspended_s
             for attempt in contact.attempts.values():
                 attempt.deadline += suspended_s
             if contact.state == State.DIALING:
@@ -843,7 +915,7 @@ class PeerTable:
             )
             challenge_deadline = item.challenger.deadline if item.challenger is not None else math.inf
             if item.idle:
-                return min(item.ping_at, challenge_deadline)
+                return min(item.ping_at, item.reply_by, challenge_deadline)
             replacement_deadlines = [
                 self._dialer.replacement_due(item),
                 *(attempt.deadline for attempt in item.attempts.values()),
@@ -944,6 +1016,9 @@ class PeerTable:
         challenger = contact.challenger
         if challenger is not None and now >= challenger.deadline:
             self._take_over(contact, challenger, now)
+            return
+        if now >= contact.reply_by:
+            self._on_link_check_failed(contact, now)
             return
         if contact.relaying and now > contact.relayed_at + RELAY_IDLE_S:
             contact.idle = True
