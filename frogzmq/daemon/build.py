@@ -127,7 +127,7 @@ class Peer:
         if transport.aes_port.port:
             tasks.append(transport.aes_port)
         if config.discover and config.encryption != "off":
-            lan = LanDiscovery(hosts, workers)
+            lan = LanDiscovery(hosts, addresses, workers)
             self._cleanups.append(lan.close)
             tasks.append(lan)
         recovery = self._build_recovery()  # runs first, so that the other tasks find their files

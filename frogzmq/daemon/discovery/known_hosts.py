@@ -164,7 +164,8 @@ class KnownHostsSync:
         """Try to reach ``peer`` at the newly reported ``endpoints``. Does nothing unless it is trusted."""
         for host in self.trusted_hosts():
             if host.peer == peer:
-                log.info("Trying to reach %s at %s.", host.name or peer, ", ".join(endpoints))
+                if not self.driver.core.peers.is_up(peer):
+                    log.info("Trying to reach %s at %s.", host.name or peer, ", ".join(endpoints))
                 self._keep_connected(host, valid_endpoints([*endpoints, *host.addresses]))
 
     def dial_job_endpoints(self, endpoints: list[str]) -> None:

@@ -17,9 +17,11 @@ from typing import Any
 
 from frogzmq.addresses import (
     CONTAINER_INTERFACE_PREFIXES,
+    InterfaceAddress,
     Routes,
     interface_addresses,
     is_dialable,
+    source_addresses,
     tcp_endpoint,
 )
 from frogzmq.core.connections.contact import address_of, host_of
@@ -35,11 +37,12 @@ log = logging.getLogger("frogzmq.lan")
 SERVICE = "_frogzmq._tcp.local."
 MAX_INTERFACES = 8
 LOOKUP_TIMEOUT_MS = 1500
-INTERFACE_CHECK_INTERVAL_S = 5.0  # how often to check that announcements are made on the right interfaces
+ANNOUNCE_CHECK_INTERVAL_S = 1.0  # how often to check whether announcements must start, stop or move
 # Log a hint if no peer is discovered for this long while a known host is unreachable.
 MULTICAST_HINT_AFTER_S = 15.0
-# Polling the interfaces takes 1 ms, which is most of the work of a peer without links.
-ADDRESS_POLL_INTERVAL_S = 10.0
+# Polling the interfaces is most of the work of a peer without links, so only `AddressWatcher` does it.
+ADDRESS_POLL_INTERVAL_S = 2.0
+ROUTE_POLL_INTERVAL_S = 30.0  # for the interfaces' speeds and MTUs, which rarely change without an address
 # A function that a zeroconf thread calls with a discovered peer and its endpoints.
 DiscoveryCallback = Callable[[PeerId, list[str]], None]
 
@@ -57,6 +60,13 @@ def usable_addresses() -> list[str]:
     return list(by_interface.values())[:MAX_INTERFACES]
 
 
+def _omit_network_traceback(record: logging.LogRecord) -> bool:
+    """Reduce zeroconf's report of a failed send to one line. That is normal when an address is removed."""
+    if record.exc_info and isinstance(record.exc_info[1], OSError):
+        record.exc_info = None
+    return True
+
+
 class MdnsService:
     """Announces ``peer`` over mDNS and reports other peers until closed. With ``port`` 0, it only listens."""
 
@@ -65,6 +75,7 @@ class MdnsService:
         self._on_found = on_found
         self._cleanups: list[Callable[[], None]] = []  # run in reverse order
         self._closed = False
+        logging.getLogger("zeroconf").addFilter(_omit_network_traceback)
         for address in addresses:
             try:
                 self._start_on_interface(address, port)
@@ -134,8 +145,9 @@ class LanDiscovery:
     It is active only while there is a known host or an unused, unexpired invite token.
     """
 
-    def __init__(self, known_hosts: KnownHostsSync, workers: WorkerThreads) -> None:
+    def __init__(self, known_hosts: KnownHostsSync, watcher: AddressWatcher, workers: WorkerThreads) -> None:
         self.known_hosts = known_hosts
+        self._watcher = watcher
         self.driver = known_hosts.driver
         self._workers = workers
         self.deadline = 0.0
@@ -146,9 +158,11 @@ class LanDiscovery:
         self._hint_at = float("inf")
 
     def run(self, now: float) -> None:
-        self.deadline = now + INTERFACE_CHECK_INTERVAL_S
+        self.deadline = now + ANNOUNCE_CHECK_INTERVAL_S
         allow_list = self.known_hosts.allow_list
-        addresses = usable_addresses() if allow_list.known_keys or allow_list.open_invite_keys else []
+        addresses = (
+            self._watcher.lan_addresses if allow_list.known_keys or allow_list.open_invite_keys else []
+        )
         busy = self._thread is not None and self._thread.is_alive()
         if addresses != self._addresses and not busy:
             self._addresses = addresses
@@ -184,8 +198,8 @@ class LanDiscovery:
     def _on_discovered(self, found: tuple[PeerId, list[str]], _: None) -> None:
         peer, endpoints = found
         self._hint_at = float("inf")
-        if not self.driver.core.peers.is_up(peer):
-            self.known_hosts.try_endpoints(peer, endpoints)
+        # A peer that counts as up may have just moved, and it does not repeat its announcement.
+        self.known_hosts.try_endpoints(peer, endpoints)
 
     def close(self) -> None:
         self._addresses = []
@@ -207,12 +221,23 @@ class AddressWatcher:
         self.transport = transport
         self._build_identity = build_identity
         self._routes = Routes()
+        self._last_seen: tuple[list[InterfaceAddress], list[str]] = ([], [])
+        self._update_at = 0.0
+        self.lan_addresses: list[str] = []  # the current result of `usable_addresses`
         driver.core.peers.set_route_lookup(self._route)
         self.run(driver.clock())
         self.deadline = driver.clock() + 1.0  # A newly configured interface may get its address late.
 
     def run(self, now: float) -> None:
         self.deadline = now + ADDRESS_POLL_INTERVAL_S
+        seen = interface_addresses(), source_addresses()  # the latter changes with the default route
+        if seen != self._last_seen or now >= self._update_at:
+            self._update(now)
+            self._last_seen = seen
+
+    def _update(self, now: float) -> None:
+        self._update_at = now + ROUTE_POLL_INTERVAL_S
+        self.lan_addresses = usable_addresses()
         port = self.transport.listener.port
         self.transport.own_endpoints = frozenset(
             tcp_endpoint(row.address, port) for row in interface_addresses()
