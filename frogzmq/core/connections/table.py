@@ -140,7 +140,6 @@ class PeerTable:
     def _activate_for_job(self, contact: Contact, who: Identity, now: float) -> None:
         if contact.idle or contact.relaying:  # no local job needed this peer until now
             contact.idle = contact.relaying = False
-            contact.reply_by = math.inf
             contact.last_seen = contact.link_active_at = contact.ping_at = contact.since = now
             self._search.on_linked(contact, now, first=True)
             if contact.state in ATTACHED:
@@ -168,11 +167,16 @@ class PeerTable:
         """Record that no job needs ``peer`` anymore."""
         contact = self._touch_contact(peer)
         if contact is not None:
-            contact.idle = True
-            if contact.endpoint:
-                self._dialer.cancel_replacement(contact)
-                self._search.stop(contact)
+            self._make_idle(contact, now)
         return self._finish(now)
+
+    def _make_idle(self, contact: Contact, now: float) -> None:
+        """Leave the peer to gossip. A silent link is checked, because gossip's verdict may be in the past."""
+        contact.idle = True
+        if contact.endpoint:
+            self._dialer.cancel_replacement(contact)
+            self._search.stop(contact)
+            self._reconnect(contact, now, addresses_changed=False)
 
     def add_seed(self, endpoint: str, now: float) -> list[Effect]:
         """Add a configured address. It is dialed indefinitely, whichever peer is behind it."""
@@ -284,7 +288,6 @@ class PeerTable:
         if contact.idle and contact.state in REACHABLE:
             contact.idle = False
             contact.relaying = True
-            contact.reply_by = math.inf
             contact.last_seen = contact.link_active_at = contact.ping_at = now
             self._schedule(contact)
 
@@ -864,7 +867,7 @@ class PeerTable:
 
     def _on_link_check_failed(self, contact: Contact, now: float) -> None:
         description = f"peer {describe_peer(contact.who)} at {address_of(contact.endpoint)}"
-        self._mark_down(contact, f"{description}: no reply after a change in the network", now)
+        self._mark_down(contact, f"{description}: the connection no longer responds", now)
         if contact.state == State.DOWN:  # otherwise a challenger has taken over
             self._start_dialing(contact, now)
 
@@ -1017,14 +1020,12 @@ class PeerTable:
         if challenger is not None and now >= challenger.deadline:
             self._take_over(contact, challenger, now)
             return
-        if now >= contact.reply_by:
+        if contact.idle and now >= contact.reply_by:
             self._on_link_check_failed(contact, now)
             return
         if contact.relaying and now > contact.relayed_at + RELAY_IDLE_S:
-            contact.idle = True
             contact.relaying = False
-            self._dialer.cancel_replacement(contact)
-            self._search.stop(contact)
+            self._make_idle(contact, now)
         if contact.idle:  # one Ping measures the RTT; SWIM monitors liveness
             self._ping(contact, now)
             contact.ping_at = math.inf

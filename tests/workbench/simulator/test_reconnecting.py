@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from frogzmq.core.connections.contact import INBOUND_SCHEME, address_of
+from frogzmq.core.connections.table import RELAY_IDLE_S
 from frogzmq.core.effects import Dial
 from frogzmq.core.events import LinkDown
 from frogzmq.core.settings import CoreSettings
@@ -165,3 +166,24 @@ def test_machine_that_comes_and_goes_does_not_make_the_others_redial_an_offline_
     rounds = watcher.core.peers.contacts[offline.id].rounds
     office.world.advance(10)
     assert watcher.core.peers.contacts[offline.id].rounds >= rounds > 3
+
+
+@pytest.mark.parametrize("use", ["job", "relay"])
+def test_silent_link_is_closed_if_its_last_use_ends_before_it_times_out(use: str) -> None:
+    office = Office(0)
+    laptop, workstation = office.laptop, office.workstations[0]
+    peers = workstation.core.peers
+    if use == "relay":
+        workstation.run_action(lambda: peers.on_relay_traffic(laptop.id, workstation.now))
+    else:
+        workstation.run_action(lambda: peers.connect_for_job(laptop.me, workstation.now))
+    office.world.advance(RELAY_IDLE_S - 12)
+    laptop.pause()
+    office.world.advance(12)
+    assert workstation.core.membership.members.is_gone(laptop.id)
+    assert peers.is_up(laptop.id)  # Gossip has no say over a link that is in use.
+    if use == "job":
+        workstation.run_action(
+            lambda: workstation.driver.execute(peers.mark_idle(laptop.id, workstation.now))
+        )
+    office.world.run(lambda: not peers.is_up(laptop.id), limit_s=5)
