@@ -95,7 +95,7 @@ def test_the_content_of_earlier_jobs_is_no_longer_announced(stored: Path) -> Non
     with closing(sqlite3.connect(stored / "store" / "index.sqlite")) as db, db:
         db.execute("UPDATE entries SET name = 'data (for a job)' WHERE name = 'data'")
     with Store(stored / "store") as store:
-        assert [entry.name for entry in store.entries() if entry.announced] == ["state"]
+        assert [entry.name for entry in store.entries() if not entry.announced] == ["data (for a job)"]
 
 
 def test_a_worker_keeps_its_settings_jobs_and_logs(stored: Path) -> None:
