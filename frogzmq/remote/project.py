@@ -118,6 +118,17 @@ def is_own_directory(name: str) -> bool:
     return name == OTHER_VERSIONS or name.endswith(STAGING_SUFFIX)
 
 
+def is_left_out(entry: os.DirEntry[str]) -> bool:
+    """Return whether an entry of a shared directory or the output directory is never shipped."""
+    if is_own_directory(entry.name) or is_never_shipped(entry.name):
+        return True
+    if not (os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()):
+        return False
+    directory = Path(entry.path).resolve()
+    state = directory.parent if directory.name == KEY_FILE.parent.name else directory
+    return is_environment(directory) or os.path.lexists(state / KEY_FILE)
+
+
 def _walk(root: Path, excluded: set[str]) -> tuple[list[str], list[str], list[str]]:
     """Return the regular files, the directories and the symlinks that are not ignored."""
     files: list[str] = []

@@ -247,6 +247,25 @@ def test_times_private_modes_and_empty_directories_arrive(laptop):
     assert [stat.S_IMODE(infos[name].st_mode) for name in ("b", "b/key")] == [0o700, 0o600]
 
 
+def test_a_file_that_is_written_again_gets_its_new_mode(laptop):
+    write(laptop.out, {"key": dated("x", 100)})
+    laptop.deliver(laptop.launch(), {A: {"key": dated("x", 200, 0o600)}})
+    assert stat.S_IMODE((laptop.out / "key").stat().st_mode) == 0o600
+
+
+def test_empty_directories_follow_a_finished_job(laptop):
+    shipped = dated(None, 0, 0o755)  # before the launch
+    write(laptop.out, dict.fromkeys(["old/offload", "old", "idle", ".git/refs"], shipped) | {"logs/a": ""})
+    laptop.deliver(laptop.launch(), {}, {A: {"logs/a": ""}})
+    assert (laptop.out / "old/offload").is_dir()
+    job = laptop.launch()
+    (laptop.out / "mine").mkdir()
+    laptop.deliver(job, {A: {"idle": shipped, "logs": dated(None, 0, 0o700)}})
+    paths = {path.relative_to(laptop.out).as_posix() for path in laptop.out.rglob("*")}
+    assert paths == {"idle", "logs", "mine", ".git", ".git/refs"}
+    assert stat.S_IMODE((laptop.out / "logs").stat().st_mode) == 0o700
+
+
 def test_a_link_follows_the_latest_run_and_replaces_a_copy(laptop):
     write(laptop.out, {"run1/model": "1", "latest/model": "1"})  # older releases followed links
     laptop.deliver(laptop.launch(), {A: {"run1/model": "1", "run2/model": "2", "latest": link("run2")}})

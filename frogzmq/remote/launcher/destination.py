@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import re
 import shutil
-from collections.abc import Callable, Iterable, Mapping
+import stat
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from frogzmq.platform import files
 from frogzmq.remote.launcher.merging import Choice, LocalFile, Merge, Version, checkpoint_directories
 from frogzmq.remote.launcher.records import LINK_PREFIX, Fingerprint, fingerprint
 from frogzmq.remote.names import count_files, join_names
-from frogzmq.remote.project import OTHER_VERSIONS
+from frogzmq.remote.project import OTHER_VERSIONS, is_left_out
 
 Staged = Mapping[tuple[str, str], Path]  # by relative path and digest
 
@@ -54,6 +55,16 @@ class Destination:
         self.delivered = {path: file for path, file in self._local.items() if delivered.get(path) == file}
         return local
 
+    def directories_before(self, time_s: float, prefix: str = "") -> Iterator[str]:
+        """Yield the directories that a launch at ``time_s`` has shipped as they are now, innermost first."""
+        entries = []
+        with suppress(OSError), os.scandir(self._directory / prefix) as scan:
+            entries = [each for each in scan if each.is_dir(follow_symlinks=False) and not is_left_out(each)]
+        for entry in entries:
+            yield from self.directories_before(time_s, f"{prefix}{entry.name}/")
+            if entry.stat().st_mtime <= time_s:
+                yield prefix + entry.name
+
     def apply(
         self,
         merge: Merge,
@@ -76,6 +87,10 @@ class Destination:
         blocked = [choice for choice in ordered if not self._write(choice, staged)]
         files.sync_many((), self._parents(ordered))
         deletions = [path for path in merge.deletions if self._delete(path)]
+        for path in merge.deleted_directories:
+            with suppress(OSError):
+                (self._directory / path).rmdir()
+        kept = set(filter(self._is_directory, times))
         conflicts = [choice for choice in blocked if not self._write(choice, staged)]
         for path in empty:
             if self._is_direct(self._directory / path) and not os.path.lexists(self._directory / path):
@@ -84,7 +99,7 @@ class Destination:
             if path and self._is_directory(path):
                 with suppress(OSError):
                     os.utime(self._directory / path, ns=(max(mtime_ns, times.get(path, 0)),) * 2)
-                    if path not in times:
+                    if path not in kept:
                         (self._directory / path).chmod(mode)
         files.sync_many((), self._parents(blocked))
         merge.conflicts += conflicts
@@ -99,13 +114,14 @@ class Destination:
         return {self._directory, *(parent for parent in parents if parent.is_dir())}
 
     def _touch_rewritten(self, staged: Staged) -> None:
-        """Update the time of the files that the job has written again with the same content."""
+        """Update the time and mode of the files that the job has written again with the same content."""
         for path, file in self._local.items():
             source = staged.get((path, file.digest))
             if source and not source.is_symlink() and (mtime_ns := source.stat().st_mtime_ns) > file.mtime_ns:
                 with suppress(OSError):
                     os.utime(self._directory / path, ns=(mtime_ns, mtime_ns))
                     self._local[path] = self._note_delivered(path, file.digest)
+                    (self._directory / path).chmod(stat.S_IMODE(source.stat().st_mode))
 
     def _note_delivered(self, path: str, digest: str) -> Fingerprint:
         info = (self._directory / path).lstat()

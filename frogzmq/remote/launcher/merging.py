@@ -45,6 +45,7 @@ class Merge:
 
     writes: list[Choice] = field(default_factory=list)  #: In order: a checkpoint's manifests come last.
     deletions: list[str] = field(default_factory=list)  #: In order: a checkpoint's manifests come first.
+    deleted_directories: list[str] = field(default_factory=list)  #: Innermost first. Only empty ones go.
     differing: list[Choice] = field(default_factory=list)  #: Other machines' versions of the same files.
     conflicts: list[Choice] = field(default_factory=list)  #: Results that would replace the user's changes.
     notes: list[str] = field(default_factory=list)

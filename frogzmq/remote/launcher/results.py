@@ -68,8 +68,9 @@ class Delivery:
         self._report = report
         launch = records.launch(job.info.id) if kind == "output" else None
         self._base = launch.shipped if launch else {}
-        is_same = launch is not None and Path(os.path.realpath(launch.directory)) == self._directory
-        self._destination = Destination(self._directory, self._name, self._base if is_same else {}, report)
+        self._was_shipped = launch is not None and Path(os.path.realpath(launch.directory)) == self._directory
+        shipped = self._base if self._was_shipped else {}
+        self._destination = Destination(self._directory, self._name, shipped, report)
         self._incomplete: set[str] = set()  # the outputs of which this system cannot store every file
 
     def run(self, store: Store, offers: Iterable[Offer], fetch: Fetcher, *, again: bool = False) -> bool:
@@ -177,11 +178,14 @@ class Delivery:
         merge = plan_merge(
             list(versions.values()), {path: file.digest for path, file in self._base.items()}, local
         )
+        if self._was_shipped and any(version.is_finished for version in versions.values()):
+            shipped = destination.directories_before(self._job.info.created_at)
+            merge.deleted_directories = [path for path in shipped if path not in incoming.directories]
         record = DeliveryRecord(job=self._job.full_name, created_at=self._job.info.created_at)
         record.sources = {key: sources[key] for key in versions}
         is_output = self._kind == "output"
         try:
-            empty = incoming.empty_directories - _parents_of(self._base) if is_output else set()
+            empty = incoming.empty_directories if is_output else set()
             destination.apply(merge, incoming.staged, incoming.directories, empty, self._what)
             destination.set_aside(merge, incoming.staged, replace=is_output)
             record.digests = [key for key in versions if key not in self._incomplete]
@@ -254,10 +258,6 @@ class _Incoming:
                     directories[:] = [each for each in directories if each != name]
                     files.remove(path)
         return digests, skipped
-
-
-def _parents_of(paths: Iterable[str]) -> set[str]:
-    return {parent.as_posix() for path in paths for parent in Path(path).parents}
 
 
 def _display_name(directory: Path) -> str:
