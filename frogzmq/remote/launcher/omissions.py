@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 from collections.abc import Iterator
@@ -29,7 +30,7 @@ def explain_failure(project: ProjectRecord, output: str) -> list[str]:
     """Return a message for each path that the errors in a job's ``output`` name, and that was left out."""
     root = Path(project.root)
     explanations: dict[str, str] = {}  # by remedy, because many files of one directory may be named
-    for text in islice(dict.fromkeys(_candidates(output, project.search_path)), MAX_CANDIDATES):
+    for text in islice(dict.fromkeys(_candidates(root, output, project.search_path)), MAX_CANDIDATES):
         with suppress(OSError, ValueError, RuntimeError, ConfigError):
             path = relative_to(root, text)
             if not path or path == "." or any(overlap(path, other) for other in project.shipped_apart):
@@ -39,19 +40,29 @@ def explain_failure(project: ProjectRecord, output: str) -> list[str]:
     return list(explanations.values())[:MAX_EXPLANATIONS]
 
 
-def _candidates(output: str, search_path: list[str]) -> Iterator[str]:
+def _candidates(root: Path, output: str, search_path: list[str]) -> Iterator[str]:
     """Yield what may be a path in the errors, the last error first."""
     for line in reversed(output.splitlines()):
         if not _ERROR.search(line):
             continue
         if match := _MODULE.search(line):
             module = (match[1] or f"{match[3]}.{match[2]}").replace(".", "/")
-            yield from (f"{directory}/{module}{end}" for directory in search_path for end in (".py", ""))
+            yield from _module_paths(root, module, search_path)
             continue
         words = [word.strip("'\"`()[]:,;").rstrip(".") for word in line.split()]
         words = [word for word in words if "/" in word or "." in word or _MISSING_FILE.search(line)]
         for text in (*("".join(groups) for groups in _QUOTED.findall(line)), *words):
             yield _JOB_DIRECTORY.sub("", re.sub(r"\\+", "/", text))
+
+
+def _module_paths(root: Path, module: str, search_path: list[str]) -> Iterator[str]:
+    """Yield where a module's code is. Scripts often add a directory such as ``lib`` to ``sys.path``."""
+    for directory in (*map(glob.escape, dict.fromkeys(search_path)), "*"):
+        for end in (".py", ".*so", ".*pyd"):
+            yield from glob.iglob(f"{directory}/{module}{end}", root_dir=root)
+        for path in glob.iglob(f"{directory}/{module}", root_dir=root):  # wandb/ is not the package wandb
+            if any(any(glob.iglob(code, root_dir=root / path)) for code in ("*.py", "*/*.py")):
+                yield path
 
 
 def _explain(root: Path, path: str) -> str:
