@@ -131,6 +131,8 @@ class Tree:
         if files:
             self._apply_attributes(top, allowed, skipped, directories=False)
         failed = [path for path, target in self.links.items() if not _create_link(top, path, target)]
+        # If targets are copied, a link that leads through another one can be copied only after it.
+        failed = [path for path in failed if not _create_link(top, path, self.links[path])]
         self._apply_attributes(top, allowed, skipped, directories=True)
         return failed
 
