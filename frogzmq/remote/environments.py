@@ -29,6 +29,7 @@ from frogzmq.remote.dependencies import installer, reader
 from frogzmq.remote.dependencies.adaptation import adapt, for_this_machine, warnings_about
 from frogzmq.remote.dependencies.installed import Installed
 from frogzmq.remote.dependencies.installer import Canceled
+from frogzmq.remote.dependencies.projects import requirement_fields
 from frogzmq.remote.dependencies.requirements import Requirements
 from frogzmq.remote.dependencies.startup import PROJECT_VARIABLE
 from frogzmq.remote.project import select_files
@@ -192,7 +193,7 @@ def _cache_key(root: Path, wanted: Requirements, base: Installed) -> str:
         ]
         for items in (wanted.dependencies, wanted.constraints, wanted.overrides)
     ]
-    parts += [each.model_dump() for each in wanted.editables]
+    parts += [[each.model_dump(), requirement_fields(root / each.directory)] for each in wanted.editables]
     inputs: list[Path] = []
     for path in wanted.local_indexes:
         inputs += [path, *sorted(file for pattern in _INDEX_FILES for file in path.glob(pattern))]

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from support.environments import write_files
 
-from frogzmq.remote.dependencies import reader
+from frogzmq.remote.dependencies import projects, reader
 from frogzmq.remote.dependencies.checking import Needs, check_dependencies
 from frogzmq.remote.dependencies.installed import Installed
 
@@ -113,3 +113,15 @@ def test_editable_installs_that_workers_cannot_recreate_are_named(laptop: Laptop
     compiled, outer = laptop.messages
     assert "`-e .` in requirements.txt" in compiled
     assert f"outer is installed from {laptop.root.parent}" in outer
+
+
+def test_a_projects_metadata_states_its_dependencies(tmp_path: Path) -> None:
+    extras = """optional-dependencies.On_GPU = ['a>1', 'b; os_name == "nt" or os_name == "posix"']"""
+    write_files(tmp_path, {"pyproject.toml": PROJECT + extras, "invalid/pyproject.toml": "project = 1"})
+    assert projects.requirement_fields(tmp_path) == [
+        "Requires-Dist: helper",
+        "Provides-Extra: on-gpu",
+        'Requires-Dist: a>1; extra == "on-gpu"',
+        'Requires-Dist: b; (os_name == "nt" or os_name == "posix") and extra == "on-gpu"',
+    ]
+    assert projects.requirement_fields(tmp_path / "invalid") == []

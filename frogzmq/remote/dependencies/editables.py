@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 from urllib.request import url2pathname
 
 from frogzmq.remote.dependencies.installed import Package
+from frogzmq.remote.dependencies.projects import requirement_fields
 from frogzmq.wire.launch import EditableProject
 
 _MAPPING = re.compile(r"(?m)^MAPPING\b.*?= (\{.*\})$")  # in the import hook that setuptools generates
@@ -66,11 +67,12 @@ def _relative(path: str | Path, root: Path) -> str:
     return Path(path).resolve().relative_to(root.resolve()).as_posix()
 
 
-def write_wheel(project: EditableProject, directory: Path) -> Path:
+def write_wheel(project: EditableProject, root: Path, directory: Path) -> Path:
     """Write a wheel without modules, from which uv installs the project's metadata and console scripts."""
     stem = f"{project.name.replace('-', '_')}-{project.version}"
+    fields = ["Metadata-Version: 2.1", f"Name: {project.name}", f"Version: {project.version}"]
     content = {
-        "METADATA": f"Metadata-Version: 2.1\nName: {project.name}\nVersion: {project.version}\n",
+        "METADATA": "\n".join([*fields, *requirement_fields(root / project.directory), ""]),
         "WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
         "entry_points.txt": project.entry_points,
     }

@@ -90,7 +90,7 @@ class Installation:
 
     def _install_metadata(self, projects: list[EditableProject]) -> None:
         named = {each.name: each for each in projects if each.name}
-        if wheels := [editables.write_wheel(each, self._scratch).name for each in named.values()]:
+        if wheels := [editables.write_wheel(each, self.root, self._scratch).name for each in named.values()]:
             options = ["--no-config", "--no-index", "--no-deps", "--no-cache"]
             succeeded, output = self._run_uv([*options, *wheels], uv_command.without_settings(self.env))
             if not succeeded:

@@ -9,6 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from packaging.markers import Marker
+from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
@@ -84,6 +86,22 @@ def _describe(directory: Path, root: Path, document: dict[str, Any]) -> Editable
         modules={name: posixpath.normpath(f"{relative}/{path}") for name, path in modules.items()},
         entry_points="\n".join(lines),
     )
+
+
+def requirement_fields(directory: Path) -> list[str]:
+    """Return the lines of a project's metadata that state its static dependencies and extras."""
+    with suppress(ConfigError, ValueError):
+        project = table(pyproject(directory), "project")
+        lines = [f"Requires-Dist: {Requirement(text)}" for text in strings(project, "dependencies")]
+        extras = table(project, "optional-dependencies")
+        for key in extras:
+            extra = canonicalize_name(key, validate=True)
+            lines.append(f"Provides-Extra: {extra}")
+            for item in map(Requirement, strings(extras, key)):
+                item.marker = Marker(f"({item.marker}) and " * bool(item.marker) + f"extra == '{extra}'")
+                lines.append(f"Requires-Dist: {item}")
+        return lines
+    return []
 
 
 def _layout(directory: Path, document: dict[str, Any]) -> tuple[list[str], dict[str, str]]:
