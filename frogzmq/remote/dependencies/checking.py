@@ -43,7 +43,7 @@ MAX_INSPECTED_BYTES = 1 << 20
 
 
 class Needs(NamedTuple):
-    paths: list[Path]  # absolute; they have to be shipped
+    requirements: Requirements
     local_environment: LocalEnvironment | None  # for the workers' ``environments.prepare``
 
 
@@ -85,7 +85,7 @@ def check_dependencies(
     for file in dict.fromkeys(path for path in wanted.files if path.name == "pyproject.toml"):
         _report_unread_settings(file, root, report)
     needed = _needed_part(local, wanted)
-    return Needs(wanted.local_paths(), None if needed == LocalEnvironment() else needed)
+    return Needs(wanted, None if needed == LocalEnvironment() else needed)
 
 
 def _is_from_conda(package: Package) -> bool:

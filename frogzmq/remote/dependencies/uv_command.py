@@ -66,7 +66,7 @@ def _settings(settings: dict[str, Any], env: Mapping[str, str], path: Path) -> l
     own = read_toml(Path(env["UV_CONFIG_FILE"]), "settings for uv") if env.get("UV_CONFIG_FILE") else {}
     lists = {key: [*value, *own.get(key, [])] for key, value in settings.items() if isinstance(value, list)}
     _write_toml(path, own | settings | lists)
-    is_searched = not env.get("UV_CONFIG_FILE") and not _is_set(env, "UV_NO_CONFIG")
+    is_searched = not env.get("UV_CONFIG_FILE") and not is_set(env, "UV_NO_CONFIG")
     return [] if is_searched else [f"--config-file={path.name}"]
 
 
@@ -82,7 +82,7 @@ def _index_options(wanted: Requirements, env: Mapping[str, str]) -> list[str]:
     options += [
         f"--extra-index-url={url}" for url in variables(wanted, env).get("UV_EXTRA_INDEX_URL", "").split()
     ]
-    options += ["--no-index"] * _is_set(env, "PIP_NO_INDEX")
+    options += ["--no-index"] * is_set(env, "PIP_NO_INDEX")
     if _follows_pip(wanted, env):
         options.append("--index-strategy=unsafe-best-match")
     return list(filter(None, dict.fromkeys(options)))
@@ -116,7 +116,7 @@ def without_settings(env: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in env.items() if not name.startswith("UV_")}
 
 
-def _is_set(env: Mapping[str, str], name: str) -> bool:
+def is_set(env: Mapping[str, str], name: str) -> bool:
     return env.get(name, "").lower() in ("1", "true", "yes", "on")
 
 

@@ -9,10 +9,10 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
-from frogzmq.keys.keys import KEY_FILE
 from frogzmq.local_launcher.scripts import require_python_script
 from frogzmq.remote import huggingface, project
-from frogzmq.remote.dependencies.checking import check_dependencies
+from frogzmq.remote.dependencies.checking import Needs, check_dependencies
+from frogzmq.remote.dependencies.local_indexes import report_local_indexes
 from frogzmq.remote.launcher import cautions
 from frogzmq.remote.launcher.cautions import Report
 from frogzmq.remote.launcher.elasticity import find_elastic_api, module_files
@@ -109,7 +109,8 @@ def check_contents(request: CommandLine, here: Surroundings, report: Report) -> 
     shipped = Shipped(root, selection, dict(shares), output)
     entry_points = _entry_points(request, shipped)
     script = request.script if request.module else entry_points[0]
-    local = _check_requirements(shipped, None if request.module else root / script, report)
+    wanted, local = _check_requirements(shipped, None if request.module else root / script, report)
+    report_local_indexes(root, wanted, env, variables, report)
     lister = _Lister(here.store, output, {share.name for share in named}, report)
     found, links, output_files = lister.project(shipped, selection)
     search_path = ["." if request.module else str(PurePosixPath(script).parent), ".", "src"]
@@ -137,16 +138,16 @@ def check_contents(request: CommandLine, here: Surroundings, report: Report) -> 
     )
 
 
-def _check_requirements(shipped: Shipped, script: Path | None, report: Report) -> LocalEnvironment | None:
+def _check_requirements(shipped: Shipped, script: Path | None, report: Report) -> Needs:
     root = shipped.root
     needs = check_dependencies(root, script, shipped.covers, report)
-    for path in needs.paths:
+    for path in needs.requirements.local_paths():
         if path != root and not shipped.covers(path.relative_to(root).as_posix()):
             raise ConfigError(
                 f"The job's requirements need {path}, which is ignored and would not be shipped. Remove it "
                 f"from .gitignore, or add --share {quote(path.relative_to(root))}."
             )
-    return needs.local_environment
+    return needs
 
 
 def _earlier_results(
@@ -201,7 +202,7 @@ class _Lister:
         outer: list[str] = []
 
         def excludes(path: str, entry: os.DirEntry[str]) -> bool:
-            if _is_left_out(path, entry):
+            if project.is_left_out(entry):
                 return True
             is_outer = entry.is_symlink() and inner_target(directory, path) is None
             outer.extend([f"{self._output}/{path}"] * is_outer)
@@ -216,7 +217,8 @@ class _Lister:
         return found
 
     def share(self, share: _Share) -> SharedPath:
-        found = self._scan(Scope(os.path.realpath(share.path), excludes=_is_left_out, keeps_links=True))
+        root = os.path.realpath(share.path)
+        found = self._scan(Scope(root, excludes=lambda _, each: project.is_left_out(each), keeps_links=True))
         cautions.about_credentials(found, share.name, "", self._named, self._report)
         return self._shared(share.name, found)
 
@@ -227,17 +229,6 @@ class _Lister:
         is_kept = self._kept_sources + len(found.sources) <= MAX_KEPT_SOURCES
         self._kept_sources += len(found.sources) * is_kept
         return SharedPath(name, found.scope, found.size, found if is_kept else None)
-
-
-def _is_left_out(path: str, entry: os.DirEntry[str]) -> bool:
-    """Return whether an entry of a shared directory or the output directory is never shipped."""
-    if project.is_own_directory(entry.name) or project.is_never_shipped(entry.name):
-        return True
-    if not (os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()):
-        return False
-    directory = Path(entry.path).resolve()
-    state = directory.parent if directory.name == KEY_FILE.parent.name else directory
-    return project.is_environment(directory) or os.path.lexists(state / KEY_FILE)
 
 
 def _variable(text: str, env: Mapping[str, str]) -> tuple[str, str]:

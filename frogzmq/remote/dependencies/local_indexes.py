@@ -1,0 +1,131 @@
+"""Warns about additional package indexes that only the launching machine's settings name."""
+
+from __future__ import annotations
+
+import configparser
+import os
+import re
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from frogzmq.errors import ConfigError
+from frogzmq.files import read_toml
+from frogzmq.platform.files import home_dir
+from frogzmq.remote.dependencies.requirements import Requirements
+from frogzmq.remote.dependencies.syntax import pyproject, strings, table, tables
+from frogzmq.remote.dependencies.uv_command import is_set
+
+SYSTEM_DIRECTORIES = ("/etc", "/Library/Application Support")
+_VARIABLES = ("PIP_EXTRA_INDEX_URL", "UV_EXTRA_INDEX_URL", "UV_INDEX")
+
+
+def report_local_indexes(
+    root: Path,
+    wanted: Requirements,
+    env: Mapping[str, str],
+    sent: Mapping[str, str],
+    report: Callable[[str], None],
+) -> None:
+    """Warn about the indexes that a job lacks. ``env`` is this machine's, and ``sent`` the job's."""
+    if not wanted.dependencies:
+        return
+    known = set(map(_identity, _job_indexes(wanted, sent)))
+    for place, urls in _local_indexes(root, wanted, env):
+        missing = [url for url in urls if _identity(url) not in known]
+        if not missing:
+            continue
+        known.update(map(_identity, missing))
+        hosts = ", ".join(filter(None, dict.fromkeys(map(_host, missing))))
+        is_pips = wanted.source.endswith("requirements.txt")
+        remedy = f"add {'--extra-index-url' if is_pips else '[[tool.uv.index]]'} to {wanted.source}"
+        report(
+            f"warning: {place} names a package index{f' on {hosts}' * bool(hosts)} that the project does "
+            "not. Unless the workers have this setting too, they look its packages up in the default index, "
+            f"where they may be unrelated. If the job needs it, {remedy}, or add --env "
+            f"{place if place in _VARIABLES else 'PIP_EXTRA_INDEX_URL=URL'}."
+        )
+
+
+def _identity(url: str) -> str:
+    """Leave out the credentials, and the name that uv allows before a URL."""
+    return re.sub(r"^[\w.-]+=|(?<=://).*@", "", url).rstrip("/")
+
+
+def _host(url: str) -> str:
+    """Return the only part that can be shown, because some indexes have a token in the path."""
+    with suppress(ValueError):
+        parts = urlsplit(re.sub(r"^[\w.-]+=", "", url))
+        if "@" not in parts.path + parts.query + parts.fragment:  # or else a password was not escaped
+            return parts.hostname or ""
+    return ""
+
+
+def _job_indexes(wanted: Requirements, sent: Mapping[str, str]) -> Iterator[str]:
+    for option in wanted.options:
+        yield re.sub(r"\$\{(\w+)\}", lambda match: sent.get(match[1], match[0]), option.partition("=")[2])
+    yield from (index["url"] for index in wanted.settings.get("index", []))
+    yield from (wanted.settings.get("index-url", ""), *wanted.settings.get("extra-index-url", []))
+    for name in (*_VARIABLES, "PIP_INDEX_URL", "UV_INDEX_URL", "UV_DEFAULT_INDEX"):
+        yield from sent.get(name, "").split()
+
+
+def _local_indexes(
+    root: Path, wanted: Requirements, env: Mapping[str, str]
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield variables and files with their indexes. pip and uv themselves report invalid files."""
+    yield from ((name, env.get(name, "").split()) for name in _VARIABLES)
+    for path in _pip_files(env):
+        with suppress(configparser.Error, ValueError):
+            parser = configparser.RawConfigParser()
+            parser.read(path, "utf-8")
+            items = (item for name in ("global", "install") if name in parser for item in parser.items(name))
+            values = (value for key, value in items if key.replace("_", "-") == "extra-index-url")
+            yield os.fspath(path), " ".join(values).split()
+    for path in _uv_files(root, wanted, env):
+        with suppress(ConfigError, ValueError):
+            settings = _uv_settings(path)
+            indexes = [each for each in tables(settings, "index") if not each.get("default")]
+            urls = [str(each["url"]) for each in indexes if "url" in each and not each.get("explicit")]
+            urls += strings(settings, "extra-index-url") + strings(table(settings, "pip"), "extra-index-url")
+            yield os.fspath(path), urls
+
+
+def _config_directories(env: Mapping[str, str]) -> list[Path]:
+    """The user's and the system's. Those of other operating systems do not exist."""
+    home = Path(home_dir(env))
+    paths = [env.get("XDG_CONFIG_HOME") or home / ".config", home / "Library/Application Support"]
+    paths += [env.get("APPDATA", ""), env.get("PROGRAMDATA", ""), *SYSTEM_DIRECTORIES]
+    return [Path(path) for path in (*paths, *env.get("XDG_CONFIG_DIRS", "/etc/xdg").split(":")) if path]
+
+
+def _pip_files(env: Mapping[str, str]) -> list[Path]:
+    chosen, home = env.get("PIP_CONFIG_FILE"), Path(home_dir(env))
+    if chosen == os.devnull:
+        return []
+    directories = [Path(sys.prefix), home / ".pip", home / "pip", *map(Path, SYSTEM_DIRECTORIES)]
+    directories += [path / "pip" for path in _config_directories(env)]
+    paths = [directory / name for directory in directories for name in ("pip.conf", "pip.ini")]
+    return [Path(chosen), *paths] if chosen else paths
+
+
+def _uv_files(root: Path, wanted: Requirements, env: Mapping[str, str]) -> Iterator[Path]:
+    if chosen := env.get("UV_CONFIG_FILE"):
+        yield Path(chosen)
+    if chosen or is_set(env, "UV_NO_CONFIG"):
+        return
+    yield from (path / "uv" / "uv.toml" for path in _config_directories(env))
+    for path in (parent / name for parent in root.parents for name in ("uv.toml", "pyproject.toml")):
+        with suppress(ConfigError, ValueError):
+            if settings := _uv_settings(path):  # uv reads the nearest settings, or those of the workspace
+                yield from [path] * (wanted.settings_file is None or "workspace" in settings)
+                return
+
+
+def _uv_settings(path: Path) -> dict[str, Any]:
+    if not os.path.isfile(path):
+        return {}
+    return table(pyproject(path.parent), "tool", "uv") if path.name == "pyproject.toml" else read_toml(path)
