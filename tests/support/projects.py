@@ -271,6 +271,7 @@ WITHOUT_INSTALLATION = [
         """,
         {".gitignore": "wandb/\ncheckpoints/\n", "notes.txt": "", ".netrc": File("", 0o600)},
         output="checkpoints",
+        runs=1,
         says=["usually hold credentials", "The job wrote files outside checkpoints"],
     ),
     Project(
@@ -527,6 +528,7 @@ WITH_INSTALLATION = [
         },
         output="runs",
         install="uv pip install -r requirements.txt",
+        runs=1,
         failure=Failure(
             ["poetry.lock, pyproject.toml are not read", "poetry export"], "", ["requirements.txt"]
         ),
