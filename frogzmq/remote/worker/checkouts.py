@@ -14,7 +14,7 @@ from frogzmq.errors import FrogError
 from frogzmq.files import disk_of
 from frogzmq.remote.snapshots import Snapshot, Tree
 from frogzmq.remote.worker.downloads import Downloader
-from frogzmq.remote.worker.records import remove_tree
+from frogzmq.remote.worker.trees import remove_tree
 from frogzmq.remote.worker.usage import size_on_disk
 from frogzmq.store.checkout import is_intact, restamp
 from frogzmq.store.disk import Store

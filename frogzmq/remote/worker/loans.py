@@ -21,7 +21,7 @@ from frogzmq.remote.snapshots import Snapshot, Tree
 from frogzmq.remote.worker.checkouts import CONTENT, CheckoutCache
 from frogzmq.remote.worker.downloads import Downloader
 from frogzmq.remote.worker.processes import working_dir
-from frogzmq.remote.worker.records import remove_tree
+from frogzmq.remote.worker.trees import move_into, remove_tree
 from frogzmq.remote.worker.validation import resolve_inside
 from frogzmq.store.checkout import restamp
 from frogzmq.store.disk import Store
@@ -98,7 +98,7 @@ class Loan:
         with suppress(OSError, FrogError):
             self._receipt.unlink(missing_ok=True)
             if self._written.exists():
-                _move_into(self._written, self._path)
+                move_into(self._written, self._path)
 
     def _move_back(self, content: Path, tree: Tree) -> None:
         path = self._path
@@ -111,12 +111,3 @@ class Loan:
         files.replace(path, content)
         if content.is_file():  # renaming has changed its ctime
             restamp(self._store, self._snapshot.content, content, tree.entries)
-
-
-def _move_into(source: Path, target: Path) -> None:
-    if target.is_dir() and source.is_dir() and not source.is_symlink():
-        for path in list(source.iterdir()):
-            _move_into(path, target / path.name)
-        source.rmdir()
-    else:
-        files.replace(source, target)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import shutil
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import accumulate
 from pathlib import Path
 
 from frogzmq.errors import ConfigError, FrogError
@@ -14,10 +15,9 @@ from frogzmq.platform import files
 from frogzmq.remote.names import count_files, join_names
 from frogzmq.remote.project import is_environment
 from frogzmq.remote.snapshots import Snapshot, Tree, add_snapshot
-from frogzmq.remote.worker.records import remove_tree
+from frogzmq.remote.worker.trees import move_into, remove_tree
 from frogzmq.remote.worker.validation import resolve_inside
 from frogzmq.store.disk import Store
-from frogzmq.store.listing import STAGING_SUFFIX
 from frogzmq.store.scanning import Scan, Scope, inner_target, scan
 from frogzmq.text import format_bytes
 from frogzmq.wire import limits
@@ -65,25 +65,29 @@ class Outputs:
         scope = Scope(root, excludes=excludes, keeps_links=True, tolerant=True)
         return scan(scope, self._store.private_dirs, lambda text: None)
 
-    def copy_linked_files(self, warn: Callable[[str], None]) -> None:
-        """Replace the links that lead out of the results by copies, because their targets will not last."""
-        found = self._scan_results(warn)
-        root = Path(found.scope.root)
-        outermost = {*found.followed}
-        copies: dict[str, Path] = {}
-        try:
-            for entry, _, _ in found.sources if outermost else ():
-                parts = entry.path.split("/")
-                prefixes = ("/".join(parts[:count]) for count in range(1, len(parts) + 1))
-                if link := next((prefix for prefix in prefixes if prefix in outermost), ""):
-                    top = copies.setdefault(link, root / f"{link}{STAGING_SUFFIX}")
-                    _copy_entry(root / entry.path, top / entry.path[len(link) + 1 :])
-            for link, copy in copies.items():
-                (root / link).unlink()
-                files.replace(copy, root / link)
-        finally:
-            for copy in copies.values():
-                remove_tree(copy)
+    def copy_linked_files(self, staging: Path, warn: Callable[[str], None]) -> None:
+        """Replace the links that lead out of the results by copies, because their targets may not last.
+
+        The copies wait in ``staging`` once they are complete, so that this can be repeated after a crash.
+        """
+        root = resolve_inside(self._root, self._spec.output)
+        if not staging.exists():
+            found = self._scan_results(warn)
+            incomplete = {parent for path in found.unusable for parent in _prefixes(path)}
+            followed = {*found.followed}
+            links = followed - incomplete  # a copy would lack the files that cannot be sent
+            unfinished = staging.with_suffix(".partial")
+            remove_tree(unfinished)
+            try:
+                for entry, _, _ in found.sources if links else ():
+                    if next((path for path in _prefixes(entry.path) if path in followed), "") in links:
+                        _copy_entry(root / entry.path, unfinished / entry.path)
+                if not unfinished.exists():
+                    return
+                files.replace(unfinished, staging)
+            finally:
+                remove_tree(unfinished)
+        move_into(staging, root)
 
     def summarize_others(self) -> str:
         """Describe the other files, as in ``runs/ (3 files, 1.0 MiB), a.txt (5 B)``. Empty if none exist."""
@@ -129,7 +133,13 @@ class Outputs:
                         pending.append(path)
 
 
+def _prefixes(path: str) -> Iterator[str]:
+    """Yield the parents of a relative path, outermost first, and then the path."""
+    return accumulate(path.split("/"), "{}/{}".format)
+
+
 def _copy_entry(source: Path, target: Path) -> None:
+    target.parent.mkdir(parents=True, exist_ok=True)
     if source.is_dir():
         target.mkdir(source.stat().st_mode | 0o700, exist_ok=True)
     else:

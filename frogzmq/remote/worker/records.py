@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import shutil
-import stat
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal
@@ -106,23 +103,3 @@ class PastJobs:
                 write_atomic(self._path, text, "list of past jobs", private=True)
                 self._is_saved = True
         return self._is_saved
-
-
-def remove_tree(directory: Path) -> None:
-    """Delete a file or directory as far as possible, including read-only entries. Links are not followed."""
-    if directory.is_symlink() or not directory.is_dir():
-        with suppress(OSError):
-            directory.unlink()
-        return
-    with suppress(OSError):
-        directory.chmod(stat.S_IRWXU)
-    shutil.rmtree(directory, ignore_errors=True)
-    if not directory.exists():
-        return
-    for parent, subdirectories, names in os.walk(directory):
-        for name in (*subdirectories, *names):
-            path = Path(parent, name)
-            with suppress(OSError):
-                if not path.is_symlink():
-                    path.chmod(stat.S_IRWXU)
-    shutil.rmtree(directory, ignore_errors=True)

@@ -20,7 +20,7 @@ from frogzmq.remote.worker.downloads import Downloader
 from frogzmq.remote.worker.loans import Loan
 from frogzmq.remote.worker.outputs import Outputs
 from frogzmq.remote.worker.processes import Installation, working_dir
-from frogzmq.remote.worker.records import remove_tree
+from frogzmq.remote.worker.trees import remove_tree
 from frogzmq.store.disk import Store
 from frogzmq.types import PeerId
 from frogzmq.wire.launch import JobSpec
@@ -170,7 +170,7 @@ class Workspace:
         with self._inputs:
             try:
                 if has_run and self.outputs.has_results:
-                    self.outputs.copy_linked_files(self._note)
+                    self.outputs.copy_linked_files(self._directory / "copies", self._note)
                 elif has_run and self._spec.output:
                     self._note(f"The job did not create its output directory, {self._spec.output}.")
             except (ConfigError, OSError) as error:
