@@ -120,17 +120,43 @@ class Outputs:
         return FilesReply(content=snapshot.content, attributes=snapshot.attributes, omitted=omitted)
 
     def delete_others(self) -> None:
-        """Delete everything in the working directory but the results."""
+        """Delete everything in the working directory that the results do not need. In doubt, it all stays."""
+        try:
+            found = self._scan_results(lambda text: None)
+        except ConfigError:
+            return
         output = self._root / self._spec.output
-        kept = [output, Path(os.path.realpath(output))]
+        needed = [output, *(output / path for path in (*found.links, *found.followed, *found.unusable))]
+        targets = {_identity(Path(os.path.realpath(path))) for path in needed}
+        passed = {_identity(step) for path in needed for step in _route(path)}
         pending = [self._root]
-        while pending and not any(path == self._root for path in kept):
+        while pending:
             with suppress(OSError):
-                for path in list(pending.pop().iterdir()):
-                    if not any(each.is_relative_to(path) for each in kept):
-                        remove_tree(path)
-                    elif path not in kept and not path.is_symlink():
-                        pending.append(path)
+                if _identity(directory := pending.pop()) not in targets and not directory.is_symlink():
+                    for path in list(directory.iterdir()):
+                        (pending.append if _identity(path) in passed else remove_tree)(path)
+
+
+def _identity(path: Path) -> tuple[int, int] | None:
+    """Identify a file. Its name does not, because a file system may ignore the case of letters."""
+    with suppress(OSError):
+        info = path.lstat()
+        return info.st_dev, info.st_ino
+    return None
+
+
+def _route(path: Path) -> Iterator[Path]:
+    """Yield the directories and links through which ``path`` leads, and where it ends."""
+    pending, seen = [path], set()
+    while pending:
+        last = pending.pop()
+        for step in (last, *last.parents):
+            resolved = Path(os.path.realpath(step.parent), step.name)
+            if resolved not in seen:
+                seen.add(resolved)
+                yield resolved
+                if os.path.islink(resolved):
+                    pending.append(resolved.parent / os.readlink(resolved))
 
 
 def _prefixes(path: str) -> Iterator[str]:
