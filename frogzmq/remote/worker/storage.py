@@ -94,13 +94,13 @@ class Storage:
                         self._trim(job)
 
     def _trim(self, job: Job) -> None:
-        job.workspace.delete_files(keep_results=True)
+        job.workspace.delete_other_files()
         with self._changed:
             job.record.is_trimmed, job.record.other_files = True, ""
             job.save()
 
     def _remove(self, job: Job) -> None:
-        job.workspace.delete_files(keep_results=False)  # first, because the disk may be full
+        job.workspace.delete_files()  # first, because the disk may be full
         with self._changed:
             job.record.other_files = ""
             self.past.add(job.record.spec.id)

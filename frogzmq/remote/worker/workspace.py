@@ -6,7 +6,7 @@ import os
 import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from frogzmq.errors import ConfigError
@@ -183,10 +183,17 @@ class Workspace:
                     loan.give_back()
             return self.outputs.summarize_others() if has_run and self._root.is_dir() else ""
 
-    def delete_files(self, *, keep_results: bool) -> None:
-        """Delete the directories in the job's directory. The record and the log remain."""
-        if keep_results:
-            self.outputs.delete_others()
+    def delete_other_files(self) -> None:
+        """Delete the directories in the job's directory, except for the results."""
+        self.outputs.delete_others()
         for path in list(self._directory.glob("*")):
-            if path.is_dir() and not (keep_results and path == self._root):
+            if path.is_dir() and path != self._root:
+                remove_tree(path)
+
+    def delete_files(self) -> None:
+        """Delete everything but the job's record."""
+        with suppress(OSError):  # so that a crash cannot leave a part of the results to be fetched
+            files.replace(self._root, self._directory / "deleted")
+        for path in list(self._directory.glob("*")):
+            if path.suffix != ".json":
                 remove_tree(path)
