@@ -45,13 +45,14 @@ class Storage:
         self._resources = context.resources
         self._busy = threading.Lock()  # held while files are deleted
         self._usage: tuple[float, Usage] | None = None  # with the time until which it is used
-        self._leftovers: list[Path] = []
         loaded = []
         for path in self.jobs_dir.glob("*"):
             if (record := JobRecord.load(path)) is not None:
                 loaded.append((record, path))
-            elif not JobRecord.exists(path):  # a record of another release is left alone
-                self._leftovers.append(path)
+            elif JobRecord.exists(path):  # it is damaged or of another release, and may have results
+                self.past.add(path.name)
+            else:  # now, because its order may arrive again
+                remove_tree(path)
         with self._changed:
             for record, path in sorted(loaded, key=lambda pair: pair[0].accepted_at):
                 self.jobs[record.spec.id] = Job(path, record, Origin.RESTART, context)
@@ -82,8 +83,6 @@ class Storage:
 
     def _prune(self, kept: int, discard: Collection[str]) -> None:
         with self._busy:
-            while self._leftovers:
-                remove_tree(self._leftovers.pop())
             with self._changed:
                 ended = [job for job in self.jobs.values() if job.has_ended]
             for job in ended[: max(len(ended) - kept, 0)]:
