@@ -326,9 +326,9 @@ class Worker:
                 rows.append(KnownJob(id=job_id, state=job.machine.state, launch=order, stop=record.stop))
             elif peer in record.spec.workers:
                 rows.append(KnownJob(id=job_id, state=job.machine.state))
-        rows += [
-            KnownJob(id=job_id, state=JobState.STOPPED) for job_id in request.known if job_id in self._past
-        ]
+        past = [job_id for job_id in request.known if job_id in self._past and job_id not in self._jobs]
+        if past and self._past.save():  # otherwise the job could still start after a crash
+            rows += [KnownJob(id=job_id, state=JobState.STOPPED) for job_id in past]
         return launch.OrdersReply(jobs=_fit(sorted(rows, key=lambda row: row.id not in request.known)))
 
     # ------------------------------------------------------------------------- orders of other workers
