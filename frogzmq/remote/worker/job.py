@@ -10,10 +10,11 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from frogzmq.errors import ConfigError, FrogError
+from frogzmq.errors import FrogError
 from frogzmq.files import describe_os_error, disk_of
 from frogzmq.keys.keys import peer_id_of
 from frogzmq.remote.worker import lifecycle
+from frogzmq.remote.worker.exports import Export
 from frogzmq.remote.worker.lifecycle import Effect, Lifecycle, Origin, Outcome, Phase
 from frogzmq.remote.worker.log import JobLog
 from frogzmq.remote.worker.orders import Attendance
@@ -73,7 +74,7 @@ class Job:
         self._is_suspended = False
         self._is_saved = True
         self._is_disk_full = False
-        self._exports: dict[bool, FilesReply | str] = {}  # by whether it is of the other files; str: an error
+        self._exports: dict[bool, Export] = {}  # by whether it is of the other files
         self.attendance = Attendance()
         outcome = None if record.outcome is None else Outcome(record.outcome, record.reason)
         if outcome is not None and record.ended_at is not None:
@@ -178,39 +179,20 @@ class Job:
         self._is_disk_full = disk.full
 
     def export(self, wait_s: float, *, other_files: bool) -> FilesReply:
-        """Start adding the files to the store, unless that is in progress, and wait for it.
+        """Start adding the files to the store, unless that is in progress, and wait for it."""
+        export = self._exports.get(other_files)
+        if export is None or export.is_expired:
+            export = self._exports[other_files] = Export(self._context.changed)
+            self._in_background(partial(self._add_to_store, export, other_files), export.finish)
+        return export.wait(wait_s)
 
-        Each result is returned once, so that a later request repairs whatever the store has lost since.
-        """
-
-        def report(done: int, total: int) -> None:
-            self._exports[other_files] = FilesReply(done_bytes=done, total_bytes=total)
-
-        def run() -> None:
-            reply = self.workspace.outputs.export(report, other_files=other_files)
-            with self._context.changed:
-                self._exports[other_files] = reply
-                digests = [*self.record.exported, reply.content, reply.attributes]
-                self.record.exported = list(dict.fromkeys(digests))[-MAX_EXPORTED:]
-                self._is_saved = False
-
-        def finish(problem: str) -> None:
-            with self._context.changed:
-                self._exports |= {other_files: problem} if problem else {}
-                self._context.changed.notify_all()
-
-        def has_ended() -> bool:
-            result = self._exports.get(other_files)
-            return not isinstance(result, FilesReply) or bool(result.content)
-
-        if other_files not in self._exports:
-            report(0, 0)
-            self._in_background(run, finish)
-        self._context.changed.wait_for(has_ended, wait_s)
-        result = self._exports.pop(other_files, FilesReply()) if has_ended() else self._exports[other_files]
-        if isinstance(result, str):
-            raise ConfigError(result)
-        return result
+    def _add_to_store(self, export: Export, other_files: bool) -> None:
+        reply = self.workspace.outputs.export(export.report, other_files=other_files)
+        with self._context.changed:
+            export.reply = reply
+            digests = [*self.record.exported, reply.content, reply.attributes]
+            self.record.exported = list(dict.fromkeys(digests))[-MAX_EXPORTED:]
+            self._is_saved = False
 
     def _recover(self) -> None:
         kill_job_processes(self.directory)
