@@ -40,6 +40,10 @@ _DETAILS = {
 }
 
 
+def _start_thread(function: Callable[[], None]) -> None:
+    threading.Thread(target=function, name="frogzmq-job", daemon=True).start()
+
+
 @dataclass
 class JobContext:
     """The parts of the worker that jobs use.
@@ -49,6 +53,7 @@ class JobContext:
         call_soon: Runs a function in the main thread, with the lock held.
         announce: Prints an event, and adds it to the event log.
         ask_workers: Starts a round of requests to the other workers.
+        spawn: Runs a function that blocks in a new thread.
     """
 
     resources: Resources
@@ -56,6 +61,7 @@ class JobContext:
     call_soon: Callable[[Callable[[], None]], None]
     announce: Callable[[str, str], None]
     ask_workers: Callable[[], None]
+    spawn: Callable[[Callable[[], None]], None] = _start_thread
 
 
 class Job:
@@ -76,14 +82,20 @@ class Job:
         self._is_disk_full = False
         self._exports: dict[bool, Export] = {}  # by whether it is of the other files
         self.attendance = Attendance()
-        outcome = None if record.outcome is None else Outcome(record.outcome, record.reason)
-        if outcome is not None and record.ended_at is not None:
-            self.machine = Lifecycle.ended(outcome, record.exit_code)
-            return
-        if origin is Origin.RESTART:
-            context.call_soon(self._recover)
+        self._origin = origin
         self.machine = Lifecycle(origin, elastic=record.spec.elastic, now=time.monotonic())
         self.machine.exit_code = record.exit_code
+        if record.outcome is not None and record.ended_at is not None:
+            self.machine = Lifecycle.ended(Outcome(record.outcome, record.reason), record.exit_code)
+
+    def begin(self) -> None:
+        """Prepare the job, or finish ending it if its outcome was decided before a restart."""
+        if self.has_ended:
+            return
+        if self._origin is Origin.RESTART:
+            self._context.call_soon(self._recover)
+        record = self.record
+        outcome = None if record.outcome is None else Outcome(record.outcome, record.reason)
         self._schedule(self.machine.begin(outcome))
 
     @property
@@ -234,9 +246,9 @@ class Job:
             case Effect.START:
                 self._start()
             case Effect.FIND_TEAM:
-                threading.Thread(target=self._find_team, name="frogzmq-job", daemon=True).start()
+                self._context.spawn(self._find_team)
             case Effect.STOP_TEAM:
-                threading.Thread(target=self._stop_team, name="frogzmq-job", daemon=True).start()
+                self._context.spawn(self._stop_team)
             case Effect.TERMINATE if self._processes is not None:
                 self._processes.terminate()
             case Effect.KILL if self._processes is not None:
@@ -277,7 +289,7 @@ class Job:
                 problem = f"Internal error in the worker: {error!r}"
             completion(problem)
 
-        threading.Thread(target=run, name="frogzmq-job", daemon=True).start()
+        self._context.spawn(run)
 
     def _start(self) -> None:
         assert self._installation is not None

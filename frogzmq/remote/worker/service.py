@@ -64,6 +64,9 @@ class Worker:
         self._reservation: _Reservation | None = None
         self._names: Mapping[PeerId, str] = {}
         self._refused: dict[tuple[str, str], float] = {}  # when each was logged
+        with self._changed:
+            for job in self._jobs.values():
+                job.begin()
 
     @property
     def current(self) -> Job | None:
@@ -240,6 +243,7 @@ class Worker:
             self._log_refusal(order.sender, spec.id, f"Refused job {spec.full_name} from {name}. {error}")
             raise
         job = self._jobs[spec.id] = Job(directory, record, origin, self._context)
+        job.begin()
         self._reservation = None
         self._changed.notify_all()
         route = " Another worker passed it on." if origin is Origin.OTHER_WORKER else ""

@@ -53,9 +53,8 @@ class Storage:
                 self.past.add(path.name)
             else:  # now, because its order may arrive again
                 remove_tree(path)
-        with self._changed:
-            for record, path in sorted(loaded, key=lambda pair: pair[0].accepted_at):
-                self.jobs[record.spec.id] = Job(path, record, Origin.RESTART, context)
+        for record, path in sorted(loaded, key=lambda pair: pair[0].accepted_at):
+            self.jobs[record.spec.id] = Job(path, record, Origin.RESTART, context)
 
     def maintain(self) -> None:
         """Delete what has expired, and catch up with what could not be written. Call this regularly."""
@@ -160,10 +159,20 @@ def find_ended_jobs(directory: Path, names: Sequence[str] | None) -> list[str]:
 def clean_while_stopped(
     directory: Path, runtime_dir: Path, env: Mapping[str, str], discard: Collection[str]
 ) -> None:
-    """Like ``Storage.clean``, for a worker that is not running. A job that has not ended is not resumed."""
+    """Like ``Storage.clean``, for a worker that is not running. No job is resumed."""
     resources = Resources(directory, runtime_dir, env)
     context = JobContext(
-        resources, threading.Condition(), lambda task: None, lambda kind, text: None, lambda: None
+        resources,
+        threading.Condition(),
+        call_soon=lambda task: task(),
+        announce=lambda kind, text: None,
+        ask_workers=lambda: None,
+        spawn=lambda task: task(),
     )
     with resources.store:
-        Storage(directory, context).clean(discard)
+        storage = Storage(directory, context)
+        with context.changed:
+            for job in storage.jobs.values():
+                if job.record.outcome is not None:  # on a full disk, the rest of its end was not recorded
+                    job.begin()
+        storage.clean(discard)
