@@ -20,8 +20,8 @@ class JobLog:
     """An append-only byte stream whose oldest part is discarded. Thread-safe.
 
     It is stored in files named ``output-OFFSET.log``, where ``OFFSET`` is the position of the first byte.
-    Output that cannot be written waits in memory. Meanwhile an empty file marks the end of the stream, so
-    that offsets are not used twice after a restart, and readers notice the gap.
+    Output that cannot be written waits in memory. Meanwhile the empty file ``output-OFFSET.end`` marks the
+    end of the stream, so that offsets are not used twice after a restart, and readers notice the gap.
     """
 
     def __init__(
@@ -31,14 +31,13 @@ class JobLog:
         self._on_append = on_append
         self._segment_bytes = segment_bytes
         self._lock = threading.Lock()
-        numbers = (path.stem.removeprefix("output-") for path in directory.glob("output-*.log"))
-        self._starts = sorted(int(number) for number in numbers if number.isdecimal()) or [0]
-        self.size = self._starts[-1]
+        self._starts = self._offsets("log") or [0]
+        self._written = self._starts[-1]  # where the last segment ends
         with suppress(OSError):
-            self.size += self._path(self._starts[-1]).stat().st_size
-        self._written = self.size  # where the last segment ends
+            self._written += self._path(self._starts[-1]).stat().st_size
+        self._marked_end = max(self._offsets("end"), default=0)  # 0 if there is no mark
+        self.size = max(self._written, self._marked_end)
         self._unwritten = bytearray()  # ends at ``size``
-        self._marker: Path | None = None
         self._is_in_line = False
 
     def append(self, data: bytes) -> None:
@@ -84,13 +83,14 @@ class JobLog:
                 files.remove(self._path(self._starts.pop(0)))
 
     def _mark_end(self) -> None:
-        previous, self._marker = self._marker, self._path(self.size) if self._unwritten else None
-        if previous == self._marker:
-            return
-        if previous is not None and previous != self._path(self._starts[-1]):
+        previous, mark = self._path(self._marked_end, "end"), self._path(self.size, "end")
+        if self._unwritten and previous.exists():
+            files.replace(previous, mark)
+        elif self._unwritten:
+            os.close(files.open_file(mark, os.O_WRONLY | os.O_CREAT, private=True))
+        elif self._marked_end:
             files.remove(previous)
-        if self._marker is not None:
-            os.close(files.open_file(self._marker, os.O_WRONLY | os.O_CREAT, private=True))
+        self._marked_end = self.size if self._unwritten else 0
 
     def read(self, offset: int, limit: int) -> tuple[int, bytes]:
         """Return the first offset from ``offset`` on that is still stored, and up to ``limit`` bytes."""
@@ -106,5 +106,9 @@ class JobLog:
             offset = min(max(offset, start), self.size)
             return offset, bytes(self._unwritten[offset - start : offset - start + limit])
 
-    def _path(self, start: int) -> Path:
-        return self._directory / f"output-{start}.log"
+    def _path(self, offset: int, suffix: str = "log") -> Path:
+        return self._directory / f"output-{offset}.{suffix}"
+
+    def _offsets(self, suffix: str) -> list[int]:
+        numbers = (path.stem.removeprefix("output-") for path in self._directory.glob(f"output-*.{suffix}"))
+        return sorted(int(number) for number in numbers if number.isdecimal())
