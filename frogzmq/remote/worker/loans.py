@@ -42,6 +42,7 @@ class Loan:
         self._cache = cache
         self._store = store
         self._tree: Tree | None = None
+        self._ctime_ns: int | None = None  # when the job got it; unknown after a restart
 
     @property
     def _path(self) -> Path:
@@ -59,8 +60,13 @@ class Loan:
     def take(self, downloader: Downloader, note: Callable[[str], None], *, has_run: bool) -> None:
         """Put the data into the working directory, unless the job already has it."""
         path = self._path
-        is_lent, exists = self._origin() is not None, os.path.lexists(path)
-        if (is_lent or exists) if has_run else (is_lent and exists):
+        if path.is_symlink() and path.readlink().is_relative_to(self._cache.directory):
+            path.unlink()  # earlier releases linked to the cache
+        origin, exists = self._origin(), os.path.lexists(path)
+        if origin is not None and (exists or has_run):
+            self._link(origin)
+            return
+        if exists and has_run:
             return
         if path.is_dir() and not any(path.iterdir()):
             path.rmdir()
@@ -85,8 +91,13 @@ class Loan:
             )
             (partial(shutil.copytree, symlinks=True) if content.is_dir() else shutil.copy2)(content, path)
             return
-        with suppress(OSError):  # the store reads it for other workers, but on Windows links need a privilege
-            content.symlink_to(path, path.is_dir())
+        self._ctime_ns = path.stat().st_ctime_ns
+        self._link(content)
+
+    def _link(self, content: Path) -> None:
+        """Let the store read the data for other workers."""
+        with suppress(OSError):  # it may exist, and on Windows links need a privilege
+            content.symlink_to(self._path, self._path.is_dir())
 
     def give_back(self) -> None:
         """Return the data to the cache. If that fails, it remains among the job's files."""
@@ -108,6 +119,7 @@ class Loan:
         for change in changes:
             (self._written / change).parent.mkdir(parents=True, exist_ok=True)
             files.replace(path / change, self._written / change)
+        is_untouched_file = path.is_file() and path.stat().st_ctime_ns == self._ctime_ns
         files.replace(path, content)
-        if content.is_file():  # renaming has changed its ctime
+        if is_untouched_file:  # renaming has changed its ctime, so it would count as modified
             restamp(self._store, self._snapshot.content, content, tree.entries)
