@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import describe_os_error
@@ -16,6 +16,7 @@ from frogzmq.platform import files
 from frogzmq.remote.names import quote_job
 from frogzmq.remote.sealing import open_order
 from frogzmq.remote.worker import lifecycle, orders
+from frogzmq.remote.worker.admission import RefusalLimiter, Reservation
 from frogzmq.remote.worker.job import Job, JobContext
 from frogzmq.remote.worker.lifecycle import Origin
 from frogzmq.remote.worker.records import JobRecord
@@ -30,17 +31,8 @@ from frogzmq.wire.messages.base import WireModel
 ModelT = TypeVar("ModelT", bound=WireModel)
 
 PREVIOUS_JOB_WAIT_S = 5.0  # how long a launch waits for a job that is stopping, or for another reservation
-RESERVATION_S = 30.0
 PROGRESS_INTERVAL_S = 0.25
-REFUSAL_LOG_INTERVAL_S = 60.0  # for each machine and type of request
-MAX_LOGGED_REFUSALS = 32  # per interval
 REPLY_BYTES = limits.CALL_BYTES - 4096  # leaves space for the header and the encryption
-
-
-class _Reservation(NamedTuple):
-    job_id: str
-    launcher_name: str
-    expires_at: float
 
 
 class Worker:
@@ -61,9 +53,9 @@ class Worker:
         self.storage = Storage(directory, context)
         self._jobs = self.storage.jobs
         self._past = self.storage.past
-        self._reservation: _Reservation | None = None
+        self._reservation = Reservation()
         self._names: Mapping[PeerId, str] = {}
-        self._refused: dict[tuple[str, str], float] = {}  # when each was logged
+        self._refusals = RefusalLimiter()
         with self._changed:
             for job in self._jobs.values():
                 job.begin()
@@ -162,10 +154,7 @@ class Worker:
         )
 
     def _log_refusal(self, key: str, subject: str, text: str) -> None:
-        now = time.monotonic()
-        self._refused = {each: at for each, at in self._refused.items() if now - at < REFUSAL_LOG_INTERVAL_S}
-        if (key, subject) not in self._refused and len(self._refused) < MAX_LOGGED_REFUSALS:
-            self._refused[key, subject] = now
+        if self._refusals.should_log(key, subject):
             self._context.announce("refused", text)
 
     def _name_of(self, key: str) -> str:
@@ -179,32 +168,24 @@ class Worker:
             raise ConfigError(f"The worker on {self.name} has no job {job_id[:6]}.")
         return self._jobs[job_id]
 
-    def _reserved_for(self, job_id: str) -> str:
-        """Return the name of the machine that has reserved this worker for another job, if any."""
-        held = self._reservation
-        is_other = held is not None and held.job_id != job_id and time.monotonic() < held.expires_at
-        return held.launcher_name if held is not None and is_other else ""
-
     def _wait_for_turn(self, job_id: str) -> None:
         """Wait briefly while another job is about to end or about to be launched."""
 
         def is_decided() -> bool:
             if (job := self.current) is not None:
                 return job.machine.outcome is None
-            return not self._reserved_for(job_id)
+            return not self._reservation.rival_of(job_id)
 
         self._changed.wait_for(lambda: job_id in self._jobs or is_decided(), PREVIOUS_JOB_WAIT_S)
 
     def _reserve(self, sender: str, request: launch.ReserveRequest) -> None:
-        if not request.cancel:
+        if request.cancel:
+            self._reservation.release(request.id)
+            self._changed.notify_all()
+        else:
             self._wait_for_turn(request.id)
             self._check_free(request.id)
-            self._reservation = _Reservation(
-                request.id, self._name_of(sender), time.monotonic() + RESERVATION_S
-            )
-        elif not self._reserved_for(request.id):
-            self._reservation = None
-            self._changed.notify_all()
+            self._reservation.take(request.id, self._name_of(sender))
 
     def _launch(self, order: SealedOrder, no_space: str) -> JobStatus:
         self._require_allowed(order.sender, "launch")
@@ -244,7 +225,7 @@ class Worker:
             raise
         job = self._jobs[spec.id] = Job(directory, record, origin, self._context)
         job.begin()
-        self._reservation = None
+        self._reservation.release(spec.id)
         self._changed.notify_all()
         route = " Another worker passed it on." if origin is Origin.OTHER_WORKER else ""
         self._context.announce(
@@ -272,7 +253,7 @@ class Worker:
                 f"{self.name} runs one job at a time, and job {job.name} from {job.record.launcher_name} is "
                 f"{job.machine.state} there. Wait for it to end, or run `frogzmq stop {quote_job(job.name)}`."
             )
-        if launcher := self._reserved_for(job_id):
+        if launcher := self._reservation.rival_of(job_id):
             raise ConfigError(f"{self.name} runs one job at a time, and {launcher} is launching one there.")
         if self.is_exiting:
             raise ConfigError(f"The worker on {self.name} is exiting.")
