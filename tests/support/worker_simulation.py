@@ -25,7 +25,7 @@ from support.virtual_workers import Launcher, VirtualWorker, World
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.remote.worker import storage
 from frogzmq.wire import launch
-from frogzmq.wire.launch import JobSpec, JobStatus, Share
+from frogzmq.wire.launch import JobSpec, JobState, JobStatus, Share
 
 KEPT_JOBS = 2
 CRASH_SITES = ("_remove", "_trim", "save", "copy_linked_files", "give_back", "take", "_accept")
@@ -62,7 +62,16 @@ class Model:
 
     def on_reply(self, machine: VirtualWorker, reply: Any) -> None:
         for row in [reply] if isinstance(reply, JobStatus) else getattr(reply, "jobs", ()):
-            self.run(machine, row.id).has_ended |= row.state.is_final
+            self.on_state(machine, row.id, row.state)
+
+    def on_state(self, machine: VirtualWorker, job_id: str, state: JobState) -> None:
+        """After a crash, a job that has ended may be stopping again while its files are listed."""
+        run = self.run(machine, job_id)
+        is_over = state.is_final or state is JobState.STOPPING
+        assert is_over or not run.has_ended, (
+            f"Job {job_id} has ended on {machine.name}, but is {state} again."
+        )
+        run.has_ended |= state.is_final
 
     def check_results(self, machine: VirtualWorker) -> None:
         for job_id, run in self.unfetched(machine).items():
@@ -117,7 +126,7 @@ class Simulation:
             self._deliver_delayed: 4,
             self._pause: 2,
             self._disconnect: 0.7,
-            self._fill_disk: 4,
+            self._fill_disk: 3,
             self._plan_crash: 4,
             self._restart: 1,
             self._clean: 0.7,
@@ -150,6 +159,8 @@ class Simulation:
             action = self._clean if self.random.random() < 0.1 else self._restart
         elif self.random.random() < 0.06:
             action = self._repair
+        elif machine.disk.is_full and self.random.random() < 0.1:  # this is where the worker is most at risk
+            action = self.random.choice([self._restart, self._run_script, self._stop, self._list])
         self.trace.append(f"{machine.name} {action.__name__} (full disk: {machine.disk.is_full})")
         changes = [each.disk.changes for each in self.world.workers]
         with suppress(PeerUnreachable):
@@ -158,7 +169,7 @@ class Simulation:
             for job_id, job in each.worker.storage.jobs.items() if each.worker else ():
                 run = self.model.run(each, job_id)
                 self.seen["end on a full disk"] += job.has_ended and not run.has_ended and each.disk.is_full
-                run.has_ended |= job.has_ended
+                self.model.on_state(each, job_id, job.machine.state)
             if each.disk.changes != count:  # otherwise no file has changed
                 self.model.check_results(each)
 
@@ -322,6 +333,8 @@ class Simulation:
             self._write_files(machine)
         with machine.running():
             processes.print(b"step\n")
+        if self.random.random() < 0.1:
+            self._fill_disk(machine)
         if processes.is_terminated or self.random.random() < 0.5:
             processes.exit(self.random.choice([0, 0, 1]))
 
@@ -365,15 +378,19 @@ class Simulation:
     def _fill_disk(self, machine: VirtualWorker) -> None:
         if machine.processes is not None or self.random.random() < 0.2:
             machine.disk.free_bytes = self.random.choice([0, 0, 3, 100])
-            if self.random.random() < 0.5:
+            if self.random.random() < 0.3:
                 self._plan_crash(machine)
 
     def _plan_crash(self, machine: VirtualWorker) -> None:
         self._crash_sites[machine] = self.random.choice(["", *CRASH_SITES])
 
     def _restart(self, machine: VirtualWorker) -> None:
+        if self.random.random() < 0.5:
+            machine.disk.free_bytes = None
         self.seen["restart on a full disk"] += machine.disk.is_full
         machine.restart()
+        if self.random.random() < 0.5:
+            self._replay(machine)
 
     def _clean(self, machine: VirtualWorker) -> None:
         ended = sorted(storage.find_ended_jobs(machine.directory, None))

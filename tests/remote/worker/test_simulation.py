@@ -42,15 +42,21 @@ def simulate(directory, seed, steps):
     return simulation
 
 
-@pytest.mark.parametrize(
-    "seeds",
-    [range(6), *(pytest.param(range(n, n + 20), marks=pytest.mark.soak) for n in range(20, 220, 20))],
-    ids=lambda seeds: f"{seeds[0]}-{seeds[-1]}",
-)
-def test_the_invariants_hold(tmp_path, seeds):
-    seen = sum((simulate(tmp_path / str(seed), seed, steps=1000).seen for seed in seeds), Counter())
-    print(seen)
-    assert [situation for situation in SITUATIONS if not seen[situation]] == []
+def test_the_invariants_hold_in_every_situation(tmp_path):
+    """Five seeds usually suffice, but the crash points depend on the file system and on Python's version."""
+    seen = Counter()
+    for seed in range(20):
+        seen += simulate(tmp_path / str(seed), seed, steps=1000).seen
+        missing = [situation for situation in SITUATIONS if not seen[situation]]
+        if seed >= 4 and not missing:
+            break
+    assert missing == []
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(20, 220))
+def test_the_invariants_hold_for_many_seeds(tmp_path, seed):
+    simulate(tmp_path / "run", seed, steps=1000)
 
 
 def test_a_seed_determines_the_run(tmp_path):
