@@ -184,7 +184,8 @@ class Simulation:
         disk, lock = machine.disk, machine.lock
         if disk.crash_after == 0:
             return
-        if machine.worker and lock.runs_others and not lock.depth and self.random.random() < 0.05:
+        is_free = machine.worker and lock.runs_others and not lock.depth
+        if is_free and self.random.random() < 0.05 and "flush" not in _callers():  # that has the log's lock
             lock.runs_others = False
             self.seen["request amid file operations"] += bool(self._delayed[machine])
             self._deliver_delayed(machine, inside=True)
