@@ -32,6 +32,7 @@ class Selection(NamedTuple):
     directories: list[str]
     links: dict[str, str]  # relative symlinks that are shipped as links, and their targets
     skipped_links: dict[str, Path]  # symlinks whose targets are not shipped, and those targets
+    ignored: list[str]  # the outermost paths that an ignore rule matches
 
 
 def select_files(root: Path, exclude: Sequence[Path] = ()) -> list[str]:
@@ -65,7 +66,7 @@ def select(
     state_roots = [path.parent for path in default_state_dirs(env)]
     excluded = {path for item in (*exclude, *state_roots) for path in _relative_forms(root, root / item)}
     try:
-        files, directories, links = _walk(root, excluded)
+        files, directories, links, ignored = _walk(root, excluded)
         shipped = {".", *files, *directories}
         trees = [(root / item).relative_to(root) for item in exclude if (root / item).is_relative_to(root)]
         kept = _inner_links(root, links, shipped, trees) if keeps_links else {}
@@ -74,7 +75,7 @@ def select(
             f"Cannot read {error.filename}: {error.strerror}. If it is not needed, add it to .gitignore."
         ) from None
     files, skipped = _add_links(root, files, links, kept)
-    return Selection(files, sorted(directories), kept, skipped)
+    return Selection(files, sorted(directories), kept, skipped, sorted(ignored))
 
 
 def _check_root(root: Path, env: Mapping[str, str]) -> None:
@@ -129,8 +130,9 @@ def is_left_out(entry: os.DirEntry[str]) -> bool:
     return is_environment(directory) or os.path.lexists(state / KEY_FILE)
 
 
-def _walk(root: Path, excluded: set[str]) -> tuple[list[str], list[str], list[str]]:
-    """Return the regular files, the directories and the symlinks that are not ignored."""
+def _walk(root: Path, excluded: set[str]) -> tuple[list[str], list[str], list[str], list[str]]:
+    """Return the regular files, the directories and the symlinks that are not ignored, and what is."""
+    ignored: list[str] = []
     files: list[str] = []
     directories: list[str] = []
     links: list[str] = []
@@ -152,17 +154,17 @@ def _walk(root: Path, excluded: set[str]) -> tuple[list[str], list[str], list[st
             path, is_directory = prefix + name, entry.is_dir(follow_symlinks=False)
             if is_never_shipped(name):
                 secrets.update(_relative_forms(root, root / path) if entry.is_symlink() else ())
-            elif (
-                path in excluded or is_own_directory(name) or rules.ignores(root_prefix + path, is_directory)
-            ):
+            elif path in excluded or is_own_directory(name):
                 continue
+            elif rules.ignores(root_prefix + path, is_directory):
+                ignored += [path] * (len(ignored) < MAX_ENTRIES)
             elif entry.is_symlink():
                 links.append(path)
             elif is_directory:
                 pending.append((f"{path}/", rules))
             elif entry.is_file():  # not a socket, pipe or device
                 files.append(path)
-    return [path for path in files if path not in secrets], directories, links
+    return [path for path in files if path not in secrets], directories, links, ignored
 
 
 def _check_count(root: Path, count: int) -> None:

@@ -179,6 +179,16 @@ def test_credentials_are_named_unless_they_are_shared_by_name(root):
     assert check(root, shares=["data", "data/kaggle.json", *CREDENTIALS])[1] == ""
 
 
+def test_ignored_paths_are_named_without_the_clutter_of_tools(root):
+    write(
+        root,
+        {".gitignore": "data/\nout/\n.*_cache\nvenv\n*.pkl\n", ".ruff_cache/x": "", "venv/pyvenv.cfg": ""},
+    )
+    write(root, {"configs/meta.pkl": "", "scratch.py": ""})
+    assert "not shipped: data/, configs/meta.pkl. Use --share" in check(root, output="out")[0].ignored
+    assert check(root, output="out", shares=["data", "configs/meta.pkl"])[0].ignored == ""
+
+
 def test_the_results_of_another_job_get_a_warning(root):
     write(root, {"runs/first/model.pt": ""})
     Records(root.parent).save_delivery(root / "runs/first", DeliveryRecord(job="train.py-111111"))

@@ -104,7 +104,7 @@ def _launch(command: CommandLine, options: LaunchOptions) -> int:
             placement = _reserve(
                 cluster, spec, placement, lambda: _choose_machines(cluster, machines, demand)
             )
-            for note in placement.notes:
+            for note in filter(None, [contents.ignored, *placement.notes]):
                 display.say(note)
             spec = _commit(cluster, spec, contents, placement, records)
             display.say(_describe_kind(contents, demand, placement))

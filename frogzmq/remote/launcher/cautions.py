@@ -12,15 +12,20 @@ from pathlib import Path, PurePosixPath
 
 from frogzmq.remote.launcher.paths import Shipped, is_within, relative_to
 from frogzmq.remote.names import join_names, quote
+from frogzmq.remote.project import is_environment
 from frogzmq.store.scanning import Scan
 from frogzmq.text import format_bytes, list_some
 
 LARGE_PROJECT_BYTES = 100 << 20
 LARGE_PROJECT_FILES = 20_000
+MAX_IGNORED = 8  # that are named
 MAX_KEY_BYTES = 64 << 10
 
 Report = Callable[[str], None]
 
+_CLUTTER = re.compile(  # of editors and development tools
+    r"\.(DS_Store|idea|vscode|ipynb_checkpoints|coverage|tox|nox|\w+_cache)|.+(\.(egg-info|py[co]|sw[op])|~)"
+)
 _CREDENTIALS = re.compile(
     r"[._]netrc|\.(git-credentials|pypirc|npmrc|pgpass|envrc|s3cfg|boto)|.+\.(env|p12|pfx|ppk)"
     r"|id_(rsa|dsa|ecdsa|ed25519)(_sk)?|(kaggle|credentials|client_secrets?[^/]*|service[-_]account[^/]*)\.json"
@@ -99,6 +104,21 @@ def _path_problem(value: str, shipped: Shipped) -> str:
         "writes there, add --output "
         f"{quote(relative)}.{f' Pass {quote(relative)} instead.' * os.path.isabs(value)}"
     )
+
+
+def describe_ignored(paths: Iterable[str], shipped: Shipped) -> str:
+    """Name the ignored paths, because a script may use one if it exists, and silently differ without it."""
+    candidates = (path for path in paths if not _CLUTTER.fullmatch(path.rpartition("/")[2]))
+    ordered = sorted(candidates, key=lambda path: path.count("/"))
+    names = [
+        path + "/" * (shipped.root / path).is_dir()
+        for path in ordered[:MAX_IGNORED]
+        if not is_environment(shipped.root / path)
+    ]
+    if not names:
+        return ""
+    listed = list_some([*names, *ordered[MAX_IGNORED:]], len(names))
+    return f"These ignored paths are not shipped: {listed}. Use --share for any that the script reads."
 
 
 def about_links(links: Iterable[str], report: Report) -> None:

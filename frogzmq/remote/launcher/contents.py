@@ -67,6 +67,7 @@ class Contents:
     output: str
     output_files: list[str]  # and links, relative to the output directory
     env: dict[str, str]
+    ignored: str  # sentences about the paths that ignore rules leave out; empty if there are none
     elastic_api: str  # a clause that names the elastic API that the script uses; empty if it uses none
     local_environment: LocalEnvironment | None = None
 
@@ -133,6 +134,7 @@ def check_contents(request: CommandLine, here: Surroundings, report: Report) -> 
         output=output,
         output_files=output_files,
         env=variables,
+        ignored=cautions.describe_ignored(selection.ignored, shipped),
         elastic_api=find_elastic_api(root, shipped, entry_points, search_path),
         local_environment=local,
     )
