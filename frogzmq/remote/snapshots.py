@@ -43,7 +43,7 @@ _MAX_TIME_NS = (1 << 63) - 1
 
 
 class Snapshot(NamedTuple):
-    """The digests of a file or directory and of its attributes. Jobs before release 0.7 have no attributes."""
+    """The digests of a file or directory and of its attributes. Jobs before release 0.7 lack the latter."""
 
     content: str
     attributes: str = ""
