@@ -34,6 +34,7 @@ class Site:
         machines = [Machine(first_number + number, root) for number in range(MACHINES)]
         for machine in machines:
             machine.env["PYTHONPATH"] = os.fspath(checkout)
+            machine.env.pop("PYTHONDONTWRITEBYTECODE", None)  # or one checkout may be compiled each time
         self.launcher, *workers = machines
         self.project = root / "project"
         build_network(machines, MBIT, stack)

@@ -159,14 +159,20 @@ class Tree:
         rounding_ns = self.attributes[path][0] - info.st_mtime_ns if self.attributes else 0
         return stat.S_ISREG(info.st_mode) and info.st_size == entry.size and 0 <= rounding_ns < COARSE_TICK_NS
 
-    def changes(self, root: str, path: str = "") -> Iterator[str]:
+    def changes(self, root: str) -> Iterator[str]:
         """Yield the outermost paths in a checkout that were added or changed."""
-        absolute = absolute_path(root, path)
-        if not self.is_unchanged(path, absolute):
-            yield path
-        elif path in self.items and self.items[path].is_directory:
-            for name in os.listdir(absolute):
-                yield from self.changes(root, f"{path}/{name}" if path else name)
+        if not self.is_unchanged("", root):
+            yield ""
+            return
+        pending = [("", root)] * self.items[""].is_directory
+        while pending:
+            prefix, directory = pending.pop()
+            with os.scandir(directory) as entries:
+                for entry in entries:
+                    if not self.is_unchanged(prefix + entry.name, entry.path):
+                        yield prefix + entry.name
+                    elif entry.is_dir(follow_symlinks=False):
+                        pending.append((f"{prefix}{entry.name}/", entry.path))
 
 
 def _create_link(root: str, path: str, target: str) -> bool:

@@ -140,16 +140,16 @@ def restamp(store: Store, digest: str, dest: Path, entries: Sequence[FileEntry])
     _refer_to(store, store.require_manifest(digest), entries, file_states, dest)
 
 
-def is_intact(store: Store, digest: str, dest: str | Path) -> bool:
+def is_intact(store: Store, digest: str, dest: str | Path, entries: Sequence[FileEntry] = ()) -> bool:
     """Return whether the files of an earlier checkout are unchanged, by their metadata alone.
 
-    Files that were added to ``dest`` later are ignored.
+    Files that were added to ``dest`` later are ignored. A caller that has the listing passes its ``entries``.
     """
     dest = Path(os.path.realpath(dest))
     if _recorded_stamp(store, digest, dest) is None:
         return False
     try:
-        return _matches_record(store, digest, dest, list_files(store, digest, directories=True))
+        return _matches_record(store, digest, dest, entries or list_files(store, digest, directories=True))
     except MissingChunks:
         return False
 

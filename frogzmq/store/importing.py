@@ -190,7 +190,7 @@ def _pieces(root: str, sources: Iterable[Source], average_bytes: int) -> Iterato
 
 def absolute_path(root: str, path: str) -> str:
     """Return where a listed path is if its content is at ``root``."""
-    return os.path.join(root, path.replace("/", os.sep)) if path else root
+    return root.removesuffix(os.sep) + os.sep + path.replace("/", os.sep) if path else root  # join is slow
 
 
 def _hash(store: Store, pieces: Iterable[_Piece]) -> Iterator[ChunkRef]:

@@ -35,7 +35,7 @@ _FILE, _EXECUTABLE, _DIRECTORY = range(3)
 _BOUNDARY_ONE_IN = 512
 _MAX_CHUNK_BYTES = 128 << 10
 _DRIVE = re.compile(r"[A-Za-z]:")
-_PLAIN_PATH = re.compile(r"(?:\w[\w .,=+()-]*/){0,16}\w[\w .,=+()-]*", re.ASCII)
+_PLAIN_PATH = re.compile(r"\w[\w ./,=+()-]{0,125}", re.ASCII)  # too short to exceed a limit
 
 
 class FileEntry(NamedTuple):
@@ -57,7 +57,8 @@ def path_hash(path: str) -> int:
 
 def path_problem(path: str) -> str | None:
     """Return why a listing cannot contain ``path``, as a clause, or None if it can."""
-    if len(path) <= MAX_NAME_BYTES and _PLAIN_PATH.fullmatch(path) and STAGING_SUFFIX not in path.lower():
+    is_plain = _PLAIN_PATH.fullmatch(path) and "/." not in path and "//" not in path and path[-1] != "/"
+    if is_plain and STAGING_SUFFIX not in path.lower():
         return None  # a shortcut for the usual paths, because a dataset can have millions
     try:
         encoded = path.encode("utf-8")
@@ -145,7 +146,8 @@ def _tree(records: Iterator[FileEntry]) -> list[FileEntry]:
     previous = ""
     for entry in records:
         problem = path_problem(entry.path)
-        if problem is None and sort_key(entry.path) <= previous:
+        key = sort_key(entry.path)
+        if problem is None and key <= previous:
             problem = "it is listed twice or out of order"
         if problem is None and entry.path.rpartition("/")[0] not in directories:
             problem = "its parent is not a listed directory"
@@ -155,6 +157,6 @@ def _tree(records: Iterator[FileEntry]) -> list[FileEntry]:
             raise ValueError(f"it exceeds the limit of {MAX_ENTRIES:,} files and directories")
         if entry.is_directory:
             directories.add(entry.path)
-        previous = sort_key(entry.path)
+        previous = key
         entries.append(entry)
     return entries

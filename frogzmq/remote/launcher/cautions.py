@@ -26,10 +26,11 @@ Report = Callable[[str], None]
 _CLUTTER = re.compile(  # of editors and development tools
     r"\.(DS_Store|idea|vscode|ipynb_checkpoints|coverage|tox|nox|\w+_cache)|.+(\.(egg-info|py[co]|sw[op])|~)"
 )
+_CREDENTIAL_SUFFIXES = frozenset({"env", "key", "p12", "pem", "pfx", "ppk"})
 _CREDENTIALS = re.compile(
-    r"[._]netrc|\.(git-credentials|pypirc|npmrc|pgpass|envrc|s3cfg|boto)|.+\.(env|p12|pfx|ppk)"
-    r"|id_(rsa|dsa|ecdsa|ed25519)(_sk)?|(kaggle|credentials|client_secrets?[^/]*|service[-_]account[^/]*)\.json"
-    r"|application_default_credentials\.json|rclone\.conf|secrets\.toml|(?P<key>.+\.(key|pem))"
+    r"[._]netrc|\.(git-credentials|pypirc|npmrc|pgpass|envrc|s3cfg|boto)|id_(rsa|dsa|ecdsa|ed25519)(_sk)?"
+    r"|(kaggle|(application_default_)?credentials|client_secret.*|service[-_]account.*)\.json"
+    r"|rclone\.conf|secrets\.toml"
 )
 _CREDENTIAL_PATHS = (
     "/.aws/credentials",
@@ -155,17 +156,16 @@ def about_credentials(found: Scan, share: str, output: str, named: Container[str
 
 def _is_credential(root: str, path: str) -> bool:
     name = path.rpartition("/")[2].lower()
-    match = _CREDENTIALS.fullmatch(name)
-    if match is None:
-        is_key = (path.startswith(".ssh/") or "/.ssh/" in path) and not name.endswith(
-            (".pub", "hosts", "config")
-        )
-        return is_key or f"/{os.path.basename(root)}/{path}".endswith(_CREDENTIAL_PATHS)
-    if match["key"]:
+    stem, _, suffix = name.rpartition(".")
+    if stem and suffix in ("key", "pem"):
         with suppress(OSError), open(os.path.join(root, path), "rb") as file:
             text = file.read(MAX_KEY_BYTES)
             return b"PRIVATE KEY" in text or b"-----BEGIN " not in text  # a certificate is public
-    return True
+    if (stem and suffix in _CREDENTIAL_SUFFIXES) or _CREDENTIALS.fullmatch(name):
+        return True
+    full = f"{root}/{path}"
+    is_key = "/.ssh/" in full and not name.endswith((".pub", "hosts", "config"))
+    return is_key or full.endswith(_CREDENTIAL_PATHS)
 
 
 def about_earlier_results(directories: Iterable[str], report: Report) -> None:

@@ -6,7 +6,7 @@ import os
 import secrets
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -18,6 +18,7 @@ from frogzmq.remote.worker.trees import remove_tree
 from frogzmq.remote.worker.usage import size_on_disk
 from frogzmq.store.checkout import is_intact, restamp
 from frogzmq.store.disk import Store
+from frogzmq.store.listing import FileEntry
 
 MAX_CACHED = 32
 MAX_DISK_FRACTION = 0.25  # of the space that is free or already used by the cache
@@ -58,12 +59,20 @@ class CheckoutCache:
             with self._lock:
                 self._users -= Counter(digests)
 
-    def get(self, digest: str, name: str, downloader: Downloader, *, read_only: bool) -> Path:
+    def get(
+        self,
+        digest: str,
+        name: str,
+        downloader: Downloader,
+        *,
+        read_only: bool,
+        entries: Sequence[FileEntry] = (),
+    ) -> Path:
         """Return the path of an intact checkout that is not borrowed. Call this inside ``reserve``."""
         outdated = []
         for entry in self.directory.glob(f"{digest}-*"):
             if (entry / CONTENT).exists() and not (entry / CONTENT).is_symlink():
-                if is_intact(self._store, digest, entry / CONTENT):
+                if is_intact(self._store, digest, entry / CONTENT, entries):
                     break
                 outdated.append(entry)
         else:

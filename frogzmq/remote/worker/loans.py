@@ -24,7 +24,7 @@ from frogzmq.remote.worker.processes import working_dir
 from frogzmq.remote.worker.trees import move_into, remove_tree
 from frogzmq.remote.worker.validation import resolve_inside
 from frogzmq.store.checkout import restamp
-from frogzmq.store.disk import Store
+from frogzmq.store.disk import MissingChunks, Store
 from frogzmq.wire.launch import Share
 
 
@@ -76,9 +76,12 @@ class Loan:
             )
         remove_tree(path)  # an unfinished copy
         snapshot = self._snapshot
-        content = self._cache.get(snapshot.content, self._name, downloader, read_only=False)
-        attributes = snapshot.digests[1:]
-        self._tree = downloader.use(attributes, self._name, lambda: Tree.read(self._store, snapshot))
+        with suppress(MissingChunks):  # a long listing is parsed only once
+            self._tree = Tree.read(self._store, snapshot)
+        entries = self._tree.entries if self._tree else ()
+        content = self._cache.get(snapshot.content, self._name, downloader, read_only=False, entries=entries)
+        read = partial(Tree.read, self._store, snapshot)
+        self._tree = self._tree or downloader.use(snapshot.digests[1:], self._name, read)
         if failed := self._cache.restore(content, snapshot, self._tree):
             note(f"Warning: This system cannot create these links in {self._name}: {join_names(failed)}.")
         path.parent.mkdir(parents=True, exist_ok=True)
