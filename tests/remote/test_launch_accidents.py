@@ -13,8 +13,8 @@ from support.waiting import DEADLINE_S, wait_until
 from support.workers import Cluster
 
 from frogzmq.cli.jobs.connect import open_cluster
-from frogzmq.errors import ConfigError
 from frogzmq.remote.worker.records import JobRecord
+from frogzmq.wire.launch import Done, ReserveRequest
 
 pytestmark = pytest.mark.integration
 
@@ -218,9 +218,7 @@ def test_of_two_simultaneous_launches_one_gets_all_workers(cluster, gate):
         with open_cluster(machine.runtime_dir) as view:
             workers = [each for each in view.machines if each.name in "ab"][::order]
             together.wait(DEADLINE_S)
-            try:
-                view.reserve(workers, job_id)
-            except ConfigError:
+            if view.reserve(workers, job_id):
                 return
             winners.append(machine.launch(machine.spec(files, both, id=job_id, arguments=[str(gate)]), both))
 
@@ -232,6 +230,17 @@ def test_of_two_simultaneous_launches_one_gets_all_workers(cluster, gate):
         for thread in threads:
             action(thread)
     assert len(winners) == 1
+
+
+def test_a_launch_on_all_machines_does_without_one_that_another_launch_has_taken(cluster):
+    laptop, bob, a, _ = cluster.machines
+    bob.request(a, ReserveRequest(id="3" * 32), Done)
+    try:
+        text = run(laptop, "run", "--on", "all", "idle.py")
+    finally:
+        bob.request(a, ReserveRequest(id="3" * 32, cancel=True), Done)
+    assert "a does not take part: a runs one job at a time, and bob is launching one there." in text
+    assert "  b  finished" in text
 
 
 CRASHING_TEAM = """

@@ -7,7 +7,6 @@ import os
 import secrets
 import sys
 import time
-from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -33,7 +32,7 @@ from frogzmq.remote.launcher.listing import NAME_CHARS, launch_name
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.remote.launcher.placement import Demand, Placement, is_available, place
 from frogzmq.remote.launcher.records import AwaitedRecord, ProjectRecord, Records
-from frogzmq.remote.launcher.shipping import add_contents
+from frogzmq.remote.launcher.shipping import Shipment, add_contents
 from frogzmq.remote.launcher.supervisor import Supervisor
 from frogzmq.remote.names import quote_job
 from frogzmq.remote.sealing import seal_order
@@ -45,7 +44,6 @@ from frogzmq.wire.launch import JobSpec
 ALL = "all"
 ELASTIC_SURVEY_S = 2.0  # A slower machine joins an elastic job a moment later.
 MAX_SURVEY_AGE_S = 10.0  # If reading the files takes longer, the workers are asked again.
-PLACEMENT_ATTEMPTS = 3  # if other launches take the workers first
 EXIT_BROKEN_PIPE = 141  # as if by SIGPIPE, because the job's outcome is unknown
 
 
@@ -96,24 +94,34 @@ def _launch(command: CommandLine, options: LaunchOptions) -> int:
         with open_cluster(options.runtime, persistent=True) as cluster:
             seal_order(cluster.keys, [], spec)  # fails if it is too large
             machines = find_machines(cluster, options.on) if demand.is_named else cluster.machines
-            placement = _choose_machines(cluster, machines, demand)
+            placement = _choose_machines(cluster, machines, demand, {})
             chosen_at = time.monotonic()
-            spec, size = _ship(cluster, spec, contents, holds, display)
-            if time.monotonic() > chosen_at + MAX_SURVEY_AGE_S:
-                placement = _choose_machines(cluster, machines, demand)
-            placement = _reserve(
-                cluster, spec, placement, lambda: _choose_machines(cluster, machines, demand)
-            )
+            if contents.output:
+                records.save_launch(spec.id, contents.root, contents.output, contents.output_files)
+            shipment = add_contents(store, contents, holds, display.progress)
+            spec = _with_content(cluster, spec, shipment)
+            records.pin(store, spec.id, spec.digests)
+            try:
+                if time.monotonic() > chosen_at + MAX_SURVEY_AGE_S:
+                    placement = _choose_machines(cluster, machines, demand, {})
+                refusals: Answers = {}
+                while refusal := cluster.reserve(placement.accepting, spec.id):  # another launch was faster
+                    refusals |= refusal
+                    placement = _choose_machines(cluster, machines, demand, refusals)
+            except ConfigError:
+                records.unpin(store, spec.id)
+                raise
             for note in filter(None, [contents.ignored, *placement.notes]):
                 display.say(note)
-            spec = _commit(cluster, spec, contents, placement, records)
+            spec = _record(spec, contents, placement, records)
             display.say(_describe_kind(contents, demand, placement))
             if options.max_restarts and not is_elastic:
                 display.say(
                     "warning: --max-restarts has no effect, because only elastic jobs restart members."
                 )
             names = ", ".join(machine.name for machine in placement.accepting)
-            display.say(f"Starting job {spec.full_name} on {names}, with {format_bytes(size)} of files.")
+            size = format_bytes(shipment.size)
+            display.say(f"Starting job {spec.full_name} on {names}, with {size} of files.")
             return _run(cluster, spec, placement, options, display)
 
 
@@ -124,18 +132,6 @@ def _catch_up(command: CommandLine, options: LaunchOptions, records: Records, di
     if output and records.awaited(root / output):
         with open_cluster(options.runtime, persistent=True) as cluster:
             fetch_previous_results(cluster, root / output, output, display)
-
-
-def _reserve(
-    cluster: Cluster, spec: JobSpec, placement: Placement, choose: Callable[[], Placement]
-) -> Placement:
-    for _ in range(PLACEMENT_ATTEMPTS - 1):
-        with suppress(ConfigError):
-            cluster.reserve(placement.accepting, spec.id)
-            return placement
-        placement = choose()
-    cluster.reserve(placement.accepting, spec.id)
-    return placement
 
 
 def _draft_spec(
@@ -165,7 +161,9 @@ def _draft_spec(
     return spec
 
 
-def _choose_machines(cluster: Cluster, machines: list[Machine], demand: Demand) -> Placement:
+def _choose_machines(
+    cluster: Cluster, machines: list[Machine], demand: Demand, refusals: Answers
+) -> Placement:
     def is_enough(answers: Answers) -> bool:
         if demand.is_named and not demand.is_elastic:
             return Absence(Cause.OFFLINE) not in answers.values()
@@ -177,38 +175,25 @@ def _choose_machines(cluster: Cluster, machines: list[Machine], demand: Demand) 
         survey.of_connected(ELASTIC_SURVEY_S)
     else:
         survey.of_connected()
-    answers = survey.until(is_enough)
+    answers = survey.until(is_enough) | refusals
     return place(answers, demand, next(each.name for each in cluster.machines if each.is_local))
 
 
-def _ship(
-    cluster: Cluster, spec: JobSpec, contents: Contents, holds: ExitStack, display: JobDisplay
-) -> tuple[JobSpec, int]:
-    """Add the content to the store. Return the order that names it, and its size."""
-    runtime = cluster.calls.directory
-    if contents.output:
-        Records(state_dir(runtime)).save_launch(
-            spec.id, contents.root, contents.output, contents.output_files
-        )
-    store = holds.enter_context(Store.of_peer(runtime))
-    shipment = add_contents(store, contents, holds, display.progress)
-    with StoreClient(runtime) as client:
+def _with_content(cluster: Cluster, spec: JobSpec, shipment: Shipment) -> JobSpec:
+    """Have the peer serve the content, and return the order that names it."""
+    with StoreClient(cluster.calls.directory) as client:
         client.refresh()
     project = {"project": shipment.project.content, "project_attributes": shipment.project.attributes}
     spec = spec.model_copy(update={**project, "shares": shipment.shares, "models": shipment.models})
     check_spec(spec)
-    return spec, shipment.size
+    return spec
 
 
-def _commit(
-    cluster: Cluster, spec: JobSpec, contents: Contents, placement: Placement, records: Records
-) -> JobSpec:
-    """Record the launch and pin its content. Return the order with its machines."""
+def _record(spec: JobSpec, contents: Contents, placement: Placement, records: Records) -> JobSpec:
+    """Record the launch, and return the order with its machines."""
     workers = [machine.peer for machine in placement.addressed]
     unwilling = [machine.peer for machine in placement.unwilling]
     limits = {"min_nodes": placement.min_nodes, "max_nodes": placement.max_nodes}
-    with Store.of_peer(cluster.calls.directory) as store:
-        records.pin(store, spec.id, spec.digests)
     apart = [share.name for share in contents.shares] + [contents.output] * bool(contents.output)
     root = os.fspath(contents.root)
     records.save_project(

@@ -47,13 +47,10 @@ class Cluster:
         except FrogError as error:
             return Absence.of(error)
 
-    def reserve(self, machines: Iterable[Machine], job_id: str) -> None:
-        """Reserve the workers that can be reached for a job.
+    def reserve(self, machines: Iterable[Machine], job_id: str) -> Answers:
+        """Reserve the workers that can be reached for a job, or return the refusal of one and reserve none.
 
         All launchers proceed in the same order and wait for each other, so one of them gets all its workers.
-
-        Raises:
-            ConfigError: A worker has been taken by another job. None remains reserved then.
         """
         reserved: list[Machine] = []
         for machine in sorted(machines, key=lambda machine: machine.peer):
@@ -62,9 +59,10 @@ class Cluster:
                 reserved.append(machine)
             except ConfigError as error:
                 self._cancel_reservations(reserved, job_id)
-                raise ConfigError(f"The job was not started. {error}") from None
+                return {machine: Absence.of(error)}
             except FrogError:  # it is reported when it does not accept the order
                 continue
+        return {}
 
     def _cancel_reservations(self, machines: Iterable[Machine], job_id: str) -> None:
         for machine in machines:
