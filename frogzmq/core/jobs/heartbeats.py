@@ -138,7 +138,8 @@ class HeartbeatRelay:
     def report_missing_heartbeats(self, now: float, out: list[Effect]) -> None:
         """Warn local members about machines that run the same job but whose heartbeats do not arrive."""
         members = [self._participants[conn] for conn in self._local if conn in self._participants]
-        self.deadline = now + CHECK_INTERVAL_S if members else math.inf
+        self._forget_departed()
+        self.deadline = now + CHECK_INTERVAL_S if members or self._departed else math.inf
         previous, self._missed_checks = self._missed_checks, {}
         warnings: dict[str, None] = {}  # an ordered set, so that the peer logs each warning once per team
         for participant in members:
@@ -151,6 +152,12 @@ class HeartbeatRelay:
                     out.append(SendToProcess(participant.conn, JobNote(text=text)))
                     warnings[f"{participant.join.job}: {text}"] = None
         out.extend(map(Warn, warnings))
+
+    def _forget_departed(self) -> None:
+        """Forget the members of jobs whose record has expired, because the status lists them with it."""
+        records, me = self._directory.records, self._directory.me.peer
+        kept = (each for each in self._departed if (each.participant.join.job, me) in records)
+        self._departed = deque(kept, maxlen=limits.PARTICIPANTS)
 
     def _records_without_heartbeat(self, job: str, now: float) -> list[JobRecordMessage]:
         """Return the records of other machines that list a member but have sent no recent heartbeat."""
