@@ -89,7 +89,8 @@ def make_space(db: Database, directory: Path, max_bytes: int, needed: int) -> li
     problem = f"The store in {directory} needs space for {format_bytes(needed)}"
     if kept + needed <= max_bytes:
         raise StoreFull(
-            f"{problem}, but the disk {disk.mount} has only {format_bytes(disk.free)} free. Free up space, "
+            f"{problem} and leaves {format_bytes(RESERVED_DISK_BYTES)} unused, but the disk {disk.mount} has "
+            f"only {format_bytes(disk.free)} free. Free up space, "
             "or set the peer's `store_dir` setting to a directory on another disk."
         )
     problem += f", but its limit is {format_bytes(max_bytes)}"

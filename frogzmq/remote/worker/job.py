@@ -13,7 +13,7 @@ from pathlib import Path
 from frogzmq.errors import FrogError
 from frogzmq.files import describe_os_error, disk_of
 from frogzmq.keys.keys import peer_id_of
-from frogzmq.remote.worker import lifecycle
+from frogzmq.remote.worker import lifecycle, spare_space
 from frogzmq.remote.worker.exports import Export
 from frogzmq.remote.worker.lifecycle import Effect, Lifecycle, Origin, Outcome, Phase
 from frogzmq.remote.worker.log import JobLog
@@ -199,6 +199,7 @@ class Job:
         return export.wait(wait_s)
 
     def _add_to_store(self, export: Export, other_files: bool) -> None:
+        spare_space.release_if_needed(self._context.resources.directory)
         reply = self.workspace.outputs.export(export.report, other_files=other_files)
         with self._context.changed:
             export.reply = reply

@@ -110,6 +110,7 @@ class JobProcesses:
         command += [str(os.getpid()), *launcher_arguments(spec, installation.nproc)]
         env = {**terminal.UTF8_ENVIRONMENT, **installation.env, WORKER_JOB_VARIABLE: os.fspath(directory)}
         env |= {"PYTHONUNBUFFERED": "1", RESTARTED_VARIABLE: str(int(is_restart))}
+        env["PWD"] = os.path.realpath(working_dir(directory))  # as a shell would set it
         reader, writer = os.pipe()
         try:
             self._group = children.start_group(command, env, stdout=writer, stderr=writer)

@@ -15,6 +15,7 @@ from frogzmq.platform import files
 from frogzmq.remote import accelerators, environments, huggingface
 from frogzmq.remote.names import join_names
 from frogzmq.remote.snapshots import Snapshot, Tree
+from frogzmq.remote.worker import spare_space
 from frogzmq.remote.worker.checkouts import CheckoutCache
 from frogzmq.remote.worker.downloads import Downloader
 from frogzmq.remote.worker.loans import Loan
@@ -104,6 +105,8 @@ class Workspace:
             self._report,
             self._note,
         )
+        if spec.output:
+            spare_space.set_aside(resources.directory)
         models = self._fetch_files(downloader, has_run)
         self.has_files = True
         env |= huggingface.prepare_cache(self._directory / "huggingface", models, env)

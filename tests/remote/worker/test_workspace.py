@@ -9,8 +9,9 @@ import pytest
 from frogzmq.errors import ConfigError, ContentNotFound
 from frogzmq.remote import accelerators
 from frogzmq.remote.environments import Canceled
-from frogzmq.remote.worker import downloads
+from frogzmq.remote.worker import downloads, spare_space
 from frogzmq.remote.worker.processes import working_dir
+from frogzmq.remote.worker.usage import size_on_disk
 from frogzmq.remote.worker.workspace import Resources, Workspace
 from frogzmq.wire.launch import JobSpec
 
@@ -73,3 +74,16 @@ def test_the_log_says_once_why_a_download_is_waiting(resources, monkeypatch):
     [note] = notes
     assert "The files were changed." in note
     assert "launch it again" in note
+
+
+def test_spare_space_is_released_only_on_a_full_disk(resources, job_dir, monkeypatch):
+    resources.directory.mkdir()
+    monkeypatch.setattr(accelerators, "count", lambda env: 0)
+    workspace = Workspace(job_dir, SPEC, resources, Mock(), Mock())
+    workspace.prepare(LAUNCHER, has_run=False)
+    workspace.collect(has_run=False)
+    spare_space.release_if_needed(resources.directory)
+    assert size_on_disk(resources.directory) >= spare_space.SPARE_BYTES
+    monkeypatch.setattr(spare_space, "disk_of", lambda path: Mock(free=0))
+    spare_space.release_if_needed(resources.directory)
+    assert size_on_disk(resources.directory) < spare_space.SPARE_BYTES
