@@ -98,12 +98,16 @@ class OutputDirectory:
         if is_named and is_ahead:
             return False
         if is_ahead or (is_named and step < team_step):
+            # A worker has only a copy, and the next launch ships the user's directory again.
+            is_copy = WORKER_JOB_VARIABLE in environment() and self._checkpoint_path.is_relative_to(
+                Path.cwd()
+            )
             logger.warning(
                 "Resuming the team's run from step %d, and not from %s. To start from that checkpoint "
                 "instead, delete %s.",
                 team_step,
                 latest,
-                self._checkpoint_path,
+                self._checkpoint_path.relative_to(Path.cwd()) if is_copy else self._checkpoint_path,
             )
         return True
 
