@@ -123,6 +123,19 @@ def test_the_owner_of_a_worker_can_discard_results(cluster, gate):
     assert "Nothing was deleted" in a.frogzmq("worker", "clean", "train.py", code=2)
     a.frogzmq("worker", "clean", name)
     assert name not in jobs(laptop)
+    assert "no worker has them any more" in run(laptop, "run", "--on", "a", "--output", "out", "idle.py")
+
+
+def test_a_renamed_project_is_warned_about_its_unfetched_results(cluster, gate, tmp_path, monkeypatch):
+    name = finished_unattended(cluster, gate)
+    monkeypatch.chdir(Path.cwd().rename(tmp_path / "renamed"))
+    text = run(cluster.machines[0], "run", "--on", "a", "--output", "out", "idle.py")
+    assert f"starts without the unfetched results of {name}" in text
+
+
+def test_pwd_is_the_jobs_working_directory(cluster):
+    Path("train.py").write_text("import os; assert os.environ['PWD'] == os.getcwd()", encoding="utf-8")
+    assert "[a] [0] Traceback" not in cluster.machines[0].frogzmq("run", "--on", "a", "train.py")
 
 
 def test_a_launch_warns_if_the_previous_results_cannot_be_fetched(cluster, gate):

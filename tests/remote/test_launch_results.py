@@ -19,7 +19,7 @@ from frogzmq.remote.snapshots import add_snapshot
 from frogzmq.store.disk import Store
 from frogzmq.store.importing import add_path
 from frogzmq.store.scanning import Scope, scan
-from frogzmq.wire.launch import JobState
+from frogzmq.wire.launch import JobState, Results
 
 
 def write(root: Path, files: dict[str, str]) -> None:
@@ -75,7 +75,7 @@ class Laptop:
         )
         return number
 
-    def deliver(self, number, finished, stopped=None, directory=None):
+    def deliver(self, number, finished, stopped=None, directory=None, **options):
         statuses, offers = {}, []
         for machine, files in (finished | (stopped or {})).items():
             write(self.root / "work", files)
@@ -86,8 +86,10 @@ class Laptop:
             shutil.rmtree(self.root / "work")
             state = JobState.FINISHED if machine in finished else JobState.STOPPED
             fields = {"id": str(number) * 32, "created_at": float(number), "output": "out"}
-            statuses[machine] = status(state, **fields)
-        self.delivery = Delivery(Job(statuses), directory or self.out, self.records, self.messages.append)
+            statuses[machine] = status(state, results=Results.UNFETCHED, **fields)
+        self.delivery = Delivery(
+            Job(statuses), directory or self.out, self.records, self.messages.append, **options
+        )
         return self.delivery.run(self.store, offers, self.fetch, again=directory is not None)
 
     def fetch(self, digest, sources, use):
@@ -155,7 +157,8 @@ def test_the_newer_job_wins_in_either_order(laptop, order):
     laptop.launch()
     for job in order:
         laptop.deliver(job, {A: {"model": str(job)}})
-    assert read(laptop.out) == {"model": "2"}
+    displaced = {f"{OTHER_VERSIONS}/job=train.py-111111/model": "1"} if order == (1, 2) else {}
+    assert read(laptop.out) == {"model": "2"} | displaced
     assert laptop.delivery.received == ({A: True} if order == (1, 2) else {})
     assert laptop.deliver(1, {A: {"model": "1"}}, directory=laptop.root / "other")
     assert read(laptop.root / "other") == {"model": "1"}
@@ -197,10 +200,34 @@ def test_results_of_an_offline_machine_are_added_later(laptop):
     laptop.offline = []
     assert laptop.deliver(job, *outputs)
     assert read(laptop.out) == {"model": "final", f"{OTHER_VERSIONS}/b/model": "early"}
-    (laptop.out / "model").unlink()
     assert laptop.deliver(job, *outputs)
     assert "already stored" in laptop.messages[-1]
-    assert not (laptop.out / "model").exists()
+
+
+def test_results_are_stored_again_only_if_all_of_them_are_gone(laptop):
+    job, outputs = laptop.launch(), {A: {"model": "1", "log": "1"}}
+    laptop.deliver(job, outputs)
+    (laptop.out / "log").unlink()
+    assert laptop.deliver(job, outputs)
+    assert read(laptop.out) == {"model": "1"}
+    shutil.rmtree(laptop.out)
+    assert laptop.deliver(job, outputs)
+    assert read(laptop.out) == outputs[A]
+
+
+def test_unfetched_results_that_are_not_stored_are_a_failure(laptop):
+    older, newer = laptop.launch(), laptop.launch()
+    laptop.deliver(newer, {A: {"model": "2"}})
+    assert not laptop.deliver(older, {A: {"model": "1"}})
+
+
+def test_what_a_fetch_before_a_launch_sets_aside_outlives_the_next_results(laptop):
+    job = laptop.launch()
+    write(laptop.out, {"model": "smoke test"})
+    laptop.deliver(job, {A: {"model": "long run"}}, is_requested=False)
+    laptop.deliver(laptop.launch(), {A: {"model": "a"}}, {B: {"model": "b"}})
+    laptop.deliver(laptop.launch(), {A: {"model": "last"}})
+    assert read(laptop.out) == {"model": "last", f"{OTHER_VERSIONS}/job=train.py-111111/a/model": "long run"}
 
 
 def test_pins_are_bounded_and_leave_the_users_pins_alone(laptop, monkeypatch):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -13,10 +14,12 @@ from frogzmq.client.downloads import use_content
 from frogzmq.client.store import StoreClient
 from frogzmq.config import state_dir
 from frogzmq.errors import FrogError
-from frogzmq.remote.launcher.cluster import REQUEST_TIMEOUT_S, Cluster, Survey
+from frogzmq.remote.launcher.cluster import REQUEST_TIMEOUT_S, Answers, Cluster, Survey
+from frogzmq.remote.launcher.contents import Contents
 from frogzmq.remote.launcher.listing import Job, list_jobs
 from frogzmq.remote.launcher.machines import Absence, Machine
-from frogzmq.remote.launcher.records import DeliveryKind, Records
+from frogzmq.remote.launcher.paths import overlap
+from frogzmq.remote.launcher.records import AwaitedRecord, DeliveryKind, Records
 from frogzmq.remote.launcher.results import Delivery, Offer
 from frogzmq.remote.names import join_names, quote, quote_job
 from frogzmq.remote.snapshots import Snapshot
@@ -28,9 +31,10 @@ STALL_TIMEOUT_S = 600.0  # for a worker that makes no progress in reading the fi
 
 
 class Fetch:
-    """Fetches the files of ``job``, from the machines on which it has ended."""
+    """Fetches the files of ``job``, from the machines on which it has ended. See also ``Delivery``."""
 
-    def __init__(self, cluster: Cluster, job: Job, display: JobDisplay) -> None:
+    def __init__(self, cluster: Cluster, job: Job, display: JobDisplay, *, is_requested: bool = True) -> None:
+        self._is_requested = is_requested
         self._cluster = cluster
         self._job = job
         self._display = display
@@ -103,7 +107,9 @@ class Fetch:
         if not machines:
             return {}, True
         runtime = self._cluster.calls.directory
-        delivery = Delivery(self._job, directory, self._records, self._display.say, kind)
+        delivery = Delivery(
+            self._job, directory, self._records, self._display.say, kind, is_requested=self._is_requested
+        )
         try:
             replies = self._request(machines, command, other_files=kind == "others")
             if not replies:
@@ -171,12 +177,8 @@ class Fetch:
             progress(0, 0)
 
 
-def fetch_previous_results(cluster: Cluster, directory: Path, name: str, display: JobDisplay) -> None:
-    """Before a launch, fetch the results that the output ``directory`` is still waiting for, or warn."""
-    records = Records(state_dir(cluster.calls.directory))
-    awaited = records.awaited(directory)
-    if awaited is None:
-        return
+def fetch_previous_results(cluster: Cluster, awaited: AwaitedRecord, name: str, display: JobDisplay) -> None:
+    """Before a launch, fetch the ``awaited`` results of the output directory ``name``, or warn."""
     answers = Survey(
         cluster, [each for each in cluster.machines if each.peer in awaited.workers]
     ).of_connected()
@@ -192,15 +194,37 @@ def fetch_previous_results(cluster: Cluster, directory: Path, name: str, display
         problem = "it has not ended"
     elif job is not None and job.results is not Results.NONE:
         display.say(f"Fetching the results of job {job.full_name} into {name} first.")
-        if Fetch(cluster, job, display).results(None, silent):
+        if Fetch(cluster, job, display, is_requested=False).results(None, silent):
             return
         problem = "they could not be fetched"
     elif silent:
         problem = f"{join_names(machine.name for machine in silent)} cannot be reached"
     else:
-        records.settle(awaited.id)
-        return
+        Records(state_dir(cluster.calls.directory)).settle(awaited.id)
+        if job is not None:  # it has no results
+            return
+        problem, later = "no worker has them any more", "Another machine may have fetched them."
     display.say(
         f"warning: {name} lacks the results of the previous job {awaited.job}, because {problem}. This job "
         f"starts without them. {later}"
     )
+
+
+def warn_about_unfetched(
+    cluster: Cluster, answers: Answers, contents: Contents, awaited_id: str, display: JobDisplay
+) -> None:
+    """Name this machine's other unfetched results that seem to belong into the output directory."""
+    records = Records(state_dir(cluster.calls.directory))
+    names = []
+    for job in list_jobs(answers) if contents.output else ():
+        info = job.info
+        is_open = job.results is Results.UNFETCHED and info.id != awaited_id
+        if is_open and info.launcher == cluster.calls.me.peer and overlap(info.output, contents.output):
+            project = records.project(info.id)  # its directory may have been renamed
+            if project and (Path(project.root) == contents.root or not os.path.isdir(project.root)):
+                names.append(job.full_name)
+    if names:
+        display.say(
+            f"warning: This job starts without the unfetched results of {join_names(names)}. To fetch them, "
+            f"run `frogzmq logs {quote_job(names[0])} --output DIR`."
+        )

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from frogzmq.cli.jobs.connect import find_machines, open_cluster
 from frogzmq.cli.jobs.display import JobDisplay
-from frogzmq.cli.jobs.fetching import fetch_previous_results
+from frogzmq.cli.jobs.fetching import fetch_previous_results, warn_about_unfetched
 from frogzmq.cli.jobs.session import Destinations, JobSession
 from frogzmq.cli.options import DEFAULT_MAX_RESTARTS
 from frogzmq.client.store import StoreClient
@@ -85,7 +85,7 @@ def _launch(command: CommandLine, options: LaunchOptions) -> int:
     nnodes = None if options.nnodes is None else as_range(options.nnodes, "--nnodes")
     records = Records(state_dir(locate_runtime_dir(explicit=options.runtime)[0]))
     with JobDisplay("run") as display, Store.of_peer(options.runtime) as store, ExitStack() as holds:
-        _catch_up(command, options, records, display)
+        awaited_id = _catch_up(command, options, records, display)
         here = Surroundings(Path.cwd(), environment(), store, records.result_directories())
         contents = check_contents(command, here, display.say)
         is_elastic = bool(contents.elastic_api) if options.nnodes is None else ":" in options.nnodes
@@ -94,7 +94,9 @@ def _launch(command: CommandLine, options: LaunchOptions) -> int:
         with open_cluster(options.runtime, persistent=True) as cluster:
             seal_order(cluster.keys, [], spec)  # fails if it is too large
             machines = find_machines(cluster, options.on) if demand.is_named else cluster.machines
-            placement = _choose_machines(cluster, machines, demand, {})
+            answers = _survey(cluster, machines, demand)
+            _place(cluster, answers, demand)  # fails before the files are read
+            warn_about_unfetched(cluster, answers, contents, awaited_id, display)
             chosen_at = time.monotonic()
             if contents.output:
                 records.save_launch(spec.id, contents.root, contents.output, contents.output_files)
@@ -103,11 +105,8 @@ def _launch(command: CommandLine, options: LaunchOptions) -> int:
             records.pin(store, spec.id, spec.digests)
             try:
                 if time.monotonic() > chosen_at + MAX_SURVEY_AGE_S:
-                    placement = _choose_machines(cluster, machines, demand, {})
-                refusals: Answers = {}
-                while refusal := cluster.reserve(placement.accepting, spec.id):  # another launch was faster
-                    refusals |= refusal
-                    placement = _choose_machines(cluster, machines, demand, refusals)
+                    answers = _survey(cluster, machines, demand)
+                placement = _reserve(cluster, spec.id, answers, demand)
             except ConfigError:
                 records.unpin(store, spec.id)
                 raise
@@ -125,13 +124,16 @@ def _launch(command: CommandLine, options: LaunchOptions) -> int:
             return _run(cluster, spec, placement, options, display)
 
 
-def _catch_up(command: CommandLine, options: LaunchOptions, records: Records, display: JobDisplay) -> None:
-    """Fetch the previous results of the output directory, so that the script can resume from them."""
+def _catch_up(command: CommandLine, options: LaunchOptions, records: Records, display: JobDisplay) -> str:
+    """Fetch the output directory's previous results, so that the script can resume. Return their job's id."""
     root = Path.cwd().resolve()
     output = "" if command.output is None else output_directory(root, command.output)
-    if output and records.awaited(root / output):
-        with open_cluster(options.runtime, persistent=True) as cluster:
-            fetch_previous_results(cluster, root / output, output, display)
+    awaited = records.awaited(root / output) if output else None
+    if awaited is None:
+        return ""
+    with open_cluster(options.runtime, persistent=True) as cluster:
+        fetch_previous_results(cluster, awaited, output, display)
+    return awaited.id
 
 
 def _draft_spec(
@@ -161,9 +163,7 @@ def _draft_spec(
     return spec
 
 
-def _choose_machines(
-    cluster: Cluster, machines: list[Machine], demand: Demand, refusals: Answers
-) -> Placement:
+def _survey(cluster: Cluster, machines: list[Machine], demand: Demand) -> Answers:
     def is_enough(answers: Answers) -> bool:
         if demand.is_named and not demand.is_elastic:
             return Absence(Cause.OFFLINE) not in answers.values()
@@ -175,7 +175,19 @@ def _choose_machines(
         survey.of_connected(ELASTIC_SURVEY_S)
     else:
         survey.of_connected()
-    answers = survey.until(is_enough) | refusals
+    return survey.until(is_enough)
+
+
+def _reserve(cluster: Cluster, job_id: str, answers: Answers, demand: Demand) -> Placement:
+    """Choose and reserve the machines. If another launch takes one first, choose again."""
+    refusals: Answers = {}
+    while refusal := cluster.reserve((placement := _place(cluster, answers, demand)).accepting, job_id):
+        refusals |= refusal
+        answers = _survey(cluster, list(answers), demand) | refusals
+    return placement
+
+
+def _place(cluster: Cluster, answers: Answers, demand: Demand) -> Placement:
     return place(answers, demand, next(each.name for each in cluster.machines if each.is_local))
 
 

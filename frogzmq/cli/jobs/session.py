@@ -149,6 +149,8 @@ class JobSession:
             self._display.say(f"To follow it again, run `frogzmq logs -f {self._name}`.")
         else:
             release(self._cluster, self._follower.job_id)
+        if not statuses and supervisor.outcome is not Outcome.UNKNOWN:  # no worker has accepted it
+            Records(state_dir(self._cluster.calls.directory)).settle(self._follower.job_id)
         if any(status.state.is_final for status in statuses.values()):
             fetch = Fetch(self._cluster, Job(statuses), self._display)
             silent = [

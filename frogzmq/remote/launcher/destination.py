@@ -14,8 +14,9 @@ from frogzmq.platform import files
 from frogzmq.remote.launcher.merging import Choice, LocalFile, Merge, Version, checkpoint_directories
 from frogzmq.remote.launcher.records import LINK_PREFIX, Fingerprint, fingerprint
 from frogzmq.remote.names import count_files, join_names
-from frogzmq.remote.project import OTHER_VERSIONS, is_left_out
+from frogzmq.remote.project import OTHER_VERSIONS, is_left_out, is_never_shipped
 
+_JOB_PREFIX = "job="  # of the other versions that are never deleted; no machine's directory has it
 Staged = Mapping[tuple[str, str], Path]  # by relative path and digest
 
 
@@ -171,19 +172,49 @@ class Destination:
         is_file = target.is_symlink() or target.is_file()
         return known is not None and is_file and fingerprint(target, known) == known
 
-    def set_aside(self, merge: Merge, staged: Staged, *, replace: bool) -> None:
-        """Keep the versions that were not stored in place. With ``replace``, earlier ones are deleted."""
-        root = self._directory / OTHER_VERSIONS
-        if replace and root.exists():
-            shutil.rmtree(root)
-        if not merge.differing and not merge.conflicts:
+    def keep_displaced(self, merge: Merge, base: Mapping[str, Fingerprint], job: str) -> None:
+        """Keep the results of ``job``, if the merge would replace some that are not in its ``base``."""
+        unseen = [
+            path
+            for path, file in self.delivered.items()
+            if path not in base or base[path].digest != file.digest
+        ]
+        unseen = [path for path in unseen if not any(map(is_never_shipped, path.split("/")))]
+        if {*merge.deletions, *(choice.path for choice in merge.writes)}.isdisjoint(unseen):
             return
+        root = self._make_other_versions() / _job_directory(job)
+        for path in unseen:
+            (root / path).parent.mkdir(parents=True, exist_ok=True)
+            files.remove(root / path)
+            shutil.copy2(self._directory / path, root / path, follow_symlinks=False)
+        self._report(
+            f"warning: These results replace those of job {job}, which this job did not start from. A copy "
+            f"is in {os.path.join(self._name, OTHER_VERSIONS, root.name)}."
+        )
+
+    def _make_other_versions(self) -> Path:
+        root = self._directory / OTHER_VERSIONS
         root.mkdir(exist_ok=True)
         (root / ".gitignore").write_text("*\n", encoding="utf-8")
+        return root
+
+    def delete_other_versions(self) -> None:
+        """Delete the versions that the previous results have set aside, except those that are kept by job."""
+        root = self._directory / OTHER_VERSIONS
+        temporary = [path for path in root.glob("*/") if not path.name.startswith(_JOB_PREFIX)]
+        for path in temporary if any(root.glob(f"{_JOB_PREFIX}*")) else [root]:
+            if path.is_dir():
+                shutil.rmtree(path)
+
+    def set_aside(self, merge: Merge, staged: Staged, lasting_for: str) -> None:
+        """Keep the versions that were not stored in place: permanently, if ``lasting_for`` names the job."""
+        if not merge.differing and not merge.conflicts:
+            return
+        root = self._make_other_versions() / (_job_directory(lasting_for) if lasting_for else "")
         for choice in (*merge.differing, *merge.conflicts):
-            machine = re.sub(r"^\.|[^\w.-]", "_", choice.machine)
-            _move(staged[choice.path, choice.digest], root / machine / choice.path)
-        where = os.path.join(self._name, OTHER_VERSIONS) + " until the next results arrive" * replace
+            _move(staged[choice.path, choice.digest], root / _safe_name(choice.machine) / choice.path)
+        where = os.path.join(self._name, root.relative_to(self._directory))
+        where += "" if lasting_for else " until the next results arrive"
         if merge.conflicts:
             paths = join_names(sorted({choice.path for choice in merge.conflicts}, key=len))
             self._report(
@@ -197,6 +228,14 @@ class Destination:
                 f"These files differ between the machines: {paths}. The versions of {machines} are in "
                 f"{where}."
             )
+
+
+def _safe_name(name: str) -> str:
+    return re.sub(r"^\.|[^\w.-]", "_", name)
+
+
+def _job_directory(job: str) -> str:
+    return _JOB_PREFIX + _safe_name(job)
 
 
 def _move(source: Path, target: Path) -> None:

@@ -26,7 +26,7 @@ from frogzmq.remote.snapshots import Snapshot, Tree
 from frogzmq.store import staging
 from frogzmq.store.checkout import extract
 from frogzmq.store.disk import Store
-from frogzmq.wire.launch import JobState
+from frogzmq.wire.launch import JobState, Results
 
 _DIGEST_CHARS = 64
 
@@ -46,6 +46,9 @@ class Offer(NamedTuple):
 class Delivery:
     """Brings the results of a job that has ended into ``directory``. ``report`` receives the messages.
 
+    Args:
+        is_requested: False if the user has not asked for this, and so cannot save the other versions in time.
+
     Attributes:
         received: The machines whose files are now here, and whether none of them was skipped.
     """
@@ -57,7 +60,10 @@ class Delivery:
         records: Records,
         report: Callable[[str], None],
         kind: DeliveryKind = "output",
+        *,
+        is_requested: bool = True,
     ) -> None:
+        self._is_requested = is_requested
         self.received: dict[Machine, bool] = {}
         self._job = job
         self._kind = kind
@@ -114,8 +120,11 @@ class Delivery:
                 f"{self._name} has the {self._what} of the newer job {previous.job}, so those of this job "
                 f"are not stored there. {self._advice('OTHER_DIRECTORY')}"
             )
-            return not again
-        if is_same_job and outputs.keys() <= set(previous.digests) and not again:
+            return not again and self._job.results is not Results.UNFETCHED
+        is_gone = bool(previous.files) and not any(
+            os.path.lexists(self._directory / p) for p in previous.files
+        )
+        if is_same_job and outputs.keys() <= set(previous.digests) and not again and not is_gone:
             self._report(f"The {self._what} were already stored in {self._name}.")
             self.received = {machine: True for machines in outputs.values() for machine in machines}
             return True
@@ -186,8 +195,13 @@ class Delivery:
         is_output = self._kind == "output"
         try:
             empty = incoming.empty_directories if is_output else set()
+            if previous.job != self._job.full_name:
+                destination.keep_displaced(merge, self._base, previous.job)
             destination.apply(merge, incoming.staged, incoming.directories, empty, self._what)
-            destination.set_aside(merge, incoming.staged, replace=is_output)
+            if is_output:
+                destination.delete_other_versions()
+            is_temporary = is_output and self._is_requested
+            destination.set_aside(merge, incoming.staged, "" if is_temporary else self._job.full_name)
             record.digests = [key for key in versions if key not in self._incomplete]
         finally:  # after an interruption, the files that were written must not count as the user's
             record.files = destination.delivered
