@@ -200,7 +200,7 @@ def clean(
 ) -> None:
     """Free disk space: delete the files and logs of jobs that have ended, and cached data and environments.
 
-    Results that nobody has fetched are kept, unless you name their jobs or pass --unfetched. So is everything
+    Unfetched results are kept, unless you name their jobs or pass --unfetched. So is everything
     that a running job uses.
     """
     from frogzmq.remote.worker.storage import clean_while_stopped, find_ended_jobs

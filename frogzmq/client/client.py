@@ -96,7 +96,7 @@ class Client(PeerSession):
         self._closed = False
         explicit_dir = Path(runtime_dir) if runtime_dir is not None else None
         self._upgrade_tried = False
-        # what the other ranks are told about an uncaught exception
+        # describes an uncaught exception to the other ranks
         self.describe_error: Callable[[BaseException], str] = lifecycle.summarize_error
         self.jobs = JobCalls(self)
         self.queries = PeerQueries(self)

@@ -22,7 +22,11 @@ def read_teams(snapshot: dict[str, Any]) -> Teams:
     alive: dict[str, set[MemberKey]] = {}
     local = []
     for row in snapshot["jobs"]:
-        pids = [party["pid"] for party in row["parties"] if party["state"] == "member" and row["reachable"]]
+        pids = [
+            participant["pid"]
+            for participant in row["parties"]
+            if participant["state"] == "member" and row["reachable"]
+        ]
         alive.setdefault(row["job"], set()).update((row["peer"], pid) for pid in pids)
         for each in row["local_members"]:
             partners = frozenset((peer, pid) for peer, pid in each["partners"])
@@ -42,8 +46,10 @@ def needs_other_machines(runtime: Path | None, is_relevant: Callable[[int], bool
         return False
     done = {each.pid for each in read_teams(snapshot).local if each.is_present and each.is_done}
     return any(
-        party["state"] in ("waiting", "member") and party["pid"] not in done and is_relevant(party["pid"])
+        participant["state"] in ("waiting", "member")
+        and participant["pid"] not in done
+        and is_relevant(participant["pid"])
         for row in snapshot["jobs"]
         if row["peer"] == snapshot["me"]["peer"]
-        for party in row["parties"]
+        for participant in row["parties"]
     )

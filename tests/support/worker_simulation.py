@@ -28,7 +28,7 @@ from frogzmq.wire import launch
 from frogzmq.wire.launch import JobSpec, JobState, JobStatus, Share
 
 KEPT_JOBS = 2
-CRASH_SITES = ("_remove", "_trim", "save", "copy_linked_files", "give_back", "take", "_accept")
+CRASH_SITES = ("_remove", "_trim", "save", "copy_linked_files", "return_to_cache", "take", "_accept")
 """Functions of the worker. A crash can happen anywhere, but those are counted and aimed at."""
 
 

@@ -54,7 +54,7 @@ RELAY_IDLE_S = 30.0  # a link that is needed only for relaying becomes idle afte
 # An unreachable peer counts as offline again if it has not used its other protocol version for this long.
 # That exceeds the delay between redials, because it may be the only side that can connect.
 MISMATCH_RETENTION_S = 60.0
-# Gossip probes arrive every few seconds. If no other machine is heard from for this long, this one may have
+# Gossip probes arrive every few seconds. If no other machine sends anything for this long, this one may have
 # been offline.
 ISOLATED_AFTER_S = 6.0
 
@@ -91,7 +91,7 @@ class PeerTable:
         self._changed: list[Contact | Seed] = []
         self._timers: list[tuple[float, int, Contact | Seed]] = []
         self._timer_count = self._nonce = self._last_epoch = 0
-        self._network_heard_at = -math.inf  # when anything last arrived from another machine
+        self._network_traffic_at = -math.inf  # when anything last arrived from another machine
 
     @property
     def me(self) -> Identity:
@@ -821,14 +821,14 @@ class PeerTable:
     # A connection whose address is gone does not close: it just stays silent. And after an outage, both TCP
     # and the redials wait for about as long as it lasted. Neither is waited for if there is evidence that the
     # network has changed: either machine has new addresses, the other peer has opened a new connection, or
-    # this machine hears from the network again.
+    # this machine receives traffic again.
 
     def _on_network_traffic(self, sender: Contact, now: float) -> None:
         if sender.is_on_machine_of(self._dialer.me):
             return
-        if now - self._network_heard_at > ISOLATED_AFTER_S:
+        if now - self._network_traffic_at > ISOLATED_AFTER_S:
             self._reconnect_all(now, addresses_changed=False, skip=sender)
-        self._network_heard_at = now
+        self._network_traffic_at = now
 
     def _reconnect_all(self, now: float, *, addresses_changed: bool, skip: Contact | None = None) -> None:
         for contact in self.contacts.values():
@@ -854,8 +854,8 @@ class PeerTable:
             contact.replace_at = min(contact.replace_at, now)
         if contact.state in ATTACHED:
             # A link that a job needs is pinged all the time, and replaced if it is silent.
-            in_doubt = addresses_changed or now - contact.link_active_at > settings.probe_timeout_s
-            if contact.idle and in_doubt and not contact.is_on_machine_of(self.me):
+            needs_check = addresses_changed or now - contact.link_active_at > settings.probe_timeout_s
+            if contact.idle and needs_check and not contact.is_on_machine_of(self.me):
                 timeout_s = settings.probe_timeout_s + 4 * max(contact.rtt.smoothed, 0.0)
                 contact.reply_by = min(contact.reply_by, now + timeout_s)
                 contact.ping_at = now

@@ -1,4 +1,4 @@
-"""What the files of a source directory say about it, as far as that can be told without a build."""
+"""The facts about a source directory that can be read from its files without a build."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A worker's short-lived memory of launchers: who has reserved it, and whom it has refused."""
+"""A worker's short-lived state about launchers: its reservation, and its recent refusals."""
 
 from __future__ import annotations
 

@@ -102,7 +102,7 @@ class Loan:
         with suppress(OSError):  # it may exist, and on Windows links need a privilege
             content.symlink_to(self._path, self._path.is_dir())
 
-    def give_back(self) -> None:
+    def return_to_cache(self) -> None:
         """Return the data to the cache. If that fails, it remains among the job's files."""
         with suppress(OSError, FrogError):
             if (content := self._origin()) is not None and content.parent.is_dir():

@@ -14,7 +14,7 @@ MAX_FRACTION = 1 / 8  # of the free space
 _NAME = "spare-space"
 
 
-def set_aside(directory: Path) -> None:
+def allocate(directory: Path) -> None:
     """Create the file in the worker's ``directory``, unless it is large enough already."""
     path = directory / _NAME
     with suppress(OSError):

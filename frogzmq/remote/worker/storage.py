@@ -1,6 +1,6 @@
 """A worker's jobs on its disk: which are kept, and whether there is space for another one.
 
-The files of the last few jobs are kept. Of an older job, only results that nobody has fetched remain.
+The files of the last few jobs are kept. Of an older job, only unfetched results remain.
 """
 
 from __future__ import annotations

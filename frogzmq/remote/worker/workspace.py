@@ -106,7 +106,7 @@ class Workspace:
             self._note,
         )
         if spec.output:
-            spare_space.set_aside(resources.directory)
+            spare_space.allocate(resources.directory)
         models = self._fetch_files(downloader, has_run)
         self.has_files = True
         env |= huggingface.prepare_cache(self._directory / "huggingface", models, env)
@@ -183,7 +183,7 @@ class Workspace:
                 )
             finally:
                 for loan in self._loans:
-                    loan.give_back()
+                    loan.return_to_cache()
             return self.outputs.summarize_others() if has_run and self._root.is_dir() else ""
 
     def delete_other_files(self) -> None:

@@ -73,9 +73,9 @@ class Borrower:
                 loan.take(self._lender.downloader, self._lender.notes.append, has_run=has_run)
         return self
 
-    def give_back(self):
+    def return_to_cache(self):
         for loan in self._loans:
-            loan.give_back()
+            loan.return_to_cache()
         return self
 
 
@@ -120,7 +120,7 @@ def test_the_next_job_gets_the_same_files_without_a_copy(lender, path, file):
             assert job.data.resolve() == job.data.parent.resolve() / "data"
             assert os.path.samestat(os.fstat(first.fileno()), (job.data / file).stat())
             assert is_readable(lender.store, share)
-            job.give_back()
+            job.return_to_cache()
             assert not os.path.lexists(job.data)
             assert is_readable(lender.store, share)
             job = lender.job(share).take()
@@ -161,7 +161,7 @@ def test_what_a_job_does_to_a_directory_stays_with_it(lender, tmp_path, edit):
     own = write_tree(job.data.with_name("own"), {"x": b"x"})
     let_the_file_clock_tick(tmp_path)
     action(job.data)
-    job.give_back()
+    job.return_to_cache()
     assert describe(lender.job(share).take().data) == describe(lender.source)
     assert (read_tree(job.data), read_tree(own)) == (remaining, {"x": b"x"})
 
@@ -175,7 +175,7 @@ def test_what_a_job_does_to_a_single_file_is_not_seen_by_the_next(lender, tmp_pa
     job = lender.job(share).take()
     let_the_file_clock_tick(tmp_path)
     edit(job.data)
-    (job.restart().take(has_run=True) if restarts else job).give_back()
+    (job.restart().take(has_run=True) if restarts else job).return_to_cache()
     assert describe(lender.job(share).take().data) == describe(lender.source / "a.txt")
 
 
@@ -185,7 +185,7 @@ def test_a_result_that_is_a_hard_link_to_shared_data_is_safe_from_the_next_job(l
     job = lender.job(share).take()
     let_the_file_clock_tick(tmp_path)
     os.link(job.data / file, result := job.data.with_name("result"))
-    job.give_back()
+    job.return_to_cache()
     (lender.job(share).take().data / file).write_bytes(b"overwritten")
     assert result.read_bytes() == b"first"
 
@@ -199,14 +199,14 @@ def test_two_shares_with_the_same_digest_are_independent(lender):
         )
         (job.data / "a.txt").write_bytes(b"changed")
         assert describe(job.data.with_name("nested") / "twin") == describe(lender.source)
-        job.give_back()
+        job.return_to_cache()
     assert len(list(lender.cache.directory.iterdir())) == 2
 
 
 def test_changed_attributes_are_applied_without_a_copy(lender):
     job = lender.job(lender.share()).take()
     with (job.data / "a.txt").open("rb") as first:
-        job.give_back()
+        job.return_to_cache()
         (lender.source / "a.txt").chmod(0o640)
         os.utime(lender.source / "a.txt", (1000.5, 1000.5))
         (lender.source / "link").rename(lender.source / "renamed")
@@ -227,10 +227,10 @@ def test_a_crash_while_borrowing_is_harmless(lender, path, is_resumed):
         if is_resumed:
             assert describe(job.take().data) == describe(lender.source / path)
             assert is_readable(lender.store, share)
-        assert not os.path.lexists(job.give_back().data)
+        assert not os.path.lexists(job.return_to_cache().data)
         job = lender.job(share).take()
         assert describe(job.data) == describe(lender.source / path)
-        job.give_back()
+        job.return_to_cache()
         if not has_crashed:
             break
     assert count > 10
@@ -242,8 +242,8 @@ def test_a_crash_while_giving_back_loses_nothing(lender):
         job = lender.job(share).take()
         assert describe(job.data) == describe(lender.source)
         write_tree(job.data, written)
-        has_crashed = crashes(job.give_back, count, lender.store.directory)
-        assert read_tree(job.restart().give_back().data) == written
+        has_crashed = crashes(job.return_to_cache, count, lender.store.directory)
+        assert read_tree(job.restart().return_to_cache().data) == written
         if not has_crashed:
             break
     assert count > 5
@@ -266,14 +266,14 @@ def test_a_cache_on_another_file_system_is_copied_from(lender, monkeypatch, path
 
     monkeypatch.setattr(files, "replace", replace)
     share = lender.share(path)
-    lender.job(share).take().give_back()
+    lender.job(share).take().return_to_cache()
     for count in itertools.count():
         job = lender.job(share)
         has_crashed = crashes(job.take, count, lender.store.directory)
         assert describe(job.restart().take().data) == describe(lender.source / path)
         changed = job.data if path else job.data / "a.txt"
         changed.write_bytes(b"changed")
-        job.restart().take(has_run=True).give_back()
+        job.restart().take(has_run=True).return_to_cache()
         assert changed.read_bytes() == b"changed"
         if not has_crashed:
             break
@@ -297,7 +297,7 @@ def test_a_job_of_the_previous_release_continues(lender, has_run):
     job.data.symlink_to(content)
     assert read_tree(job.take(has_run).data) == DATA
     write_tree(job.data, {"new": b"new"})
-    job.give_back()
+    job.return_to_cache()
     assert read_tree(lender.job(share).take().data) == DATA
 
 
