@@ -8,7 +8,8 @@ import numpy as np
 from torch import Tensor
 
 from frogzmq.client.group import GroupHandle
-from frogzmq.tensors.conversion import Bytes, as_bytes, host_copy
+from frogzmq.tensors.conversion import Bytes, as_bytes
+from frogzmq.tensors.packing import host_copies
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 
 
@@ -19,7 +20,7 @@ def share_buffers(
     post: Callable[[Descriptor, Bytes | None, list[Bytes]], None],
 ) -> dict[str, Tensor]:
     """Return host copies of ``buffers``, which hold the values of ``root`` once the operation completes."""
-    copies = {name: host_copy(buffer) for name, buffer in buffers.items()}
+    copies = host_copies(buffers)
     parts = [as_bytes(copy) for copy in copies.values()]
     size = sum(map(len, parts))
     is_root = root == group.rank

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -10,7 +12,7 @@ import torch
 from torch import Tensor
 
 from frogzmq.backend.errors import BadTensor, UnsupportedType
-from frogzmq.tensors.accelerator import is_accelerator
+from frogzmq.tensors.accelerator import is_accelerator, need_one_thread
 from frogzmq.tensors.conversion import TORCH_DTYPES, Bytes, as_bytes, as_carrier_dtype, is_plain, read_bytes
 from frogzmq.tensors.staging import OutputStaging
 from frogzmq.types import DTYPES
@@ -176,3 +178,25 @@ def output_buffers(tensors: Sequence[Tensor]) -> tuple[list[Bytes], Callable[[],
             write_back()
 
     return sinks, finish
+
+
+class DeferredWriteBacks:
+    """A group's results that are on the host, but that the receiving thread may not copy to their device.
+
+    The caller copies all of them whenever it finds any operation of the group complete. A barrier therefore
+    completes earlier operations, as it does on the CPU.
+    """
+
+    def __init__(self) -> None:
+        self._ready: deque[Callable[[], None]] = deque()
+
+    def wrap(self, finish: Callable[[], None] | None, outputs: Sequence[Tensor]) -> Callable[[], None] | None:
+        """Return a replacement for the function from ``output_buffers`` that any thread may call."""
+        if finish is None or not need_one_thread(outputs):
+            return finish
+        self.run()  # bounds the queue if the caller never waits
+        return partial(self._ready.append, finish)
+
+    def run(self) -> None:
+        while self._ready:
+            self._ready.popleft()()

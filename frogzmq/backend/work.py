@@ -1,7 +1,8 @@
 """torch ``Work`` handles for one or several operations in flight, and their futures.
 
 Futures are created only on demand, because a future costs more than a small op. They are completed on threads
-that are allowed to block, because the callbacks of DDP communication hooks wait for further collectives.
+that are allowed to block, because the callbacks of DDP communication hooks wait for further collectives. On a
+device that only the caller's thread may use, such as MPS, ``get_future`` waits for the operation instead.
 
 **Errors keep their type on every path to the caller.** ``dist.*``, functional collectives and FSDP call
 ``Work.wait``, which raises the error in Python. DDP's reducer instead reads the *value* of a future in C++ at
@@ -33,6 +34,7 @@ from torch.autograd.graph import _engine_run_backward
 from torch.distributed import Work
 from torch.utils._pytree import tree_leaves
 
+from frogzmq.backend.buffers import DeferredWriteBacks
 from frogzmq.backend.errors import FrogError, in_nested_backward, profiled_wait, to_torch_error, untraced
 from frogzmq.backend.timeouts import Duration, to_seconds
 from frogzmq.client.group import GroupHandle
@@ -43,11 +45,12 @@ from frogzmq.client.segments import Series
 from frogzmq.core.events import ANY_RANK
 from frogzmq.errors import FrogError as PlainError
 from frogzmq.platform import forks
-from frogzmq.tensors.accelerator import accelerator_of
+from frogzmq.tensors.accelerator import accelerator_of, need_one_thread
 
 IDLE_TIMEOUT_S = 30.0  # A thread that completes futures exits after it has been idle this long.
 MAX_THREADS = 32
 """The maximum number of threads that complete futures. Each callback that blocks on a collective uses one."""
+_NO_WRITE_BACKS = DeferredWriteBacks()
 
 
 @untraced
@@ -230,6 +233,19 @@ class GroupWork(Work):
             raise error
         return list(self.outputs)
 
+    def _complete_in_calling_thread(self, future: FrogFuture, *, after_backward: bool = False) -> None:
+        """Wait for the work and complete ``future``, either now or at the end of the backward pass."""
+
+        def wait_for_outputs() -> list[torch.Tensor]:
+            self.wait()
+            return self._finish()
+
+        complete = partial(future.complete_with, wait_for_outputs)
+        if after_backward:
+            torch.autograd.Variable._execution_engine.queue_callback(complete)
+        else:
+            complete()
+
     def source_rank(self) -> int:
         raise FrogError(f"{self._name}: source_rank() is not defined for this operation.")
 
@@ -246,12 +262,14 @@ class FrogWork(GroupWork):
         outputs: Sequence[torch.Tensor],
         name: str,
         root: int = -1,
+        write_backs: DeferredWriteBacks = _NO_WRITE_BACKS,
     ) -> None:
         super().__init__()
         self._op = op
         self.outputs = outputs
         self._name = name
         self._root = root
+        self._write_backs = write_backs
 
     @profiled_wait
     def wait(self, timeout: Duration | None = None) -> bool:
@@ -265,6 +283,7 @@ class FrogWork(GroupWork):
             self._op.wait(seconds if seconds is None or seconds > 0 else None)
         except PlainError as error:
             raise to_torch_error(error) from None
+        self._write_backs.run()
         return True
 
     @property
@@ -276,10 +295,12 @@ class FrogWork(GroupWork):
         return self._op.done
 
     def is_completed(self) -> bool:
-        return self._op.is_done()
+        is_done = self._op.is_done()
+        self._write_backs.run()
+        return is_done
 
     def is_success(self) -> bool:
-        return self._op.is_done() and self._op.error is None
+        return self.is_completed() and self._op.error is None
 
     def exception(self) -> FrogError | None:
         error = self._op.error if self._op.done else None
@@ -289,13 +310,15 @@ class FrogWork(GroupWork):
         by_ddp = queue_wait_if_called_by_ddp(self)
         if self._future is None:
             future = self._future = FrogFuture(self.outputs)
-            # DDP's future is held only by C++, so it has no callbacks that could block. It can therefore be
-            # completed directly, without the thread pool.
-            if by_ddp and not isinstance(self._op, MessageHandle):
-                # Normally DDP calls this from an autograd node and waits at the end of the backward pass. The
-                # exception is the first iteration with `static_graph`: DDP then reduces its buckets after the
-                # pass has ended, and waits for them immediately.
-                waits_later = torch._C._current_autograd_node() is not None
+            # Normally DDP calls this from an autograd node and waits at the end of the backward pass. The
+            # exception is the first iteration with `static_graph`: DDP then reduces its buckets after the
+            # pass has ended, and waits for them immediately.
+            waits_later = by_ddp and torch._C._current_autograd_node() is not None
+            if need_one_thread(self.outputs):
+                self._complete_in_calling_thread(future, after_backward=waits_later)
+            elif by_ddp and not isinstance(self._op, MessageHandle):
+                # DDP's future is held only by C++, so it has no callbacks that could block. It can therefore
+                # be completed directly, without the thread pool.
                 self._op.add_done_callback(lambda _: future.complete_with(self._finish), waited=waits_later)
             else:
                 self._op.add_done_callback(
@@ -360,8 +383,11 @@ class CompositeWork(GroupWork):
     def get_future(self) -> FrogFuture:
         if self._future is None:
             future = self._future = FrogFuture(self.outputs)
-            futures = [work.get_future() for work in self._works]
-            torch.futures.collect_all(futures).add_done_callback(lambda _: future.complete_with(self._finish))
+            if need_one_thread(self.outputs):
+                self._complete_in_calling_thread(future)
+            else:
+                all_done = torch.futures.collect_all([work.get_future() for work in self._works])
+                all_done.add_done_callback(lambda _: future.complete_with(self._finish))
         queue_wait_if_called_by_ddp(self)
         return self._future
 

@@ -35,6 +35,7 @@ from frogzmq.team.scaler import LossScaling, find_enabled_scaler
 from frogzmq.team.schedule import Spans
 from frogzmq.team.signals import SignalGuard
 from frogzmq.team.state.shared import SharedState
+from frogzmq.tensors.accelerator import describe_devices
 from frogzmq.text import list_some
 from frogzmq.wire.messages.heartbeats import StopRequest
 from frogzmq.wire.team import RUN_ID_BYTES, UNBOUNDED_END, MetricTotals, Position
@@ -196,6 +197,7 @@ class TrainingLoop(ABC):
         except BaseException:
             self.source.close()
             raise
+        member.log(f"This member trains on {describe_devices(self._model.parameters())}.")
         self._loader = ScreenedLoader(self.source, member)
         self.feed = BatchFeed(self._loader, self.plan.batcher, self._seed)
         self._signals = signals = SignalGuard(member)
@@ -272,6 +274,7 @@ class TrainingLoop(ABC):
     ) -> Any:
         """Return what the loop receives for ``batch``. ``upcoming`` forecasts the following local batches."""
         self.loaded = batch.spans
+        self._loss_scaling.start_step()
         accumulator = Accumulator(self._model, schedule.count(batch.spans), weight_per_sample)
         self._accumulator = accumulator
         self.feed.start(batch, upcoming)

@@ -26,9 +26,10 @@ from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.team.session import TeamSession, is_recoverable
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.checkpoint.resume import ReplicatedState, find_start, seal
-from frogzmq.team.state.content import Content
+from frogzmq.team.state.content import Content, StateChunk
 from frogzmq.team.state.transfer.donor import Donor
 from frogzmq.team.state.transfer.fetcher import StateFetcher
+from frogzmq.tensors.handoff import Handoff
 from frogzmq.wire.messages.heartbeats import Batching, LoadingSamples, StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, Position, Setup
 
@@ -70,7 +71,8 @@ class TeamMember:
     """One process's membership in a team. Creating it loads the checkpoint and starts the heartbeats.
 
     One thread calls ``next_step``, ``step_result`` and ``evaluation_result``, which block. The member opens
-    and closes ``session``. See ``Rules`` for ``is_complete``, and ``Donor`` for ``saves_memory``.
+    and closes ``session``. See ``Rules`` for ``is_complete``, and ``Donor`` for ``saves_memory``. Other
+    threads than the training thread use ``state`` only through ``handoff``.
 
     Attributes:
         id: Identifies this member in heartbeats and results.
@@ -88,11 +90,13 @@ class TeamMember:
         options: MemberOptions,
         is_complete: Callable[[Position], bool],
         stepping: Stepping,
+        handoff: Handoff,
         *,
         saves_memory: bool = True,
     ) -> None:
         self._session = session
         self._state = state
+        self._handoff = handoff
         self._plan = plan
         self._checkpoint = checkpoint = options.checkpoint
         if checkpoint is not None:
@@ -116,7 +120,7 @@ class TeamMember:
         self._driver = driver = MachineDriver(session, make_machine)
         self._machine = driver.machine
         self.id = driver.id
-        self._donor = Donor(driver, start.position, state.read, saves_memory=saves_memory)
+        self._donor = Donor(driver, start.position, state.read, handoff, saves_memory=saves_memory)
         self._fetcher = StateFetcher(driver)
         self._group: GroupHandle | None = None
         self._saved = start.position  # the position of the last checkpoint
@@ -262,6 +266,7 @@ class TeamMember:
             driver.heartbeat_arrived.clear()
             *effects, action = driver.dispatch(event)
             self._apply(effects)
+            self._handoff.serve()
             if isinstance(action, events.Exchange):
                 assert exchange is not None
                 event = self._run_exchange(action.view, exchange)
@@ -290,7 +295,7 @@ class TeamMember:
         # A checkpoint from before two runs merged would be refused as another run's, so it is replaced.
         merged = self._saved.origin not in ("", position.origin)
         if checkpoint is not None and (checkpoint.is_due(position.step) or merged):
-            self._save(self._donor.snapshot())
+            self._save(self._handoff.call(self._donor.snapshot))
         self.on_publish()
         self._donor.yield_to_joining_members(self.exchange_s)
 
@@ -305,20 +310,28 @@ class TeamMember:
                 return events.ResultsFetched(results, self._fetcher.connected_donors)
             case events.FetchState():
                 sources = [self._checkpoint.chunk] if self._checkpoint else []
-                # Only this thread changes the state, so it needs no snapshot.
-                own = Content(self.position, self._state.read()) if self.is_stable else None
+                own = self._handoff.call(self._own_chunks)
                 state = self._fetcher.fetch_state(self.position.step, own, *sources)
                 return events.StateObtained(state, self._fetcher.connected_donors)
+            case events.CopyState() | events.LoadState() | events.SealState():
+                return self._handoff.call(lambda: self._run_state_task(task))
+        assert isinstance(task, events.Wait)
+        self._driver.heartbeat_arrived.wait(self._driver.timeouts.poll_interval_s)
+        return events.WaitEnded()
+
+    def _own_chunks(self) -> dict[str, StateChunk]:
+        """Return the chunks of this member's state. It needs no snapshot, because the member is waiting."""
+        return Content(self.position, self._state.read()).chunks if self.is_stable else {}
+
+    def _run_state_task(self, task: events.Effect) -> Completion:
+        match task:
             case events.CopyState():
                 return events.StateObtained(Content.copy_of(self.position, self._state.read()))
             case events.LoadState(payload):
                 self._state.load(cast(Content, payload).value, "the team's state")
                 return events.StateLoaded()
-            case events.SealState():
-                return events.StateSealed(seal(self.position, self._state.read()))
-        assert isinstance(task, events.Wait)
-        self._driver.heartbeat_arrived.wait(self._driver.timeouts.poll_interval_s)
-        return events.WaitEnded()
+        assert isinstance(task, events.SealState)
+        return events.StateSealed(seal(self.position, self._state.read()))
 
     def _form_group(self, view: View) -> Completion:
         step = self.position.step

@@ -5,17 +5,51 @@ No other module uses them directly, so CUDA, ROCm, XPU, MPS and PrivateUse1 devi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cache, cached_property
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from frogzmq.config import environment
+
+DEVICE_MASKS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
+
+
+class Event:
+    """Completes after the work that has been queued on ``stream`` so far.
+
+    Recording, waiting for and even destroying a ``torch.Event`` creates a context on the thread's current
+    device, so this class selects the right one first.
+    """
+
+    def __init__(self, accelerator: Accelerator, stream: torch.Stream) -> None:
+        self._select = accelerator.select
+        with self._select():
+            self._event = stream.record_event()
+
+    def query(self) -> bool:
+        with self._select():
+            return self._event.query()
+
+    def synchronize(self) -> None:
+        with self._select():
+            self._event.synchronize()
+
+    def block(self, stream: torch.Stream) -> None:
+        """Make the work that is queued on ``stream`` from now on wait for this event."""
+        with self._select():
+            stream.wait_event(self._event)
+
+    def __del__(self) -> None:
+        with suppress(Exception), self._select():  # it fails in a forked child, or if recording has failed
+            del self._event
+
 
 class Accelerator:
-    """One device. Every method may be called from any thread, whatever that thread's current device is."""
+    """One device. The methods work whatever the calling thread's current device is."""
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
@@ -27,10 +61,19 @@ class Accelerator:
             return False
         try:
             self.empty_pinned((1,), torch.uint8)
-            self.side_stream().wait_event(self.record_event())
+            self.record_event().block(self.to_host_stream)
         except (RuntimeError, ValueError):
             return False
         return True
+
+    @property
+    def allows_threads(self) -> bool:
+        """Whether frogzmq's threads may use the device while the script does.
+
+        MPS can abort the process then (pytorch/pytorch#197805). Other devices without streams are assumed to
+        be no different.
+        """
+        return self.is_asynchronous
 
     @cached_property
     def supports_futures(self) -> bool:
@@ -63,21 +106,32 @@ class Accelerator:
         with self.select():
             return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=True)
 
-    def record_event(self) -> torch.Event:
+    def current_stream(self) -> torch.Stream:
+        return torch.accelerator.current_stream(self.device)
+
+    def record_event(self) -> Event:
         """Return an event that completes after the work queued so far on this thread's current stream."""
-        with self.select():
-            return torch.accelerator.current_stream(self.device).record_event()
+        return Event(self, self.current_stream())
 
     def side_stream(self) -> torch.Stream:
         """Return a stream from torch's pool. It can run in parallel with the default stream."""
         with self.select():
             return torch.Stream(self.device)
 
+    # Each direction keeps its stream, because the allocator caches a copy's temporary tensors by stream.
+    @cached_property
+    def to_host_stream(self) -> torch.Stream:
+        return self.side_stream()
+
+    @cached_property
+    def to_device_stream(self) -> torch.Stream:
+        return self.side_stream()
+
     @contextmanager
     def use_stream(self, stream: torch.Stream) -> Iterator[None]:
         """Queue this thread's work on ``stream`` for the duration of a block."""
         with self.select():
-            previous = torch.accelerator.current_stream(self.device)
+            previous = self.current_stream()
             torch.accelerator.set_stream(stream)
             try:
                 yield
@@ -86,10 +140,13 @@ class Accelerator:
 
     def synchronize(self) -> None:
         """Wait for the work on all streams of the device."""
-        module: Any = torch.get_device_module(self.device)
-        if hasattr(module, "synchronize"):  # A PrivateUse1 device that computes synchronously may lack it.
+        if self.is_asynchronous:
             with self.select():
-                module.synchronize()
+                torch.get_device_module(self.device).synchronize()
+        else:
+            # A blocking copy follows all earlier work. `torch.mps.synchronize` would hold the GIL while it
+            # waits, which stops the heartbeats.
+            torch.empty(1, dtype=torch.float32, device=self.device).cpu()
 
 
 ADAPTERS: dict[str, Callable[[torch.device], Accelerator]] = {}
@@ -105,6 +162,28 @@ def accelerator_of(device: torch.device) -> Accelerator:
 def is_accelerator(device: torch.device) -> bool:
     """Return whether ``device`` holds data and has a backend in torch. ``meta``, for example, does not."""
     return device.type != "cpu" and hasattr(getattr(torch, device.type, None), "is_available")
+
+
+def need_one_thread(tensors: Iterable[Tensor]) -> bool:
+    """Return whether any of the tensors is on a device that only the script's thread may use."""
+    devices = {tensor.device for tensor in tensors if not tensor.is_cpu}
+    return not all(accelerator_of(device).allows_threads for device in devices if is_accelerator(device))
+
+
+def describe_device(device: torch.device) -> str:
+    """Return a name such as ``cuda:0 (NVIDIA GeForce RTX 4090)``."""
+    module: Any = torch.get_device_module(device) if is_accelerator(device) else None
+    name = module.get_device_name(device) if hasattr(module, "get_device_name") else ""
+    return f"{device} ({name})" if name else str(device)
+
+
+def describe_devices(tensors: Iterable[Tensor]) -> str:
+    """Name the devices of the tensors, and the variables that decide which GPU an index stands for."""
+    devices = sorted({tensor.device for tensor in tensors if not tensor.is_meta}, key=str)
+    text = " and ".join("the CPU" if each.type == "cpu" else describe_device(each) for each in devices)
+    env = environment()
+    masks = [f"{name}={env[name]}" for name in DEVICE_MASKS if name in env]
+    return f"{text}, with {' '.join(masks)}" if masks and any(map(is_accelerator, devices)) else text
 
 
 def available_accelerator() -> torch.device | None:

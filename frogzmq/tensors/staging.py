@@ -1,7 +1,7 @@
 """Copies tensors between an accelerator and host memory, in the right order with the caller's kernels.
 
 Copies use pinned memory and a side stream, so they run in parallel with kernels that are queued later. On a
-device that lacks those, such as MPS, a copy waits for the whole device and then blocks.
+device that lacks those, such as MPS, a copy blocks until it and all earlier kernels are done.
 
 Host tensors are always allocated with ``device="cpu"``, because the script may have changed the default.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from frogzmq.tensors.accelerator import accelerator_of
+from frogzmq.tensors.accelerator import Event, accelerator_of
 
 
 def overwrite(target: Tensor, source: Tensor, *, non_blocking: bool = False) -> None:
@@ -26,7 +26,7 @@ def overwrite(target: Tensor, source: Tensor, *, non_blocking: bool = False) -> 
         target.copy_(source, non_blocking=non_blocking)
 
 
-def mark_queued_work(tensor: Tensor) -> torch.Event | None:
+def mark_queued_work(tensor: Tensor) -> Event | None:
     """Return an event after the kernels on the current stream, or None if the tensor's device has none."""
     if tensor.is_cpu:
         return None
@@ -43,24 +43,41 @@ def wait_for_queued_work(tensor: Tensor) -> None:
         accelerator_of(tensor.device).synchronize()
 
 
+class ProducerStreams:
+    """The streams that have computed some tensors, so that one stream can use all of those."""
+
+    def __init__(self) -> None:
+        self._streams: dict[torch.device, list[torch.Stream]] = {}
+
+    def add(self, tensor: Tensor) -> None:
+        """Record that ``tensor`` is being computed on the current stream."""
+        if not tensor.is_cpu and (accelerator := accelerator_of(tensor.device)).is_asynchronous:
+            streams = self._streams.setdefault(tensor.device, [])
+            if (stream := accelerator.current_stream()) not in streams:
+                streams.append(stream)
+
+    def join(self, device: torch.device) -> None:
+        """Make the device's current stream wait for the work that has been queued on the others."""
+        accelerator = accelerator_of(device)
+        for stream in self._streams.get(device, ()):
+            if stream != (current := accelerator.current_stream()):
+                Event(accelerator, stream).block(current)
+
+
 def _empty_on_host(like: Tensor) -> Tensor:
     if not like.is_cpu and (accelerator := accelerator_of(like.device)).is_asynchronous:
         return accelerator.empty_pinned(like.shape, like.dtype)
     return torch.empty(like.shape, dtype=like.dtype, device="cpu")
 
 
-def _start_copy(
-    target: Tensor, source: Tensor, device: torch.device, after: torch.Event | None
-) -> torch.Event | None:
+def _start_copy(target: Tensor, source: Tensor, device: torch.device, after: Event | None) -> Event | None:
     """Copy once ``after`` has completed. Return an event that follows the copy, or None if it is done."""
     accelerator = accelerator_of(device)
     if after is None:
-        accelerator.synchronize()
-        with accelerator.select():
-            overwrite(target, source)
+        overwrite(target, source)
         return None
-    stream = accelerator.side_stream()
-    stream.wait_event(after)
+    stream = accelerator.to_host_stream if target.is_cpu else accelerator.to_device_stream
+    after.block(stream)
     with accelerator.use_stream(stream):
         overwrite(target, source, non_blocking=True)
         return accelerator.record_event()
@@ -69,22 +86,15 @@ def _start_copy(
 class HostTransfer:
     """A copy of an accelerator's tensor to contiguous host memory, which may still be in flight.
 
-    Args:
-        tensor: The tensor. Do not modify it before ``wait`` has returned.
-        after: The result of ``mark_queued_work`` on the stream that computes the tensor. By default, that is
-            the current stream.
+    The copy follows the work on the current stream. Do not modify the tensor before ``wait`` has returned.
     """
 
-    def __init__(self, tensor: Tensor, after: torch.Event | None = None) -> None:
-        if tensor.is_conj() or tensor.is_neg():
-            # Resolve these on the device. `copy_` would do it on the host, without waiting for the transfer.
-            if after is not None:
-                after.synchronize()
-            tensor = tensor.detach().resolve_conj().resolve_neg()
-            after = None
+    def __init__(self, tensor: Tensor) -> None:
+        # Resolve these on the device. `copy_` would do it on the host, without waiting for the transfer.
+        tensor = tensor.detach().resolve_conj().resolve_neg()
         self._source = tensor  # The allocator must not reuse its memory while the side stream reads it.
         self._staged = _empty_on_host(tensor)
-        self._done = _start_copy(self._staged, tensor, tensor.device, after or mark_queued_work(tensor))
+        self._done = _start_copy(self._staged, tensor, tensor.device, mark_queued_work(tensor))
 
     def is_done(self) -> bool:
         return self._done is None or self._done.query()
@@ -106,7 +116,7 @@ class OutputStaging:
         self.staged = _empty_on_host(tensor)
 
     def write_back(self) -> None:
-        """Copy the result to the tensor and wait, so that any stream may use it. Any thread may call this."""
+        """Copy the result to the tensor and wait, so that any stream may use it."""
         if self._tensor.is_cpu:
             overwrite(self._tensor, self.staged)
             return

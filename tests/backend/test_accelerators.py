@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext
@@ -17,6 +18,7 @@ import torch.distributed as dist
 from support import device
 from support.fleet import Fleet
 from support.members import Members
+from support.waiting import DEADLINE_S
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -227,3 +229,34 @@ def use_the_second_device() -> tuple[set[int], int]:
 
 def test_no_context_is_created_on_another_device(members: Members) -> None:
     assert run(members, use_the_second_device) == [({1}, 1)]
+
+
+def receive_in_the_background(rank: int, store: Path) -> dict[str, Any]:
+    """The results arrive in frogzmq's thread, and each is first noticed in a different way."""
+    where = device.register(like_mps=True)
+    dist.init_process_group("frogzmq", init_method=store.as_uri(), rank=rank, world_size=2)
+    results = {}
+
+    def all_reduce(name: str, notice: Callable[[Any], object]) -> None:
+        tensor = torch.ones(1, device=where)
+        work = dist.all_reduce(tensor, async_op=True)
+        arrived = threading.Event()
+        work._op.add_done_callback(lambda _: arrived.set())
+        assert arrived.wait(DEADLINE_S)
+        notice(work)
+        results[name] = tensor.item()
+
+    all_reduce("wait", lambda work: work.wait())
+    all_reduce("poll", lambda work: work.is_completed())
+    all_reduce("barrier", lambda _: dist.barrier())
+    all_reduce("future", lambda work: torch.futures.wait_all([work.get_future()]))
+    received = torch.zeros(1, device=where)
+    works = [dist.irecv(received, 1 - rank), dist.isend(torch.full((1,), 2.0, device=where), 1 - rank)]
+    results["irecv"] = all([work.wait() for work in works]) and received.item()
+    dist.destroy_process_group()
+    return results
+
+
+def test_the_caller_copies_results_to_a_single_threaded_device(members: Members, tmp_path: Path) -> None:
+    results = run(members, *(partial(receive_in_the_background, rank, tmp_path / "store") for rank in (0, 1)))
+    assert results == [dict.fromkeys(["wait", "poll", "barrier", "future", "irecv"], 2)] * 2

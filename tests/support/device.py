@@ -6,24 +6,39 @@ synchronization gives wrong numbers:
 - In-place kernels and non-blocking copies wait in their stream's queue until something depends on them.
 - A non-blocking copy reaches the host only when the host waits for it. Until then the target holds garbage.
 
+The device also enforces the rules of real ones. Breaking a rule aborts the process, because an exception
+could be swallowed:
+
+- On any device, frogzmq waits at most ``State.max_waits_per_step`` times in a step.
+- On any device, only the script's thread and autograd's read or write a team's state.
+- On MPS, only those threads use the device at all (pytorch/pytorch#197805).
+- On MPS, frogzmq does not call ``synchronize``, which holds the GIL, and does not convert a tensor while it
+  copies it to the host (pytorch/pytorch#194344).
+
 ``register`` cannot be undone, so call it only in a process that the test has started.
 """
 
 from __future__ import annotations
 
+import os
+import sys
 import threading
+import traceback
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils import backend_registration
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+import frogzmq
 from frogzmq.tensors import accelerator
 
 NAME = "testdevice"
@@ -53,6 +68,58 @@ class State:
     pinned: set[int]  # the addresses of pinned storages
     copies_in_flight = 0  # to the host
     max_copies_in_flight = 0
+    script_thread: threading.Thread
+    max_waits_per_step = 32
+    waits = 0  # by frogzmq, since the last backward pass began or an optimizer ran
+    backward_pass = -1
+    late_function = ""  # see ``deliver_late``
+    late_copies: list[tuple[Tensor, Tensor]]
+
+
+# ---------------------------------------------------------------------------------------------- rules
+_PACKAGE = f"{Path(frogzmq.__file__).parent}{os.sep}"
+_TRANSPARENT = (__file__, f"{Path(torch.__file__).parent}{os.sep}")
+# These are not part of a step, or wait once for each call by the script.
+_UNCOUNTED_FILES = ("backend/", "team/state/", "team/evaluation.py", "algorithms/replica_sync.py")
+_UNCOUNTED_FUNCTIONS = ("idle_until",)
+
+
+def _abort(reason: str) -> None:
+    traceback.print_stack()
+    print(f"The simulated device aborts the process: {reason}", file=sys.stderr, flush=True)
+    os._exit(134)
+
+
+def _frogzmq_callers() -> list[tuple[str, str]]:
+    """Return the files and functions of frogzmq on the stack, or none if a script is using the device."""
+    codes = [frame.f_code for frame, _ in traceback.walk_stack(sys._getframe())]
+    caller = next((code.co_filename for code in codes if not code.co_filename.startswith(_TRANSPARENT)), "")
+    if not caller.startswith(_PACKAGE) or caller.startswith(f"{_PACKAGE}workbench"):
+        return []
+    own = [code for code in codes if code.co_filename.startswith(_PACKAGE)]
+    return [(Path(code.co_filename).relative_to(_PACKAGE).as_posix(), code.co_name) for code in own]
+
+
+def _check_thread() -> None:
+    thread = threading.current_thread()
+    if (task := torch._C._current_graph_task_id()) > State.backward_pass:
+        State.backward_pass, State.waits = task, 0
+    if thread is State.script_thread or task >= 0:
+        return
+    if State.like_mps:
+        _abort(f"The thread {thread.name} used a device that allows only one thread.")
+    if any(file.startswith("team/") for file, _ in _frogzmq_callers()):
+        _abort(f"The thread {thread.name} used the team's state.")
+
+
+def _count_wait() -> None:
+    callers = _frogzmq_callers()
+    is_uncounted = any(
+        file.startswith(_UNCOUNTED_FILES) or name in _UNCOUNTED_FUNCTIONS for file, name in callers
+    )
+    State.waits += bool(callers) and not is_uncounted
+    if State.waits > State.max_waits_per_step:
+        _abort(f"frogzmq waited for the device {State.waits} times in one step.")
 
 
 # --------------------------------------------------------------------------------- streams and events
@@ -85,8 +152,11 @@ class Stream:
                 self._kernels.popleft()()
 
     def synchronize(self, position: int | None = None) -> None:
+        _count_wait()
+        self.deliver(self.queued if position is None else position)
+
+    def deliver(self, position: int) -> None:
         with _lock, torch.inference_mode():
-            position = self.queued if position is None else position
             self.execute(position)
             while self._deliveries and self._deliveries[0][0] <= position:
                 _, target, values = self._deliveries.popleft()
@@ -94,6 +164,7 @@ class Stream:
                 State.copies_in_flight -= 1
 
     def wait_event(self, event: Event) -> None:
+        State.contexts.add(State.thread.index)
         self.enqueue(partial(event.stream.execute, event.position))
 
     def record_event(self) -> Event:
@@ -101,13 +172,19 @@ class Stream:
 
 
 class Event:
+    """Like a generic CUDA event, it creates a context on the current device when it is used or destroyed."""
+
     def __init__(self, stream: Stream) -> None:
+        State.contexts.add(State.thread.index)
         self.stream = stream
         self.position = stream.queued
 
+    def __del__(self) -> None:
+        State.contexts.add(State.thread.index)
+
     def query(self) -> bool:
         if State.is_fast:
-            self.synchronize()
+            self.stream.deliver(self.position)
         return State.is_fast
 
     def synchronize(self) -> None:
@@ -202,6 +279,7 @@ class DeviceTensor(Tensor):
 
 
 def _dispatch(function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    _check_thread()
     leaves = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
     device = next(leaf.device for leaf in leaves if isinstance(leaf, DeviceTensor))
     if function is aten.copy_.default:
@@ -228,6 +306,7 @@ def _dispatch(function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
             stream.execute(stream.queued)
         return args[0] if function._schema.returns else None
     if target.type == "cpu" or function is aten._local_scalar_dense.default:
+        _check_conversion(leaves[0].dtype, kwargs.get("dtype") or leaves[0].dtype)
         stream.synchronize()
         return kernel()
     if not function.is_view:
@@ -244,12 +323,28 @@ def _check_devices(function: Any, tensors: list[Tensor]) -> None:
         raise RuntimeError(f"{function}: Expected all tensors to be on the same device.")
 
 
+def _check_conversion(on_device: torch.dtype, on_host: torch.dtype) -> None:
+    if State.like_mps and on_device != on_host and _frogzmq_callers():
+        _abort(f"frogzmq converted {on_device} to {on_host} in a copy to the host.")
+
+
 def _copy(target: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
+    _check_thread()
     stream = current_stream()
+    if target.is_cpu:
+        _check_conversion(source.dtype, target.dtype)
     if target.is_inference() and not torch.is_inference_mode_enabled():
         raise RuntimeError("Inplace update to inference tensor outside InferenceMode is not allowed.")
     if State.like_mps and {target.dtype, source.dtype} & {torch.float64, torch.complex128}:
         raise TypeError(f"{NAME} does not support float64.")
+    if (
+        State.late_function
+        and source.is_cpu
+        and State.late_function in dict(map(reversed, _frogzmq_callers()))
+    ):
+        stream.enqueue(target.host.zero_)
+        State.late_copies.append((target.host, source.clone()))
+        return target
     host = target if target.is_cpu else source if source.is_cpu else None
     is_deferred = non_blocking and host is not None and host.untyped_storage().data_ptr() in State.pinned
     if target.is_cpu and is_deferred:
@@ -261,11 +356,24 @@ def _copy(target: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
     return target
 
 
+def deliver_late(function: str) -> None:
+    """Break the device: what this function of frogzmq copies to it arrives after the next optimizer step."""
+
+    def deliver(*_: object) -> None:
+        while State.late_copies:
+            target, values = State.late_copies.pop(0)
+            current_stream().enqueue(partial(target.copy_, values))
+
+    State.late_function, State.late_copies = function, []
+    register_optimizer_step_post_hook(deliver)
+
+
 def _indexed(device: torch.device) -> torch.device:
     return torch.device(NAME, State.thread.index if device.index is None else device.index)
 
 
 def _allocate(function: Any, *args: Any, device: torch.device, **kwargs: Any) -> Tensor:
+    _check_thread()
     with torch._C.DisableTorchFunction():
         return DeviceTensor(function(*args, device="cpu", **kwargs), _indexed(device))
 
@@ -286,15 +394,21 @@ class _Module:
 
     @staticmethod
     def synchronize(_: object = None) -> None:
+        _check_thread()
+        if State.like_mps and _frogzmq_callers():
+            _abort("frogzmq called synchronize(), which holds the GIL.")
+        _count_wait()
         State.contexts.add(State.thread.index)
         for stream in list(State.streams):
-            stream.synchronize()
+            stream.deliver(stream.queued)
 
 
 def register(like_mps: bool = False) -> torch.device:
     """Create the device and return it. With ``like_mps``, it has no float64, pinned memory or events."""
     State.like_mps = like_mps
     State.streams, State.contexts, State.pinned = [], set(), set()
+    State.script_thread = threading.current_thread()
+    register_optimizer_step_post_hook(lambda *_: setattr(State, "waits", 0))
     Stream()  # the default stream
     backend_registration._setup_privateuseone_for_python_backend(NAME, _Module())
     library = torch.library.Library("aten", "IMPL")

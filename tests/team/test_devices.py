@@ -24,7 +24,12 @@ from frogzmq import Checkpoint, Team
 from frogzmq.diloco import DiLoCo
 from frogzmq.hooks import QuantizedState
 from frogzmq.team.gradients import exchange, replica
+from frogzmq.team.state.content import Content
 from frogzmq.team.state.shared import SharedState
+from frogzmq.tensors import packing
+from frogzmq.tensors.accelerator import accelerator_of
+from frogzmq.tensors.staging import ProducerStreams, overwrite
+from frogzmq.wire.team import Position
 
 pytestmark = [pytest.mark.integration, device.required]
 ROWS = torch.randn(64, 8, generator=torch.Generator().manual_seed(0))
@@ -142,18 +147,19 @@ def test_copies_and_sends_overlap_the_backward_pass(members: Members) -> None:
     assert [member.error or member.value for member in team] == [(7 - pending, pending + 1), (7, 0)]
 
 
-def read_the_state_in_another_thread() -> float:
+def read_the_state_on_another_stream() -> float:
     where = device.register()
     model = nn.Linear(8, 1).to(where)
     state = SharedState(model, {"optimizer": torch.optim.SGD(model.parameters())}, verify_frozen=False)
     member = replica.Replica(state, use_script_settings=False)
-    with device.on_side_stream(where), ThreadPoolExecutor(1) as thread:
+    with device.on_side_stream(where):
         model.bias.detach().fill_(7)  # still queued, like the kernels of an optimizer step
-        return thread.submit(lambda: float(member.read()["model"]["bias"])).result()
+        with device.on_side_stream(where, wait=False):
+            return float(member.read()["model"]["bias"])
 
 
 def test_a_snapshot_includes_the_work_of_all_streams(members: Members) -> None:
-    (member,) = members.start(read_the_state_in_another_thread)
+    (member,) = members.start(read_the_state_on_another_stream)
     members.finish()
     assert (member.error or member.value) == 7
 
@@ -230,3 +236,181 @@ def test_diloco_members_end_with_equal_parameters(members: Members) -> None:
     members.finish()
     assert [member.error or member.value for member in team] == [team[0].value] * 3
     assert team[0].value[0] > 0.5  # the bias starts below 0.36, and its optimum is 1
+
+
+def many_layers(where: torch.device, dtype: torch.dtype = torch.float32) -> nn.Module:
+    """Return a model with more parameters, and more buffers of each dtype, than a step may wait for."""
+    torch.manual_seed(0)
+    layers = [layer for _ in range(40) for layer in (nn.Linear(8, 8), nn.BatchNorm1d(8).eval())]
+    for linear in layers[::2]:
+        nn.init.orthogonal_(linear.weight)
+    return nn.Sequential(*layers).to(where, dtype)
+
+
+def train_many_layers(kind: str) -> None:
+    where = select(kind)
+    device.State.max_waits_per_step = 12
+    model, reference = many_layers(where), many_layers(torch.device("cpu"))
+    optimizers = [torch.optim.SGD(each.parameters(), lr=1e-3, foreach=False) for each in (model, reference)]
+    team = Team(model, optimizers[0])
+    for x in team.batches(ROWS, 8, steps=2):
+        team.backward(model(x.to(where)).square().mean())
+        reference(ROWS[team.global_indices]).square().mean().backward()
+        for optimizer in optimizers:
+            optimizer.step()
+            optimizer.zero_grad(set_to_none=team.step == 0)
+    torch.testing.assert_close([each.cpu() for each in model.parameters()], list(reference.parameters()))
+    team._loop._replica.probe()
+
+
+def test_a_step_waits_a_few_times_for_many_small_tensors(members: Members) -> None:
+    team = members.start(*(partial(train_many_layers, kind) for kind in ("gpu", "mps")))
+    members.finish()
+    assert [(member.error, member.process.returncode) for member in team] == [(None, 0)] * 2, team[0].log
+    assert "This member trains on testdevice:0 (Simulated accelerator)" in team[0].log
+
+
+def compute_while_the_state_is_requested(kind: str, is_donor: bool) -> dict[str, Any]:
+    where = select(kind)
+    torch.manual_seed(is_donor)
+    model = nn.Linear(8, 1).to(where)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, foreach=False)
+    team = Team(model, optimizer)
+    for x in team.batches(ROWS, 8, epochs=10_000):
+        loss = model(x.to(where)).square().mean()
+        if is_donor and team.step == 3:
+            note("computing")
+            awaited = team._loop.member._donor._awaited
+            wait_until(lambda: any(each.step == 0 for each in [*awaited.values()]), "a request")  # noqa: B023
+        team.backward(loss)
+        optimizer.step()
+        optimizer.zero_grad()
+        if len(team.shares) == 2:
+            note(state_of(model))
+            team.stop()
+        time.sleep(0.01)
+    return state_of(model)
+
+
+@pytest.mark.parametrize("kind", ["mps", "gpu"])
+def test_a_donor_copies_its_state_in_the_training_thread(members: Members, kind: str) -> None:
+    (donor,) = members.start(partial(compute_while_the_state_is_requested, kind, True))
+    members.collect_until(lambda: donor.notes or donor.has_exited)
+    (joiner,) = members.start(partial(compute_while_the_state_is_requested, "cpu", False))
+    members.finish(donor)
+    assert (donor.error, donor.process.returncode) == (None, 0), donor.log
+    members.finish()
+    assert donor.notes[1] == joiner.notes[0]
+
+
+def fine_tune_with_diloco(kind: str, frozen: str, checkpoint: Path, size: int) -> tuple[int, dict[str, Any]]:
+    """Train half of a bfloat16 model until the team has had ``size`` members. Return the first step too."""
+    where = select(kind)
+    model = many_layers(where, torch.bfloat16)
+    model[:20].requires_grad_(False)
+    optimizer = torch.optim.SGD([each for each in model.parameters() if each.requires_grad], foreach=False)
+    outer = DiLoCo(model, every=3, fragments=3)
+    team = Team(model, optimizer, exchange=outer, frozen=frozen, checkpoint=Checkpoint(checkpoint, steps=1))
+    steps = []
+    for x in team.batches(ROWS, 8, epochs=1000 + (size == 1)):
+        steps.append(team.step)
+        team.backward(model(x.to(where, torch.bfloat16)).square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+        note(team.step)
+        if len(team.shares) == size and all(team.shares.values()):
+            team.stop()
+    return steps[0], state_of(model)
+
+
+@pytest.mark.parametrize("frozen", ["verify", "share"])
+def test_diloco_uses_frozen_parameters_in_the_training_thread(members, tmp_path, frozen):
+    def start(name, size):
+        return members.start(partial(fine_tune_with_diloco, "mps", frozen, tmp_path / name, size))[0]
+
+    first = start("first", 2)
+    members.collect_until(lambda: len(first.notes) > 3 or first.has_exited)
+    second = start("second", 2)
+    members.collect_until(lambda: first.has_exited or second.has_exited)
+    assert first.value or second.value, first.log + second.log
+    members.finish()
+    assert first.value[1] == second.value[1]
+    resumed = start("second", 1)
+    members.finish()
+    assert resumed.value[0] > 3, resumed.log
+
+
+def pack_gradients_of_two_streams() -> list[float]:
+    where = device.register()
+    streams = ProducerStreams()
+    gradients = [torch.ones(1, device=where) for _ in range(2)]
+    accelerator_of(where).synchronize()
+    with device.on_side_stream(where):
+        streams.add(gradients[0].mul_(2))
+        with device.on_side_stream(where, wait=False):
+            streams.add(gradients[1].mul_(3))
+            streams.join(where)
+            return packing.pack(gradients).tolist()
+
+
+def test_a_bucket_waits_for_the_streams_of_all_its_gradients(members: Members) -> None:
+    (member,) = members.start(pack_gradients_of_two_streams)
+    members.finish()
+    assert (member.error or member.value) == [2, 3]
+
+
+def train_on_the_second_device() -> set[int]:
+    device.register()
+    os.environ["CUDA_VISIBLE_DEVICES"] = "2,3"
+    where = torch.device(device.NAME, 1)
+    model = nn.Linear(8, 1).to(where)
+    team = Team(model, torch.optim.SGD(model.parameters(), foreach=False))
+    for x in team.batches(ROWS, 8, steps=2):
+        team.backward(model(x.to(where)).mean())
+        model.zero_grad()
+    return device.State.contexts
+
+
+def test_a_member_logs_its_device_and_leaves_the_others_alone(members: Members) -> None:
+    (member,) = members.start(train_on_the_second_device)
+    members.finish()
+    assert (member.error or member.value) == {1}
+    assert "trains on testdevice:1 (Simulated accelerator), with CUDA_VISIBLE_DEVICES=2,3." in member.log
+
+
+def break_a_rule(kind: str, rule: str) -> None:
+    where = select(kind)
+    model = many_layers(where)
+    state = SharedState(model, {"optimizer": torch.optim.SGD(model.parameters())})
+    weight = model[0].weight.detach()
+    with ThreadPoolExecutor(1) as thread:
+        match rule:
+            case "only one thread":
+                thread.submit(weight.sum).result()
+            case "used the team's state":
+                thread.submit(Content.copy_of, Position(), state.read()).result()
+            case "times in one step":
+                packing.MAX_PACKED_BYTES = 0
+                packing.host_copies(model.state_dict())
+            case "holds the GIL":
+                accelerator_of(where).is_asynchronous = True
+                accelerator_of(where).synchronize()
+            case "in a copy to the host":
+                overwrite(torch.empty(8, 8), weight.bfloat16())
+
+
+RULES = {
+    "only one thread": "mps",
+    "used the team's state": "gpu",
+    "times in one step": "gpu",
+    "holds the GIL": "mps",
+    "in a copy to the host": "mps",
+}
+
+
+def test_the_simulated_device_enforces_its_rules(members: Members) -> None:
+    started = members.start(*(partial(break_a_rule, kind, rule) for rule, kind in RULES.items()))
+    members.finish()
+    for member, rule in zip(started, RULES, strict=True):
+        assert member.process.returncode == 134, member.log
+        assert rule in member.log.splitlines()[-1]

@@ -21,6 +21,7 @@ from frogzmq.algorithms.diloco.outer_step import outer_step
 from frogzmq.algorithms.diloco.settings import OuterSettings
 from frogzmq.algorithms.quantize import BLOCK, block_slices, decode, decode_into
 from frogzmq.errors import FrogError
+from frogzmq.tensors.packing import copy_all, unpack, with_moved_sources
 
 
 class Phase(Enum):
@@ -155,10 +156,9 @@ class Fragment:
         self.phase = TRANSITIONS[event][self.phase]
 
     def _pair_with(self, flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield each range of the local parameters together with the matching view of ``flat``."""
+        """Return each range of the local parameters together with the matching view of ``flat``."""
         views = [row_range.view() for row_range in self._ranges]
-        for view, part in zip(views, flat.split_with_sizes([view.numel() for view in views]), strict=True):
-            yield view, part.view(view.shape)
+        return zip(views, unpack(flat, views), strict=True)
 
     def complete(self, update: Update) -> None:
         """Drop the snapshot, and return the fragment to the training thread with an update to apply."""
@@ -178,8 +178,7 @@ class Fragment:
         """Copy the local parameters after inner step ``step``."""
         self._transition(Event.DUE_SNAPSHOT if due else Event.SNAPSHOT)
         self._undo_quantization()
-        for local, snapshot in self._pair_with(self._snapshot):
-            snapshot.copy_(local)
+        copy_all((snapshot, local) for local, snapshot in self._pair_with(self._snapshot))
         self.snapshot_step = step
 
     def _undo_quantization(self) -> None:
@@ -193,11 +192,11 @@ class Fragment:
     def apply_update(self, step: int) -> None:
         """Apply the pending update to the local parameters after inner step ``step``."""
         if self.update is Update.SHIFT:
-            for local, shift in self._pair_with(self._snapshot.neg_().add_(self._anchor)):
-                local.add_(shift.to(local.device))
+            for local, shift in with_moved_sources(self._pair_with(self._snapshot.neg_().add_(self._anchor))):
+                local.add_(shift)
         elif self.update is Update.MIX:
-            for local, anchor in self._pair_with(self._anchor):
-                local.lerp_(anchor.to(local), 1 - self._settings.mixing)
+            for local, anchor in with_moved_sources(self._pair_with(self._anchor)):
+                local.lerp_(anchor.to(local.dtype), 1 - self._settings.mixing)
         else:
             self._copy_anchor_to_model()
             self.merged_step = self.snapshot_step = step
@@ -215,8 +214,7 @@ class Fragment:
             self.apply_update(step)
 
     def _copy_anchor_to_model(self) -> None:
-        for local, anchor in self._pair_with(self._anchor):
-            local.copy_(anchor)
+        copy_all(self._pair_with(self._anchor))
 
     # ------------------------------------------------------------------------- exchange thread
     def lock(self) -> None:

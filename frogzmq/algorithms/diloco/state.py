@@ -13,7 +13,7 @@ from frogzmq.algorithms.diloco.fragment import Fragment, Update, partition
 from frogzmq.algorithms.diloco.settings import OuterSettings
 from frogzmq.algorithms.quantized_layers import has_variable_shape, load_quantization, quantization_keys
 from frogzmq.errors import ConfigError
-from frogzmq.tensors.conversion import host_copy
+from frogzmq.tensors.packing import copy_all, host_copies, unpack
 
 
 class OuterState:
@@ -43,10 +43,10 @@ class OuterState:
                 "DiLoCo: Streaming does not support complex parameters. Use DiLoCo without a Team and "
                 "without fragments, bits, quorum, delay and mixing."
             )
-        anchor = torch.cat([parameter.detach().to("cpu", torch.float32).reshape(-1) for parameter in trained])
+        anchor = torch.empty(sum(each.numel() for each in trained), dtype=torch.float32, device="cpu")
         self._velocity = torch.zeros_like(anchor)
-        parts = anchor.split_with_sizes([parameter.numel() for parameter in trained])
-        anchors = {tensor: part.view(tensor.shape) for tensor, part in zip(trained, parts, strict=True)}
+        anchors = dict(zip(trained, unpack(anchor, trained), strict=True))
+        copy_all((part, parameter) for parameter, part in anchors.items())
         tensors = self._model_tensors()
         self._anchors = {name: anchors[tensor] for name, tensor in tensors.items() if tensor in anchors}
         self._untrained = {name: tensor.detach() for name, tensor in tensors.items() if tensor not in anchors}
@@ -97,11 +97,12 @@ class OuterState:
                 "DiLoCo: A parameter that was frozen at the start now requires gradients, but it would not "
                 "be exchanged. Freeze it only after the first step, or give it a learning rate of 0 instead."
             )
-        return {
-            name: host_copy(tensor)
+        buffers = {
+            name: tensor
             for name, tensor in self._model_tensors().items()
             if not (isinstance(tensor, nn.Parameter) or name in self._quantized)
         }
+        return host_copies(buffers)
 
     def restore_untrained(self) -> None:
         """Overwrite the model's frozen parameters and buffers with those of this state."""
@@ -114,11 +115,13 @@ class OuterState:
         """Overwrite the named tensors of the model."""
         tensors = self._model_tensors()
         loaded = load_quantization(self.model, values)
+        pairs = []
         for name, value in values.items():
             target = tensors[name].detach()
             is_same_memory = type(value) is Tensor and value.data_ptr() == target.data_ptr()
             if not (name in loaded or is_same_memory):  # a write would make a frozen tensor look modified
-                target.copy_(value)
+                pairs.append((target, value))
+        copy_all(pairs)
 
     # ------------------------------------------------------------- state transfer and checkpoints
     def describe(self) -> dict[str, str]:

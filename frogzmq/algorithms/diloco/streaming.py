@@ -22,6 +22,7 @@ from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.algorithms.speed import SpeedSource
 from frogzmq.client.progress import progress
 from frogzmq.errors import DeadlineExceeded
+from frogzmq.tensors.handoff import Handoff
 
 logger = logging.getLogger("frogzmq")
 
@@ -77,6 +78,7 @@ class StreamingDiLoCo:
         buffers: The model's buffers as of the last snapshot of the first fragment.
         wakeup: Set when the exchange thread should check this member's readiness again.
         waiting_for: The members to name in a timeout error.
+        handoff: Runs the jobs that use the state's frozen parameters, which stay on their device.
     """
 
     def __init__(
@@ -95,6 +97,7 @@ class StreamingDiLoCo:
         self.buffers = state.buffers
         self.wakeup = threading.Event()
         self.waiting_for = "the other members"
+        self.handoff = Handoff(state.read()["model"].values(), self._wake_training_thread)
         self._speed = speed
         self._on_reset = on_reset
         self._activity = Activity.TRAINING
@@ -121,6 +124,10 @@ class StreamingDiLoCo:
     @property
     def has_ended(self) -> bool:
         return self._activity is Activity.ENDED
+
+    def _wake_training_thread(self) -> None:
+        with self.state.lock:
+            self.state.lock.notify_all()
 
     def _set_activity(self, activity: Activity) -> None:
         if not self.has_ended:
@@ -218,6 +225,7 @@ class StreamingDiLoCo:
             raise self._failure
         if self.has_ended:
             return
+        self.handoff.serve()
         if self.state.restore_pending:
             self.state.restore_untrained()
         for fragment in self.state.fragments:

@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import torch
 from blake3 import blake3
 
 from frogzmq.algorithms.diloco.non_finite import clear_non_finite_state
@@ -30,6 +31,7 @@ from frogzmq.team.metrics import heartbeat_means, weigh
 from frogzmq.team.protocol import events
 from frogzmq.team.schedule import Spans
 from frogzmq.tensors.conversion import as_bytes, host_copy
+from frogzmq.tensors.packing import with_moved_sources
 from frogzmq.wire.team import MetricTotals
 
 
@@ -158,9 +160,10 @@ class DiLoCoLoop(TrainingLoop):
 
     def _parameter_digest(self) -> bytes:
         hasher = blake3()
-        for parameter in self._model.parameters():
-            if parameter.requires_grad:
-                hasher.update(as_bytes(host_copy(parameter)).data)
+        host = torch.empty(0, device="cpu")
+        trainable = [each.detach() for each in self._model.parameters() if each.requires_grad]
+        for _, values in with_moved_sources((host, each) for each in trainable):
+            hasher.update(as_bytes(host_copy(values)).data)
         return hasher.digest()
 
     def _positions(self, number: int) -> Batch:

@@ -73,13 +73,23 @@ class DiLoCoMember:
         state = _ReplicatedAnchor(outer, base or FrozenBase(outer.model, verify=False))
         self._timeouts = context.timeouts
         session, stepping = context.create_session(options.job), BackgroundStepping()
+        self._handoff = handoff = exchange.streaming.handoff
         # DiLoCo runs on slow links, and its results are much smaller than its state, so donors keep more.
         self.member = TeamMember(
-            session, self._timeouts, state, plan, options, self._is_complete, stepping, saves_memory=False
+            session,
+            self._timeouts,
+            state,
+            plan,
+            options,
+            self._is_complete,
+            stepping,
+            handoff,
+            saves_memory=False,
         )
         self.position = self.member.position
         self._last_view: View | None = None  # the view of the last exchange that this member completed
         self._thread = threading.Thread(target=self._run, name="frogzmq-diloco", daemon=True)
+        handoff.background = self._thread
         self._thread.start()
         atexit.register(self.close)  # No thread may be inside torch when the interpreter shuts down.
 
@@ -88,6 +98,7 @@ class DiLoCoMember:
         atexit.unregister(self.close)
         if not self.exchange.streaming.has_ended:
             self.member.withdraw(clean, reason)
+        self._handoff.close()
         self._thread.join(self._timeouts.group_formation_s)
         self.member.close(clean, reason)
 

@@ -29,8 +29,9 @@ from frogzmq.client.segments import Series
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.team.gather import ReportGatherer
 from frogzmq.team.gradients.replica import Replica
-from frogzmq.tensors.conversion import Bytes, as_bytes, host_copy
-from frogzmq.tensors.staging import HostTransfer, mark_queued_work
+from frogzmq.tensors.conversion import Bytes, as_bytes
+from frogzmq.tensors.packing import Pair, host_copies, pack, unpack
+from frogzmq.tensors.staging import HostTransfer, ProducerStreams
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire.team import StepReport
 
@@ -67,7 +68,7 @@ class _PendingBucket(NamedTuple):
     """A bucket that has not been sent, with the gradients that are on their way from an accelerator."""
 
     flat: Tensor
-    transfers: list[tuple[HostTransfer, Tensor]]  # each with its view of the bucket
+    transfers: list[tuple[HostTransfer, list[Tensor]]]  # one per device, with its views of the bucket
 
 
 class Exchanged(NamedTuple):
@@ -75,6 +76,14 @@ class Exchanged(NamedTuple):
     buffers: dict[str, Tensor]
     reports: list[StepReport]  # in rank order
     weight: float  # of the finite gradients
+    loss_scale: float
+
+
+class DifferentLossScales(Exception):
+    """The gradients cannot be averaged. ``team_scale`` is that of the first member that contributed."""
+
+    def __init__(self, team_scale: float) -> None:
+        self.team_scale = team_scale
 
 
 def _is_finite(tensor: Tensor) -> bool:
@@ -115,24 +124,23 @@ class GradientExchange:
         self._buckets: Buckets = {}
         self._gradients: dict[str, Tensor] = {}  # views of the buckets
         self._pending: deque[_PendingBucket] = deque()
-        self._ready: dict[str, torch.Event | None] = {}  # on an accelerator, the event after each gradient
+        self._ready: set[str] = set()
+        self._streams = ProducerStreams()
         self._is_finite = True
         self._must_resend = False
         self._error: FrogError | None = None
 
     def on_gradient(self, name: str) -> None:
         """Send the buckets that are complete, in order. The last one and any error wait for ``finish``."""
-        self._ready[name] = mark_queued_work(self._replica.parameters[name])
+        self._ready.add(name)
+        self._streams.add(self._replica.parameters[name])
         # A layer that is used in several reentrant checkpoints adds to its gradient after it was sent.
         self._must_resend |= name in self._gradients
         buckets = self._replica.buckets
-        while len(self._buckets) < len(buckets) - 1 and self._is_ready(buckets[len(self._buckets)]):
+        while len(self._buckets) < len(buckets) - 1 and self._ready.issuperset(buckets[len(self._buckets)]):
             self._fill_next_bucket()
         if self._pending:
             self.send_copied_buckets(MAX_BUCKETS_IN_TRANSFER)
-
-    def _is_ready(self, names: list[str]) -> bool:
-        return all(map(self._ready.__contains__, names))
 
     def send_copied_buckets(self, max_pending: int = 0) -> None:
         """Send the buckets that are on the host, in order. Wait until at most ``max_pending`` remain."""
@@ -141,8 +149,9 @@ class GradientExchange:
             if len(self._pending) <= max_pending and not all(each.is_done() for each, _ in transfers):
                 return
             self._pending.popleft()
-            for transfer, target in transfers:
-                torch.mul(transfer.wait(), self._factor, out=target)
+            for transfer, targets in transfers:
+                for gradient, target in zip(unpack(transfer.wait(), targets), targets, strict=True):
+                    torch.mul(gradient, self._factor, out=target)
             self._send(flat)
 
     def finish(self, gatherer: ReportGatherer, fields: dict[str, Any]) -> Exchanged:
@@ -158,6 +167,9 @@ class GradientExchange:
         reports = gatherer.gather(self._report(fields))
         self._wait()
         contributors = [report for report in reports if report.weight and report.finite]
+        loss_scale = contributors[0].loss_scale if contributors else 1.0
+        if any(report.loss_scale != loss_scale for report in contributors):
+            raise DifferentLossScales(loss_scale)
         weight = math.fsum(report.weight for report in contributors)
         if weight and self._needs_second_exchange(reports, weight):
             self._estimate = weight
@@ -182,16 +194,17 @@ class GradientExchange:
         for report in contributors:
             used |= int(report.used, 16)
         gradients = {name: self._gradients[name] for n, name in enumerate(replica.trainable) if used >> n & 1}
-        return Exchanged(gradients, buffers, reports, weight)
+        return Exchanged(gradients, buffers, reports, weight, loss_scale)
 
     def _keep_finite(self, buffers: dict[str, Tensor]) -> dict[str, Tensor]:
         """A scaler skips a step that overflowed, but would not undo its batch normalization statistics."""
-        saved = self._replica.saved_buffers
-        for name, buffer in buffers.items():
-            is_suspect = buffer.is_floating_point() and not _is_finite(buffer.float())
-            if is_suspect and became_non_finite(buffer, host_copy(saved[name])):
-                return {each: host_copy(value) for each, value in saved.items()}
-        return buffers
+        suspects = [
+            name
+            for name, each in buffers.items()
+            if each.is_floating_point() and not _is_finite(each.float())
+        ]
+        saved = host_copies(self._replica.saved_buffers) if suspects else {}
+        return saved if any(became_non_finite(buffers[name], saved[name]) for name in suspects) else buffers
 
     def _report(self, fields: dict[str, Any]) -> StepReport:
         gradients = [self._replica.parameters[name].grad for name in self._replica.trainable]
@@ -209,7 +222,6 @@ class GradientExchange:
         return is_off and any(flat.dtype == torch.float16 for flat in self._buckets.values())
 
     def _send_remaining_buckets(self) -> None:
-        self._ready.clear()  # autograd has made the current stream wait for all gradients
         while len(self._buckets) < len(self._replica.buckets):
             self._fill_next_bucket()
         self.send_copied_buckets()
@@ -220,7 +232,7 @@ class GradientExchange:
         parameters = [self._replica.parameters[name] for name in names]
         sizes = [parameter.numel() for parameter in parameters]
         flat = self._replica.bucket_memory.empty(len(self._buckets), sum(sizes), parameters[0].dtype)
-        transfers = []
+        by_device: dict[torch.device, list[Pair]] = {}
         for name, parameter, part in zip(names, parameters, flat.split_with_sizes(sizes), strict=True):
             target = self._gradients[name] = part.view(parameter.shape)
             gradient = parameter.grad
@@ -233,10 +245,15 @@ class GradientExchange:
             elif gradient.is_cpu:
                 torch.mul(gradient.detach(), self._factor, out=target)
             else:
-                transfers.append((HostTransfer(gradient.detach(), self._ready.get(name)), target))
+                by_device.setdefault(gradient.device, []).append((target, gradient))
+        transfers = [self._start_transfer(device, pairs) for device, pairs in by_device.items()]
         self._buckets[tuple(names)] = real = torch.view_as_real(flat).view(-1) if flat.is_complex() else flat
         self._pending.append(_PendingBucket(real, transfers))
         self.send_copied_buckets(MAX_BUCKETS_IN_TRANSFER)
+
+    def _start_transfer(self, device: torch.device, pairs: list[Pair]) -> tuple[HostTransfer, list[Tensor]]:
+        self._streams.join(device)
+        return HostTransfer(pack([gradient for _, gradient in pairs])), [target for target, _ in pairs]
 
     def _send(self, flat: Tensor) -> None:
         if self._excludes_non_finite and self._factor:

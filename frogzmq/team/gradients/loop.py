@@ -21,7 +21,7 @@ from frogzmq.team.accumulation import Accumulator
 from frogzmq.team.backward_hooks import BackwardHooks
 from frogzmq.team.evaluation import Evaluation
 from frogzmq.team.gradients.drift import Probe, diverged_ranks
-from frogzmq.team.gradients.exchange import GradientExchange, Quantizer
+from frogzmq.team.gradients.exchange import DifferentLossScales, GradientExchange, Quantizer
 from frogzmq.team.gradients.messages import StepLogger
 from frogzmq.team.gradients.replica import Replica
 from frogzmq.team.gradients.selection import SampleSelector
@@ -34,9 +34,9 @@ from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import View
 from frogzmq.team.protocol.planner import FIRST_MEASUREMENTS
 from frogzmq.team.protocol.stepping import Stepping
-from frogzmq.team.scaler import script_uses_a_scaler
 from frogzmq.team.schedule import Spans, count
 from frogzmq.team.state.content import Content
+from frogzmq.tensors.handoff import Handoff
 from frogzmq.wire.messages.heartbeats import StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, MetricTotals, Position, StepReport
 
@@ -93,8 +93,16 @@ class GradientLoop(TrainingLoop):
         options, context = self.plan.options, self.plan.context
         run_plan = self._run_plan(self.source.description)
         session = context.create_session(options.job)
+        handoff = Handoff([*self._model.parameters(), *self._model.buffers()])
         return TeamMember(
-            session, context.timeouts, self._replica, run_plan, options, self._is_complete, Stepping()
+            session,
+            context.timeouts,
+            self._replica,
+            run_plan,
+            options,
+            self._is_complete,
+            Stepping(),
+            handoff,
         )
 
     def _install_hooks(self) -> BackwardHooks:
@@ -235,6 +243,8 @@ class GradientLoop(TrainingLoop):
 
     def _complete_gradient(self) -> None:
         self._accumulator.is_complete = True
+        if self._accumulator.passes:
+            self._loss_scaling.end_backward()
         if self._held:
             if self._exchange is not None:
                 self._exchange.send_copied_buckets()  # the device may still be computing the later ones
@@ -245,7 +255,7 @@ class GradientLoop(TrainingLoop):
             self.loss = self._accumulator.mean_loss()
         elif not result["updates"]:  # the team skipped this step, but this loop will run the optimizer
             self._diverged = True
-        if result is not None and not result["gradients"] and (self._scaler or script_uses_a_scaler()):
+        if result is not None and not result["gradients"] and self._loss_scaling.has_scaler:
             self._replica.fill_gradients_with_nan()  # a scaler needs gradients, and skips the step for these
         if self._diverged:
             self._diverged = False
@@ -262,6 +272,9 @@ class GradientLoop(TrainingLoop):
                 steps = self._plan_step(view, group)
             try:
                 return self._run_exchange(skipped)
+            except DifferentLossScales as scales:
+                self._loss_scaling.check_scale(scales.team_scale)
+                return None  # the members with another scale leave
             except Mismatch:
                 if not (group.error() and self._allows_idle) or all(steps.assigned):
                     raise
@@ -276,6 +289,8 @@ class GradientLoop(TrainingLoop):
         if content is None:
             return None
         result = cast(StepResult, content.value)
+        if result["gradients"]:
+            self._loss_scaling.check_scale(result["loss_scale"])
         self._replica.apply(result["gradients"], result["buffers"])
         self.counted = result["counted"]
         self.skipped = result["skipped"]
@@ -330,6 +345,7 @@ class GradientLoop(TrainingLoop):
             "speed": self._timer.speed,
             "weight": float(self._accumulator.weight) if contributed else 0.0,
             "loss": self._accumulator.loss_sum() if contributed else None,
+            "loss_scale": self._loss_scaling.unshared_scale,
             "skipped": schedule.without(steps.assigned[steps.view.rank], contributed),
             "updates": not skipped,
             "stop": self.member.stop_request,

@@ -15,7 +15,7 @@ from frogzmq.team.gradients.drift import Probe
 from frogzmq.team.state.shared import SharedState
 from frogzmq.tensors.accelerator import accelerator_of
 from frogzmq.tensors.digests import sample_values
-from frogzmq.tensors.staging import overwrite
+from frogzmq.tensors.packing import copy_all, host_copies
 
 BUCKET_BYTES = 25 << 20  # as in DDP
 # A small model gets smaller buckets, so that most of its gradients are still sent during the backward pass.
@@ -58,7 +58,7 @@ class Replica:
 
     # ------------------------------------------------------------------------------- the shared state
     def read(self) -> dict[str, Any]:
-        self.synchronize()  # the optimizer may have run on a stream other than this thread's
+        self.synchronize()  # the optimizer may have run on a stream other than the current one
         state = self._state.read()
         state["model"].update(self.saved_buffers)
         return state
@@ -130,19 +130,19 @@ class Replica:
         """Apply a step's result. A parameter that no member used gets no gradient, as in a single process."""
         self._has_result = True
         self._remove_nan_guards()
-        with torch.no_grad():
-            for name, parameter in self.parameters.items():
-                if name not in gradients:
-                    parameter.grad = None
-                elif parameter.grad is None:
-                    parameter.grad = torch.empty_like(parameter).copy_(gradients[name])
-                else:
-                    parameter.grad.copy_(gradients[name])
+        pairs = []
+        for name, parameter in self.parameters.items():
+            if name not in gradients:
+                parameter.grad = None
+                continue
+            if parameter.grad is None:
+                parameter.grad = torch.empty_like(parameter)
+            pairs.append((parameter.grad, gradients[name]))
+        copy_all(pairs)
         self.set_buffers(buffers)
 
     def set_buffers(self, values: dict[str, Tensor]) -> None:
-        for name, buffer in self.buffers().items():
-            overwrite(buffer, values[name])
+        copy_all((buffer, values[name]) for name, buffer in self.buffers().items())
 
     def fill_gradients_with_nan(self) -> None:
         """Make a scaler skip this step. If an optimizer runs anyway, it finds no gradients."""
@@ -171,4 +171,5 @@ class Replica:
             for candidates in (self.trainable, numeric)
             for index in range(PROBED_PARAMETERS)
         ]
-        return Probe.of([sample_values(self.parameters[name], PROBED_VALUES) for name in names])
+        samples = host_copies({name: sample_values(self.parameters[name], PROBED_VALUES) for name in names})
+        return Probe.of([samples[name] for name in names])

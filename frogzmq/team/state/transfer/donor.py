@@ -14,6 +14,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -31,6 +32,7 @@ from frogzmq.team.driver import MachineDriver
 from frogzmq.team.protocol.events import MemberInfo
 from frogzmq.team.session import is_recoverable
 from frogzmq.team.state.content import Content
+from frogzmq.tensors.handoff import Handoff
 from frogzmq.types import PeerId
 from frogzmq.wire.content import ChunkRef, build_manifest
 from frogzmq.wire.messages.heartbeats import TeamPhase
@@ -81,11 +83,19 @@ class _Transfer:
             offer.close()
 
 
+@dataclass
+class _AwaitedSnapshot:
+    """A transfer's request for the state at ``step`` or later."""
+
+    step: int
+    content: Future[Content] = field(default_factory=Future)
+
+
 class Donor:
     """Answers members that catch up. A transfer lasts while their heartbeats name this member as a donor.
 
-    ``read_state`` returns the state dicts. Any thread may call it while the state is *stable*, which is from
-    ``publish`` until ``record``: a step changes the state only after its backward pass.
+    ``read_state`` returns the state dicts. It may be called through ``handoff`` while the state is *stable*,
+    which is from ``publish`` until ``record``: a step changes the state only after its backward pass.
 
     With ``saves_memory``, a large result is kept for only one step. That is enough for every member of the
     view, because no step completes without its contribution. A member that was left out of further steps
@@ -97,6 +107,7 @@ class Donor:
         driver: MachineDriver,
         position: Position,
         read_state: Callable[[], Any],
+        handoff: Handoff,
         *,
         saves_memory: bool,
     ) -> None:
@@ -106,11 +117,12 @@ class Donor:
         self._poll_interval_s = driver.timeouts.poll_interval_s
         self._position = position
         self._read_state = read_state
+        self._handoff = handoff
         self._changed = threading.Condition()
         self.is_stable = False
         self._log: deque[_LoggedResult] = deque()
         self._needed_after: dict[str, int] = {}  # by transfer: the step after which it needs every result
-        self._awaited_step: dict[str, int] = {}  # by transfer: the step whose state it is waiting for
+        self._awaited: dict[str, _AwaitedSnapshot] = {}  # by transfer
         self._snapshots: weakref.WeakValueDictionary[str, Content] = weakref.WeakValueDictionary()
         self._transfers: dict[str, _Transfer] = {}  # by ID; guarded by the driver's lock
         self._transfer_started = threading.Condition(driver.lock)
@@ -119,15 +131,12 @@ class Donor:
 
     # ---------------------------------------------------------------------------- the training thread
     def publish(self, position: Position) -> None:
-        """Declare the state stable at ``position``, and let the transfers that wait for it copy it."""
+        """Declare the state stable at ``position``, and copy it for the transfers that wait for it."""
         with self._changed:
             self._position = position
             self.is_stable = True
-            if self._awaited_step:
-                self._changed.notify_all()
-                self._changed.wait_for(
-                    lambda: all(step > position.step for step in self._awaited_step.values()), SNAPSHOT_WAIT_S
-                )
+        if self._awaited:
+            self._handoff.submit(self._copy_awaited_snapshots)
 
     def record(self, result: Content | None) -> None:
         """Declare that the state is about to change by ``result``, or to be replaced if that is None."""
@@ -171,6 +180,16 @@ class Donor:
         with self._changed:
             return self.snapshot() if self.is_stable else None
 
+    def _copy_awaited_snapshots(self) -> None:
+        with self._changed:
+            for transfer_id, awaited in self._awaited.items():
+                if self.is_stable and awaited.step <= self._position.step and not awaited.content.done():
+                    self._needed_after[transfer_id] = self._position.step
+                    try:
+                        awaited.content.set_result(self.snapshot())
+                    except Exception as error:  # it ends the transfer, but not the training
+                        awaited.content.set_exception(error)
+
     def close(self) -> None:
         """Call after closing the driver. No thread may be inside torch when the interpreter exits."""
         with self._driver.lock:
@@ -213,6 +232,7 @@ class Donor:
             with self._changed:
                 self._needed_after.pop(transfer.id, None)
                 self._trim_log()
+                self._changed.notify_all()
         # glibc would keep the memory that other threads have allocated: one copy of the state for every join.
         processes.trim_heap()
 
@@ -281,24 +301,24 @@ class Donor:
             results = [entry.result for entry in log[lineages.index(lineage) :]]
             self._needed_after[transfer_id] = (results[0].position if results else self._position).step - 1
             self._trim_log()
+            self._changed.notify_all()
             return results[:MAX_OFFERED_RESULTS]
 
     def _state_at(self, transfer_id: str, step: int, has_ended: Callable[[], bool]) -> list[Content] | None:
         with self._changed:
-            self._awaited_step[transfer_id] = step
-            try:
-                self._changed.wait_for(
-                    lambda: self.is_stable and self._position.step >= step, SNAPSHOT_WAIT_S
-                )
-                self._awaited_step[transfer_id] = 0
-                while not self._changed.wait_for(lambda: self.is_stable, self._poll_interval_s):
-                    if has_ended():  # the fetching member enforces the deadline
-                        return None
-                self._needed_after[transfer_id] = self._position.step
-                return [self.snapshot()]
-            finally:
-                del self._awaited_step[transfer_id]
-                self._changed.notify_all()
+            awaited = self._awaited[transfer_id] = _AwaitedSnapshot(step)
+        try:
+            self._handoff.submit(self._copy_awaited_snapshots)
+            if not wait([awaited.content], SNAPSHOT_WAIT_S).done:
+                awaited.step = 0
+                self._handoff.submit(self._copy_awaited_snapshots)
+            while not wait([awaited.content], self._poll_interval_s).done:
+                if has_ended():  # the fetching member enforces the deadline
+                    return None
+            return [awaited.content.result()]
+        finally:
+            with self._changed:
+                del self._awaited[transfer_id]
 
     def _upcoming_step(self) -> int:
         """Estimate the step that this member will have reached when the next request arrives."""

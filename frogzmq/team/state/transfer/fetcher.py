@@ -22,7 +22,7 @@ from frogzmq.store import states
 from frogzmq.team.driver import MachineDriver
 from frogzmq.team.protocol.events import MemberInfo, Transfer
 from frogzmq.team.session import is_recoverable, service_of
-from frogzmq.team.state.content import Assembly, Content
+from frogzmq.team.state.content import Assembly, Content, StateChunk
 from frogzmq.tensors.conversion import Bytes
 from frogzmq.types import PeerId
 from frogzmq.wire.content import ChunkRef
@@ -87,7 +87,7 @@ class StateFetcher:
         return [] if assembly.missing else assembly.contents()
 
     def fetch_state(
-        self, step: int, own: Content | None, *local_sources: Callable[[str], Bytes | None]
+        self, step: int, own: dict[str, StateChunk], *local_sources: Callable[[str], Bytes | None]
     ) -> Content | None:
         """Return the donors' state at ``step`` or later, or None if they were lost.
 
@@ -105,7 +105,7 @@ class StateFetcher:
         )
         assembly = Assembly([best])
         total_bytes = assembly.missing_bytes
-        own_chunks = {digest: chunk.data for digest, chunk in own.chunks.items()} if own else {}
+        own_chunks = {digest: chunk.data for digest, chunk in own.items()}
         assembly.fill((own_chunks | self._salvaged).get)
         for source in local_sources:
             assembly.fill(source)
