@@ -17,7 +17,7 @@ from support.fleet import ROOT
 
 from frogzmq.cli.doctor import device_report
 from frogzmq.errors import ConfigError
-from frogzmq.workbench.device_checks import find_device
+from frogzmq.workbench.device_checks.__main__ import find_device
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.cold_start]
 
@@ -25,9 +25,10 @@ EXTENSION = """
 import os, sys, time
 
 def load():
-    if sys.orig_argv[-2] == "0":  # only in rank 0
+    if "frogzmq.workbench.device_checks" in " ".join(sys.orig_argv):  # not in the peer
         from support import device
-        device.register()
+        device.register(like_mps={like_mps})
+        rank = int(sys.orig_argv[-2])
         {fault}
 """
 
@@ -36,8 +37,8 @@ def load():
 def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], None]]:
     """Provide a function that installs the device with a fault. Check that the command leaves nothing."""
 
-    def install_with(fault: str) -> None:
-        (tmp_path / "extension.py").write_text(EXTENSION.format(fault=fault))
+    def install_with(fault: str, like_mps: bool = False) -> None:
+        (tmp_path / "extension.py").write_text(EXTENSION.format(fault=fault, like_mps=like_mps))
         package = tmp_path / "extension-1.dist-info"
         package.mkdir()
         (package / "METADATA").write_text("Name: extension\nVersion: 1\n")
@@ -58,15 +59,19 @@ def results(output: str) -> list[str]:
 
 
 @device.required
+@pytest.mark.parametrize(("like_mps", "copies"), [(False, "asynchronous"), (True, "blocking")])
 def test_a_working_device_passes_without_using_the_running_peer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, install: Callable[[str], None]
-) -> None:
-    install("")
+    tmp_path, monkeypatch, install, like_mps, copies
+):
+    install("", like_mps)
     monkeypatch.setenv("FROGZMQ_NNODES", "4")  # as in the shell of a job
     output = frogzmq(tmp_path / "runtime", "doctor", "--device")
     assert results(output) == ["ok Collectives", "ok DDP", "ok Team"]
     assert f"torch:    {torch.__version__}" in output
-    assert "Device:   testdevice:0 (Simulated accelerator)\nCopies:   asynchronous" in output
+    assert f"Device:   testdevice:0 (Simulated accelerator)\nCopies:   {copies}" in output
+    assert re.search(
+        r"member on testdevice:0 joined at step \d+, and the run resumed from a checkpoint", output
+    )
     assert not (tmp_path / "runtime").exists()
 
 
@@ -77,6 +82,31 @@ def test_a_device_whose_events_do_not_wait_fails(tmp_path: Path, install: Callab
     assert results(output) == ["BAD Collectives", "BAD DDP", "BAD Team"]
     assert "The result of all_reduce in torch.float16 differs from the CPU's" in output
     assert "bug report" in output
+
+
+@device.required
+@pytest.mark.parametrize(
+    ("like_mps", "fault", "finding"),
+    [
+        (True, "device.deliver_late('apply')", r"In step 0, the gradient of \S+ differs"),
+        (False, "rank and device.deliver_late('load')", r"(In|On the member that joined, in) step \d+, the"),
+        (True, "device.deliver_late('resume')", r"After the resume, in step \d+, the"),
+    ],
+    ids=["gradients", "join", "resume"],
+)
+def test_a_late_copy_fails_the_team(tmp_path, install, like_mps, fault, finding):
+    install(fault, like_mps)
+    output = frogzmq(tmp_path, "doctor", "--device", code=1)
+    assert results(output) == ["ok Collectives", "ok DDP", "BAD Team"]
+    assert re.search(f"BAD  Team: {finding}", output), output
+
+
+@device.required
+def test_a_crash_of_the_second_process_is_reported(tmp_path, install):
+    install("rank and (print('out of memory', flush=True), os._exit(3))")
+    output = frogzmq(tmp_path, "doctor", "--device", code=1)
+    assert "The second process exited with code 3." in output
+    assert "| out of memory" in output
 
 
 @device.required

@@ -31,6 +31,8 @@ _PEER_SETTINGS = 'bind = "127.0.0.1"\nadvertise = ["127.0.0.1"]\nport = 0\ndisco
 _JOB_VARIABLES = ("FROGZMQ_", "TORCHELASTIC_", "MASTER_", "RANK", "WORLD_SIZE", "LOCAL_", "GROUP_")
 _RANK = "frogzmq.workbench.device_checks"
 
+Ranks = list[subprocess.Popen[bytes]]
+
 
 def report_device(name: str) -> bool:
     """Check the named device, or the default accelerator if ``name`` is empty. Return whether it failed."""
@@ -44,8 +46,8 @@ def report_device(name: str) -> bool:
         (directory / "peer.toml").write_text(_PEER_SETTINGS, encoding="utf-8")
         (directory / "results").touch()
         stack.callback(_stop_peer, directory / "peer")
-        ranks = [_start_rank(stack, directory, rank, device) for rank, device in enumerate([name, "cpu"])]
-        failed = _print_results(directory, ranks[0], started_at + DEADLINE_S)
+        ranks = [_start_rank(stack, directory, rank, name) for rank in (0, 1)]
+        failed = _print_results(directory, ranks, started_at + DEADLINE_S)
     if failed is None:
         return True
     seconds = time.monotonic() - started_at
@@ -83,11 +85,11 @@ def _stop_peer(runtime: Path) -> None:
         peer.stop(EXIT_TIMEOUT_S)
 
 
-def _read_records(path: Path, process: subprocess.Popen[bytes], deadline: float) -> Iterator[dict[str, Any]]:
-    """Yield the lines of JSON that the process appends to the file, until it exits or the deadline passes."""
+def _read_records(path: Path, ranks: Ranks, deadline: float) -> Iterator[dict[str, Any]]:
+    """Yield the lines of JSON that rank 0 appends, until it exits, rank 1 fails, or the deadline passes."""
     count = 0
     while True:
-        is_over = process.poll() is not None or time.monotonic() > deadline
+        is_over = ranks[0].poll() is not None or ranks[1].poll() or time.monotonic() > deadline
         lines = path.read_bytes().split(b"\n")[:-1]
         yield from map(json.loads, lines[count:])
         count = len(lines)
@@ -96,11 +98,11 @@ def _read_records(path: Path, process: subprocess.Popen[bytes], deadline: float)
         time.sleep(POLL_INTERVAL_S)
 
 
-def _print_results(directory: Path, process: subprocess.Popen[bytes], deadline: float) -> bool | None:
+def _print_results(directory: Path, ranks: Ranks, deadline: float) -> bool | None:
     """Print the records as they arrive. Return whether a check failed, or None if there is no device."""
     failed = False
     running = "Startup"
-    for record in _read_records(directory / "results", process, deadline):
+    for record in _read_records(directory / "results", ranks, deadline):
         match record:
             case {"fact": label, "value": value}:
                 _print_fact(label, value)
@@ -118,18 +120,20 @@ def _print_results(directory: Path, process: subprocess.Popen[bytes], deadline: 
                 _print_failure(running, summary, details)
             case {"finished": True}:
                 return failed
-    _print_unfinished(running, process.poll(), directory)
+    _print_unfinished(running, ranks, directory)
     return True
 
 
-def _print_unfinished(check: str, code: int | None, directory: Path) -> None:
-    """Report a check during which the rank exited with ``code``, or reached the deadline if that is None."""
-    reason = f"The process exited with code {code}."
-    if code is None:
-        reason = "It did not finish in time. If this machine is busy, try again when it is idle."
+def _print_unfinished(check: str, ranks: Ranks, directory: Path) -> None:
+    """Report a check during which a rank exited, or the deadline passed."""
+    reason = "It did not finish in time. If this machine is busy, try again when it is idle."
+    if (code := ranks[0].poll()) is not None:
+        reason = f"The process exited with code {code}."
+    elif code := ranks[1].poll():
+        reason = f"The second process exited with code {code}."
     _print_failure(check, reason, _log_tail(directory / "rank0.log"))
     if partner_log := _log_tail(directory / "rank1.log"):
-        _print_details(f"Output of the rank on the CPU:\n{partner_log}")
+        _print_details(f"Output of the second process:\n{partner_log}")
 
 
 def _log_tail(path: Path) -> str:

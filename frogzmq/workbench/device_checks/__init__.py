@@ -1,0 +1,1 @@
+"""The checks of ``frogzmq doctor --device``. ``frogzmq.cli.doctor.device_report`` runs them."""

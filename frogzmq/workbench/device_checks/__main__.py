@@ -1,0 +1,120 @@
+"""Runs the checks as one of two ranks. Its arguments are a parent pid, directory, rank and device.
+
+Rank 0 compares each result with one that the CPU computes, and appends its findings to the file ``results``
+as lines of JSON.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import os
+import sys
+import threading
+import time
+import traceback
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import torch
+
+import frogzmq
+from frogzmq.client.client import Client
+from frogzmq.errors import ConfigError
+from frogzmq.platform import processes
+from frogzmq.tensors.accelerator import accelerator_of, available_accelerator, describe_device, is_accelerator
+from frogzmq.workbench.device_checks.backend import check_collectives, check_ddp
+from frogzmq.workbench.device_checks.rank import CPU, Rank, WrongResult
+from frogzmq.workbench.device_checks.team import check_team
+
+TRACEBACK_FRAMES = 6
+CHECKS = {"Collectives": check_collectives, "DDP": check_ddp, "Team": check_team}
+
+
+def find_device(name: str) -> torch.device:
+    """Return the named device, or the default accelerator. Raises ``ConfigError`` if it does not exist."""
+    default = None if name else available_accelerator()
+    if not name and default is None:
+        built_for = torch.accelerator.current_accelerator()
+        advice = (
+            "This build of torch supports only the CPU. Install one for your GPU from pytorch.org."
+            if built_for is None
+            else f"This build of torch supports {built_for.type}. Check the driver, and variables such as "
+            "CUDA_VISIBLE_DEVICES."
+        )
+        raise ConfigError(f"No accelerator was found, so nothing was checked. {advice}")
+    try:
+        device = default or torch.device(name)
+    except RuntimeError:
+        raise ConfigError(f"{name!r} is not a device. Use a name such as cuda, cuda:1, xpu or mps.") from None
+    if device.type == "cpu":
+        return CPU
+    module: Any = torch.get_device_module(device) if is_accelerator(device) else None
+    count = module.device_count() if module is not None and module.is_available() else 0
+    if (device.index or 0) >= count:
+        raise ConfigError(f"{device} is not available. The number of {device.type} devices is {count}.")
+    return torch.device(device.type, device.index or 0)
+
+
+def describe_torch() -> str:
+    toolkits = {"CUDA": "cuda", "ROCm": "hip", "XPU": "xpu"}
+    versions = {label: getattr(torch.version, name, None) for label, name in toolkits.items()}
+    return ", ".join([torch.__version__, *(f"{label} {each}" for label, each in versions.items() if each)])
+
+
+def record_device(rank: Rank) -> None:
+    rank.record(fact="Device", value=describe_device(rank.device))
+    if rank.device != CPU:
+        is_asynchronous = accelerator_of(rank.device).is_asynchronous
+        copies = "asynchronous, through pinned memory" if is_asynchronous else "blocking, in one thread"
+        rank.record(fact="Copies", value=copies)
+
+
+def run_check(rank: Rank, name: str) -> bool:
+    """Run one check, and return whether it passed."""
+    rank.record(started=name)
+    try:
+        rank.record(passed=CHECKS[name](rank))
+        return True
+    except WrongResult as error:
+        rank.record(failed=str(error), details="")
+    except Exception as error:
+        details = traceback.format_exc(limit=-TRACEBACK_FRAMES)
+        rank.record(failed=f"It raised {type(error).__name__}.", details=details)
+        print(details, file=sys.stderr, flush=True)
+    return False
+
+
+def _exit_with_parent(pid: int) -> None:
+    while processes.is_alive(pid):
+        time.sleep(1)
+    os._exit(1)
+
+
+def main(parent: str, directory: str, number: str, name: str) -> None:
+    threading.Thread(target=_exit_with_parent, args=[int(parent)], daemon=True).start()
+    faulthandler.enable(all_threads=False)
+    torch.set_num_threads(1)
+    frogzmq.register()
+    rank = Rank(int(number), CPU, Path(directory))
+    rank.record(fact="torch", value=describe_torch())
+    try:
+        rank = rank._replace(device=find_device(name))
+    except ConfigError as error:
+        rank.record(unavailable=str(error))
+        if rank.number == 0:
+            return
+    # Only rank 0 starts the peer, so that there is none to stop if the device is missing.
+    while rank.number and b'"started"' not in (rank.directory / "results").read_bytes():
+        time.sleep(0.05)
+    client = Client()  # starts the peer, and keeps it running between the checks
+    with nullcontext() if rank.device == CPU else accelerator_of(rank.device).select():
+        record_device(rank)
+        passed = {name: run_check(rank, name) for name in CHECKS}
+    rank.record(finished=True)
+    client.close(True, "finished")
+    sys.exit(not passed["Team"])  # otherwise rank 0 would keep waiting for rank 1 to join
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,163 @@
+"""Checks a team of two members on the device, through a join, a checkpoint and a resume.
+
+Rank 0 takes every step a second time in a single process on the CPU, with the team's global batch.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from frogzmq.team.gradients import replica
+from frogzmq.team.state.checkpoint import Checkpoint
+from frogzmq.team.team import Team
+from frogzmq.workbench.device_checks.rank import (
+    BATCH_SIZE,
+    CPU,
+    STEPS,
+    TIMEOUT_S,
+    TOLERANCE,
+    WIDTH,
+    Rank,
+    WrongResult,
+    compute_loss,
+    make_data,
+    make_model,
+)
+
+EPOCHS = 1_000_000  # the team is stopped long before
+POLL_INTERVAL_S = 0.05
+
+Values = dict[str, Tensor]  # on the CPU, by description
+
+
+class Training:
+    """A model and its optimizer. With another seed than 0, they must get their state from elsewhere."""
+
+    def __init__(self, device: torch.device, seed: int) -> None:
+        self.device = device
+        self.model = make_model(seed).to(device)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1, momentum=0.9)
+        self._initial = list(make_model().parameters())
+
+    def step(self) -> Values:
+        """Run the optimizer, and return what it has used and changed."""
+        self.optimizer.step()
+        values = {}
+        for (name, parameter), initial in zip(self.model.named_parameters(), self._initial, strict=True):
+            if parameter.grad is None:
+                raise WrongResult("The team leaves out the device's gradients, because they are not finite.")
+            values[f"the gradient of {name}"] = parameter.grad.cpu().clone()
+            values[f"the momentum of {name}"] = (
+                self.optimizer.state[parameter]["momentum_buffer"].cpu().clone()
+            )
+            values[f"the change of {name}"] = parameter.detach().cpu() - initial.detach()
+        self.optimizer.zero_grad(set_to_none=False)
+        return values
+
+    def run(self, team: Team, epochs: int) -> Iterator[Values]:
+        for batch in team.batches(make_data(), BATCH_SIZE, epochs=epochs):
+            team.backward(compute_loss(self.model, batch.to(self.device)))
+            yield self.step()
+
+
+class Reference:
+    """The single process.
+
+    Attributes:
+        values: The result of its last step.
+        difference: The largest relative difference so far.
+    """
+
+    def __init__(self, rank: Rank) -> None:
+        self._rank = rank
+        self._training = Training(CPU, seed=0)
+        self._data = make_data()
+        self._incomplete_steps = 0
+        self.values: Values = {}
+        self.difference = 0.0
+
+    def follow(self, team: Team) -> None:
+        """Take the team's current step."""
+        self._incomplete_steps += len(team.global_indices) < BATCH_SIZE  # one is normal when a member joins
+        if self._incomplete_steps > STEPS:
+            raise WrongResult("The team leaves out the device's gradients, because they are not finite.")
+        torch.autograd.backward(compute_loss(self._training.model, self._data[team.global_indices]))
+        self.values = self._training.step()
+
+    def compare(self, when: str, actual: Values, expected: Values) -> None:
+        for name, tensor in actual.items():
+            difference = self._rank.compare(f"{when}, {name}", tensor, expected[name], TOLERANCE)
+            self.difference = max(self.difference, difference)
+
+
+def _create_team(training: Training, job: str, checkpoint: Path | None) -> Team:
+    saved = None if checkpoint is None else Checkpoint(checkpoint)
+    return Team(training.model, training.optimizer, job=job, timeout=TIMEOUT_S, checkpoint=saved)
+
+
+def _has_both_members(team: Team) -> bool:
+    return len(team.shares) == 2 and all(team.shares.values())
+
+
+def _join(rank: Rank) -> None:
+    """As rank 1, train until the team is stopped, and save each step's values for rank 0."""
+    training = Training(rank.device, seed=1)
+    team = _create_team(training, "doctor", None)
+    while not (rank.directory / "may-join").exists():  # the parent process has a deadline
+        time.sleep(POLL_INTERVAL_S)
+    for values in training.run(team, EPOCHS):
+        if _has_both_members(team):
+            torch.save((str(rank.device), values), rank.directory / f"step-{team.step}.pt")
+
+
+def _train_until_joined(rank: Rank, reference: Reference) -> tuple[int, int, str]:
+    """Return the first step that had both members, the number of steps, and the second member's device."""
+    training = Training(rank.device, seed=0)
+    team = _create_team(training, "doctor", rank.directory / "checkpoint")
+    shared_steps: dict[int, Values] = {}
+    for values in training.run(team, EPOCHS):
+        reference.follow(team)
+        reference.compare(f"In step {team.step}", values, reference.values)
+        if _has_both_members(team):
+            shared_steps[team.step] = reference.values
+        elif team.step >= STEPS:
+            (rank.directory / "may-join").touch()
+            time.sleep(POLL_INTERVAL_S)
+        if len(shared_steps) == STEPS:
+            team.stop()
+    for step, expected in shared_steps.items():
+        device, values = torch.load(rank.directory / f"step-{step}.pt", weights_only=True)
+        reference.compare(f"On the member that joined, in step {step}", values, expected)
+    return min(shared_steps), team.step, device
+
+
+def _resume(rank: Rank, reference: Reference, saved_steps: int) -> None:
+    training = Training(rank.device, seed=2)
+    team = _create_team(training, "doctor resumed", rank.directory / "checkpoint")  # without rank 1
+    for step, values in enumerate(training.run(team, EPOCHS + 1), saved_steps):
+        if team.step != step:
+            raise WrongResult(f"The run resumed at step {team.step}, but had stopped at step {saved_steps}.")
+        reference.follow(team)
+        reference.compare(f"After the resume, in step {step}", values, reference.values)
+        if step + 1 == saved_steps + STEPS:
+            team.stop()
+
+
+def check_team(rank: Rank) -> str:
+    replica.BUCKET_BYTES = 8 * WIDTH * WIDTH  # several buckets, so that copies overlap the backward pass
+    if rank.number:
+        _join(rank)
+        return ""
+    reference = Reference(rank)
+    joined_at, saved_steps, other_device = _train_until_joined(rank, reference)
+    _resume(rank, reference, saved_steps)
+    return (
+        f"{saved_steps + STEPS} steps match one process on the CPU (largest relative difference "
+        f"{reference.difference:.1e}). A second member on {other_device} joined at step {joined_at}, and the "
+        f"run resumed from a checkpoint at step {saved_steps}."
+    )
