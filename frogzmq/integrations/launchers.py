@@ -19,53 +19,81 @@ from frogzmq.errors import ConfigError
 _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "GROUP_RANK", "NODE_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
 DEVICE_COUNT_TIMEOUT_S = 120.0
 
+_selected: torch.device | None = None
+
 
 def hide_launcher() -> None:
-    """Remove the launcher's rank variables, and leave this process only the GPU of its local rank.
+    """Remove the launcher's rank variables, and give this process the GPU of its local rank.
+
+    The other GPUs are hidden, because the frameworks give a single process the first one. If they cannot be
+    hidden, this process's GPU becomes the current device, and ``selected_device`` returns it.
 
     Raises:
-        ConfigError: If several processes share this machine's GPUs and their driver is already initialized.
+        ConfigError: If the GPUs cannot be counted.
     """
     env = mutable_environment()
     if "LOCAL_RANK" in env and int(env.get("LOCAL_WORLD_SIZE", "1")) > 1:
-        _keep_one_device(env, int(env["LOCAL_RANK"]))
+        _use_one_device(env, int(env["LOCAL_RANK"]))
     for name in _RANK_VARIABLES:
         env.pop(name, None)
 
 
-def _keep_one_device(env: MutableMapping[str, str], local_rank: int) -> None:
-    """Hide the other devices, because the frameworks give a single process the first one."""
+def selected_device() -> torch.device | None:
+    """Return this member's GPU, if those of the other local members could not be hidden from it."""
+    return _selected
+
+
+def _use_one_device(env: MutableMapping[str, str], local_rank: int) -> None:
+    global _selected
     accelerator = torch.accelerator.current_accelerator()
-    if accelerator is None:
+    if accelerator is None or (count := _count_devices(accelerator.type)) < 2:
         return
-    count = _count_xpus() if accelerator.type == "xpu" else torch.accelerator.device_count()
-    if count < 2:
-        return
-    if accelerator.type == "xpu":
-        variable = "ZE_AFFINITY_MASK"
-    elif accelerator.type == "cuda":  # ROCm prefers its own variable, if that is set
-        uses_hip = torch.version.hip and "HIP_VISIBLE_DEVICES" in env
-        variable = "HIP_VISIBLE_DEVICES" if uses_hip else "CUDA_VISIBLE_DEVICES"
-    else:  # no variable is known for this device type
-        torch.accelerator.set_device_index(local_rank % count)
-        return
-    if torch.get_device_module(accelerator).is_initialized():
-        raise ConfigError(
-            f"Cannot give each process its own GPU, because {accelerator.type.upper()} is already "
-            "initialized. Import the frogzmq integration at the top of the script."
-        )
-    visible = env[variable].split(",") if env.get(variable) else list(map(str, range(count)))
-    env[variable] = visible[local_rank % min(count, len(visible))]
+    device = torch.device(accelerator.type, local_rank % count)
+    if not _hide_other_devices(env, device):
+        torch.get_device_module(device).set_device(device)
+        _selected = device
 
 
-def _count_xpus() -> int:
-    """Count in another process, because counting starts the driver, which reads its variable only once."""
-    command = [sys.executable, "-c", "import torch; print(torch.xpu.device_count())"]
+def _hide_other_devices(env: MutableMapping[str, str], device: torch.device) -> bool:
+    """Return whether the driver now has only this device. Otherwise, leave the environment as it was.
+
+    A driver reads its variable once, when it starts. ``torch.cuda.is_available()`` is enough to start it, and
+    neither ``is_initialized()`` nor ``device_count()`` shows that. Only the driver's own count does.
+    """
+    variables = _visibility_variables(device.type)
+    count_in_driver = getattr(torch._C, f"_{device.type}_getDeviceCount", None)
+    if not variables or count_in_driver is None:
+        return False
+    variable = variables[0]
+    previous = env.get(variable)
+    listed = next((env[name].split(",") for name in variables if env.get(name)), None)
+    env[variable] = listed[device.index % len(listed)] if listed else str(device.index)
+    if count_in_driver() < 2:
+        return True
+    if previous is None:
+        del env[variable]
+    else:
+        env[variable] = previous
+    return False
+
+
+def _visibility_variables(kind: str) -> tuple[str, ...]:
+    """Return the variables that limit the visible devices, in order of precedence."""
+    if kind == "cuda" and torch.version.hip:
+        return "HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES"
+    return {"cuda": ("CUDA_VISIBLE_DEVICES",), "xpu": ("ZE_AFFINITY_MASK",)}.get(kind, ())
+
+
+def _count_devices(kind: str) -> int:
+    """Count without starting the driver. For ROCm and XPU, only another process is sure not to start it."""
+    if kind != "xpu" and not torch.version.hip:
+        return torch.accelerator.device_count()
+    command = [sys.executable, "-c", f"import torch; print(torch.{kind}.device_count())"]
     try:
         return int(subprocess.check_output(command, timeout=DEVICE_COUNT_TIMEOUT_S).split()[-1])
     except subprocess.SubprocessError as error:
         raise ConfigError(
-            f"Cannot count this machine's XPU devices: {error} Check them with `frogzmq doctor --device`."
+            f"Cannot count this machine's GPUs: {error} Check them with `frogzmq doctor --device`."
         ) from None
 
 

@@ -1,49 +1,77 @@
-"""With a framework, each process of a launcher gets a separate device. The drivers are mocked."""
+"""With a framework, each process of a launcher gets a separate device. The drivers are modeled."""
 
 from __future__ import annotations
 
 import os
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 import torch
+from support.gpu_driver import VARIABLES, GpuDriver
 
-from frogzmq.errors import ConfigError
 from frogzmq.integrations import launchers
 
 pytestmark = pytest.mark.torch
 
 
-def hide_launcher(kind: str, env: dict[str, str], hip: str | None = None, started: bool = False) -> object:
-    """Return the environment of local rank 1 of a machine with two devices, and the selected indices."""
-    selected: list[int] = []
-    accelerator = SimpleNamespace(
-        current_accelerator=lambda: torch.device(kind),
-        device_count=lambda: 2,
-        set_device_index=selected.append,
-    )
-    with (
-        mock.patch.dict(os.environ, {"LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2", **env}, clear=True),
-        mock.patch.object(torch, "accelerator", accelerator),
-        mock.patch.object(
-            torch, "get_device_module", return_value=SimpleNamespace(is_initialized=lambda: started)
-        ),
-        mock.patch.object(torch.version, "hip", hip),
-        mock.patch.object(launchers.subprocess, "check_output", return_value=b"2\n"),
-    ):
-        launchers.hide_launcher()
-        return dict(os.environ), selected
+@pytest.fixture
+def launch(monkeypatch):
+    """Return a function that makes this process a local rank of a machine with four GPUs."""
+
+    def launch(vendor, local_rank=1, **env):
+        driver = GpuDriver(monkeypatch, vendor, count=4)
+        os.environ.update(env, LOCAL_RANK=str(local_rank), LOCAL_WORLD_SIZE="6")
+        monkeypatch.setattr(
+            launchers.subprocess, "check_output", lambda *_, **__: b"%d" % len(driver.visible())
+        )
+        return driver
+
+    monkeypatch.setattr(launchers, "_selected", None)
+    with mock.patch.dict(os.environ, clear=True):
+        yield launch
 
 
-def test_each_device_type_uses_its_selection_method() -> None:
-    assert hide_launcher("cuda", {}) == ({"CUDA_VISIBLE_DEVICES": "1"}, [])
-    assert hide_launcher("cuda", {"CUDA_VISIBLE_DEVICES": "4,6"}) == ({"CUDA_VISIBLE_DEVICES": "6"}, [])
-    assert hide_launcher("cuda", {"HIP_VISIBLE_DEVICES": "2,3"}, "6.4") == ({"HIP_VISIBLE_DEVICES": "3"}, [])
-    assert hide_launcher("xpu", {}) == ({"ZE_AFFINITY_MASK": "1"}, [])
-    assert hide_launcher("hpu", {}) == ({}, [1])
+@pytest.mark.parametrize("vendor", VARIABLES)
+@pytest.mark.parametrize(("local_rank", "gpu"), [(0, 0), (1, 1), (5, 1)])
+def test_the_other_gpus_are_hidden(launch, vendor, local_rank, gpu, caplog):
+    driver = launch(vendor, local_rank)
+    launchers.hide_launcher()
+    assert (driver.gpu_of(), driver.gpus, launchers.selected_device()) == (gpu, [gpu], None)
+    assert os.environ[VARIABLES[vendor][0]] == str(gpu)
+    assert "LOCAL_RANK" not in os.environ
+    assert not caplog.records
 
 
-def test_an_initialized_driver_is_reported() -> None:
-    with pytest.raises(ConfigError, match="CUDA is already initialized"):
-        hide_launcher("cuda", {}, started=True)
+@pytest.mark.parametrize("has_started", [False, True])
+@pytest.mark.parametrize(("vendor", "name"), [(key, name) for key in VARIABLES for name in VARIABLES[key]])
+def test_a_member_gets_one_of_the_gpus_that_the_user_listed(launch, vendor, name, has_started):
+    driver = launch(vendor, **{name: "3,2"})
+    if has_started:
+        driver.module.is_available()
+    launchers.hide_launcher()
+    assert driver.gpu_of() == 2
+    assert driver.visible() == driver.gpus
+
+
+@pytest.mark.parametrize("vendor", VARIABLES)
+def test_the_gpu_is_selected_if_the_driver_has_started(launch, vendor):
+    driver = launch(vendor)
+    driver.module.is_available()
+    launchers.hide_launcher()
+    launchers.hide_launcher()  # by a second integration
+    assert driver.gpu_of() == driver.gpu_of(launchers.selected_device()) == 1
+    assert driver.visible() == driver.gpus
+
+
+def test_the_gpu_is_selected_if_the_driver_cannot_confirm_that_the_others_are_hidden(launch, monkeypatch):
+    driver = launch("nvidia")
+    monkeypatch.delattr(torch._C, "_cuda_getDeviceCount")
+    launchers.hide_launcher()
+    assert driver.gpu_of() == driver.gpu_of(launchers.selected_device()) == 1
+
+
+def test_a_single_process_keeps_all_gpus_and_can_still_choose_among_them(launch):
+    driver = launch("nvidia", 0)
+    os.environ["LOCAL_WORLD_SIZE"] = "1"
+    launchers.hide_launcher()
+    assert (driver.gpus, driver.visible(), launchers.selected_device()) == (None, [0, 1, 2, 3], None)

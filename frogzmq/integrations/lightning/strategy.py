@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from frogzmq.integrations.launchers import reject_process_group
+from frogzmq.integrations.launchers import reject_process_group, selected_device
 from frogzmq.integrations.lightning import checks
 from frogzmq.integrations.lightning.checkpoints import ModelFiles
 from frogzmq.integrations.lightning.cli import ConfigFiles
@@ -105,6 +105,8 @@ class TeamStrategy:
 
     def _configure_launcher(self) -> None:
         """The last call from ``Trainer.__init__``."""
+        if (device := selected_device()) is not None and device.type == self.root_device.type:
+            self.parallel_devices = [device]
         checks.check_devices(len(self.parallel_devices), self.num_nodes)
         package = package_of(self._base.accelerator)
         require_lightning(package)

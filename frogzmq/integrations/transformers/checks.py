@@ -8,7 +8,7 @@ from packaging.version import Version
 from transformers import Trainer, __version__
 
 from frogzmq.errors import ConfigError
-from frogzmq.integrations.launchers import reject_process_group
+from frogzmq.integrations.launchers import reject_process_group, selected_device
 from frogzmq.integrations.versions import require_attributes, warn_if_untested
 
 CALLER = "prepare_trainer()"
@@ -53,7 +53,7 @@ def check_trainer(trainer: Any) -> None:
         raise ConfigError(f"{CALLER} needs a transformers.Trainer, but got a {type(trainer).__name__}.")
     _check_releases(trainer)
     reject_process_group(CALLER, "frogzmq.integrations.transformers")
-    if problem := _class_problem(trainer) or _argument_problem(trainer):
+    if problem := _class_problem(trainer) or _argument_problem(trainer) or _device_problem(trainer):
         raise ConfigError(f"{CALLER}: {problem}")
 
 
@@ -116,3 +116,17 @@ def _argument_problem(trainer: Any) -> str:
             "averaged. Choose another optimizer."
         )
     return ""
+
+
+def _device_problem(trainer: Any) -> str:
+    if (own := selected_device()) is None:
+        return ""
+    devices = {each.device for each in trainer.model.parameters()}
+    others = sorted(str(each) for each in devices if each.type == own.type and each != own)
+    if not others:
+        return ""
+    return (
+        f"This member's GPU is {own}, but the model has weights on {', '.join(others)}, because the other "
+        "GPUs could not be hidden. Put `import frogzmq.integrations.transformers` before the script's other "
+        "imports, or load the model with device_map=None."
+    )
