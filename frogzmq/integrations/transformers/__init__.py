@@ -1,7 +1,8 @@
 """Runs a Hugging Face `Trainer`, or a subclass such as TRL's `SFTTrainer`, as a member of a `Team`.
 
 Import this module before you create the `TrainingArguments`. The import removes a launcher's rank variables,
-such as `RANK` and `WORLD_SIZE`, from the environment, so that Transformers creates no process group.
+such as `RANK` and `WORLD_SIZE`, from the environment, so that Transformers creates no process group. It
+also makes the `TrainingArguments` use one GPU, so that the Trainer does not use `DataParallel`.
 """
 
 from __future__ import annotations
@@ -10,12 +11,14 @@ from typing import Any, TypeVar, cast
 
 from frogzmq.integrations.launchers import hide_launcher
 from frogzmq.integrations.options import TeamOptions
+from frogzmq.integrations.transformers.devices import limit_arguments_to_one_gpu
 from frogzmq.integrations.versions import require_version
 
 __all__ = ["prepare_trainer"]
 
 require_version("transformers", (5, 10), "transformers")
 hide_launcher()
+limit_arguments_to_one_gpu()
 
 TrainerType = TypeVar("TrainerType")
 

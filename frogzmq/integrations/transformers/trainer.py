@@ -17,6 +17,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.integrations.loaders import take_apart
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.transformers.checks import CALLER, check_training_attributes
+from frogzmq.integrations.transformers.devices import disable_data_parallel
 from frogzmq.integrations.transformers.evaluation import SharedEvaluation
 from frogzmq.integrations.transformers.loop import TrainerLoop
 from frogzmq.integrations.transformers.output import OutputDirectory, TrainerCheckpoint
@@ -234,7 +235,7 @@ def convert(trainer: Any, options: TeamOptions) -> Any:
     trainer.team_options = options
     trainer._team_output = OutputDirectory(trainer.args.output_dir)
     trainer.callback_handler = LeaderCallbackHandler(trainer.callback_handler)
-    if trainer.args.n_gpu > 1:  # a member uses one GPU, and DataParallel would multiply the global batch
-        trainer.args._n_gpu = 1
+    if trainer.args.n_gpu > 1:  # the arguments were created before the import
+        disable_data_parallel(trainer.args)
         trainer._train_batch_size = trainer.args.train_batch_size
     return trainer
