@@ -274,7 +274,8 @@ class TrainingLoop(ABC):
     ) -> Any:
         """Return what the loop receives for ``batch``. ``upcoming`` forecasts the following local batches."""
         self.loaded = batch.spans
-        self._loss_scaling.start_step()
+        if batch.spans:  # an idle member still runs its scaler's step
+            self._loss_scaling.start_step()
         accumulator = Accumulator(self._model, schedule.count(batch.spans), weight_per_sample)
         self._accumulator = accumulator
         self.feed.start(batch, upcoming)

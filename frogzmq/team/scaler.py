@@ -12,8 +12,6 @@ import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
-from frogzmq.errors import ConfigError
-
 _last_used: weakref.WeakValueDictionary[int, GradScaler] = weakref.WeakValueDictionary()  # by thread
 
 
@@ -39,15 +37,19 @@ def _observe_scalers() -> None:
 class LossScaling:
     """Recognizes a loss that the script has scaled, and scales any other with the team's scaler.
 
-    The script may use a scaler that the team was not given, as it must with DiLoCo. Nothing keeps such a
-    scaler equal on all members, so those that average gradients compare its scale in every step.
+    The script may use a scaler that the team was not given, as it must with DiLoCo. Such an *unshared*
+    scaler can have another scale on each member, or be disabled on some. Gradients are therefore exchanged
+    unscaled.
     """
 
     def __init__(self, scaler: GradScaler | None) -> None:
         _observe_scalers()
         self._scaler = scaler
-        self._unshared: GradScaler | None = None
-        self._thread = threading.get_ident()
+        self.start_step()
+
+    @property
+    def _unshared(self) -> GradScaler | None:
+        return _last_used.get(self._thread) if self._scaler is None else None
 
     @property
     def has_scaler(self) -> bool:
@@ -59,32 +61,21 @@ class LossScaling:
             self._scaler.scale(torch.zeros((), device=device))
 
     def start_step(self) -> None:
-        self._thread = threading.get_ident()
+        self._thread = threading.get_ident()  # autograd's threads may call the other methods
         _last_used.pop(self._thread, None)
 
-    def end_backward(self) -> None:
-        """Call when the step's backward passes are done. Autograd's threads may call this."""
-        if self._scaler is None:
-            self._unshared = _last_used.get(self._thread)
-
-    @property
     def unshared_scale(self) -> float:
-        """The factor in this member's gradients that does not come from the team's scaler."""
+        """Return the factor in this member's gradients that does not come from the team's scaler."""
         return 1.0 if self._unshared is None else self._unshared.get_scale()
 
-    def check_scale(self, team_scale: float) -> None:
-        """Raise ``ConfigError`` unless this member's optimizer expects gradients with this loss scale."""
-        if (own := self.unshared_scale) != team_scale:
-            raise ConfigError(
-                f"This member's loss scale is {own:g}, but the team's is {team_scale:g}, so their gradients "
-                "cannot be averaged. The script uses a GradScaler that the team does not know. Pass it, as "
-                "in Team(model, optimizer, scaler), and enable it on all members or on none. "
-                'GradScaler("cuda") is disabled on a machine without CUDA, so use GradScaler(device.type).'
-            )
+    def back_off(self) -> None:
+        """Lower the unshared scale after an overflow. The scaler sees only the others' finite gradients."""
+        if (scaler := self._unshared) is not None:
+            scaler.update(scaler.get_scale() * scaler.get_backoff_factor())
 
     def scaled_and_unscaled(self, loss: Tensor) -> tuple[Tensor, Tensor]:
         factor = _last_factor(loss)
-        scaler = self._scaler or _last_used.get(threading.get_ident())
+        scaler = self._scaler or self._unshared
         if factor is not None and scaler is not None and factor.item() == scaler.get_scale():
             return loss, loss.detach() / factor
         return (loss if self._scaler is None else self._scaler.scale(loss)), loss

@@ -161,7 +161,6 @@ class StepReport(MetricsModel):
     waited_s: float = 0.0  #: The part of ``step_s`` that it spent in the exchange.
     weight: float = 0.0  #: The weight of the member's gradient, such as its number of samples or tokens.
     loss: float | None = None  #: Its loss times ``weight``; None if it did not call ``Team.backward``.
-    loss_scale: float = 1.0  #: The scale of a ``GradScaler`` that its script uses outside the team.
     skipped: SampleSpans = Field(default=[])  #: The samples of its share that did not contribute.
     updates: bool = True  #: False if its loop skipped the batch, and so does not run the optimizer.
     finite: bool = True  #: Whether its gradient is finite. Always true with a ``GradScaler``.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 
 import pytest
@@ -25,10 +26,14 @@ def values_of(model):
     return nn.utils.parameters_to_vector(model.parameters()).tolist()
 
 
-def train(scale, *, plain=False, kind="exact", growth_interval=2000):
+def train(scale, *, plain=False, kind="exact", growth_interval=2000, overflows_from=math.inf):
     """A scale of None stands for ``GradScaler("cuda")`` on a machine without CUDA."""
     model, optimizer = make_model()
     scaler = torch.amp.GradScaler("cpu", scale or 1, growth_interval=growth_interval, enabled=bool(scale))
+    # Like float16, this overflows if the loss scale is too large.
+    model[0].weight.register_hook(
+        lambda grad: grad * (math.inf if scaler.get_scale() >= overflows_from else 1)
+    )
     team = Team(model, optimizer, exchange=make_exchange(kind, model))
     for x in team.batches(ROWS, 12):
         loss = scaler.scale(model(x).square().mean())
@@ -36,42 +41,47 @@ def train(scale, *, plain=False, kind="exact", growth_interval=2000):
         scaler.step(optimizer)
         scaler.update()
         optimizer.zero_grad()
-        note(team.global_indices)
+        note((team.step, team.global_indices, scaler.get_scale()))
     return values_of(model)
 
 
-def assert_like_one_process(member, tolerance=1e-6):
+def single_process(member):
     model, optimizer = make_model()
-    for indices in member.notes:
-        model(ROWS[indices]).square().mean().backward()
+    for _, indices, _ in member.notes:
+        if indices:
+            model(ROWS[indices]).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-    assert member.value == pytest.approx(values_of(model), abs=tolerance)
-    assert sorted(index for indices in member.notes for index in indices) == list(range(len(ROWS)))
-
-
-@pytest.mark.parametrize("plain", [False, True])
-def test_equal_scales_train_correctly(scripted, plain):
-    for member in scripted.run(*[partial(train, 1024.0, plain=plain, growth_interval=2)] * 2):
-        assert_like_one_process(member)
+    return values_of(model)
 
 
 @pytest.mark.parametrize(("plain", "kind"), [(False, "exact"), (True, "exact"), (False, "quantized")])
-@pytest.mark.parametrize(("first", "second"), [(None, 65536.0), (65536.0, None)])
-def test_a_member_with_another_scale_leaves_before_the_first_step(scripted, first, second, plain, kind):
-    members = scripted.run(*(partial(train, scale, plain=plain, kind=kind) for scale in (first, second)))
-    assert f"loss scale is {second or 1:g}, but the team's is {first or 1:g}" in members[1].error
-    assert "Team(model, optimizer, scaler)" in members[1].error
-    assert not members[1].notes
-    assert_like_one_process(members[0], 1e-6 if kind == "exact" else 1e-2)
+@pytest.mark.parametrize("scales", [(None, 65536.0), (65536.0, 3.0), (1024.0, 1024.0)])
+def test_members_with_any_scales_train_like_one_process(scripted, scales, plain, kind):
+    members = scripted.run(
+        *(partial(train, each, plain=plain, kind=kind, growth_interval=2) for each in scales)
+    )
+    assert [len(indices) for _, indices, _ in members[0].notes] == [12] * 8
+    for member in members:
+        assert member.value == pytest.approx(single_process(member), abs=1e-6 if kind == "exact" else 1e-2)
+        assert "downloaded" not in member.log or 3.0 in scales  # other scales than powers of two round
 
 
 @pytest.mark.parametrize("scale", [None, 1024.0])
-def test_a_member_that_joins_after_the_scale_has_grown_is_refused(scripted, scale):
+def test_a_member_joins_after_the_scale_has_grown(scripted, scale):
     (first,) = scripted.start(partial(train, 1024.0, growth_interval=2))
     scripted.run_to(3)
     late = scripted.join(partial(train, scale, growth_interval=2))
     scripted.finish()
-    assert f"loss scale is {scale or 1:g}, but the team's is 2048" in late.error
-    assert not late.notes
-    assert_like_one_process(first)
+    assert late.notes[-1][2] < first.notes[-1][2]
+    assert late.value == first.value == pytest.approx(single_process(first), abs=1e-6)
+    assert late.log.count("downloaded") == 1
+
+
+@pytest.mark.parametrize("other", [None, 1024.0])
+def test_a_scaler_backs_off_until_its_member_contributes(scripted, other):
+    gpu, second = scripted.run(*(partial(train, each, overflows_from=512) for each in (2048.0, other)))
+    assert [scale for _, _, scale in gpu.notes] == [1024, 512] + [256] * 6
+    used = [len(indices) for _, indices, _ in gpu.notes]
+    assert used == ([0, 0, 6] if other else [6, 6, 6]) + [12] * 5
+    assert gpu.value == second.value == pytest.approx(single_process(gpu), abs=1e-6)

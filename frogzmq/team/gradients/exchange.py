@@ -76,14 +76,6 @@ class Exchanged(NamedTuple):
     buffers: dict[str, Tensor]
     reports: list[StepReport]  # in rank order
     weight: float  # of the finite gradients
-    loss_scale: float
-
-
-class DifferentLossScales(Exception):
-    """The gradients cannot be averaged. ``team_scale`` is that of the first member that contributed."""
-
-    def __init__(self, team_scale: float) -> None:
-        self.team_scale = team_scale
 
 
 def _is_finite(tensor: Tensor) -> bool:
@@ -167,9 +159,6 @@ class GradientExchange:
         reports = gatherer.gather(self._report(fields))
         self._wait()
         contributors = [report for report in reports if report.weight and report.finite]
-        loss_scale = contributors[0].loss_scale if contributors else 1.0
-        if any(report.loss_scale != loss_scale for report in contributors):
-            raise DifferentLossScales(loss_scale)
         weight = math.fsum(report.weight for report in contributors)
         if weight and self._needs_second_exchange(reports, weight):
             self._estimate = weight
@@ -194,7 +183,7 @@ class GradientExchange:
         for report in contributors:
             used |= int(report.used, 16)
         gradients = {name: self._gradients[name] for n, name in enumerate(replica.trainable) if used >> n & 1}
-        return Exchanged(gradients, buffers, reports, weight, loss_scale)
+        return Exchanged(gradients, buffers, reports, weight)
 
     def _keep_finite(self, buffers: dict[str, Tensor]) -> dict[str, Tensor]:
         """A scaler skips a step that overflowed, but would not undo its batch normalization statistics."""

@@ -17,11 +17,11 @@ from frogzmq.client.group import GroupHandle
 from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError, Mismatch
 from frogzmq.team import schedule
-from frogzmq.team.accumulation import Accumulator
+from frogzmq.team.accumulation import Accumulator, scale_gradients
 from frogzmq.team.backward_hooks import BackwardHooks
 from frogzmq.team.evaluation import Evaluation
 from frogzmq.team.gradients.drift import Probe, diverged_ranks
-from frogzmq.team.gradients.exchange import DifferentLossScales, GradientExchange, Quantizer
+from frogzmq.team.gradients.exchange import GradientExchange, Quantizer
 from frogzmq.team.gradients.messages import StepLogger
 from frogzmq.team.gradients.replica import Replica
 from frogzmq.team.gradients.selection import SampleSelector
@@ -243,8 +243,6 @@ class GradientLoop(TrainingLoop):
 
     def _complete_gradient(self) -> None:
         self._accumulator.is_complete = True
-        if self._accumulator.passes:
-            self._loss_scaling.end_backward()
         if self._held:
             if self._exchange is not None:
                 self._exchange.send_copied_buckets()  # the device may still be computing the later ones
@@ -272,9 +270,6 @@ class GradientLoop(TrainingLoop):
                 steps = self._plan_step(view, group)
             try:
                 return self._run_exchange(skipped)
-            except DifferentLossScales as scales:
-                self._loss_scaling.check_scale(scales.team_scale)
-                return None  # the members with another scale leave
             except Mismatch:
                 if not (group.error() and self._allows_idle) or all(steps.assigned):
                     raise
@@ -289,9 +284,9 @@ class GradientLoop(TrainingLoop):
         if content is None:
             return None
         result = cast(StepResult, content.value)
-        if result["gradients"]:
-            self._loss_scaling.check_scale(result["loss_scale"])
         self._replica.apply(result["gradients"], result["buffers"])
+        if (scale := self._loss_scaling.unshared_scale()) != 1:  # the script's scaler will divide by it
+            scale_gradients(self._model, scale)
         self.counted = result["counted"]
         self.skipped = result["skipped"]
         self.loss = result["loss"]
@@ -324,6 +319,7 @@ class GradientLoop(TrainingLoop):
         if self._exchange is None:
             shares = [count(spans) for spans in steps.assigned]
             unit = self._accumulator.unit if self._contributed(skipped) and self._accumulator.weight else 0.0
+            unit /= self._loss_scaling.unshared_scale()
             estimate = max(sum(shares), 1) * steps.weight_per_sample
             self._exchange = GradientExchange(
                 self._replica, steps.group, self._quantizer, shares, unit, estimate, self._scaler is None
@@ -345,7 +341,6 @@ class GradientLoop(TrainingLoop):
             "speed": self._timer.speed,
             "weight": float(self._accumulator.weight) if contributed else 0.0,
             "loss": self._accumulator.loss_sum() if contributed else None,
-            "loss_scale": self._loss_scaling.unshared_scale,
             "skipped": schedule.without(steps.assigned[steps.view.rank], contributed),
             "updates": not skipped,
             "stop": self.member.stop_request,
@@ -360,6 +355,8 @@ class GradientLoop(TrainingLoop):
                 f"The members' datasets have different lengths or sample orders in epoch {self.epoch}. Use "
                 "the same dataset on all members, and a sampler whose order depends only on its seed."
             )
+        if exchanged.weight and not exchanged.reports[steps.view.rank].finite:
+            self._loss_scaling.back_off()
         self._timer.end_exchange()
         self.member.exchange_s = self._timer.waited_s
         result = steps.conclude(position.epoch, exchanged)

@@ -32,7 +32,6 @@ class StepResult(TypedDict):
     skipped: Spans
     updates: bool  # False if all loops skipped their batches, so that none ran the optimizer
     loss: float | None  # None if a member called loss.backward() instead of team.backward()
-    loss_scale: float  # see StepReport
     metrics: dict[str, float]
     stop: int  # a StopRequest
 
@@ -89,7 +88,6 @@ class ViewSteps:
             skipped=schedule.union(skipped),
             updates=any(report.updates for report in reports),
             loss=loss,
-            loss_scale=exchanged.loss_scale,
             metrics=means(report.metrics for report in reports),
             stop=int(max(report.stop for report in reports)),
         )
