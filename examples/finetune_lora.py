@@ -17,12 +17,13 @@ run --on all``. Machines can join, leave or fail at any time. Apart from the imp
 import argparse
 from pathlib import Path
 
+import frogzmq.integrations.transformers  # first, so that each process can get its own GPU
+
+# isort: split
 import torch
 from datasets import Dataset
 from peft import LoraConfig
 from trl import SFTConfig, SFTTrainer
-
-import frogzmq.integrations.transformers
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("text", type=Path, help="a UTF-8 text file; each paragraph is one training sample")

@@ -11,6 +11,8 @@ could be swallowed:
 
 - On any device, frogzmq waits at most ``State.max_waits_per_step`` times in a step.
 - On any device, only the script's thread and autograd's read or write a team's state.
+- On any device, ``CUDA_VISIBLE_DEVICES`` does not change once the driver has started, which ``register``
+  stands for. ``support.gpu_driver`` models the choice of a GPU in more detail.
 - On MPS, only those threads use the device at all (pytorch/pytorch#197805).
 - On MPS, frogzmq does not call ``synchronize``, which holds the GIL, and does not convert a tensor while it
   copies it to the host (pytorch/pytorch#194344).
@@ -69,6 +71,7 @@ class State:
     copies_in_flight = 0  # to the host
     max_copies_in_flight = 0
     script_thread: threading.Thread
+    visible_devices: str | None
     max_waits_per_step = 32
     waits = 0  # by frogzmq, since the last backward pass began or an optimizer ran
     backward_pass = -1
@@ -100,7 +103,9 @@ def _frogzmq_callers() -> list[tuple[str, str]]:
     return [(Path(code.co_filename).relative_to(_PACKAGE).as_posix(), code.co_name) for code in own]
 
 
-def _check_thread() -> None:
+def _check_use() -> None:
+    if os.environ.get("CUDA_VISIBLE_DEVICES") != State.visible_devices:
+        _abort("CUDA_VISIBLE_DEVICES was changed after the driver had read it.")
     thread = threading.current_thread()
     if (task := torch._C._current_graph_task_id()) > State.backward_pass:
         State.backward_pass, State.waits = task, 0
@@ -279,7 +284,7 @@ class DeviceTensor(Tensor):
 
 
 def _dispatch(function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-    _check_thread()
+    _check_use()
     leaves = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
     device = next(leaf.device for leaf in leaves if isinstance(leaf, DeviceTensor))
     if function is aten.copy_.default:
@@ -329,7 +334,7 @@ def _check_conversion(on_device: torch.dtype, on_host: torch.dtype) -> None:
 
 
 def _copy(target: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
-    _check_thread()
+    _check_use()
     stream = current_stream()
     if target.is_cpu:
         _check_conversion(source.dtype, target.dtype)
@@ -373,7 +378,7 @@ def _indexed(device: torch.device) -> torch.device:
 
 
 def _allocate(function: Any, *args: Any, device: torch.device, **kwargs: Any) -> Tensor:
-    _check_thread()
+    _check_use()
     with torch._C.DisableTorchFunction():
         return DeviceTensor(function(*args, device="cpu", **kwargs), _indexed(device))
 
@@ -394,7 +399,7 @@ class _Module:
 
     @staticmethod
     def synchronize(_: object = None) -> None:
-        _check_thread()
+        _check_use()
         if State.like_mps and _frogzmq_callers():
             _abort("frogzmq called synchronize(), which holds the GIL.")
         _count_wait()
@@ -408,6 +413,7 @@ def register(like_mps: bool = False) -> torch.device:
     State.like_mps = like_mps
     State.streams, State.contexts, State.pinned = [], set(), set()
     State.script_thread = threading.current_thread()
+    State.visible_devices = os.environ.get("CUDA_VISIBLE_DEVICES")
     register_optimizer_step_post_hook(lambda *_: setattr(State, "waits", 0))
     Stream()  # the default stream
     backend_registration._setup_privateuseone_for_python_backend(NAME, _Module())

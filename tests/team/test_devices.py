@@ -360,8 +360,8 @@ def test_a_bucket_waits_for_the_streams_of_all_its_gradients(members: Members) -
 
 
 def train_on_the_second_device() -> set[int]:
-    device.register()
     os.environ["CUDA_VISIBLE_DEVICES"] = "2,3"
+    device.register()
     where = torch.device(device.NAME, 1)
     model = nn.Linear(8, 1).to(where)
     team = Team(model, torch.optim.SGD(model.parameters(), foreach=False))
@@ -392,6 +392,9 @@ def break_a_rule(kind: str, rule: str) -> None:
             case "times in one step":
                 packing.MAX_PACKED_BYTES = 0
                 packing.host_copies(model.state_dict())
+            case "after the driver had read it":
+                os.environ["CUDA_VISIBLE_DEVICES"] = "1"
+                weight.sum()
             case "holds the GIL":
                 accelerator_of(where).is_asynchronous = True
                 accelerator_of(where).synchronize()
@@ -403,6 +406,7 @@ RULES = {
     "only one thread": "mps",
     "used the team's state": "gpu",
     "times in one step": "gpu",
+    "after the driver had read it": "gpu",
     "holds the GIL": "mps",
     "in a copy to the host": "mps",
 }
