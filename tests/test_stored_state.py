@@ -3,6 +3,7 @@
 ``stored/a890056/`` has them, without lock files and the jobs' working directories. They were made like this:
 
 - ``checkpoint/`` and ``checkpoint-diloco/``: ``train.py DIRECTORY 4``.
+- ``checkpoint-qlora/``: ``qlora.py DIRECTORY 4``. ``team/test_quantized_base.py`` resumes it.
 - ``store/``: ``frogzmq.store.put`` of a directory and of a state dict.
 - ``launches/`` and ``worker/``: the machine "laptop" ran ``job.py`` with ``--output out`` on a worker, then
   started and stopped ``wait.py``. The worker's owner then set its hours and paused it.

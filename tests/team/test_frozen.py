@@ -154,9 +154,8 @@ def test_differences_are_named_in_a_large_model() -> None:
         names = [
             f"{layer}.self_attn.{kind}_proj.base_layer.weight" for layer in layers for kind in "abcdefghi"
         ]
-        return make_setup(
-            {"lr": "1"} | frozen_fields({name: name + changed * (name == changed) for name in names}), {}, 0
-        )
+        digests = {name: name + changed * (name == changed) for name in names}
+        return make_setup({"lr": "1"} | frozen_fields(digests, {}), {}, 0)
 
     name = "base_model.model.model.layers.79.self_attn.i_proj.base_layer.weight"
     assert not differences(setup(80), setup(80))

@@ -6,9 +6,11 @@ it began. Heartbeats carry only digests of setups, and a member asks for those t
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from pydantic import ValidationError
 
@@ -20,6 +22,8 @@ from frogzmq.wire.team import Setup
 
 PROBE_ABSOLUTE_TOLERANCE = 0.01
 PROBE_RELATIVE_TOLERANCE = 0.02
+SCALE_TOLERANCE = 1e-4  # relative; the order of a sum depends on the processor and the number of threads
+ROUNDED_SCALE_TOLERANCE = 0.01  # for scales that have been rounded to bfloat16
 LISTED_DIFFERENCES = 4
 FROZEN_MODE = "the option frozen"  # "frozen" can be the keyword of an object with a state
 # Settings that members must agree on, but that say nothing about which run a checkpoint belongs to.
@@ -30,44 +34,81 @@ _FROZEN_PREFIX = "frozen: "  # starts the name of a field that lists digests of 
 _FROZEN_TOTAL = "the frozen base"
 _FROZEN_LIST_BYTES = TEAM_SETUP_BYTES // 3
 _DIGESTS_PER_FIELD = 16
+_SCALED_DIGESTS_PER_FIELD = 8
+_RANDOM_ADVICE = "random weights need the same seed and the same kind of CPU and system"
+_QUANTIZED_ADVICE = "if their devices quantize differently, load a model that was saved after quantization"
 _NUMBER = re.compile(r"\d+")
 
 
 def make_setup(settings: dict[str, str], probe: dict[str, list[float]], seed: int, run_id: str = "") -> Setup:
     """Return a setup that fits in a heartbeat. If necessary, the last settings are replaced by a digest."""
     items = [(clip(name, NAME_CHARS), clip(value, NAME_CHARS)) for name, value in settings.items()]
-    operational = {name: value for name, value in items if name in OPERATIONAL_SETTINGS}
-    items = [(name, value) for name, value in items if name not in operational]
+    # These may differ within a run, so a digest must not cover them.
+    separate = {name: value for name, value in items if name in OPERATIONAL_SETTINGS or _is_frozen(name)}
+    items = [(name, value) for name, value in items if name not in separate]
     kept = len(items)
     while True:
         rest = items[kept:]
         # The count is part of the name so that the digest is ignored if one torch version has more options.
         digest = {f"{OVERFLOW_PREFIX} {len(rest)} of {len(items)} settings": name_of(rest)} if rest else {}
-        setup = Setup(
-            settings=dict(items[:kept]) | digest | operational, probe=probe, seed=seed, run_id=run_id
-        )
+        setup = Setup(settings=dict(items[:kept]) | digest | separate, probe=probe, seed=seed, run_id=run_id)
         if len(setup.model_dump_json().encode()) <= TEAM_SETUP_BYTES:
             return setup
         kept //= 2
 
 
-def frozen_fields(digests: Mapping[str, str]) -> dict[str, str]:
+def _is_frozen(field: str) -> bool:
+    return field == _FROZEN_TOTAL or field.startswith(_FROZEN_PREFIX)
+
+
+class MeanScale(NamedTuple):
+    """The mean of the scales of 4-bit weights. Unlike the 4-bit values, it depends on the machine."""
+
+    value: float
+    is_rounded: bool = False
+
+    def __str__(self) -> str:
+        return f"{'~' * self.is_rounded}{self.value:.6g}"
+
+    def matches(self, text: str) -> bool:
+        """Return whether ``text``, another ``MeanScale`` as a string, is equal within the tolerance."""
+        return _same_scale(str(self), text)
+
+
+def _same_scale(ours: str, theirs: str) -> bool:
+    tolerance = ROUNDED_SCALE_TOLERANCE if "~" in ours + theirs else SCALE_TOLERANCE
+    try:
+        return ours == theirs or math.isclose(
+            float(ours.lstrip("~")), float(theirs.lstrip("~")), rel_tol=tolerance
+        )
+    except ValueError:
+        return False
+
+
+def frozen_fields(digests: Mapping[str, str], scales: Mapping[str, MeanScale]) -> dict[str, str]:
     """Return settings that identify a frozen base, given the digest of each of its parameters by name.
 
     One field covers the whole base. The others only serve to name a parameter that differs, and list as many
     as fit. ``layers.7.weight`` is listed as ``7=DIGEST`` in a field for ``layers.*.weight``.
+
+    The digest of a 4-bit parameter covers only its values. Its entry in ``scales`` is appended as ``*SCALE``.
     """
     entries: dict[str, list[str]] = {}
     for name, digest in digests.items():
         entry = f"{','.join(_NUMBER.findall(name))}={name_of(digest)[:6]}"
+        entry += f"*{scales[name]}" if name in scales else ""
         entries.setdefault(_NUMBER.sub("*", name), []).append(entry)
     fields = {_FROZEN_TOTAL: f"{len(digests)} parameters with the digest {name_of(sorted(digests.items()))}"}
+    if scales:
+        values, are_rounded = zip(*scales.values(), strict=True)
+        fields[_FROZEN_TOTAL] += f"*{MeanScale(sum(values) / len(values), any(are_rounded))}"
     size = 0
     for pattern, listed in entries.items():
-        for start in range(0, len(listed), _DIGESTS_PER_FIELD):
+        count = _SCALED_DIGESTS_PER_FIELD if any("*" in each for each in listed) else _DIGESTS_PER_FIELD
+        for start in range(0, len(listed), count):
             name = f"{_FROZEN_PREFIX}{pattern} {start}"
-            text = " ".join(listed[start : start + _DIGESTS_PER_FIELD])
-            size += len(name) + len(text)
+            text = " ".join(listed[start : start + count])
+            size += len(name.encode()) + len(text)
             if size <= _FROZEN_LIST_BYTES and max(len(name), len(text)) <= NAME_CHARS:
                 fields[name] = text
     return fields
@@ -88,16 +129,34 @@ def _frozen_digests(setup: Setup) -> dict[str, str]:
     return digests
 
 
+def _same_digest(ours: str, theirs: str) -> bool:
+    """Compare two texts of the form ``DIGEST`` or ``DIGEST*SCALE``.
+
+    The two forms cannot be compared with each other. Older checkpoints have the first for 4-bit weights too,
+    and other fields tell a quantized model from a plain one.
+    """
+    our_digest, _, our_scale = ours.partition("*")
+    their_digest, _, their_scale = theirs.partition("*")
+    if bool(our_scale) != bool(their_scale):
+        return True
+    return our_digest == their_digest and _same_scale(our_scale, their_scale)
+
+
 def _frozen_differences(ours: Setup, theirs: Setup) -> list[str]:
     there = _frozen_digests(theirs)
-    names = [name for name, digest in _frozen_digests(ours).items() if there.get(name, digest) != digest]
-    if not names:
-        return []
-    return [
-        f"the base models differ in the frozen parameter {list_some(names, 1)} (load the same weights on "
-        'all members, or pass frozen="share" on all of them; random weights need the same seed and the same '
-        "kind of CPU and system)"
+    names = [
+        name for name, text in _frozen_digests(ours).items() if not _same_digest(text, there.get(name, text))
     ]
+    our_total, their_total = ours.settings.get(_FROZEN_TOTAL), theirs.settings.get(_FROZEN_TOTAL)
+    if names:
+        advice = _QUANTIZED_ADVICE if "*" in there[names[0]] else _RANDOM_ADVICE
+        return [
+            f"the base models differ in the frozen parameter {list_some(names, 1)} (load the same weights on "
+            f'all members, or pass frozen="share" on all of them; {advice})'
+        ]
+    if our_total and their_total and not _same_digest(our_total, their_total):
+        return [f"{_FROZEN_TOTAL} is {our_total} here, but {their_total} there"]
+    return []
 
 
 def _close(ours: Sequence[float], theirs: Sequence[float]) -> bool:
@@ -134,14 +193,10 @@ def field_label(name: str, settings: Mapping[str, str]) -> str:
 
 def differences(ours: Setup, theirs: Setup, ignored: Sequence[str] = ()) -> list[str]:
     """Describe each field that both setups have and in which they differ."""
-    frozen = _frozen_differences(ours, theirs)
-    if frozen:
-        ignored = (*ignored, _FROZEN_TOTAL)
-    found = frozen + [
+    found = _frozen_differences(ours, theirs) + [
         f"{field_label(name, ours.settings)} is {value} here, but {theirs.settings[name]} there"
         for name, value in ours.settings.items()
-        if theirs.settings.get(name, value) != value
-        and not (name in ignored or name.startswith(_FROZEN_PREFIX))
+        if theirs.settings.get(name, value) != value and not (name in ignored or _is_frozen(name))
     ]
     for name, values in ours.probe.items():
         if not _close(values, theirs.probe.get(name, values)):

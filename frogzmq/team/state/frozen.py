@@ -3,6 +3,9 @@
 The *base* is the parameters that are frozen when the ``Team`` is created, except newly initialized ones. A
 state omits each of them for as long as it is frozen and has its initial values. It lists the digests and
 shapes of the omitted tensors under ``state[METADATA_KEY][OMITTED_KEY]``.
+
+The scales of a 4-bit weight depend on the machine that quantized it. Two such weights count as the same if
+their 4-bit values are equal and the means of their scales are close. ``SCALES_KEY`` has those means.
 """
 
 from __future__ import annotations
@@ -14,9 +17,15 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from frogzmq.algorithms.quantized_layers import is_quantized, quantization_keys
+from frogzmq.algorithms.quantized_layers import (
+    is_constant_table,
+    is_quantized,
+    mean_scale,
+    quantization_keys,
+    stop_repacking,
+)
 from frogzmq.errors import ConfigError
-from frogzmq.team.protocol.setups import FROZEN_MODE, frozen_fields
+from frogzmq.team.protocol.setups import FROZEN_MODE, MeanScale, frozen_fields
 from frogzmq.team.setup.settings import plain_name
 from frogzmq.tensors.digests import sample_values, tensor_digest
 from frogzmq.text import list_some
@@ -26,6 +35,7 @@ logger = logging.getLogger("frogzmq")
 
 WATCHED_VALUES = 64  # per tensor
 LARGE_BUFFER_BYTES = 32 << 20
+SCALES_KEY = "frozen scales"  # under METADATA_KEY; older checkpoints lack it
 _LOADED_FLAG = "_is_hf_initialized"
 
 
@@ -82,6 +92,7 @@ class FrozenBase:
     def __init__(self, model: nn.Module, verify: bool) -> None:
         self._model = model
         self.verify = verify
+        self._has_rounded_scales = stop_repacking(model)
         new = _added_by_peft(model) | _missing_from_pretrained(model)
         names: dict[Tensor, str] = {
             each: plain_name(name)
@@ -101,6 +112,7 @@ class FrozenBase:
             key.removesuffix("weight") + "bias" for key in weights
         }
         self._initial: dict[str, tuple[str, list[int]]] | None = None  # by key: the digest and the shape
+        self._initial_scales: dict[str, MeanScale] = {}  # by the name of a 4-bit parameter
         self._digests: dict[str, tuple[object, str]] = {}  # by key: the fingerprint, and the digest then
 
     def start(self) -> dict[str, str]:
@@ -110,12 +122,27 @@ class FrozenBase:
             self.keys = {name: keys for name, keys in self.keys.items() if own.keys() >= set(keys)}
             keys = [key for keys in self.keys.values() for key in keys] if self.verify else []
             self._initial = {key: (self._digest(key, own[key]), list(own[key].shape)) for key in keys}
+            for name, keys in self.keys.items() if self.verify else ():
+                if scale := self._mean_scale(own, keys):
+                    self._initial_scales[name] = scale
             self._log_advice(own)
         if not self.verify:
             return {FROZEN_MODE: "share"}
-        initial = self._initial
-        digests = {name: "".join(initial[key][0] for key in keys) for name, keys in self.keys.items()}
-        return {FROZEN_MODE: "verify"} | frozen_fields(digests)
+        initial, scales = self._initial, self._initial_scales
+        digests = {
+            name: "".join(initial[key][0] for key in (keys[:1] if name in scales else keys))
+            for name, keys in self.keys.items()
+        }
+        return {FROZEN_MODE: "verify"} | frozen_fields(digests, scales)
+
+    def _mean_scale(self, tensors: Mapping[str, Tensor], keys: list[str]) -> MeanScale | None:
+        value = mean_scale(tensors, keys) if tensors.keys() >= set(keys) else None
+        return None if value is None else MeanScale(value, self._has_rounded_scales)
+
+    def _has_scale(self, tensors: Mapping[str, Tensor], keys: list[str], expected: object) -> bool:
+        """Return whether ``keys`` belong to a 4-bit parameter with the mean scale ``expected``."""
+        scale = None if expected is None else self._mean_scale(tensors, keys)
+        return scale is not None and scale.matches(str(expected))
 
     def _log_advice(self, own: dict[str, Tensor]) -> None:
         base_bytes = _bytes([own[keys[0]] for keys in self.keys.values()])
@@ -171,6 +198,8 @@ class FrozenBase:
             del state["model"][key]
         if omitted:
             state.setdefault(METADATA_KEY, {})[OMITTED_KEY] = omitted
+        if scales := {name: str(each) for name, each in self._initial_scales.items() if name in omitted}:
+            state[METADATA_KEY][SCALES_KEY] = scales
         return state
 
     def check(self, state: Mapping[str, Any], own: Mapping[str, Any], source: str) -> set[str]:
@@ -181,11 +210,17 @@ class FrozenBase:
         """
         tensors = _by_plain_name(own)
         omitted = omitted_tensors(state)
-        different = [
+        scales = state.get(METADATA_KEY, {}).get(SCALES_KEY, {})
+        unequal = {
             key
             for key, (digest, _) in omitted.items()
-            if key not in tensors or self._digest(key, tensors[key]) != digest
-        ]
+            if key not in tensors or not (is_constant_table(key) or self._digest(key, tensors[key]) == digest)
+        }
+        for name, keys in self.keys.items():
+            differs_only_in_scales = name not in unequal and unequal.intersection(keys)
+            if differs_only_in_scales and self._has_scale(tensors, keys, scales.get(name)):
+                unequal.difference_update(keys)
+        different = [key for key in omitted if key in unequal]
         if not different:
             return set(omitted)
         initial = self._initial or {}
@@ -217,10 +252,13 @@ class FrozenBase:
         for name, keys in self._frozen_keys().items():
             if keys[0] not in theirs or not ours.keys() >= set(keys):
                 continue
-            if all(key in theirs and tensor_digest(theirs[key]) == tensor_digest(ours[key]) for key in keys):
+            same = [key in theirs and tensor_digest(theirs[key]) == tensor_digest(ours[key]) for key in keys]
+            if all(same):
                 equal.update(keys)
-            else:
+            elif not (same[0] and self._has_scale(theirs, keys, self._mean_scale(ours, keys))):
                 replaced.append(name)
+            elif self.verify:  # otherwise the scales are loaded, because shared states must be identical
+                equal.update(keys)
         for key in theirs.keys() - equal:
             self._digests.pop(key, None)
         if not replaced:
