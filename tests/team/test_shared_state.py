@@ -464,3 +464,15 @@ def test_scaler_settings():
     state = build(growth_interval=5)
     resume(state, snapshot(build(init_scale=4.0)), script=True)
     assert (state.parts["scaler"].get_growth_interval(), state.parts["scaler"].get_scale()) == (5, 4.0)
+
+
+def test_a_scaler_on_only_one_member_is_explained_by_fp16():
+    model = nn.Linear(2, 2)
+    plain, scaled = (
+        setups.make_setup(SharedState(model, parts).settings, {}, 0)
+        for parts in ({}, {"scaler": torch.amp.GradScaler("cpu")})
+    )
+    assert setups.differences(scaled, plain)[0] == (
+        "the training precision is float32 with a GradScaler here, but float32 there (with a Trainer, give "
+        "all members the same bf16= and fp16=)"
+    )

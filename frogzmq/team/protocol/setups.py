@@ -26,6 +26,7 @@ SCALE_TOLERANCE = 1e-4  # relative; the order of a sum depends on the processor 
 ROUNDED_SCALE_TOLERANCE = 0.01  # for scales that have been rounded to bfloat16
 LISTED_DIFFERENCES = 4
 FROZEN_MODE = "the option frozen"  # "frozen" can be the keyword of an object with a state
+PRECISION = "the training precision"
 # Settings that members must agree on, but that say nothing about which run a checkpoint belongs to.
 OPERATIONAL_SETTINGS = ("nnodes", "resume_settings", "whole_batches", FROZEN_MODE)
 OVERFLOW_PREFIX = "the digest of the remaining"  # starts the name of the field for settings that do not fit
@@ -37,6 +38,7 @@ _DIGESTS_PER_FIELD = 16
 _SCALED_DIGESTS_PER_FIELD = 8
 _RANDOM_ADVICE = "random weights need the same seed and the same kind of CPU and system"
 _QUANTIZED_ADVICE = "if their devices quantize differently, load a model that was saved after quantization"
+_ADVICE = {PRECISION: " (with a Trainer, give all members the same bf16= and fp16=)"}  # by field
 _NUMBER = re.compile(r"\d+")
 
 
@@ -195,6 +197,7 @@ def differences(ours: Setup, theirs: Setup, ignored: Sequence[str] = ()) -> list
     """Describe each field that both setups have and in which they differ."""
     found = _frozen_differences(ours, theirs) + [
         f"{field_label(name, ours.settings)} is {value} here, but {theirs.settings[name]} there"
+        + _ADVICE.get(name, "")
         for name, value in ours.settings.items()
         if theirs.settings.get(name, value) != value and not (name in ignored or _is_frozen(name))
     ]

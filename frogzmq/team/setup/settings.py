@@ -96,6 +96,12 @@ def model_fields(model: nn.Module) -> dict[str, str]:
     }
 
 
+def precision_text(model: nn.Module, has_scaler: bool) -> str:
+    """Summarize what mixed precision can change in other fields. Autocast alone may differ by member."""
+    dtypes = {str(each.dtype).removeprefix("torch.") for each in model.parameters() if each.requires_grad}
+    return " and ".join(sorted(dtypes)) + " with a GradScaler" * has_scaler
+
+
 def _merge_repeated_layers(layout: dict[str, str]) -> dict[str, str]:
     """Merge ``layers.0.weight``, ``layers.1.weight`` and so on into ``layers.*.weight``."""
     patterns = defaultdict[str, list[str]](list)

@@ -13,7 +13,7 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
 from frogzmq.errors import ConfigError
-from frogzmq.team.protocol.setups import field_label, part_label
+from frogzmq.team.protocol.setups import PRECISION, field_label, part_label
 from frogzmq.team.setup import settings
 from frogzmq.team.setup.fields import config_settings, shorten
 from frogzmq.team.setup.settings import optimizer_settings, plain_name
@@ -114,7 +114,8 @@ class SharedState:
         }
         self._overridable: dict[str, str] = {}  # the fields that loading a state overrides
         fields = self._classes | {
-            "parts": ", ".join(f"{name}={kind}" for name, kind in self._classes.items())
+            PRECISION: settings.precision_text(self.model, bool(self._scalers())),
+            "parts": ", ".join(f"{name}={kind}" for name, kind in self._classes.items()),
         }
         for name, scaler in self._scalers().items():
             fields[f"{name}.enabled"] = str(scaler.is_enabled())
