@@ -87,7 +87,9 @@ def _same_scale(ours: str, theirs: str) -> bool:
         return False
 
 
-def frozen_fields(digests: Mapping[str, str], scales: Mapping[str, MeanScale]) -> dict[str, str]:
+def frozen_fields(
+    digests: Mapping[str, str], scales: Mapping[str, MeanScale] | None = None
+) -> dict[str, str]:
     """Return settings that identify a frozen base, given the digest of each of its parameters by name.
 
     One field covers the whole base. The others only serve to name a parameter that differs, and list as many
@@ -98,7 +100,7 @@ def frozen_fields(digests: Mapping[str, str], scales: Mapping[str, MeanScale]) -
     entries: dict[str, list[str]] = {}
     for name, digest in digests.items():
         entry = f"{','.join(_NUMBER.findall(name))}={name_of(digest)[:6]}"
-        entry += f"*{scales[name]}" if name in scales else ""
+        entry += f"*{scales[name]}" if scales and name in scales else ""
         entries.setdefault(_NUMBER.sub("*", name), []).append(entry)
     fields = {_FROZEN_TOTAL: f"{len(digests)} parameters with the digest {name_of(sorted(digests.items()))}"}
     if scales:
