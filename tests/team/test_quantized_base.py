@@ -17,6 +17,8 @@ from support.teams import make_exchange
 from torch import nn
 
 from frogzmq import Checkpoint, ConfigError, Team
+from frogzmq.algorithms.diloco.state import OuterState
+from frogzmq.diloco import DiLoCo
 from frogzmq.team.protocol.setups import MeanScale, differences, frozen_fields, make_setup
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.shared import SharedState
@@ -126,6 +128,13 @@ def test_a_checkpoint_with_the_base_of_another_cpu_does_not_replace_a_verified_o
     state, _, _ = started(make_model())
     state.load(started(make_model(other_cpu=True), verify=False)[2], "a checkpoint")
     assert "1.weight" not in state.read()["model"]
+
+
+def test_diloco_without_a_team_accepts_another_cpu() -> None:
+    models = [make_model(), make_model()]
+    models[1][1].weight.quant_state.offset.fill_(0.25)  # its text is shorter in the state dict
+    first, second = (OuterState(each, DiLoCo(each, every=2)._settings).describe() for each in models)
+    assert first == second
 
 
 @needs_repacking

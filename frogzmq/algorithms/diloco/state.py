@@ -126,7 +126,8 @@ class OuterState:
     # ------------------------------------------------------------- state transfer and checkpoints
     def describe(self) -> dict[str, str]:
         """Return fields that are equal on two members only if they can load each other's state."""
-        shapes = [(name, list(tensor.shape)) for name, tensor in self.read()["model"].items()]
+        tensors = self.read()["model"].items()
+        shapes = [(name, list(tensor.shape)) for name, tensor in tensors if not has_variable_shape(name)]
         return {
             "the number of trained parameters": str(len(self._velocity)),
             "the digest of the model's shapes": blake3(ascii(shapes).encode()).hexdigest(4),
