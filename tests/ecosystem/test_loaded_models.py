@@ -69,8 +69,36 @@ def lora(directory, **arguments):
     return with_lora(load(directory), directory, **arguments)
 
 
-def train(build, directory, is_member=True, waits=False, **arguments):
-    """Return the trained weights. With ``waits``, a second member must join before step 2."""
+def load_offloaded(directory, module):
+    device_map = dict.fromkeys(["model.embed_tokens", "model.layers", "model.norm", "lm_head"], "cpu")
+    device_map |= {"model.rotary_emb": "cpu", module: "disk"}
+    return load(directory, device_map=device_map, offload_folder=directory / "offload")
+
+
+def offloaded(directory, module):
+    return with_lora(load_offloaded(directory, module), directory)
+
+
+def offloaded_reference(directory, **arguments):
+    from datasets import Dataset
+    from trl import DPOConfig, DPOTrainer
+
+    texts = [" ".join(f"w{token:02}" for token in row["input_ids"]) for row in make_samples(48, 0)]
+    columns = {"prompt": [text + " " for text in texts[:16]], "chosen": texts[16:32], "rejected": texts[32:]}
+    return DPOTrainer(
+        load(directory),
+        load_offloaded(directory, "model.layers"),
+        DPOConfig(str(directory / "out"), **ARGUMENTS | arguments),
+        train_dataset=Dataset.from_dict(columns),
+        processing_class=make_tokenizer(),
+    )
+
+
+def train(build, directory, is_member=True, waits=False, shift=0.0, **arguments):
+    """Return the trained weights. With ``waits``, a second member must join before step 2.
+
+    ``shift`` changes the initial weights, so that a joining member needs the state and cannot replay steps.
+    """
     from transformers import TrainerCallback
 
     from frogzmq.integrations.transformers import prepare_trainer
@@ -82,11 +110,13 @@ def train(build, directory, is_member=True, waits=False, **arguments):
                 wait_for_members(trainer.team, 2)
 
     trainer = build(directory, **arguments)
+    trained = [each for each in trainer.model.parameters() if each.requires_grad]
+    trained[0].data += shift
     if is_member:
         prepare_trainer(trainer)
     trainer.add_callback(Observer)
     trainer.train()
-    return torch.cat([each.detach().flatten() for each in trainer.model.parameters() if each.requires_grad])
+    return torch.cat([each.detach().flatten() for each in trained])
 
 
 def result(members, function):
@@ -116,7 +146,7 @@ def test_qlora_accepts_another_vector_width_and_names_a_different_bf16(members, 
     assert refused.error.startswith("Mismatch")
     assert "precision is bfloat16 here, but float32 there (with a Trainer, give all" in refused.error
     assert "the same bf16=" in refused.error
-    (second,) = members.start(member, prefix=OTHER_CPU)
+    (second,) = members.start(partial(member, shift=1.0), prefix=OTHER_CPU)
     members.finish()
     assert (first.error, second.error) == (None, None)
     assert "Vector width: DEFAULT" in second.log
@@ -133,3 +163,24 @@ def test_members_may_differ_in_bf16_if_it_only_turns_on_autocast(members, direct
     assert first.value.equal(second.value)
     stock = result(members, partial(member, is_member=False))
     torch.testing.assert_close(first.value, stock, rtol=0, atol=1e-3)
+
+
+@pytest.mark.parametrize("module", ["lm_head", "model.layers"])  # the stock trainer fails with the second
+def test_an_offloaded_model_is_refused_with_advice(members, directory, module):
+    (member,) = members.start(partial(train, offloaded, directory, module=module))
+    members.finish()
+    assert member.error.startswith(f"ConfigError: Team: The tensor model.base_model.model.{module}.")
+    assert 'device_map={"": 0}' in member.error
+
+
+def test_an_offloaded_reference_model_works_unless_it_must_be_shared(members, directory):
+    member = partial(train, offloaded_reference, directory)
+    first = start_and_wait(members, member)
+    (second,) = members.start(member)
+    members.finish()
+    assert (first.error, second.error) == (None, None)
+    torch.testing.assert_close(second.value, result(members, partial(member, is_member=False)))
+    (moving,) = members.start(partial(member, sync_ref_model=True))
+    members.finish()
+    assert "trainer.ref_model.model.layers.0" in moving.error
+    assert "is on the meta device" in moving.error

@@ -154,8 +154,9 @@ def test_differences_are_named_in_a_large_model() -> None:
         names = [
             f"{layer}.self_attn.{kind}_proj.base_layer.weight" for layer in layers for kind in "abcdefghi"
         ]
-        digests = {name: name + changed * (name == changed) for name in names}
-        return make_setup({"lr": "1"} | frozen_fields(digests, {}), {}, 0)
+        return make_setup(
+            {"lr": "1"} | frozen_fields({name: name + changed * (name == changed) for name in names}), {}, 0
+        )
 
     name = "base_model.model.model.layers.79.self_attn.i_proj.base_layer.weight"
     assert not differences(setup(80), setup(80))
@@ -195,6 +196,14 @@ def test_dcp_reads_and_writes_a_verified_run(tmp_path: Path) -> None:
     continued = train(shutil.copytree(tmp_path / "import", tmp_path / "next"), "verify", 4, seed=2)
     assert continued == train(shutil.copytree(tmp_path / "import", tmp_path / "shared"), "share", 4)
     assert not saved_keys(tmp_path / "next") & BASE
+
+
+@pytest.mark.parametrize("mode", ["share", "verify"])
+def test_weights_on_the_meta_device_are_refused_with_advice(mode: str) -> None:
+    model = make_model()
+    model[1].to("meta")
+    with pytest.raises(ConfigError, match=r'model\.1\.weight and 1 more is on the meta.*device_map="cpu"'):
+        Team(model, torch.optim.SGD(model[3].parameters()), frozen=mode)
 
 
 class OneWay(nn.Linear):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -50,6 +50,26 @@ def check_round_trip(name: str, part: Any, load: Callable[[Any], object] | None,
         for current, saved in attributes:
             current.clear()
             current.update(saved)
+
+
+def _meta_tensors(value: Any, name: str) -> Iterator[str]:
+    if isinstance(value, Mapping):
+        for key, each in value.items():
+            yield from _meta_tensors(each, f"{name}.{key}")
+    elif torch.is_tensor(value) and value.is_meta:
+        yield name
+
+
+def reject_offloaded(name: str, part: Any) -> None:
+    """Raise ``ConfigError`` if a part's state has tensors without values."""
+    if names := list(_meta_tensors(part.state_dict(), name)):
+        raise ConfigError(
+            f"Team: The tensor {list_some(names, 1)} is on the meta device, so it has no values that members "
+            'could compare, send or save. device_map="auto", which is TRL\'s default, offloads layers like '
+            'this if the model does not fit on the GPU. Load the whole model with device_map={"": 0} or '
+            'device_map="cpu" (in TRL, through model_init_kwargs). If it is too large, load it in bfloat16 '
+            "or in 4 bits on all members."
+        )
 
 
 def warn_about_unsaved_parameters(model: nn.Module) -> None:

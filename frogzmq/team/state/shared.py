@@ -21,7 +21,7 @@ from frogzmq.team.state.frozen import FrozenBase
 from frogzmq.team.state.groups import RepeatedGroupGuard, function_sources, load_optimizer
 from frogzmq.team.state.model_state import fit_model_state, load_model_state
 from frogzmq.team.state.overrides import OptimizerSetup
-from frogzmq.team.state.preflight import check_round_trip, warn_about_unsaved_parameters
+from frogzmq.team.state.preflight import check_round_trip, reject_offloaded, warn_about_unsaved_parameters
 from frogzmq.wire.team import METADATA_KEY
 
 __all__ = ["METADATA_KEY", "REQUIRES_GRAD_KEY", "SharedState", "config_settings", "optimizer_settings"]
@@ -78,6 +78,7 @@ class SharedState:
                     "load_state_dict() methods, or be one of the options job, nnodes, checkpoint, alone, "
                     "timeout, exchange, config, resume_settings and frozen."
                 )
+            reject_offloaded(key, part)
             check_round_trip(name, part, self._load_own_model if key == "model" else None, verify_frozen)
             trained = {each for group in getattr(part, "param_groups", ()) for each in group["params"]}
             if trained - set(model.parameters()):
