@@ -418,3 +418,42 @@ def test_the_simulated_device_enforces_its_rules(members: Members) -> None:
     for member, rule in zip(started, RULES, strict=True):
         assert member.process.returncode == 134, member.log
         assert rule in member.log.splitlines()[-1]
+
+
+class MovingAverage:
+    """Like many in scripts, it keeps the tensors that it loads."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self.shadow = [each.detach().clone() for each in model.parameters()]
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"shadow": self.shadow}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.shadow = state["shadow"]
+
+
+def train_with_an_average(kind: str, checkpoint: Path | None, steps: int) -> list[Any]:
+    where = select(kind)
+    torch.manual_seed(0)
+    model = nn.Linear(8, 1).to(where)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False)
+    average = MovingAverage(model)
+    team = Team(model, optimizer, average, checkpoint=checkpoint and Checkpoint(checkpoint))
+    for x in team.batches(ROWS, 8, steps=steps):
+        team.backward(model(x.to(where)).square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+        for shadow, parameter in zip(average.shadow, model.parameters(), strict=True):
+            shadow.lerp_(parameter.detach(), 0.5)
+    return [each.tolist() for each in average.shadow]
+
+
+def test_a_scripts_own_state_returns_to_the_device(members: Members, tmp_path: Path) -> None:
+    results = []
+    for arguments in (("cpu", None, 4), ("mps", tmp_path / "run", 2), ("mps", tmp_path / "run", 4)):
+        (member,) = members.start(partial(train_with_an_average, *arguments))
+        members.finish()
+        results.append(member.error or member.value)
+    assert "Loaded the checkpoint for step 2" in member.log
+    assert results[2] == results[0]

@@ -21,6 +21,7 @@ from frogzmq.team.state.frozen import FrozenBase
 from frogzmq.team.state.groups import RepeatedGroupGuard, function_sources, load_optimizer
 from frogzmq.team.state.model_state import fit_model_state, load_model_state
 from frogzmq.team.state.overrides import OptimizerSetup
+from frogzmq.team.state.placement import with_own_devices
 from frogzmq.team.state.preflight import check_round_trip, reject_offloaded, warn_about_unsaved_parameters
 from frogzmq.wire.team import METADATA_KEY
 
@@ -230,7 +231,7 @@ class SharedState:
                     elif name == "model":
                         load_model_state(part, model_state, omitted | (equal & self.base.quantized))
                     else:
-                        part.load_state_dict(state[name])
+                        part.load_state_dict(with_own_devices(state[name], part))
         for text in warnings:
             logger.warning("%s", text)
         self.model.zero_grad()
