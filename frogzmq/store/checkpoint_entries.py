@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from frogzmq.store import states
 from frogzmq.store.checkpoints import CheckpointFiles
-from frogzmq.store.disk import Store
+from frogzmq.store.disk import MissingChunks, Store
 
 _LABEL = re.compile(r"checkpoint/([ -~]+)/([0-9]{1,19})/([0-9a-f]{0,32})/([0-9]{1,13})")
 
@@ -58,10 +58,15 @@ def register(store: Store, files: CheckpointFiles, job: str) -> None:
         if entry and entry.complete and entry.label == label and not store.missing(manifest.chunks):
             continue
         store.add_references((chunk, files.chunk_path(chunk.digest), 0) for chunk in set(manifest.data))
-        store.begin(manifest)
-        for digest, data in description.items():
-            store.write_chunk(digest, data)
-        store.commit(manifest, name=os.fspath(path), label=label, pin=True)
+        try:
+            with store.writing(manifest):
+                for digest, data in description.items():
+                    store.write_chunk(digest, data)
+                store.commit(manifest, name=os.fspath(path), label=label, pin=True)
+        except MissingChunks:
+            if any(each.manifest == state for each in files.saved()):
+                raise
+            store.remove(manifest.digest)  # another process has pruned or replaced the checkpoint meanwhile
     for digest in previous:
         store.remove(digest)
     forget_deleted(store)
