@@ -214,7 +214,7 @@ def beacon_address(runtime: Path, env: Mapping[str, str]) -> Path:
     if not is_default(runtime, env):
         return _temporary_default().parent / beacon.name_for(os.path.realpath(_outer(runtime)))
     root = _state_root(env)
-    return (root or _temporary_default().parent) / beacon.name_for(f"default {root} {_machine_id()}")
+    return (root or _temporary_default().parent) / beacon.name_for(f"default {root} {machine_name()}")
 
 
 def record_state_dir(runtime: Path, state: Path) -> None:
@@ -259,7 +259,7 @@ def default_state_dirs(env: Mapping[str, str]) -> list[Path]:
     0.3.0 created a second key in the ``-tmp`` directory when ``XDG_RUNTIME_DIR`` was not set.
     """
     root = _state_root(env)
-    return [] if root is None else [root / _machine_id(), root / f"{_machine_id()}-tmp"]
+    return [] if root is None else [root / machine_name(), root / f"{machine_name()}-tmp"]
 
 
 def is_paired(state: Path) -> bool:
@@ -305,6 +305,6 @@ def _has_keys(state: Path) -> bool:
     return os.path.isdir(state / "keys")
 
 
-def _machine_id() -> str:
-    """A short, stable identifier of this machine."""
+def machine_name() -> str:
+    """A short, stable identifier of this machine, which is the name of its default state directory."""
     return hashlib.sha256(machine_id().encode()).hexdigest()[:16]

@@ -4,17 +4,25 @@
 ``step-N.json``         the manifest of the checkpoint for step N
 ``step-N.superseded``   a manifest from before a rollback, kept with its chunks until training reaches step N
 ``step-N.damaged``      a manifest that could not be loaded
+``HOST-RANDOM.pending`` a copy of the manifest that a process is saving
 ``lock``                serializes the processes that share the directory
 
 Chunks reach the disk before the manifest that names them, and the previous checkpoint is kept. A power
 failure at any moment therefore leaves a complete checkpoint.
+
+The lock may not exclude other machines, as on NFS with ``nolock``, so pruning does not rely on it. A save
+writes its pending manifest before it looks for chunks. Pruning renames a chunk to ``DIGEST.RANDOM`` before it
+looks for manifests. Either the save finds the chunk missing and writes it, or pruning sees that it is needed
+and restores it.
 """
 
 from __future__ import annotations
 
 import errno
+import hashlib
 import logging
 import os
+import platform
 import re
 import threading
 import time
@@ -31,6 +39,7 @@ from pydantic import ValidationError
 from frogzmq.errors import ConfigError, DeadlineExceeded, IntegrityError
 from frogzmq.files import describe_os_error, write_atomic
 from frogzmq.platform import files, forks
+from frogzmq.runtime.directories import machine_name
 from frogzmq.wire.team import StateManifest
 
 logger = logging.getLogger("frogzmq")
@@ -39,10 +48,13 @@ T = TypeVar("T")
 
 KEPT_CHECKPOINTS = 2
 DISK_TIMEOUT_S = 600.0  # for one save, by this process or by another that shares the directory
+ABANDONED_AFTER_S = 3600.0  # the age at which another machine's pending manifest is ignored
 CONCURRENT_WRITES = 32  # the threads mostly wait for fsync, which file systems can batch
 LOAD_ATTEMPTS = 5
 _MANIFEST_STEM = re.compile(r"step-\d{12}")
 _CHUNK_NAME = re.compile(r"[0-9a-f]{64}")
+_RENAMED_CHUNK = re.compile(r"[0-9a-f]{64}\.[0-9a-f]{8}")
+_PENDING_NAME = re.compile(r"[0-9a-f]{8}-[0-9a-f]{8}\.pending")
 _NO_LOCK_ERRNOS = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.ENOLCK)
 
 _thread_locks: dict[str, threading.Lock] = {}  # by directory; a record lock excludes only other processes
@@ -100,7 +112,7 @@ class CheckpointFiles:
         found = []
         for path, text in self._read_manifests().items():
             if text != self._damaged.get(path):
-                with suppress(FileNotFoundError):
+                with _unless_deleted():
                     found += [SavedCheckpoint(path, each, path.stat().st_mtime) for each in _parse([text])]
         return found
 
@@ -143,7 +155,7 @@ class CheckpointFiles:
     def _read_manifests(self, suffix: str = ".json") -> dict[Path, bytes]:
         manifests = {}
         for path in self.manifest_paths(suffix):
-            with suppress(FileNotFoundError):
+            with _unless_deleted():
                 manifests[path] = path.read_bytes()
         return manifests
 
@@ -183,13 +195,13 @@ class CheckpointFiles:
                 intact = _parse(existing[each] for each in existing if each not in damaged)
                 check(intact)
                 try:
-                    _run_concurrently(lambda name: self._store(name, chunks[name]), chunks)
-                    files.sync_directory(self._chunk_directory)
-                    for each in damaged:
-                        with suppress(FileNotFoundError):
-                            files.replace(each, each.with_suffix(".damaged"))
-                    self._damaged = {}
-                    write_atomic(path, text, "checkpoint")
+                    with self._pending(text, exclusive):
+                        self._store_all(chunks)
+                        for each in damaged:
+                            with suppress(FileNotFoundError):
+                                files.replace(each, each.with_suffix(".damaged"))
+                        self._damaged = {}
+                        write_atomic(path, text, "checkpoint")
                     if step < self._last_step:
                         self._supersede_after(path)
                     files.sync_directory(self.directory)
@@ -205,15 +217,43 @@ class CheckpointFiles:
         except OSError as error:
             raise self._cannot("store", error) from None
 
+    @contextmanager
+    def _pending(self, text: str, exclusive: bool) -> Iterator[None]:
+        """Protect the chunks of a manifest from pruning, and delete abandoned pending manifests."""
+        host = hashlib.sha256(f"{machine_name()} {platform.node()}".encode()).hexdigest()[:8]
+        others = self._pending_paths()
+        path = self.directory / f"{host}-{os.urandom(4).hex()}.pending"
+        try:
+            path.write_bytes(text.encode())
+            now = path.stat().st_mtime  # by the file server's clock
+            for other in others:
+                with _unless_deleted():
+                    is_locked_out = exclusive and other.name.startswith(host)
+                    if is_locked_out or now - other.stat().st_mtime > ABANDONED_AFTER_S:
+                        files.remove(other)
+            yield
+        finally:
+            files.remove(path)
+
+    def _pending_paths(self) -> list[Path]:
+        return [path for path in self.directory.iterdir() if _PENDING_NAME.fullmatch(path.name)]
+
+    def _store_all(self, chunks: Mapping[str, NDArray[np.uint8]]) -> None:
+        # NFS asks the server when a directory is listed, but may answer `exists` from its cache.
+        intact = self._verified.intersection(os.listdir(self._chunk_directory))
+        _run_concurrently(
+            lambda name: self._store(name, chunks[name]), (name for name in chunks if name not in intact)
+        )
+        files.sync_directory(self._chunk_directory)
+
     def _store(self, digest: str, data: NDArray[np.uint8]) -> None:
         """Make sure that a chunk is intact on disk. Called from several threads."""
         path = self.chunk_path(digest)
-        if digest in self._verified and path.exists():
-            return
         found = self.read_chunk(digest)
         if found is not None and np.array_equal(found, data):
-            files.sync_file(path)  # the process that wrote it may have crashed before its own fsync
-            return
+            with _unless_deleted():
+                files.sync_file(path)  # the process that wrote it may have crashed before its own fsync
+                return
         # Truncate last: without file locks, another process may have written the same bytes in the meantime.
         with open(files.open_file(path, os.O_WRONLY | os.O_CREAT), "wb") as file:
             file.write(data.data)
@@ -242,20 +282,38 @@ class CheckpointFiles:
             if path.stem <= saved.stem or rank >= KEPT_CHECKPOINTS:
                 files.remove(path)
 
+    def _needed_chunks(self) -> set[str]:
+        """Read the manifests in the order in which they are written, so that none is missed."""
+        texts = []
+        for path in self._pending_paths():
+            with _unless_deleted():
+                texts.append(path.read_bytes())
+        texts += [*self._read_manifests().values(), *self._read_manifests(".superseded").values()]
+        return _digests(_parse(texts))
+
     def _prune_chunks(self, previously_used: set[str] | None) -> None:
         """Delete the chunks that no manifest names.
 
-        Without a file lock, such a chunk may belong to another process's unfinished save. Pass
-        ``previously_used`` in that case. Any other chunk is then deleted only once it is old.
+        Without a file lock, such a chunk may belong to the unfinished save of an earlier release, which has
+        no pending manifest. Pass ``previously_used`` then. Any other chunk is deleted only once it is old.
         """
-        manifests = self._read_manifests() | self._read_manifests(".superseded")
-        needed = _digests(_parse(manifests.values()))
-        for path in self._chunk_directory.iterdir():
-            if not _CHUNK_NAME.fullmatch(path.name) or path.name in needed:
-                continue
-            with suppress(FileNotFoundError):
-                is_safe = previously_used is None or path.name in previously_used
-                if is_safe or time.time() - path.stat().st_mtime > DISK_TIMEOUT_S:
+        needed = self._needed_chunks()
+        renamed = []
+        for path in list(self._chunk_directory.iterdir()):
+            if _RENAMED_CHUNK.fullmatch(path.name):
+                renamed.append(path)
+            elif _CHUNK_NAME.fullmatch(path.name) and path.name not in needed:
+                with _unless_deleted():
+                    is_safe = previously_used is None or path.name in previously_used
+                    if is_safe or time.time() - path.stat().st_mtime > DISK_TIMEOUT_S:
+                        renamed.append(path.with_suffix(f".{os.urandom(4).hex()}"))
+                        files.replace(path, renamed[-1])
+        needed = self._needed_chunks()
+        for path in renamed:
+            with _unless_deleted():
+                if path.stem in needed and not self.chunk_path(path.stem).exists():
+                    files.replace(path, self.chunk_path(path.stem))
+                else:
                     files.remove(path)
 
     @contextmanager
@@ -274,6 +332,16 @@ class CheckpointFiles:
                 yield _lock_file(file.fileno(), lock_path, deadline)
         finally:
             thread_lock.release()
+
+
+@contextmanager
+def _unless_deleted() -> Iterator[None]:
+    """Ignore the error for a file that is gone. NFS reports ``ESTALE`` if another machine has deleted it."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ESTALE):
+            raise
 
 
 def _lock_file(fd: int, path: Path, deadline: float) -> bool:

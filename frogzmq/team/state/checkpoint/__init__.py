@@ -63,8 +63,8 @@ class Checkpoint:
     A state is not saved if it has NaN or infinity in a tensor that is finite in the newest checkpoint. Like
     any other failure to save, this is logged and does not stop training.
 
-    No shared file system is needed: each machine uses its own disk, and processes on one machine can share a
-    directory. After a restart, the team continues from the most advanced checkpoint of any member.
+    No shared file system is needed, but the members of a team can share a directory, also across machines.
+    After a restart, the team continues from the most advanced checkpoint of any member.
 
     `reader` and `writer` connect to `torch.distributed.checkpoint`. The keys are `model`, `optimizer`, the
     keywords passed to `Team`, and `part3`, `part4` and so on for its further positional arguments.
