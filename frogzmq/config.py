@@ -315,8 +315,8 @@ class PeerConfig(BaseModel):
     """Size limit of the [store](../guides/store.md). The least recently used content is evicted to stay
     within it. Files that are shared in place do not count, but a download in progress does."""
     store_dir: str = ""
-    """Directory of the store, which only this machine may use. Defaults to `store` in the state directory. A
-    relative path is relative to the directory of the settings file."""
+    """Directory of the store. Machines that share this directory each get their own store in it. Defaults to
+    `store` in the state directory. A relative path is relative to the directory of the settings file."""
     log_level: Annotated[LogLevel, BeforeValidator(as_lowercase)] = "info"
     """Minimum severity of the messages that the peer logs to stderr."""
 

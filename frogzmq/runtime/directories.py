@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import platform
 import stat
 import tempfile
 from collections.abc import Mapping
@@ -32,6 +33,7 @@ LOCK_NAME = "peer.lock"  # holds the pid of the running peer
 LOG_NAME = "peer.log"
 STATE_LINK = "state"  # in a runtime directory of the default identity: a link to the state directory in use
 STATE_FILE = "state.path"  # replaces the link if links cannot be created, as on Windows
+MACHINE_FILE = "machine"  # in a state directory: the result of `lasting_machine_name`
 PRIVATE_SUBDIR = "frogzmq-private"  # used inside a runtime directory that other users can enter
 MAX_SOCKET_PATH = local_socket.MAX_PATH_BYTES
 LOGIN_RUNTIME_ROOT = Path("/run/user")  # systemd-logind sets XDG_RUNTIME_DIR to a subdirectory of this
@@ -262,6 +264,32 @@ def default_state_dirs(env: Mapping[str, str]) -> list[Path]:
     return [] if root is None else [root / machine_name(), root / f"{machine_name()}-tmp"]
 
 
+def other_state_dirs(state: Path) -> list[Path]:
+    """Return the default state directories of the other machines that share this home directory."""
+    own = machine_name()
+    if not state.name.startswith(own):
+        return []
+    return [path for path in state.parent.glob("[0-9a-f]" * len(own) + "*") if not path.name.startswith(own)]
+
+
+def lasting_machine_name(state: Path) -> str:
+    """Return a name for this machine's files in a directory that other machines may mount too.
+
+    This is ``machine_name`` if the system has a machine ID. Otherwise it is derived from the host name, and
+    kept in the state directory, so that it stays the same if the machine is renamed.
+    """
+    if machine_id() not in ("local", platform.node()):
+        return machine_name()
+    with suppress(OSError, ValueError):
+        if (recorded := (state / MACHINE_FILE).read_text("ascii")).isalnum():
+            return recorded
+    name = _short_digest(platform.node())
+    with suppress(OSError, ConfigError):
+        files.make_private_dir(state)
+        write_atomic(state / MACHINE_FILE, name, "name of this machine", private=True)
+    return name
+
+
 def is_paired(state: Path) -> bool:
     """Whether the known hosts in a state directory list any machine."""
     path = state / "keys" / "known.json"
@@ -307,4 +335,8 @@ def _has_keys(state: Path) -> bool:
 
 def machine_name() -> str:
     """A short, stable identifier of this machine, which is the name of its default state directory."""
-    return hashlib.sha256(machine_id().encode()).hexdigest()[:16]
+    return _short_digest(machine_id())
+
+
+def _short_digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:16]

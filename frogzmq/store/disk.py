@@ -100,7 +100,7 @@ class Store(Closable):
 
     @classmethod
     def of_settings(cls, found: settings.StoreSettings) -> Store:
-        return cls(found.directory, found.max_bytes, private_dirs=[found.state_dir / "keys"])
+        return cls(found.directory, found.max_bytes, private_dirs=found.private_dirs())
 
     def close(self) -> None:
         """Abandon unfinished content and close the index. It is reopened if the store is used again."""

@@ -2,7 +2,7 @@
 
 Any thread of any process on this machine may use the index. The write-ahead log lets readers proceed during a
 write. It needs memory that all users of the database share, which also works on NFS because each machine has
-its own store.
+its own store (see ``settings``).
 """
 
 from __future__ import annotations

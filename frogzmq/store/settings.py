@@ -2,11 +2,17 @@
 
 Commands and trainers open the store themselves, but may not know the settings file that the running peer was
 started with. The peer therefore records its store settings in its state directory.
+
+SQLite's write-ahead log works only within one machine, but several may read the same ``store_dir`` setting.
+The first one claims that directory, with any store that is already there, by creating ``owner/MACHINE``.
+Each of the others has its store in ``machines/MACHINE``.
 """
 
 from __future__ import annotations
 
 import json
+import os
+import shutil
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -16,10 +22,12 @@ from frogzmq.config import PeerConfig, load_config, locate_runtime_dir, state_di
 from frogzmq.errors import ConfigError
 from frogzmq.files import read_json, write_atomic
 from frogzmq.platform.files import make_private_dir
-from frogzmq.runtime.directories import is_listening
+from frogzmq.runtime.directories import is_listening, lasting_machine_name, other_state_dirs
 
 FORMAT = 1
 RECORD_NAME = "store.json"
+_OWNER = "owner"
+_MACHINES = "machines"
 
 
 class StoreSettings(NamedTuple):
@@ -29,7 +37,33 @@ class StoreSettings(NamedTuple):
 
     @classmethod
     def of(cls, state: Path, config: PeerConfig) -> StoreSettings:
-        return cls(Path(config.store_dir) if config.store_dir else state / "store", config.store_bytes, state)
+        directory = _own_part(Path(config.store_dir), state) if config.store_dir else state / "store"
+        return cls(directory, config.store_bytes, state)
+
+    def private_dirs(self) -> list[Path]:
+        """Return the other directories that must never be shared: keys, and the files of other machines."""
+        is_guest = self.directory.parent.name == _MACHINES and (self.directory.parents[1] / _OWNER).is_dir()
+        store_dir = self.directory.parents[1] if is_guest else self.directory
+        return [self.state_dir / "keys", store_dir, *other_state_dirs(self.state_dir)]
+
+
+def _own_part(store_dir: Path, state: Path) -> Path:
+    machine = lasting_machine_name(state)
+    with suppress(OSError):  # the store reports an unusable directory when it is opened
+        if not (store_dir / _OWNER).exists():
+            _claim(store_dir, machine)
+    return store_dir if os.path.exists(store_dir / _OWNER / machine) else store_dir / _MACHINES / machine
+
+
+def _claim(store_dir: Path, machine: str) -> None:
+    """Raise ``OSError`` if another machine was first. This needs neither locks nor hard links."""
+    claim = store_dir / f".{_OWNER}-{os.urandom(8).hex()}"
+    try:
+        make_private_dir(claim)
+        (claim / machine).touch()
+        claim.rename(store_dir / _OWNER)  # fails if that is a directory with a file in it
+    finally:
+        shutil.rmtree(claim, ignore_errors=True)
 
 
 def record(state: Path, config: PeerConfig) -> None:
