@@ -310,7 +310,8 @@ class PeerConfig(BaseModel):
     """Limit on the shared memory (the arena) for tensors in flight. It is not allocated in advance."""
     arena_dir: str = ""
     """Directory for the arena's files. Defaults to `/dev/shm` on Linux if it has enough space, and otherwise
-    to the runtime directory. A relative path is relative to the directory of the settings file."""
+    to the runtime directory. Each machine uses its own subdirectory. A relative path is relative to the
+    directory of the settings file."""
     store_bytes: Annotated[Size, Field(ge=1 << 20, le=1 << 60)] = DEFAULT_STORE_BYTES
     """Size limit of the [store](../guides/store.md). The least recently used content is evicted to stay
     within it. Files that are shared in place do not count, but a download in progress does."""

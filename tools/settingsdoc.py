@@ -65,6 +65,10 @@ neither are paired, the one in `MACHINE` is used. Neither is deleted, and `frogz
 A directory named by `FROGZMQ_RUNTIME_DIR` or `--runtime-dir` is both the runtime and the state directory. It
 therefore acts as a separate machine with its own key, unless it is one of the default runtime directories. If
 other users can enter it, the peer uses the subdirectory `frogzmq-private`.
+
+Several machines may share a home directory and a settings file, but not a runtime directory. If
+`FROGZMQ_RUNTIME_DIR`, or `TMPDIR` without `XDG_RUNTIME_DIR`, is on a shared file system, give it a different
+value on each machine. Machines that were cloned from one image need different `/etc/machine-id` files.
 """
 PEER = """## Shared memory
 

@@ -16,7 +16,7 @@ from typing import Any
 
 from frogzmq import __version__
 from frogzmq.addresses import as_endpoint, candidate_addresses, is_dialable, tcp_endpoint
-from frogzmq.config import SOCKET_NAME, PeerConfig
+from frogzmq.config import SOCKET_NAME, PeerConfig, environment
 from frogzmq.core.peer import PeerCore
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.daemon.bandwidth.mtu import BlackHoleDetector
@@ -46,8 +46,9 @@ from frogzmq.keys.keys import KEY_FILE, KeyPair, load_or_create, peer_id_of, rea
 from frogzmq.keys.known_hosts import MAX_ADDRESSES, KnownHost, KnownHosts
 from frogzmq.memory.arena import Arena, arena_directories
 from frogzmq.platform import polling
+from frogzmq.platform.files import current_user
 from frogzmq.platform.network import has_aes_instructions, netns_id
-from frogzmq.runtime import last_failure
+from frogzmq.runtime import directories, last_failure
 from frogzmq.store.settings import StoreSettings
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import clip
@@ -337,6 +338,9 @@ def _reachable_addresses(bind: str) -> list[str]:
 
 
 def _build_arena(config: PeerConfig, runtime_dir: Path) -> Arena:
-    base = Path(config.arena_dir) if config.arena_dir else None
+    base = None
+    if config.arena_dir:  # on NFS, a directory's lock does not keep other machines from deleting the arena
+        machine = directories.lasting_machine_name(directories.state_dir(runtime_dir, environment()))
+        base = Path(config.arena_dir) / f"frogzmq-{machine}-{current_user()}"
     directory, fallback = arena_directories(runtime_dir, base)
     return Arena(directory, max_bytes=config.arena_bytes, fallback=fallback, warn=log.warning)

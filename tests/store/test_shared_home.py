@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from support.hosts import on_host
 from support.stores import write_tree
 
 from frogzmq.config import PeerConfig
+from frogzmq.daemon.build import _build_arena
 from frogzmq.errors import ConfigError
 from frogzmq.runtime.directories import default_state_dirs
 from frogzmq.store.checkout import list_files
@@ -108,3 +110,12 @@ def test_the_keys_and_stores_of_other_machines_are_never_shared(store_dir, host)
     with open_on(host, store_dir) as store:
         digest = add_path(store, home, warn=lambda text: None).digest
         assert [entry.path for entry in list_files(store, digest)] == ["train.py"]
+
+
+def test_each_machine_has_its_own_arena(tmp_path):
+    with ExitStack() as stack:
+        for host in "ab":
+            with on_host(host):
+                arena = _build_arena(PeerConfig(arena_dir=str(tmp_path / "shared")), tmp_path / host)
+            stack.callback(arena.close)
+        assert len(list(tmp_path.glob("shared/*/frogzmq-*"))) == 2

@@ -79,4 +79,4 @@ def test_missing_arena_directory_is_created(fleet: Fleet, tmp_path: Path) -> Non
     with peer.local() as local:
         local.send(local_wire.encode_lease(1, 1 << 20))
         local.expect(LeaseReply)
-        assert list(arena_dir.glob("*/*"))
+        assert list(arena_dir.glob("*/*/arena.*"))
