@@ -64,7 +64,7 @@ def register(store: Store, files: CheckpointFiles, job: str) -> None:
                     store.write_chunk(digest, data)
                 store.commit(manifest, name=os.fspath(path), label=label, pin=True)
         except MissingChunks:
-            if any(each.manifest == state for each in files.saved()):
+            if (path, state, saved_at) in files.saved():  # a slower process may have saved it again
                 raise
             store.remove(manifest.digest)  # another process has pruned or replaced the checkpoint meanwhile
     for digest in previous:

@@ -45,18 +45,24 @@ def assert_intact(directory: Path) -> None:
         assert all(found.chunk_path(each.chunks[0]).exists() for each in manifest.tensors), path.name
 
 
-def test_a_checkpoint_that_is_pruned_while_it_is_listed_causes_no_warning(tmp_path, monkeypatch, caplog):
+@pytest.mark.parametrize("is_saved_again", [False, True])
+def test_a_checkpoint_that_is_pruned_meanwhile_causes_no_warning(
+    tmp_path, monkeypatch, caplog, is_saved_again
+):
     monkeypatch.setenv("FROGZMQ_RUNTIME_DIR", str(tmp_path / "a"))
     a, b = Checkpoint(tmp_path / "shared"), Checkpoint(tmp_path / "shared")
     a.serve_as("job")
     save("b", b, 1, 1)
-    add_references, later_steps = Store.add_references, [3]
+    add_references, calls = Store.add_references, itertools.count()
+    os.utime(b.folder / "step-000000000001.json", (0, 0))
 
     def add_after_a_save(store, rows):
-        while later_steps:
-            step = later_steps.pop()
-            save("b", b, step, step)
+        call = next(calls)
+        if call == 0:
+            save("b", b, 3, 3)
         add_references(store, rows)
+        if call == 1 and is_saved_again:  # by a slower machine
+            save("c", Checkpoint(b.folder), 1, 1)
 
     monkeypatch.setattr(Store, "add_references", add_after_a_save)
     save("a", a, 2, 2)
