@@ -278,12 +278,15 @@ class Disk(NamedTuple):
     free: int
     total: int
     has_free_inodes: bool  # False if not even an empty file can be created
+    over_quota: bool = False  # only ``store.space.measure`` can tell
 
     @property
     def full(self) -> bool:
-        return self.free < MIN_FREE_BYTES or not self.has_free_inodes
+        return self.over_quota or self.free < MIN_FREE_BYTES or not self.has_free_inodes
 
     def __str__(self) -> str:
+        if self.over_quota:
+            return f"the disk {self.mount} is full for this user (disk quota exceeded)"
         remaining = (
             f"{self.free >> 20} of {self.total >> 20} MiB free" if self.has_free_inodes else "no free inodes"
         )
@@ -307,7 +310,7 @@ def describe_os_error(error: OSError, path: Path) -> str:
     text = error.strerror or str(error)
     if error.errno not in DISK_FULL_ERRNOS:
         return text
-    disk = disk_of(path)
+    disk = disk_of(path)._replace(over_quota=error.errno == errno.EDQUOT)
     return f"{disk}. Free up space on it" if disk.full else f"{text} (on the disk {disk.mount})"
 
 
