@@ -49,9 +49,14 @@ class ChunkFiles:
             files.remove(path)
 
     def publish(self, staged: Path, digest: str) -> None:
+        """Give a staged file its name, unless an earlier call has done so."""
         target = self.path(digest)
         files.make_private_dir(target.parent)
-        files.replace(staged, target)
+        try:
+            files.replace(staged, target)
+        except FileNotFoundError:
+            if not target.exists():
+                raise
 
     def delete(self, digests: Iterable[str]) -> None:
         for digest in digests:

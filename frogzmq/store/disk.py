@@ -91,7 +91,8 @@ class Store(Closable):
         self.private_dirs = (self.directory, *private_dirs)
         self._files = ChunkFiles(self.directory)
         self._writing: dict[str, holds.Hold] = {}
-        self.index = Index(self.directory, functools.partial(_recover, self._files))
+        evict = functools.partial(eviction.evict_after_failure, directory=self.directory)
+        self.index = Index(self.directory, functools.partial(_recover, self._files), evict)
 
     @classmethod
     def of_peer(cls, runtime_dir: Path | None = None, env: Mapping[str, str] | None = None) -> Store:
@@ -125,7 +126,7 @@ class Store(Closable):
         """Store a chunk, evicting other content if necessary.
 
         Raises:
-            StoreFull: If the size limit is reached or the disk is full.
+            StoreFull: If the size limit is reached or the disk or the user's quota is full.
             IntegrityError: If ``data`` does not have this digest.
         """
         ref = ChunkRef.of(data)
@@ -139,9 +140,12 @@ class Store(Closable):
             db.execute("INSERT INTO owned VALUES (?, ?, ?)", (*ref, time.time()))
             self._files.publish(staged, digest)
 
-        try:
+        def write() -> None:
             with self._files.staged(data) as staged:
                 self.index.write(lambda db: record(db, staged))
+
+        try:
+            self.index.with_space(write)
         except OSError as error:
             raise write_error(self.directory, error) from error
 
@@ -462,6 +466,12 @@ class Store(Closable):
 
         self.abandon(digest)
         return self.index.write(delete)
+
+    def shrink(self) -> bool:
+        """Evict the older half of the store's copies, to make space for other files. False if it has none."""
+        return self.index.exists() and self.index.write(
+            lambda db: eviction.evict_after_failure(db, self.directory, min_fraction=0.5)
+        )
 
     def gc(self, *, everything: bool = False, grace_s: float = eviction.GRACE_S) -> GcReport:
         """Remove incomplete content and the leftovers of crashes, and enforce the size limit.

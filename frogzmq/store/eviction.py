@@ -10,17 +10,19 @@ from typing import NamedTuple
 from frogzmq.errors import StoreFull
 from frogzmq.files import disk_of
 from frogzmq.store import holds, tables
+from frogzmq.store.chunk_files import ChunkFiles
 from frogzmq.store.index import Database
+from frogzmq.store.space import RESERVED_DISK_BYTES, measure
 from frogzmq.text import format_bytes
 
 GRACE_S = 60.0  # for which a new chunk is kept without an entry, and a temporary file is kept
-RESERVED_DISK_BYTES = 4 << 20  # left free for the index and the peer's logs
 
 
 class Candidate(NamedTuple):
     id: int
     digest: str
     complete: bool
+    only_refers: bool  # it is complete, and all its data is in users' files
 
 
 def candidates(db: Database, held: Collection[str]) -> list[Candidate]:
@@ -33,8 +35,8 @@ def candidates(db: Database, held: Collection[str]) -> list[Candidate]:
         f"SELECT 1 FROM members AS m WHERE entry = id AND is_data AND {tables.is_owned_sql('m.chunk')}"
     )
     rows = db.execute(
-        "SELECT id, digest, complete FROM entries WHERE NOT pinned "
-        f"ORDER BY complete AND NOT EXISTS ({owns_data}), used_at"
+        f"SELECT id, digest, complete, complete AND NOT EXISTS ({owns_data}) AS only_refers "
+        "FROM entries WHERE NOT pinned ORDER BY only_refers, used_at"
     )
     return [Candidate(*row) for row in rows if row[1] not in held and holds.WRITING + row[1] not in held]
 
@@ -64,6 +66,26 @@ def promised_bytes(db: Database, directory: Path, digest: str) -> int:
         if name.startswith(holds.WRITING):
             sizes.update(db.execute(query, {"other": name.removeprefix(holds.WRITING), "own": digest}))
     return sum(sizes.values())
+
+
+def evict_after_failure(db: Database, directory: Path, min_fraction: float = 0.0) -> bool:
+    """Evict at least ``min_fraction`` of the entries, and until writes succeed. Returns whether any were.
+
+    The files are deleted at once, because the transaction needs space too. It is not known whether eviction
+    will free enough, so entries that only refer to users' files are kept.
+    """
+    held, chunk_files = holds.held(directory), ChunkFiles(directory)
+    orphans = delete_orphans(db, held, GRACE_S)
+    chunk_files.delete(orphans)
+    count = 0
+    evictable = [candidate for candidate in candidates(db, held) if not candidate.only_refers]
+    for candidate in evictable:
+        is_enough = count >= min_fraction * len(evictable)
+        if is_enough and measure(directory, RESERVED_DISK_BYTES).free >= RESERVED_DISK_BYTES:
+            break
+        chunk_files.delete(tables.delete_entry(db, candidate.id))
+        count += 1
+    return bool(orphans or count)
 
 
 def make_space(db: Database, directory: Path, max_bytes: int, needed: int) -> list[str]:

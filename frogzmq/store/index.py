@@ -17,8 +17,9 @@ from pathlib import Path
 from typing import TypeAlias, TypeVar
 
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, StoreFull
-from frogzmq.files import DISK_FULL_ERRNOS, describe_os_error, disk_of
+from frogzmq.files import DISK_FULL_ERRNOS, MIN_FREE_BYTES, describe_os_error
 from frogzmq.platform import files, forks
+from frogzmq.store import space
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +29,7 @@ Database: TypeAlias = sqlite3.Connection
 FORMAT = 2
 INDEX_NAME = "index.sqlite"
 BUSY_TIMEOUT_S = 60.0
-RESERVE_BYTES = 256 << 10  # given up on a full disk, where `gc` could otherwise not open the index
+RESERVE_BYTES = 256 << 10  # enough to open the index
 
 _SCHEMA = (  # of format 1
     "CREATE TABLE totals (version INTEGER NOT NULL, owned_bytes INTEGER NOT NULL)",
@@ -102,13 +103,17 @@ class _Slot:
 class Index:
     """Runs functions in transactions. The database is created on first use.
 
-    ``populate`` fills a new database from the chunk files that exist.
+    ``populate`` fills a new database from the chunk files that exist. ``evict`` frees disk space after a
+    write has failed, and returns whether it did.
     """
 
-    def __init__(self, directory: Path, populate: Callable[[Database], None]) -> None:
+    def __init__(
+        self, directory: Path, populate: Callable[[Database], None], evict: Callable[[Database], bool]
+    ) -> None:
         self.directory = directory
         self.path = directory / INDEX_NAME
         self._populate = populate
+        self._evict = evict
         self._reader = _Slot()
         self._writer = _Slot()
 
@@ -119,8 +124,21 @@ class Index:
         return self._run(self._reader, "BEGIN", query)
 
     def write(self, change: Callable[[Database], T]) -> T:
-        """Run ``change`` while no other thread or process writes. An exception rolls it back."""
-        return self._run(self._writer, "BEGIN IMMEDIATE", change)
+        """Run ``change`` while no other thread or process writes. An exception rolls it back.
+
+        It may be run again, after a lack of space or damage to the index.
+        """
+        return self.with_space(lambda: self._run(self._writer, "BEGIN IMMEDIATE", change))
+
+    def with_space(self, action: Callable[[], T]) -> T:
+        """Call ``action`` outside a transaction, and evict and repeat it if it lacks disk space."""
+
+        def evict() -> bool:
+            if has_evicted := self._run(self._writer, "BEGIN IMMEDIATE", self._evict):
+                self._update_reserve()
+            return has_evicted
+
+        return space.retry(self.directory, action, evict)
 
     def flush(self) -> None:
         """Make all committed transactions survive a power loss."""
@@ -133,6 +151,9 @@ class Index:
                 slot.close()
 
     def _run(self, slot: _Slot, begin: str, function: Callable[[Database], T]) -> T:
+        return space.with_reserve(self.directory, lambda: self._run_once(slot, begin, function))
+
+    def _run_once(self, slot: _Slot, begin: str, function: Callable[[Database], T]) -> T:
         with slot.lock:
             try:
                 try:
@@ -167,13 +188,13 @@ class Index:
         return db
 
     def _update_reserve(self) -> None:
-        path = self.directory / "reserve"
-        usage = files.disk_usage(self.directory)
-        if usage.free < RESERVE_BYTES:
-            files.remove(path)
-        elif usage.free > 4 * RESERVE_BYTES and not path.exists():
-            with open(files.open_file(path, os.O_WRONLY | os.O_CREAT, private=True), "wb") as file:
-                file.write(os.urandom(RESERVE_BYTES))  # zeros would take no space if the disk compresses
+        path = self.directory / space.RESERVE_NAME
+        with suppress(OSError):
+            if files.disk_usage(self.directory).free < RESERVE_BYTES:
+                files.remove(path)
+            elif not path.exists() and not space.measure(self.directory, MIN_FREE_BYTES).full:
+                with open(files.open_file(path, os.O_WRONLY | os.O_CREAT, private=True), "wb") as file:
+                    file.write(os.urandom(RESERVE_BYTES))  # zeros would take no space if the disk compresses
 
     def _prepare(self, db: Database) -> None:
         version = db.execute("PRAGMA user_version").fetchone()[0]
@@ -249,7 +270,7 @@ def _upgrade(db: Database) -> None:
 def write_error(directory: Path, error: Exception) -> FrogError:
     """Return the error to raise if the store's own files cannot be used."""
     text = describe_os_error(error, directory) if isinstance(error, OSError) else str(error)
-    disk = disk_of(directory)
+    disk = space.measure(directory, space.RESERVED_DISK_BYTES)  # SQLite calls a full quota an I/O error
     is_full = getattr(error, "errno", None) in DISK_FULL_ERRNOS or "disk is full" in text
     if is_full or disk.full:
         return StoreFull(

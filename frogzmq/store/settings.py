@@ -23,6 +23,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.files import read_json, write_atomic
 from frogzmq.platform.files import make_private_dir
 from frogzmq.runtime.directories import is_listening, lasting_machine_name, other_state_dirs
+from frogzmq.store import space
 
 FORMAT = 1
 RECORD_NAME = "store.json"
@@ -51,7 +52,7 @@ def _own_part(store_dir: Path, state: Path) -> Path:
     machine = lasting_machine_name(state)
     with suppress(OSError):  # the store reports an unusable directory when it is opened
         if not (store_dir / _OWNER).exists():
-            _claim(store_dir, machine)
+            space.with_reserve(store_dir, lambda: _claim(store_dir, machine))
     return store_dir if os.path.exists(store_dir / _OWNER / machine) else store_dir / _MACHINES / machine
 
 
