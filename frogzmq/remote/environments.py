@@ -35,7 +35,7 @@ from frogzmq.remote.dependencies.startup import PROJECT_VARIABLE
 from frogzmq.remote.project import select_files
 from frogzmq.wire.launch import LocalEnvironment
 
-__all__ = ["Canceled", "clean", "hold", "prepare", "variables"]
+__all__ = ["Canceled", "clean", "hold", "prepare", "shrink", "variables"]
 
 FORMAT = 2
 INSTALL_TIMEOUT_S = 3600.0
@@ -135,6 +135,21 @@ def clean(cache_dir: Path) -> None:
     """Delete every environment that is not held."""
     if cache_dir.is_dir():
         _evict(cache_dir, everything=True)
+
+
+def shrink(cache_dir: Path) -> bool:
+    """Delete the older half of the environments that are not held. Return whether any is gone."""
+    if not cache_dir.is_dir():
+        return False
+    with _locked(cache_dir):
+        unused = [entry for entry in cache_dir.glob(_ENTRY_PATTERN) if not _is_held(entry)]
+        unused.sort(key=lambda entry: record.used_at if (record := _read_record(entry)) else 0.0)
+        victims = unused[: max(len(unused) // 2, 1)]
+        for entry in victims:
+            files.remove(entry / _READY)
+    for entry in victims:
+        shutil.rmtree(entry, ignore_errors=True)
+    return any(not entry.exists() for entry in victims)
 
 
 # ------------------------------------------------------------------------------------------- building

@@ -7,6 +7,7 @@ placeholder that satisfies the requirements, and replaces the others with real p
 
 from __future__ import annotations
 
+import errno
 import filecmp
 import os
 import re
@@ -23,11 +24,13 @@ from pathlib import Path
 from packaging.specifiers import SpecifierSet
 
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
+from frogzmq.files import DISK_FULL_ERRNOS
 from frogzmq.platform import processes, signals
 from frogzmq.remote.dependencies import editables, startup, uv_command
 from frogzmq.remote.dependencies.installed import Installed, Package
 from frogzmq.remote.dependencies.requirements import Dependency, Requirements
 from frogzmq.remote.dependencies.uv_command import write_lines
+from frogzmq.store import space
 from frogzmq.wire.launch import EditableProject
 
 POLL_INTERVAL_S = 0.05
@@ -167,11 +170,16 @@ class Installation:
         return replace(wanted, dependencies=others + unpinned)
 
     def _check(self, succeeded: bool, output: str) -> None:
-        if not succeeded:
-            raise ConfigError(
-                f"Cannot install the dependencies in {self._wanted.source or 'the working directory'}. "
-                f"uv reported:\n{output}"
-            )
+        if succeeded:
+            return
+        # uv names a lack of space only in its output, which may not have been written either.
+        codes = [code for code in DISK_FULL_ERRNOS if os.strerror(code) in " ".join(output.split())]
+        if not output and space.measure(self._scratch).over_quota:
+            raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+        raise ConfigError(
+            f"Cannot install the dependencies in {self._wanted.source or 'the working directory'}. "
+            f"uv reported:\n{output}"
+        ) from (OSError(codes[0], os.strerror(codes[0])) if codes else None)
 
     def _with_copy(self, item: Dependency) -> Dependency:
         """Build a source directory from a copy, because builds leave files in it."""

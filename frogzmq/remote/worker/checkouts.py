@@ -126,6 +126,15 @@ class CheckoutCache:
                 if digest not in self._users:
                     self._remove(entry, digest)
 
+    def shrink(self) -> bool:
+        """Evict the older half of the entries that are not reserved. Return whether any is gone."""
+        with self._lock:
+            unused = {entry: digest for entry, digest in self._digests().items() if digest not in self._users}
+            victims = sorted(unused, key=lambda entry: entry.stat().st_mtime_ns)[: max(len(unused) // 2, 1)]
+            for entry in victims:
+                self._remove(entry, unused[entry])
+            return any(not entry.exists() for entry in victims)
+
     def _digests(self) -> dict[Path, str]:
         return {entry: entry.name.partition("-")[0] for entry in self.directory.glob("*")}
 

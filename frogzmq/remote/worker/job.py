@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from frogzmq.errors import FrogError
-from frogzmq.files import describe_os_error, disk_of
+from frogzmq.files import Disk, describe_os_error, disk_of
 from frogzmq.keys.keys import peer_id_of
 from frogzmq.remote.worker import lifecycle, spare_space
 from frogzmq.remote.worker.exports import Export
@@ -27,6 +27,7 @@ from frogzmq.remote.worker.processes import (
 )
 from frogzmq.remote.worker.records import JobRecord
 from frogzmq.remote.worker.workspace import Resources, Workspace
+from frogzmq.store import space
 from frogzmq.wire import limits
 from frogzmq.wire.launch import FilesReply, JobState, JobStatus, Results
 
@@ -174,16 +175,16 @@ class Job:
         self._is_saved = True
         return ""
 
-    def maintain(self) -> None:
-        """Report a full disk, and write what could not be written while it was full."""
+    def maintain(self, over_quota: Disk | None = None) -> None:
+        """Report a full disk or quota, and write what could not be written while it was full."""
         if not self.has_ended:
-            self._watch_disk()
+            self._watch_disk(over_quota)
         self.log.flush()
         if not self._is_saved:
             self.save()
 
-    def _watch_disk(self) -> None:
-        disk = disk_of(self.directory)
+    def _watch_disk(self, over_quota: Disk | None = None) -> None:
+        disk = over_quota or disk_of(self.directory)
         if disk.full and not self._is_disk_full:
             text = f"Job {self.name} cannot write files, because {disk}."
             self.log.note(f"Warning: {text}")
@@ -268,7 +269,8 @@ class Job:
 
     def _prepare(self) -> None:
         launcher = peer_id_of(self.record.order.sender)
-        self._installation = self.workspace.prepare(launcher, has_run=self.record.starts > 0)
+        prepare = partial(self.workspace.prepare, launcher, has_run=self.record.starts > 0)
+        self._installation = space.retry(self.directory, prepare, self._context.resources.evict)
 
     def _collect(self) -> None:
         self.record.other_files = self.workspace.collect(has_run=self.record.starts > 0)

@@ -7,9 +7,10 @@ import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
-from frogzmq.errors import ConfigError
+from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import describe_os_error, expand_path
 from frogzmq.platform import files
 from frogzmq.remote import accelerators, environments, huggingface
@@ -44,6 +45,15 @@ class Resources:
         self.checkouts = CheckoutCache(directory / "checkouts", self.store)
         self.environments_dir = directory / "environments"
         self._counts: dict[frozenset[tuple[str, str]], Future[int]] = {}
+
+    def evict(self) -> bool:
+        """Free some disk space by evicting what no job uses. Return False if nothing is left to evict."""
+        shrink_environments = partial(environments.shrink, self.environments_dir)
+        for shrink in (self.checkouts.shrink, shrink_environments, self.store.shrink):
+            with suppress(FrogError, OSError):
+                if shrink():
+                    return True
+        return False
 
     def count_accelerators(self, env: Mapping[str, str]) -> Future[int]:
         """Count in the background. A successful count is cached, because counting has to import torch."""
