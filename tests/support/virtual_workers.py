@@ -260,7 +260,7 @@ class World(ExitStack):
             (job, "is_in_team", lambda *_: self.random.random() < 0.5),
             (job, "stop_team", lambda *_: self.random.random() < 0.5),
             (job, "logger", SimpleNamespace(exception=_raise_again)),
-            (environments, "prepare", lambda *_, **__: Path("python")),
+            (environments, "prepare", lambda *_, **__: self.directory / "environment/bin/python"),
             (downloads.Downloader, "_fetch", lambda each, digests, *_: self._download(each.store, digests)),
         ]:
             self.enter_context(patch.object(target, name, value))

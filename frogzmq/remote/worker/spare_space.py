@@ -8,6 +8,7 @@ from pathlib import Path
 
 from frogzmq.files import disk_of
 from frogzmq.platform import files
+from frogzmq.store import space
 
 SPARE_BYTES = 16 << 20  # for the store's index, which needs about 1 MiB for each GiB of results
 MAX_FRACTION = 1 / 8  # of the free space
@@ -17,13 +18,16 @@ _NAME = "spare-space"
 def allocate(directory: Path) -> None:
     """Create the file in the worker's ``directory``, unless it is large enough already."""
     path = directory / _NAME
-    with suppress(OSError):
+    try:
         size = min(SPARE_BYTES, int(disk_of(directory).free * MAX_FRACTION))
         if not path.exists() or path.stat().st_size < size:
             path.write_bytes(os.urandom(size))  # zeros would take no space if the disk compresses
+    except OSError:  # it must not take the rest of a quota
+        with suppress(OSError):
+            files.remove(path)
 
 
 def release_if_needed(directory: Path) -> None:
     with suppress(OSError):
-        if disk_of(directory).free < SPARE_BYTES:
+        if (directory / _NAME).exists() and space.measure(directory, SPARE_BYTES).free < SPARE_BYTES:
             files.remove(directory / _NAME)

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.files import disk_of
+from frogzmq.files import Disk
 from frogzmq.remote import environments
 from frogzmq.remote.names import SHOWN_ID_CHARS
 from frogzmq.remote.worker.checkouts import remove_if_incomplete
@@ -22,11 +22,13 @@ from frogzmq.remote.worker.records import JobRecord, PastJobs
 from frogzmq.remote.worker.trees import remove_tree
 from frogzmq.remote.worker.usage import Usage
 from frogzmq.remote.worker.workspace import Resources
+from frogzmq.store import space
 from frogzmq.text import format_bytes
 from frogzmq.wire import limits
 
 KEPT_JOBS = 10  # that have ended
 MIN_FREE_BYTES = 8 << 20  # for a new job
+QUOTA_INTERVAL_S = 30.0  # between the test writes while a job runs
 USAGE_LIFETIME_S = 30.0  # measuring can take seconds, and launchers repeat their requests
 
 
@@ -45,6 +47,8 @@ class Storage:
         self._resources = context.resources
         self._busy = threading.Lock()  # held while files are deleted
         self._usage: tuple[float, Usage] | None = None  # with the time until which it is used
+        self._over_quota: Disk | None = None
+        self._quota_due_at = 0.0
         loaded = []
         for path in self.jobs_dir.glob("*"):
             if (record := JobRecord.load(path)) is not None:
@@ -58,19 +62,19 @@ class Storage:
 
     def maintain(self) -> None:
         """Delete what has expired, and catch up with what could not be written. Call this regularly."""
+        if time.monotonic() >= self._quota_due_at and self._digests_in_use():
+            self._quota_due_at = time.monotonic() + QUOTA_INTERVAL_S
+            self._measure_disk()
         with self._changed:
             self.past.save()
             for job in self.jobs.values():
-                job.maintain()
+                job.maintain(self._over_quota)
         self._prune(KEPT_JOBS, ())
 
     def clean(self, discard: Collection[str]) -> None:
         """Delete what the current job does not use. Unfetched results go only if they are in ``discard``."""
         self._prune(0, discard)
-        with self._changed:  # a job that is paused has not reserved its data if the worker is not running
-            in_use = [
-                each for job in self.jobs.values() if not job.has_ended for each in job.record.spec.digests
-            ]
+        in_use = self._digests_in_use()
         with self._resources.checkouts.reserve(in_use):
             self._resources.checkouts.clear()
         environments.clean(self._resources.environments_dir)
@@ -79,6 +83,23 @@ class Storage:
             if not entry.announced and not entry.pinned and entry.digest not in in_use:
                 store.remove(entry.digest)
         self._usage = None
+
+    def _digests_in_use(self) -> list[str]:
+        """Return the current job's content. A job that is paused may not have reserved it."""
+        with self._changed:
+            jobs = [job for job in self.jobs.values() if not job.has_ended]
+            return [digest for job in jobs for digest in job.record.spec.digests]
+
+    def _measure_disk(self) -> Disk:
+        """Measure the disk, after evicting if the quota is full. The caches' limits cannot foresee that."""
+        disk = space.measure(self.jobs_dir)
+        if disk.over_quota:
+            with self._resources.checkouts.reserve(self._digests_in_use()):
+                while self._resources.evict() and space.measure(self.jobs_dir, MIN_FREE_BYTES).over_quota:
+                    pass
+            disk = space.measure(self.jobs_dir)
+        self._over_quota = disk if disk.over_quota else None
+        return disk
 
     def _prune(self, kept: int, discard: Collection[str]) -> None:
         with self._busy:
@@ -112,10 +133,12 @@ class Storage:
 
     def no_space(self, machine: str) -> str:
         """Return why there is no space for a new job on this ``machine``, or an empty string."""
-        disk = disk_of(self.jobs_dir)
+        disk = self._measure_disk()
         with self._changed:
             count = len(self.jobs)
-        if disk.full or disk.free < MIN_FREE_BYTES:
+        if disk.over_quota:
+            problem = f"The worker's user on {machine} has exceeded their quota on the disk {disk.mount}."
+        elif disk.full or disk.free < MIN_FREE_BYTES:
             problem = f"{format_bytes(disk.free)} free" if disk.has_free_inodes else "no free inodes"
             problem = f"The disk {disk.mount} of {machine} is full ({problem} of {format_bytes(disk.total)})."
         elif count >= limits.UNFETCHED_JOBS:
