@@ -40,12 +40,13 @@ import frogzmq
 from frogzmq.compat import module_command
 from frogzmq.config import environment, load_config, locate_runtime_dir, state_dir
 from frogzmq.errors import PeerUnreachable, StoreFull, from_code
-from frogzmq.files import disk_of, expand_path, translate_disk_full_errors
+from frogzmq.files import expand_path, translate_disk_full_errors
 from frogzmq.platform import check_selection, children, forks, local_socket, processes, signals
 from frogzmq.platform.files import lock, open_file
 from frogzmq.runtime import last_failure, process, upgrade
 from frogzmq.runtime.control import ControlConnection
 from frogzmq.runtime.directories import LOG_NAME, SOCKET_NAME
+from frogzmq.store import space
 from frogzmq.wire.messages import PROTOCOL
 
 logger = logging.getLogger("frogzmq")
@@ -214,7 +215,7 @@ def _start(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> 
     sock = _try_connect(locate_runtime_dir(env, directory)[0] / SOCKET_NAME)
     if sock is not None:
         return sock
-    disk = disk_of(directory)
+    disk = space.measure(directory)
     if disk.full:  # the peer could not have written the reason to its log
         raise StoreFull(f"Cannot start a peer in {directory}: {disk}. Free some space on that disk.")
     failure = (

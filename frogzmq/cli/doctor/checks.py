@@ -33,13 +33,13 @@ from frogzmq.config import environment, load_config, runtime_dir, state_dir, unk
 from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.names import base_name
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.files import disk_of
 from frogzmq.keys.keys import KEY_FILE, load, peer_id_of
 from frogzmq.platform import system
 from frogzmq.platform.processes import is_alive
 from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_with_other_protocol
 from frogzmq.runtime import directories, last_failure
 from frogzmq.runtime.control import NoPeerRunning
+from frogzmq.store import space
 from frogzmq.text import format_bytes
 from frogzmq.wire import limits
 from frogzmq.wire.messages import PROTOCOL
@@ -180,7 +180,7 @@ def _explain_missing_peer(directory: Path, failure: last_failure.PeerFailure | N
 def _check_disks(runtime: Path | None) -> Iterator[Finding]:
     """Check the disks with the runtime directory (socket, log, lock) and with the key and known hosts."""
     directory, hosts = locate_peer_files(runtime)
-    for disk in {disk.mount: disk for disk in map(disk_of, (directory, hosts.path))}.values():
+    for disk in {disk.mount: disk for disk in map(space.measure, (directory, hosts.path))}.values():
         free_text = f"{format_bytes(disk.free)} free of {format_bytes(disk.total)}"
         if disk.full:
             fix = f"Free some space on it. {system.advice().disk_usage}"
