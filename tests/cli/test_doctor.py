@@ -42,7 +42,7 @@ def test_each_disk_is_reported_once_with_a_warning_before_it_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free: int, has_free_inodes: bool, state: str, text: str
 ) -> None:
     monkeypatch.setattr(
-        checks, "disk_of", lambda _: files.Disk(Path("/home"), free, 256 << 30, has_free_inodes)
+        checks.space, "measure", lambda _: files.Disk(Path("/home"), free, 256 << 30, has_free_inodes)
     )
     (finding,) = checks._check_disks(tmp_path)
     assert finding.state == state
