@@ -7,13 +7,16 @@ user, the system and administrators. All functions raise ``OSError`` on failure.
 
 from __future__ import annotations
 
+import errno
 import os
 import re
+import shutil
 import stat
 import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
@@ -29,7 +32,10 @@ LOCK_POLL_INTERVAL_S = 0.005
 BUSY_TIMEOUT_S = 5.0  # how long to wait for readers and virus scanners to close a file on Windows
 BUSY_POLL_INTERVAL_S = 0.01
 MAX_SINGLE_SYNCS = 256  # flushing more files one by one is slower than flushing their whole file system
+MAX_PATH_CHARS = 259  # on Windows, unless long paths are enabled
+MAX_DIRECTORY_CHARS = 247
 
+_ERROR_FILENAME_EXCED_RANGE = 206
 _HAS_RESERVED_NAMES = sys.platform == "win32"
 _RESERVED_NAME = re.compile(
     r'(con|conin\$|conout\$|prn|aux|nul|(com|lpt)[0-9¹²³]) *(\..*)?|.*[\x00-\x1f<>:"|?*].*|.*[. ]',
@@ -131,14 +137,82 @@ def sync_many(paths: Iterable[Path], directories: Collection[Path]) -> None:
         sync_directory(directory)
 
 
+class DiskUsage(NamedTuple):
+    free: int  # bytes that are available to this user
+    total: int
+    has_free_inodes: bool  # False if not even an empty file can be created
+
+
+def disk_usage(path: Path) -> DiskUsage:
+    """Return the usage of the file system that contains an existing path."""
+    return DiskUsage(*_implementation.disk_usage(path))
+
+
+# ------------------------------------------------------------------------------ names and links
 def is_reserved_name(name: str) -> bool:
     """Return whether this system treats a name specially, as Windows does ``NUL``, ``a:b`` and ``a.``."""
     return _HAS_RESERVED_NAMES and _RESERVED_NAME.fullmatch(name) is not None
 
 
+def extended_path(path: Path) -> Path:
+    """Return a form of ``path`` that has no length limit on Windows. Many programs cannot use that form."""
+    return _implementation.extended_path(path)
+
+
+def too_long_path(error: OSError) -> str | None:
+    """Return the path whose length has caused ``error``, if any. Windows reports such a path as missing."""
+    if error.errno != errno.ENOENT:
+        return None
+    is_explicit = getattr(error, "winerror", None) == _ERROR_FILENAME_EXCED_RANGE
+    for name in (error.filename2, error.filename):
+        if isinstance(name, str | Path):
+            limit = MAX_DIRECTORY_CHARS if is_explicit or os.path.isdir(name) else MAX_PATH_CHARS
+            if _implementation.limited_length(name) > limit:
+                return os.fspath(name)
+    return None
+
+
+def create_link(link: Path, target: str | Path, *, is_directory: bool = False) -> None:
+    """Create a symbolic link. Windows allows that only to administrators and in developer mode."""
+    link.symlink_to(target, is_directory)
+    if not link.is_symlink():  # Wine reports success and does nothing
+        raise OSError(errno.ENOTSUP, "This system has no symbolic links", os.fspath(link))
+
+
+def is_real_directory(path: Path) -> bool:
+    """Return whether ``path`` is a directory, and not a symbolic link or a junction that leads to one."""
+    try:
+        return _implementation.is_real_directory(os.lstat(path))
+    except OSError:
+        return False
+
+
+# ------------------------------------------------------------------------------ replacing and deleting
+# Windows neither deletes nor replaces a read-only file, and all hard links of a file share that attribute.
 def replace(source: Path, target: Path) -> None:
-    """Rename ``source`` to ``target`` atomically, replacing any file there."""
-    _retry_while_busy(lambda: os.replace(source, target))
+    """Rename ``source`` to ``target`` atomically, replacing any file there, even a read-only one.
+
+    On Windows, a read-only ``target`` that has other hard links is deleted first, which is not atomic.
+    """
+    _retry_while_busy(partial(_replace, source, target))
+
+
+def _replace(source: Path, target: Path) -> None:
+    try:
+        return os.replace(source, target)
+    except PermissionError:
+        if not _is_read_only_file(target):
+            raise
+    info = target.stat()
+    if info.st_nlink > 1:
+        _implementation.remove_read_only(target)
+        return os.replace(source, target)
+    target.chmod(info.st_mode | stat.S_IWUSR)
+    try:
+        return os.replace(source, target)
+    except OSError:
+        target.chmod(info.st_mode)
+        raise
 
 
 def rename_unless_exists(source: Path, target: Path) -> None:
@@ -147,9 +221,54 @@ def rename_unless_exists(source: Path, target: Path) -> None:
 
 
 def remove(path: Path) -> None:
-    """Delete a file if it exists."""
+    """Delete a file or link if it exists, even a read-only one. Its other hard links stay read-only."""
+    _retry_while_busy(partial(_remove, path))
+
+
+def _remove(path: Path) -> None:
     with suppress(FileNotFoundError):
-        _retry_while_busy(lambda: os.unlink(path))
+        try:
+            os.unlink(path)
+        except PermissionError:
+            if not _is_read_only_file(path):
+                raise
+            _implementation.remove_read_only(path)
+
+
+def _is_read_only_file(path: Path) -> bool:
+    with suppress(OSError):
+        mode = os.lstat(path).st_mode
+        return stat.S_ISREG(mode) and not mode & stat.S_IWUSR
+    return False
+
+
+def remove_tree(path: Path, *, check: bool = False) -> None:
+    """Delete a file or directory as far as possible, however long its paths are. Links are not followed.
+
+    Read-only entries are deleted as ``remove`` does, but this does not wait for other programs to close
+    files. It raises only with ``check``, if something remains.
+    """
+    errors = _remove_tree(extended_path(path))
+    if check and errors:
+        raise errors[0]
+
+
+def _remove_tree(path: Path) -> list[OSError]:
+    errors = []
+    try:
+        if is_real_directory(path):
+            shutil.rmtree(path, ignore_errors=True)
+        if is_real_directory(path):  # something in it is read-only or open
+            with suppress(OSError):
+                path.chmod(stat.S_IRWXU)
+            for child in list(path.iterdir()):
+                errors += _remove_tree(child)
+            path.rmdir()
+        elif os.path.lexists(path):
+            _remove(path)
+    except OSError as error:
+        errors.append(error)
+    return errors
 
 
 def remove_while_open(path: Path) -> None:
@@ -171,17 +290,6 @@ def _retry_while_busy(operation: Callable[[], None]) -> None:
             if not _implementation.is_busy(error) or time.monotonic() >= deadline:
                 raise
         time.sleep(BUSY_POLL_INTERVAL_S)
-
-
-class DiskUsage(NamedTuple):
-    free: int  # bytes that are available to this user
-    total: int
-    has_free_inodes: bool  # False if not even an empty file can be created
-
-
-def disk_usage(path: Path) -> DiskUsage:
-    """Return the usage of the file system that contains an existing path."""
-    return DiskUsage(*_implementation.disk_usage(path))
 
 
 # ------------------------------------------------------------------------------ locks

@@ -8,6 +8,7 @@ import os
 import pwd
 import stat
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 # CIFS, 9p and FUSE cannot sync directories.
@@ -65,6 +66,33 @@ def sync_directory(path: Path) -> None:
 def rename_unless_exists(source: Path, target: Path) -> None:
     os.link(source, target)
     os.unlink(source)
+
+
+def extended_path(path: Path) -> Path:
+    return path
+
+
+def limited_length(path: str | Path) -> int:
+    return 0
+
+
+def is_real_directory(info: os.stat_result) -> bool:
+    return stat.S_ISDIR(info.st_mode)
+
+
+def remove_read_only(path: Path) -> None:
+    """The disks of Windows keep their rule if they are mounted with SMB or in WSL."""
+    fd = open_file(path, os.O_RDONLY, False, False)
+    try:
+        mode = stat.S_IMODE(os.fstat(fd).st_mode)
+        os.fchmod(fd, mode | stat.S_IWUSR)
+        try:
+            os.unlink(path)
+        finally:
+            with suppress(OSError):  # the server may have forgotten the file
+                os.fchmod(fd, mode)
+    finally:
+        os.close(fd)
 
 
 def remove_while_open(path: Path) -> None:

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from ctypes import wintypes
+from functools import cache
 from pathlib import Path
 
 from frogzmq.platform.portable import acl_windows as acl
@@ -19,6 +20,7 @@ from frogzmq.platform.portable import acl_windows as acl
 assert sys.platform == "win32"  # tells mypy to skip this module elsewhere
 
 _DOOMED_PREFIX = "frogzmq-deleted-"
+_EXTENDED_PREFIX = "\\\\?\\"
 # Windows locks are mandatory. Locking a byte far beyond the end of the file leaves the content accessible.
 _LOCKED_OFFSET = 1 << 40
 _LOCK_EXCLUSIVE_WITHOUT_WAITING = 0x3
@@ -27,6 +29,8 @@ _FILE_GENERIC_READ = 0x120089
 _FILE_GENERIC_WRITE = 0x120116
 _FILE_WRITE_DATA = 0x2
 _FILE_READ_ATTRIBUTES = 0x80
+_FILE_WRITE_ATTRIBUTES = 0x100
+_FILE_BASIC_INFO = 0
 _SHARE_READ_WRITE_DELETE = 0x7
 _CREATE_NEW, _CREATE_ALWAYS, _OPEN_EXISTING, _OPEN_ALWAYS, _TRUNCATE_EXISTING = range(1, 6)
 _FLAG_OPEN_REPARSE_POINT = 0x00200000
@@ -47,6 +51,12 @@ class _Overlapped(ctypes.Structure):
     )
 
 
+class _BasicInfo(ctypes.Structure):
+    """FILE_BASIC_INFO. Times of 0 are left unchanged."""
+
+    _fields_ = (("times", ctypes.c_int64 * 4), ("attributes", wintypes.DWORD))
+
+
 _kernel32 = ctypes.WinDLL("kernel32", use_last_error=True)
 _kernel32.CreateFileW.restype = wintypes.HANDLE
 _kernel32.CreateFileW.argtypes = (
@@ -60,6 +70,12 @@ _kernel32.CreateFileW.argtypes = (
 )
 _kernel32.CreateDirectoryW.argtypes = (wintypes.LPCWSTR, wintypes.LPVOID)
 _kernel32.LockFileEx.argtypes = (wintypes.HANDLE, *[wintypes.DWORD] * 4, wintypes.LPVOID)
+_kernel32.SetFileInformationByHandle.argtypes = (
+    wintypes.HANDLE,
+    ctypes.c_int,
+    wintypes.LPVOID,
+    wintypes.DWORD,
+)
 _kernel32.CloseHandle.argtypes = (wintypes.HANDLE,)
 
 current_user = acl.current_sid
@@ -83,8 +99,11 @@ def access_of(target: Path | int, follow_symlinks: bool) -> tuple[str, bool, boo
         finally:
             _kernel32.CloseHandle(handle)
     permissions = f"its ACL admits {', '.join(map(acl.account_name, others)) or 'only its owner'}"
-    is_directory = stat.S_ISDIR(info.st_mode) and info.st_reparse_tag != stat.IO_REPARSE_TAG_MOUNT_POINT
-    return owner, acl.is_trusted(owner), not others, permissions, is_directory
+    return owner, acl.is_trusted(owner), not others, permissions, is_real_directory(info)
+
+
+def is_real_directory(info: os.stat_result) -> bool:
+    return stat.S_ISDIR(info.st_mode) and info.st_reparse_tag != stat.IO_REPARSE_TAG_MOUNT_POINT
 
 
 def make_private_command(path: Path) -> str:
@@ -151,6 +170,40 @@ def sync_directory(path: Path) -> None:
 
 def rename_unless_exists(source: Path, target: Path) -> None:
     os.rename(source, target)
+
+
+def extended_path(path: Path) -> Path:
+    text = os.path.abspath(path)
+    if text.startswith((_EXTENDED_PREFIX, "\\\\.\\")):
+        return Path(text)
+    return Path(_EXTENDED_PREFIX + (f"UNC{text[1:]}" if text.startswith("\\\\") else text))
+
+
+def limited_length(path: str | Path) -> int:
+    """Return the length that counts toward MAX_PATH, or 0 if that limit does not apply."""
+    text = os.path.abspath(path)
+    is_exempt = text.startswith(_EXTENDED_PREFIX) or _are_long_paths_enabled()
+    return 0 if is_exempt else len(text.encode("utf-16-le", "surrogatepass")) // 2
+
+
+@cache
+def _are_long_paths_enabled() -> bool:
+    query = getattr(ctypes.WinDLL("ntdll"), "RtlAreLongPathsEnabled", None)
+    return query is not None and bool(query() & 0xFF)  # it returns one byte
+
+
+def remove_read_only(path: Path) -> None:
+    """The handle outlasts the name, so it can make the other hard links read-only again."""
+    original = _BasicInfo(attributes=os.lstat(path).st_file_attributes)
+    handle = _create_file(path, _FILE_WRITE_ATTRIBUTES, None, _OPEN_EXISTING, _FLAG_OPEN_REPARSE_POINT)
+    try:
+        os.chmod(path, stat.S_IWRITE)
+        os.unlink(path)
+    finally:
+        _kernel32.SetFileInformationByHandle(
+            handle, _FILE_BASIC_INFO, ctypes.byref(original), ctypes.sizeof(original)
+        )
+        _kernel32.CloseHandle(handle)
 
 
 def remove_while_open(path: Path) -> None:
