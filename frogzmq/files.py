@@ -22,7 +22,16 @@ from typing import Any, NamedTuple, TypeVar
 
 from frogzmq.compat import tomllib
 from frogzmq.errors import ConfigError, StoreFull
-from frogzmq.platform.files import disk_usage, home_dir, open_file, replace
+from frogzmq.platform.files import (
+    MAX_DIRECTORY_CHARS,
+    MAX_PATH_CHARS,
+    disk_usage,
+    home_dir,
+    open_file,
+    remove,
+    replace,
+    too_long_path,
+)
 
 T = TypeVar("T")
 
@@ -145,7 +154,9 @@ def _read_limited(path: Path, description: str, max_bytes: int) -> bytes:
         with path.open("rb") as file:
             data = file.read(max_bytes + 1)
     except OSError as error:
-        raise ConfigError(f"Cannot read the {description} from {path}: {error.strerror}.") from None
+        raise ConfigError(
+            f"Cannot read the {description} from {path}: {describe_os_error(error, path)}."
+        ) from None
     if len(data) > max_bytes:
         raise ConfigError(
             f"{path}: the file is larger than the limit of {max_bytes >> 20} MiB. "
@@ -259,7 +270,7 @@ def write_atomic(path: Path, text: str, description: str, *, private: bool = Fal
             replace(temp_path, path)
         except BaseException:
             with suppress(OSError):
-                os.unlink(temp_path)
+                remove(temp_path)
             raise
     except OSError as error:
         raise ConfigError(
@@ -306,7 +317,13 @@ def disk_of(path: Path) -> Disk:
 
 
 def describe_os_error(error: OSError, path: Path) -> str:
-    """Describe an OS error at ``path``, without a final period. If a disk is full, name the disk."""
+    """Describe an OS error at ``path``, without a final period. Name a full disk or too long a path."""
+    if (name := too_long_path(error)) is not None:
+        return (
+            f"the path {name} is too long for Windows, which allows {MAX_PATH_CHARS} characters, and "
+            f"{MAX_DIRECTORY_CHARS} for a directory. Use a shorter directory, or set LongPathsEnabled to 1 "
+            r"in the registry key HKLM\SYSTEM\CurrentControlSet\Control\FileSystem and restart the computer"
+        )
     text = error.strerror or str(error)
     if error.errno not in DISK_FULL_ERRNOS:
         return text

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from frogzmq.config import environment
 from frogzmq.errors import ConfigError
+from frogzmq.files import describe_os_error
 from frogzmq.keys.keys import KEY_FILE
 from frogzmq.platform.files import home_dir
 from frogzmq.remote.gitignore import Rules, inherited_rules
@@ -72,7 +73,8 @@ def select(
         kept = _inner_links(root, links, shipped, trees) if keeps_links else {}
     except OSError as error:
         raise ConfigError(
-            f"Cannot read {error.filename}: {error.strerror}. If it is not needed, add it to .gitignore."
+            f"Cannot read {error.filename}: {describe_os_error(error, root)}. If it is not needed, add it to "
+            ".gitignore."
         ) from None
     files, skipped = _add_links(root, files, links, kept)
     return Selection(files, sorted(directories), kept, skipped, sorted(ignored))

@@ -16,6 +16,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
+from frogzmq.files import describe_os_error
+from frogzmq.platform.files import too_long_path
 from frogzmq.store import listing
 from frogzmq.store.listing import FileEntry
 from frogzmq.store.spans import FileState
@@ -23,6 +25,7 @@ from frogzmq.text import format_bytes
 from frogzmq.wire.content import CUT_BYTES, MAX_CHUNKS, MAX_CONTENT_BYTES, MAX_INDEX_BYTES
 
 _PRIVATE = "it belongs to the store or holds the peer's key"
+_TOO_LONG = "its path is too long for Windows unless LongPathsEnabled is set"
 
 
 class Source(NamedTuple):
@@ -57,7 +60,8 @@ class Scan:
 
 
 def unreadable(error: OSError, path: str) -> ConfigError:
-    return ConfigError(f"Cannot read {error.filename or path}: {error.strerror}. Nothing was added.")
+    cause = describe_os_error(error, Path(path))
+    return ConfigError(f"Cannot read {error.filename or path}: {cause}. Nothing was added.")
 
 
 def scan(scope: Scope, private_dirs: Iterable[Path], warn: Callable[[str], None]) -> Scan:
@@ -147,12 +151,13 @@ class _Scanner:
                         continue
                     if resolved := self._admit(path, ancestors, is_link=child.is_symlink()):
                         self._walk(path, (*ancestors, resolved))
-                except FileNotFoundError:  # deleted since it was listed
-                    continue
                 except OSError as error:
+                    if isinstance(error, FileNotFoundError) and not too_long_path(error):
+                        continue  # deleted since it was listed
                     if not self._scope.tolerant:
                         raise
-                    self._scan.unusable[path] = f"it cannot be read ({error.strerror})"
+                    cause = _TOO_LONG if too_long_path(error) else f"it cannot be read ({error.strerror})"
+                    self._scan.unusable[path] = cause
 
     def _admit(self, path: str, ancestors: tuple[str, ...], *, is_link: bool) -> str | None:
         """Record ``path`` or skip it with a warning. Returns the resolved path of a recorded directory."""

@@ -132,7 +132,7 @@ class Records:
         try:
             shipped = {path: fingerprint(directory / path, delivered.get(path)) for path in paths}
         except OSError as error:
-            raise ConfigError(f"Cannot read {error.filename}: {error.strerror}.") from None
+            raise ConfigError(f"Cannot read {error.filename}: {describe_os_error(error, root)}.") from None
         self._write(
             f"job-{job_id}",
             LaunchRecord(root=os.fspath(root), directory=os.fspath(directory), shipped=shipped),
