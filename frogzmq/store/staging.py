@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -97,21 +96,9 @@ def _owner_of_new_file(directory: Path) -> str:
 
 
 def _delete_content(directory: Path) -> None:
-    try:
-        _delete_children(directory)
-    except PermissionError:  # Windows does not delete read-only files
-        for path in directory.rglob("*"):
-            if not path.is_symlink():
-                path.chmod(0o700)
-        _delete_children(directory)
-
-
-def _delete_children(directory: Path) -> None:
     for path in directory.iterdir():
-        if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path)
-        elif path.name != "lock":
-            files.remove(path)
+        if path.name != "lock":
+            files.remove_tree(path, check=True)
 
 
 def _delete(directory: Path, fd: int) -> None:

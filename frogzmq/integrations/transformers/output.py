@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -14,6 +13,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoin
 
 from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE, environment
 from frogzmq.errors import ConfigError, DeadlineExceeded
+from frogzmq.platform.files import remove_tree
 from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
@@ -154,7 +154,7 @@ class OutputDirectory:
     def _move_checkpoint_aside(self) -> None:
         path = self._checkpoint_path
         previous = path.with_name(f"{path.name}.previous")
-        shutil.rmtree(previous, ignore_errors=True)
+        remove_tree(previous)
         path.rename(previous)
         logger.warning(
             "Not resuming from the checkpoint in %s, which is now named %s. To resume from it instead, "

@@ -13,13 +13,13 @@ from pathlib import Path
 
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import Disk
+from frogzmq.platform.files import remove_tree
 from frogzmq.remote import environments
 from frogzmq.remote.names import SHOWN_ID_CHARS
 from frogzmq.remote.worker.checkouts import remove_if_incomplete
 from frogzmq.remote.worker.job import Job, JobContext
 from frogzmq.remote.worker.lifecycle import Origin
 from frogzmq.remote.worker.records import JobRecord, PastJobs
-from frogzmq.remote.worker.trees import remove_tree
 from frogzmq.remote.worker.usage import Usage
 from frogzmq.remote.worker.workspace import Resources
 from frogzmq.store import space

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import shutil
 import signal
 import subprocess
 import sys
@@ -27,6 +26,7 @@ from typing import Any
 from frogzmq.config import environment
 from frogzmq.errors import FrogError
 from frogzmq.platform import children, signals, terminal
+from frogzmq.platform.files import remove_tree
 from frogzmq.platform.network import free_port
 from frogzmq.platform.probes import GLOO_ON_LOOPBACK, private_bytes
 from frogzmq.platform.processes import descendants_of, is_alive, terminate
@@ -193,7 +193,7 @@ class Ranks(Closable):
             for process in self.processes:
                 if process.stdout is not None:
                     process.stdout.close()
-            shutil.rmtree(self.directory, ignore_errors=True)
+            remove_tree(self.directory)
 
     def _stop_peers(self) -> None:
         for path in self.runtime_dirs:
