@@ -34,6 +34,7 @@ BANNED_NAME = re.compile(
     r"|signal\.(SIG(?!INT$|TERM$|ABRT$|SEGV$|_DFL$|_IGN$).*|alarm|pause|pthread_.*|setitimer)"
     r"|time\.(CLOCK_.*|clock_gettime.*)|mmap\.(MAP|MADV|PROT)_.*|ctypes\.(CDLL|WinDLL|cdll|windll)"
     r"|sys\.platform"
+    r"|shutil\.rmtree|os\.(remove|replace|unlink)"  # on Windows, they fail for read-only files
 )
 BANNED_KEYWORDS = {"creationflags", "dir_fd", "pass_fds", "preexec_fn", "start_new_session"}
 BANNED_PATH = re.compile(r"/(proc|sys|dev)(/\S*)?|ipc://\S*")

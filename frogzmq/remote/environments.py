@@ -11,7 +11,6 @@ import dataclasses
 import hashlib
 import json
 import os
-import shutil
 import sys
 import sysconfig
 import threading
@@ -187,7 +186,8 @@ def _build(installation: installer.Installation, wanted: Requirements, sources: 
     has_interpreter = must_resolve or bool(wanted.editables)
     for package in installation.run(wanted, must_resolve) if has_interpreter else []:
         warnings += warnings_about(package, base)
-    size = sum(os.lstat(Path(parent, name)).st_size for parent, _, names in os.walk(entry) for name in names)
+    tree = os.walk(files.extended_path(entry))  # uv installs files whatever the length of their paths
+    size = sum(os.lstat(Path(parent, name)).st_size for parent, _, names in tree for name in names)
     record = {
         "format": FORMAT,
         "has_interpreter": has_interpreter,
@@ -305,7 +305,7 @@ def _hold_entry(entry: Path) -> Iterator[None]:
     finally:
         os.close(fd)
         with suppress(OSError):
-            path.unlink()
+            files.remove(path)
 
 
 def _is_held(entry: Path) -> bool:
@@ -322,7 +322,7 @@ def _is_held(entry: Path) -> bool:
 
 def _remove_unless_ready(entry: Path) -> None:
     if not (entry / _READY).exists():
-        shutil.rmtree(entry, ignore_errors=True)
+        files.remove_tree(entry)
 
 
 def _evict(cache_dir: Path, *, everything: bool = False) -> None:
@@ -340,4 +340,4 @@ def _evict(cache_dir: Path, *, everything: bool = False) -> None:
         for entry in victims:
             files.remove(entry / _READY)
     for entry in victims:
-        shutil.rmtree(entry, ignore_errors=True)
+        files.remove_tree(entry)

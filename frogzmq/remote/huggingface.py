@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
 from frogzmq.files import describe_os_error, expand_path, read_json, write_atomic
-from frogzmq.platform.files import home_dir
+from frogzmq.platform.files import create_link, home_dir, remove
 
 PREFIX = "hf:"
 OFFLINE_VARIABLE = "HF_HUB_OFFLINE"
@@ -86,7 +86,9 @@ def _directory_name(repository: str) -> str:
 def _list_files(directory: Path) -> list[str]:
     """List the files below ``directory``, without dangling symlinks."""
     paths = (Path(parent, name) for parent, _, names in os.walk(directory) for name in names)
-    return sorted(path.relative_to(directory).as_posix() for path in paths if path.is_file())
+    return sorted(
+        path.relative_to(directory).as_posix() for path in paths if path.is_file() or not path.is_symlink()
+    )
 
 
 # -------------------------------------------------------------------------------- the launching machine
@@ -323,7 +325,7 @@ def _mirror(source: Path, target: Path, *, may_copy: bool) -> None:
         for file in _list_files(source / part):
             original, path = source / part / file, target / part / file
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.unlink(missing_ok=True)
+            remove(path)
             if part == "snapshots":
                 _link(original, path, may_copy)
             else:  # tiny, and huggingface_hub may write to them
@@ -332,7 +334,7 @@ def _mirror(source: Path, target: Path, *, may_copy: bool) -> None:
 
 def _link(original: Path, path: Path, may_copy: bool) -> None:
     try:
-        path.symlink_to(original)
+        create_link(path, original)
     except OSError:  # Windows allows symlinks only in developer mode
         try:
             os.link(original.resolve(), path)

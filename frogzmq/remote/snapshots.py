@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from frogzmq.errors import WireError
+from frogzmq.platform.files import create_link
 from frogzmq.store import listing
 from frogzmq.store.checkout import list_files
 from frogzmq.store.disk import Store
@@ -130,9 +131,9 @@ class Tree:
         top = os.path.realpath(root)
         if files:
             self._apply_attributes(top, allowed, skipped, directories=False)
-        failed = [path for path, target in self.links.items() if not _create_link(top, path, target)]
+        failed = [path for path, target in self.links.items() if not _link_or_copy(top, path, target)]
         # If targets are copied, a link that leads through another one can be copied only after it.
-        failed = [path for path in failed if not _create_link(top, path, self.links[path])]
+        failed = [path for path in failed if not _link_or_copy(top, path, self.links[path])]
         self._apply_attributes(top, allowed, skipped, directories=True)
         return failed
 
@@ -175,7 +176,7 @@ class Tree:
                         pending.append((f"{prefix}{entry.name}/", entry.path))
 
 
-def _create_link(root: str, path: str, target: str) -> bool:
+def _link_or_copy(root: str, path: str, target: str) -> bool:
     """Create a link unless it exists. Where links need a privilege, as on Windows, the target is copied."""
     link = Path(absolute_path(root, path))
     if link.is_symlink():
@@ -184,7 +185,7 @@ def _create_link(root: str, path: str, target: str) -> bool:
         return False
     source = Path(os.path.realpath(link.parent / target))
     with suppress(OSError):
-        link.symlink_to(target.replace("/", os.sep), source.is_dir())
+        create_link(link, target.replace("/", os.sep), is_directory=source.is_dir())
         return True
     with suppress(OSError):
         if not link.is_relative_to(source):

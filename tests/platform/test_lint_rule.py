@@ -21,6 +21,7 @@ violations = runpy.run_path(str(Path(__file__).parents[2] / "tools" / "check_por
         ("process.send_signal(signal.SIGKILL)", "signal.SIGKILL"),
         ("Popen(command, start_new_session=True)", "start_new_session="),
         ("open(f'/proc/{pid}/stat')", "/proc/"),
+        ("shutil.rmtree(path)", "shutil.rmtree"),
         ("if sys.platform == 'win32': pass", "sys.platform"),
     ],
 )

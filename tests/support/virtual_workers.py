@@ -27,13 +27,13 @@ from support.stores import read_tree, transfer, write_tree
 
 from frogzmq.errors import PeerUnreachable
 from frogzmq.keys.keys import load_or_create, peer_id_of
+from frogzmq.platform.files import remove_tree
 from frogzmq.remote import environments
 from frogzmq.remote.sealing import seal_order
 from frogzmq.remote.snapshots import Snapshot, Tree, add_snapshot
 from frogzmq.remote.worker import admission, downloads, exports, job, service, storage
 from frogzmq.remote.worker.processes import working_dir
 from frogzmq.remote.worker.settings import Policy, SettingsFile, worker_dir
-from frogzmq.remote.worker.trees import remove_tree
 from frogzmq.remote.worker.workspace import Resources
 from frogzmq.store import checkout, importing
 from frogzmq.store.disk import Store

@@ -26,6 +26,7 @@ from packaging.specifiers import SpecifierSet
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.files import DISK_FULL_ERRNOS
 from frogzmq.platform import processes, signals
+from frogzmq.platform.files import remove, remove_tree
 from frogzmq.remote.dependencies import editables, startup, uv_command
 from frogzmq.remote.dependencies.installed import Installed, Package
 from frogzmq.remote.dependencies.requirements import Dependency, Requirements
@@ -87,7 +88,7 @@ class Installation:
             self.log(f"Installed {', '.join(f'{each.name} {each.version}' for each in added) or 'nothing'}.")
             projects += self._detach_copies(wanted, added)
         self._install_metadata(wanted.editables)
-        shutil.rmtree(self._scratch, ignore_errors=True)
+        remove_tree(self._scratch)
         self._link(projects)
         return added
 
@@ -117,7 +118,7 @@ class Installation:
         pins = provided | {name: str(package.version) for name, package in self.base.protected.items()}
         self._resolve(self._pin_overrides(replace(wanted, dependencies=items, constraints=constraints)), pins)
         for mark in self._site.glob(f"*.dist-info/{_PLACEHOLDER_MARK}"):
-            shutil.rmtree(mark.parent)
+            remove_tree(mark.parent, check=True)
         added = Installed([self._site]).packages
         if replaced := sorted(added.keys() & pins.keys()):
             raise ConfigError(
@@ -213,11 +214,11 @@ class Installation:
                 continue
             for name in package.top_level_files():
                 if name.endswith(".pth"):
-                    (self._site / name).unlink()
+                    remove(self._site / name)
             projects.append(project)
             sources.discard(Path(project.directory))
         if not needs_copies:
-            shutil.rmtree(copies, ignore_errors=True)
+            remove_tree(copies)
         self.copied_sources = sorted(path.as_posix() for path in sources)
         return projects
 

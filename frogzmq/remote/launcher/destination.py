@@ -204,7 +204,7 @@ class Destination:
         temporary = [path for path in root.glob("*/") if not path.name.startswith(_JOB_PREFIX)]
         for path in temporary if any(root.glob(f"{_JOB_PREFIX}*")) else [root]:
             if path.is_dir():
-                shutil.rmtree(path)
+                files.remove_tree(path, check=True)
 
     def set_aside(self, merge: Merge, staged: Staged, lasting_for: str) -> None:
         """Keep the versions that were not stored in place: permanently, if ``lasting_for`` names the job."""

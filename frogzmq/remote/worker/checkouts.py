@@ -12,9 +12,9 @@ from pathlib import Path
 
 from frogzmq.errors import FrogError
 from frogzmq.files import disk_of
+from frogzmq.platform import files
 from frogzmq.remote.snapshots import Snapshot, Tree
 from frogzmq.remote.worker.downloads import Downloader
-from frogzmq.remote.worker.trees import remove_tree
 from frogzmq.remote.worker.usage import size_on_disk
 from frogzmq.store.checkout import is_intact, restamp
 from frogzmq.store.disk import Store
@@ -79,7 +79,7 @@ class CheckoutCache:
             entry = self._create(digest, name, downloader, read_only)
         os.utime(entry)
         for each in outdated:
-            remove_tree(each)
+            files.remove_tree(each)
         return entry / CONTENT
 
     def _create(self, digest: str, name: str, downloader: Downloader, read_only: bool) -> Path:
@@ -94,7 +94,7 @@ class CheckoutCache:
         try:
             downloader.use([digest], name, write)
         except BaseException:
-            remove_tree(entry)
+            files.remove_tree(entry)
             raise
         return entry
 
@@ -104,11 +104,11 @@ class CheckoutCache:
         is_current = marker.exists() and marker.read_bytes() == snapshot.attributes.encode()
         if is_current and content.is_dir():
             return tree.apply(content, files=False)
-        marker.unlink(missing_ok=True)
+        files.remove(marker)
         for parent, directories, names in os.walk(content):  # the links of other attributes
             for path in (os.path.join(parent, name) for name in (*directories, *names)):
                 if os.path.islink(path):
-                    os.unlink(path)
+                    files.remove(Path(path))
         failed = tree.apply(content)
         restamp(self._store, snapshot.content, content, tree.entries)
         marker.write_bytes(snapshot.attributes.encode())
@@ -157,5 +157,5 @@ class CheckoutCache:
                     used -= sizes.get(entry, 0)
 
     def _remove(self, entry: Path, digest: str) -> None:
-        remove_tree(entry)
+        files.remove_tree(entry)
         remove_if_incomplete(self._store, digest)

@@ -21,7 +21,7 @@ from frogzmq.remote.snapshots import Snapshot, Tree
 from frogzmq.remote.worker.checkouts import CONTENT, CheckoutCache
 from frogzmq.remote.worker.downloads import Downloader
 from frogzmq.remote.worker.processes import working_dir
-from frogzmq.remote.worker.trees import move_into, remove_tree
+from frogzmq.remote.worker.trees import move_into
 from frogzmq.remote.worker.validation import resolve_inside
 from frogzmq.store.checkout import restamp
 from frogzmq.store.disk import MissingChunks, Store
@@ -61,7 +61,7 @@ class Loan:
         """Put the data into the working directory, unless the job already has it."""
         path = self._path
         if path.is_symlink() and path.readlink().is_relative_to(self._cache.directory):
-            path.unlink()  # earlier releases linked to the cache
+            files.remove(path)  # earlier releases linked to the cache
         origin, exists = self._origin(), os.path.lexists(path)
         if origin is not None and (exists or has_run):
             self._link(origin)
@@ -74,7 +74,7 @@ class Loan:
             raise ConfigError(
                 f"{self._name} is shared, but it is also part of the shipped working directory."
             )
-        remove_tree(path)  # an unfinished copy
+        files.remove_tree(path)  # an unfinished copy
         snapshot = self._snapshot
         with suppress(MissingChunks):  # a long listing is parsed only once
             self._tree = Tree.read(self._store, snapshot)
@@ -100,17 +100,17 @@ class Loan:
     def _link(self, content: Path) -> None:
         """Let the store read the data for other workers."""
         with suppress(OSError):  # it may exist, and on Windows links need a privilege
-            content.symlink_to(self._path, self._path.is_dir())
+            files.create_link(content, self._path, is_directory=self._path.is_dir())
 
     def return_to_cache(self) -> None:
         """Return the data to the cache. If that fails, it remains among the job's files."""
         with suppress(OSError, FrogError):
             if (content := self._origin()) is not None and content.parent.is_dir():
-                content.unlink(missing_ok=True)
+                files.remove(content)
                 self._move_back(content, self._tree or Tree.read(self._store, self._snapshot))
         self._tree = None
         with suppress(OSError, FrogError):
-            self._receipt.unlink(missing_ok=True)
+            files.remove(self._receipt)
             if self._written.exists():
                 move_into(self._written, self._path)
 

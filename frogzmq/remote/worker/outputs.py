@@ -15,7 +15,7 @@ from frogzmq.platform import files
 from frogzmq.remote.names import count_files, join_names
 from frogzmq.remote.project import is_environment
 from frogzmq.remote.snapshots import Snapshot, Tree, add_snapshot
-from frogzmq.remote.worker.trees import move_into, remove_tree
+from frogzmq.remote.worker.trees import move_into
 from frogzmq.remote.worker.validation import resolve_inside
 from frogzmq.store.disk import Store
 from frogzmq.store.scanning import Scan, Scope, inner_target, scan
@@ -77,7 +77,7 @@ class Outputs:
             followed = {*found.followed}
             links = followed - incomplete  # a copy would lack the files that cannot be sent
             unfinished = staging.with_suffix(".partial")
-            remove_tree(unfinished)
+            files.remove_tree(unfinished)
             try:
                 for entry, _, _ in found.sources if links else ():
                     if next((path for path in _prefixes(entry.path) if path in followed), "") in links:
@@ -86,7 +86,7 @@ class Outputs:
                     return
                 files.replace(unfinished, staging)
             finally:
-                remove_tree(unfinished)
+                files.remove_tree(unfinished)
         move_into(staging, root)
 
     def summarize_others(self) -> str:
@@ -132,9 +132,11 @@ class Outputs:
         pending = [self._root]
         while pending:
             with suppress(OSError):
-                if _identity(directory := pending.pop()) not in targets and not directory.is_symlink():
+                if _identity(directory := pending.pop()) not in targets and files.is_real_directory(
+                    directory
+                ):
                     for path in list(directory.iterdir()):
-                        (pending.append if _identity(path) in passed else remove_tree)(path)
+                        (pending.append if _identity(path) in passed else files.remove_tree)(path)
 
 
 def _identity(path: Path) -> tuple[int, int] | None:

@@ -52,7 +52,7 @@ class JobRecord(BaseModel):
     @staticmethod
     def delete(directory: Path) -> None:
         for path in reversed(_paths(directory).values()):
-            path.unlink(missing_ok=True)
+            files.remove(path)
 
     def save(self, directory: Path) -> None:
         """Raise ``ConfigError`` if the file cannot be written. The outcome is recorded even then."""

@@ -22,7 +22,6 @@ from frogzmq.remote.worker.downloads import Downloader
 from frogzmq.remote.worker.loans import Loan
 from frogzmq.remote.worker.outputs import Outputs
 from frogzmq.remote.worker.processes import Installation, working_dir
-from frogzmq.remote.worker.trees import remove_tree
 from frogzmq.store.disk import Store
 from frogzmq.types import PeerId
 from frogzmq.wire.launch import JobSpec
@@ -172,7 +171,7 @@ class Workspace:
         downloader.require(snapshot.content)
         tree = Tree.read(self._resources.store, snapshot)
         incoming = self._directory / "incoming"
-        remove_tree(incoming)
+        files.remove_tree(incoming)
         downloader.write(snapshot.content, _PROJECT, incoming, is_cached=False)
         if failed := tree.apply(incoming):
             self._note(f"Warning: This system cannot create these links: {join_names(failed)}.")
@@ -201,7 +200,7 @@ class Workspace:
         self.outputs.delete_others()
         for path in list(self._directory.glob("*")):
             if path.is_dir() and path != self._root:
-                remove_tree(path)
+                files.remove_tree(path)
 
     def delete_files(self) -> None:
         """Delete everything but the job's record."""
@@ -209,4 +208,4 @@ class Workspace:
             files.replace(self._root, self._directory / "deleted")
         for path in list(self._directory.glob("*")):
             if path.suffix != ".json":
-                remove_tree(path)
+                files.remove_tree(path)
