@@ -6,6 +6,7 @@ Functions that take a pid never raise if the process has exited or belongs to an
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -232,8 +233,17 @@ def trim_heap() -> None:
 # ------------------------------------------------------------------------------ commands for messages
 def shell_command(arguments: Sequence[str | os.PathLike[str]]) -> str:
     """Quote a command so that the user can paste it into this system's shell."""
-    words = [os.fspath(argument) for argument in arguments]
-    return subprocess.list2cmdline(words) if sys.platform == "win32" else " ".join(map(_quote, words))
+    quote = _quote_for_windows if sys.platform == "win32" else _quote
+    return " ".join(quote(os.fspath(argument)) for argument in arguments)
+
+
+def _quote_for_windows(word: str) -> str:
+    """Quote a word for both PowerShell and cmd.exe. If no form suits both, it is for PowerShell."""
+    if re.fullmatch(r"[\w.:/\\+-]+", word):
+        return word
+    if re.search('[$`%"“”„]', word):
+        return "'" + re.sub("['‘’‚‛]", r"\g<0>\g<0>", word) + "'"  # PowerShell accepts typographic quotes
+    return '"' + re.sub(r"\\+\Z", r"\g<0>\g<0>", word) + '"'
 
 
 def _quote(word: str) -> str:

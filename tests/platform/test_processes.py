@@ -118,3 +118,17 @@ def test_own_usage_and_limits() -> None:
     assert 0 <= usage.shared_bytes < usage.rss_bytes
     assert usage.cpu_s > 0
     assert 1 <= processes.usable_cpu_count() <= os.cpu_count()
+
+
+@pytest.mark.parametrize(
+    ("word", "quoted"),
+    [
+        (r"C:\runs\größe-1.0", r"C:\runs\größe-1.0"),
+        ("", '""'),
+        ("R&D (new);a,b", '"R&D (new);a,b"'),
+        ("my runs\\", r'"my runs\\"'),
+        ("it's $HOME", "'it''s $HOME'"),
+    ],
+)
+def test_words_are_quoted_for_the_shells_of_windows(word: str, quoted: str) -> None:
+    assert processes._quote_for_windows(word) == quoted
