@@ -172,6 +172,13 @@ def too_long_path(error: OSError) -> str | None:
     return None
 
 
+def check_length(root: Path, paths: Iterable[str]) -> None:
+    """Raise if one of the relative ``paths`` would be too long in ``root``. Renaming does not check that."""
+    longest = root / max(paths, key=len, default="")
+    if _implementation.limited_length(longest) > MAX_PATH_CHARS:
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENAMETOOLONG), os.fspath(longest))
+
+
 def create_link(link: Path, target: str | Path, *, is_directory: bool = False) -> None:
     """Create a symbolic link. Windows allows that only to administrators and in developer mode."""
     link.symlink_to(target, is_directory)

@@ -201,7 +201,8 @@ def _read_listing(store: Store, manifest: ContentManifest) -> list[FileEntry]:
 
 
 def _check_targets(dest: Path, entries: Sequence[FileEntry], is_directory: bool) -> None:
-    """Refuse names that this system reserves, and existing paths that are in the way or lead outside."""
+    """Refuse paths that this system cannot have, and existing paths that are in the way or lead outside."""
+    files.check_length(dest, (entry.path for entry in entries))
     exists = dest.exists()
     if exists and not (dest.is_dir() if is_directory else dest.is_file()):
         raise ConfigError(f"Cannot replace {dest}: it is not a {'directory' if is_directory else 'file'}.")

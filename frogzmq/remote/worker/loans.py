@@ -84,6 +84,7 @@ class Loan:
         self._tree = self._tree or downloader.use(snapshot.digests[1:], self._name, read)
         if failed := self._cache.restore(content, snapshot, self._tree):
             note(f"Warning: This system cannot create these links in {self._name}: {join_names(failed)}.")
+        files.check_length(path, self._tree.items)
         path.parent.mkdir(parents=True, exist_ok=True)
         write_atomic(self._receipt, content.parent.name, "record of the shared data", private=True)
         try:
