@@ -35,6 +35,7 @@ def explain(root, output):
         ("python: No module named lab._version", "`_version.py`", "src/lab/_version.py"),
         ("ImportError: cannot import name '_C' from 'lab'", "`*.so`", FILES[7]),
         (f"{MISSING}'./data/rows.csv'", "`/data/*` in .gitignore, line 2", "data/rows.csv"),
+        (f"{MISSING}'/state/worker/jobs/{'a' * 12}/work/data/rows.csv'", "`/data/*`", "data/rows.csv"),
         (f"{MISSING}'/state/worker/jobs/{'a' * 32}/work/data/rows.csv'", "`/data/*`", "data/rows.csv"),
         (f"{MISSING}'data\\\\rows.csv'", "`/data/*`", "data/rows.csv"),
         (f"{MISSING}'my model.pt'", "`*.pt`", "'my model.pt'"),

@@ -33,6 +33,7 @@ from frogzmq.remote.sealing import seal_order
 from frogzmq.remote.snapshots import Snapshot, Tree, add_snapshot
 from frogzmq.remote.worker import admission, downloads, exports, job, service, storage
 from frogzmq.remote.worker.processes import working_dir
+from frogzmq.remote.worker.records import NAME_CHARS
 from frogzmq.remote.worker.settings import Policy, SettingsFile, worker_dir
 from frogzmq.remote.worker.workspace import Resources
 from frogzmq.store import checkout, importing
@@ -142,7 +143,7 @@ class VirtualWorker(Launcher):
                 settings.allow(launcher.keys.public, launcher.name, None)
 
     def job_dir(self, spec: JobSpec) -> Path:
-        return self.directory / "jobs" / spec.id
+        return self.directory / "jobs" / spec.id[:NAME_CHARS]
 
     @contextmanager
     def running(self) -> Iterator[None]:

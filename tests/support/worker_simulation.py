@@ -24,6 +24,7 @@ from support.virtual_workers import Launcher, VirtualWorker, World
 
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.remote.worker import storage
+from frogzmq.remote.worker.records import NAME_CHARS
 from frogzmq.wire import launch
 from frogzmq.wire.launch import JobSpec, JobState, JobStatus, Share
 
@@ -75,7 +76,7 @@ class Model:
 
     def check_results(self, machine: VirtualWorker) -> None:
         for job_id, run in self.unfetched(machine).items():
-            root = f"{machine.directory}/jobs/{job_id}/work"
+            root = f"{machine.directory}/jobs/{job_id[:NAME_CHARS]}/work"
             for name, data in run.files.items():
                 found = _read(f"{root}/out/{name}")
                 if found is None and name in run.targets and not _has_ended(machine, job_id):
@@ -432,7 +433,9 @@ class Simulation:
             assert self.world.fetch(machine, specs[job_id]) == run.files
             self.seen["fetch at the end"] += 1
         assert sum(not job.results.must_be_kept for job in listed.values()) <= KEPT_JOBS
-        assert {path.name for path in machine.directory.glob("jobs/*")} == set(listed)
+        assert {path.name for path in machine.directory.glob("jobs/*")} == {
+            each[:NAME_CHARS] for each in listed
+        }
         machine.restart()
         machine.settle()
         for spec, sender, request in self._orders:

@@ -32,6 +32,7 @@ from frogzmq.keys.keys import load_or_create, peer_id_of
 from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.remote.channel import WorkerChannel
 from frogzmq.remote.sealing import seal_order
+from frogzmq.remote.worker.records import NAME_CHARS
 from frogzmq.store.disk import Store
 from frogzmq.store.importing import add_path
 from frogzmq.wire import launch
@@ -130,7 +131,7 @@ class Machine:
 
     def job_dir(self, spec: JobSpec) -> Path:
         """The job's directory on this machine. Its working directory is ``work`` in there."""
-        return self.runtime_dir / "worker" / "jobs" / spec.id
+        return self.runtime_dir / "worker" / "jobs" / spec.id[:NAME_CHARS]
 
     # -------------------------------------------------------------------------------------- requests
     def request(self, worker: Machine, request: launch.WorkerRequest, reply_type: type[Any]) -> Any:

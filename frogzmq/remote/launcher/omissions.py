@@ -23,7 +23,7 @@ _ERROR = re.compile(r"Error|Exception|No such file|not found|not exist|[Cc]annot
 _MISSING_FILE = re.compile(r"FileNotFoundError|No such file|not exist")
 _MODULE = re.compile(r"No module named '?([\w.]+)|cannot import name '(\w+)' from '([\w.]+)'")
 _QUOTED = re.compile(r"""'([^']+)'|"([^"]+)\"|`([^`]+)`""")
-_JOB_DIRECTORY = re.compile(r".*/jobs/[0-9a-f]{32}/work/")
+_JOB_DIRECTORY = re.compile(r".*/jobs/[0-9a-f]{12,32}/work/")
 
 
 def explain_failure(project: ProjectRecord, output: str) -> list[str]:

@@ -5,6 +5,7 @@ In the records, a machine's output is identified by the digests of its snapshot,
 
 from __future__ import annotations
 
+import itertools
 import os
 import stat
 from collections.abc import Callable, Iterable, Mapping
@@ -228,6 +229,7 @@ class _Incoming:
         self._store = store
         self._fetch = fetch
         self._root = root
+        self._numbers = itertools.count()  # name the outputs in it
         self._file_name = file_name  # for a script that wrote a file under the directory's name
         self._allowed = stat.S_IMODE(root.stat().st_mode)  # what the umask allows
         self._known: dict[tuple[str, str], tuple[dict[str, str], dict[str, str]]] = {}
@@ -249,7 +251,7 @@ class _Incoming:
         return results[-1]
 
     def _write(self, snapshot: Snapshot, tree: Tree) -> tuple[dict[str, str], dict[str, str]]:
-        root = self._root / os.urandom(8).hex()
+        root = self._root / str(next(self._numbers))
         is_directory = tree.items[""].is_directory
         if not is_directory:
             root.mkdir()

@@ -22,6 +22,7 @@ from frogzmq.store.listing import FileEntry
 
 MAX_CACHED = 32
 MAX_DISK_FRACTION = 0.25  # of the space that is free or already used by the cache
+KEY_CHARS = 12  # of a digest. Names are short, because Windows limits the length of paths.
 CONTENT = "content"
 _ATTRIBUTES = "attributes"  # a file with the digest of those that the checkout has
 
@@ -37,27 +38,29 @@ def remove_if_incomplete(store: Store, digest: str) -> None:
 class CheckoutCache:
     """Checkouts that are kept for later jobs. The least recently used ones are evicted.
 
-    An entry is a directory ``DIGEST-RANDOM``, whose modification time is its last use. A modified checkout is
-    replaced by a new entry, because the store still reads the unchanged files from the old one. While a job
-    has borrowed a checkout (see ``loans``), the entry has a link to it instead.
+    An entry is a directory ``KEY-RANDOM``, whose modification time is its last use. ``KEY`` is the start of
+    the digest, or all of it if an earlier release has created the entry. A modified checkout is replaced by a
+    new entry, because the store still reads the unchanged files from the old one. While a job has borrowed a
+    checkout (see ``loans``), the entry has a link to it instead.
     """
 
     def __init__(self, directory: Path, store: Store) -> None:
         self.directory = directory
         self._store = store
         self._lock = threading.Lock()
-        self._users: Counter[str] = Counter()  # by digest
+        self._users: Counter[str] = Counter()  # by key
 
     @contextmanager
     def reserve(self, digests: list[str]) -> Iterator[None]:
         """Protect the entries of ``digests`` from eviction."""
+        keys = Counter(map(_key, digests))
         with self._lock:
-            self._users.update(digests)
+            self._users += keys
         try:
             yield
         finally:
             with self._lock:
-                self._users -= Counter(digests)
+                self._users -= keys
 
     def get(
         self,
@@ -70,7 +73,7 @@ class CheckoutCache:
     ) -> Path:
         """Return the path of an intact checkout that is not borrowed. Call this inside ``reserve``."""
         outdated = []
-        for entry in self.directory.glob(f"{digest}-*"):
+        for entry in self.directory.glob(f"{_key(digest)}*"):
             if (entry / CONTENT).exists() and not (entry / CONTENT).is_symlink():
                 if is_intact(self._store, digest, entry / CONTENT, entries):
                     break
@@ -83,7 +86,7 @@ class CheckoutCache:
         return entry / CONTENT
 
     def _create(self, digest: str, name: str, downloader: Downloader, read_only: bool) -> Path:
-        entry = self.directory / f"{digest}-{secrets.token_hex(4)}"
+        entry = self.directory / f"{_key(digest)}-{secrets.token_hex(3)}"
         entry.mkdir(parents=True)
 
         def write() -> None:
@@ -116,46 +119,54 @@ class CheckoutCache:
 
     def size(self) -> int:
         """Return the size of the cached content that the store knows."""
-        entries = map(self._store.entry, set(self._digests().values()))
-        return sum(entry.size for entry in entries if entry is not None)
+        keys = set(self._keys().values())
+        return sum(entry.size for entry in self._store.entries() if _key(entry.digest) in keys)
 
     def clear(self) -> None:
         """Evict everything that is not reserved."""
         with self._lock:
-            for entry, digest in self._digests().items():
-                if digest not in self._users:
-                    self._remove(entry, digest)
+            for entry, key in self._keys().items():
+                if key not in self._users:
+                    self._remove(entry)
 
     def shrink(self) -> bool:
         """Evict the older half of the entries that are not reserved. Return whether any is gone."""
         with self._lock:
-            unused = {entry: digest for entry, digest in self._digests().items() if digest not in self._users}
+            unused = [entry for entry, key in self._keys().items() if key not in self._users]
             victims = sorted(unused, key=lambda entry: entry.stat().st_mtime_ns)[: max(len(unused) // 2, 1)]
             for entry in victims:
-                self._remove(entry, unused[entry])
+                self._remove(entry)
             return any(not entry.exists() for entry in victims)
 
-    def _digests(self) -> dict[Path, str]:
-        return {entry: entry.name.partition("-")[0] for entry in self.directory.glob("*")}
+    def _keys(self) -> dict[Path, str]:
+        return {entry: _key(entry.name) for entry in self.directory.glob("*")}
 
     def _evict(self, needed_bytes: int) -> None:
         with self._lock:
-            digests = self._digests()
-            stored = {entry.digest: entry.size for entry in self._store.entries()}
+            keys = self._keys()
+            stored = {_key(entry.digest): entry.size for entry in self._store.entries()}
             sizes = {
-                entry: size_on_disk(entry) if digest not in stored else stored[digest]
-                for entry, digest in digests.items()
+                entry: size_on_disk(entry) if key not in stored else stored[key]
+                for entry, key in keys.items()
                 if (entry / CONTENT).exists()
             }
             used = sum(sizes.values())
             limit = (disk_of(self.directory).free + used) * MAX_DISK_FRACTION
-            count = len(digests)
-            for entry in sorted(digests, key=lambda entry: entry.stat().st_mtime_ns):
-                if (count > MAX_CACHED or used + needed_bytes > limit) and digests[entry] not in self._users:
-                    self._remove(entry, digests[entry])
+            count = len(keys)
+            for entry in sorted(keys, key=lambda entry: entry.stat().st_mtime_ns):
+                if (count > MAX_CACHED or used + needed_bytes > limit) and keys[entry] not in self._users:
+                    self._remove(entry)
                     count -= 1
                     used -= sizes.get(entry, 0)
 
-    def _remove(self, entry: Path, digest: str) -> None:
+    def _remove(self, entry: Path) -> None:
         files.remove_tree(entry)
-        remove_if_incomplete(self._store, digest)
+        with suppress(FrogError):
+            for stored in self._store.entries():
+                if _key(stored.digest) == _key(entry.name):
+                    remove_if_incomplete(self._store, stored.digest)
+
+
+def _key(name: str) -> str:
+    """Return the key of a digest, or of the name of an entry."""
+    return name[:KEY_CHARS]

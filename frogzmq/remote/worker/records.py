@@ -14,6 +14,16 @@ from frogzmq.platform import files
 from frogzmq.wire.launch import JobSpec, JobState, Results, SealedOrder
 
 MAX_PAST_JOBS = 4096
+NAME_CHARS = 12  # of a job's id, in the name of its directory
+
+
+def new_job_dir(jobs_dir: Path, job_id: str) -> Path:
+    """Choose a job's directory. Its name is short, because Windows limits the length of paths.
+
+    It is the whole id if another job has the short name, and for the jobs of earlier releases.
+    """
+    short = jobs_dir / job_id[:NAME_CHARS]
+    return jobs_dir / job_id if JobRecord.exists(short) else short
 
 
 class JobRecord(BaseModel):
@@ -86,8 +96,9 @@ class PastJobs:
         with suppress(OSError, ValidationError):
             self._ids = _PastJobsFile.model_validate_json(self._path.read_bytes()).ids
 
-    def __contains__(self, job_id: object) -> bool:
-        return job_id in self._ids
+    def __contains__(self, job_id: str) -> bool:
+        # Of a job whose record is damaged, only the name of the directory is known.
+        return job_id in self._ids or job_id[:NAME_CHARS] in self._ids
 
     def add(self, job_id: str) -> None:
         if job_id not in self._ids:

@@ -19,7 +19,7 @@ from frogzmq.remote.worker import lifecycle, orders
 from frogzmq.remote.worker.admission import RefusalLimiter, Reservation
 from frogzmq.remote.worker.job import Job, JobContext
 from frogzmq.remote.worker.lifecycle import Origin
-from frogzmq.remote.worker.records import JobRecord
+from frogzmq.remote.worker.records import JobRecord, new_job_dir
 from frogzmq.remote.worker.settings import Policy
 from frogzmq.remote.worker.storage import Storage
 from frogzmq.remote.worker.validation import check_spec
@@ -207,7 +207,7 @@ class Worker:
 
     def _accept(self, spec: JobSpec, order: SealedOrder, origin: Origin, no_space: str) -> Job:
         name = self._name_of(order.sender)
-        directory = self.storage.jobs_dir / spec.id
+        directory = new_job_dir(self.storage.jobs_dir, spec.id)
         record = JobRecord(spec=spec, order=order, launcher_name=name, accepted_at=time.time())
         try:
             self._check_acceptable(spec)

@@ -118,7 +118,7 @@ class Workspace:
             spare_space.allocate(resources.directory)
         models = self._fetch_files(downloader, has_run)
         self.has_files = True
-        env |= huggingface.prepare_cache(self._directory / "huggingface", models, env)
+        env |= huggingface.prepare_cache(self._directory / "hf", models, env)
         if models and huggingface.OFFLINE_VARIABLE not in {**resources.env, **spec.env}:
             self._note(huggingface.OFFLINE_NOTICE)
         script = None if spec.module else self._root / spec.script

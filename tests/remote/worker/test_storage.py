@@ -210,8 +210,8 @@ def test_cleaning_keeps_unfetched_results_and_what_the_current_job_uses(world, m
     if not is_running:
         machine.kill()
     machine.clean([named.id, current.id])
-    assert set(os.listdir(machine.directory / "jobs")) == {unfetched.id, current.id}
-    assert [path.name[:64] for path in machine.directory.glob("checkouts/*")] == [new.content]
+    assert set(machine.directory.glob("jobs/*")) == {machine.job_dir(unfetched), machine.job_dir(current)}
+    assert [path.name[:12] for path in machine.directory.glob("checkouts/*")] == [new.content[:12]]
     assert {entry.digest for entry in machine.store.entries()} == {own, *current.digests}
     assert (machine.processes is not None) == is_running
     machine.restart()

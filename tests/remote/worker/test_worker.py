@@ -249,7 +249,7 @@ def test_old_jobs_are_deleted_and_cannot_be_replayed(cluster):
     second = laptop.launch(laptop.spec({"a.py": ""}, [a], project="0" * 64), [a])
     laptop.stop(second, [a])
     laptop.wait_for(a, second, JobState.STOPPED)
-    wait_until(lambda: os.listdir(a.job_dir(first).parent) == [second.id])
+    wait_until(lambda: os.listdir(a.job_dir(first).parent) == [a.job_dir(second).name])
     a.stop_worker()
     a.start_worker()
     assert [job.id for job in laptop.status(a).jobs] == [second.id]
