@@ -316,3 +316,20 @@ def test_a_name_that_this_system_refuses_costs_only_that_file(laptop, monkeypatc
     assert laptop.deliver(laptop.launch(), {A: {"a": "1", "bb:c/log": "2", "d": "3"}})
     assert (read(laptop.out), laptop.delivery.received) == ({"a": "1", "d": "3"}, {A: False})
     assert "remain on a: 'bb:c' (this system does not allow its name)" in laptop.messages[0]
+
+
+def test_read_only_results_are_replaced_deleted_and_set_aside(laptop):
+    for number in (1, 2):
+        files = {name: dated(f"{name} {number}", 1e9 + number, 0o444) for name in ("model", f"log{number}")}
+        other = {"model": dated(f"other {number}", 1e9, 0o444)}
+        assert laptop.deliver(laptop.launch(), {A: files}, {B: other})
+    assert read(laptop.out) == {"model": "model 2", "log2": "log2 2", f"{OTHER_VERSIONS}/b/model": "other 2"}
+    assert stat.S_IMODE((laptop.out / "model").stat().st_mode) == 0o444
+
+
+def test_results_that_are_too_deep_for_windows_stay_on_the_worker(laptop):
+    job, results = laptop.launch(), {A: checkpoint(1)}
+    assert not laptop.deliver(job, results, directory=laptop.out / ("d" * 100))
+    assert "LongPathsEnabled" in laptop.messages[-1]
+    assert not laptop.delivery.received
+    assert laptop.deliver(job, results, directory=laptop.out / ("d" * 80))

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import pytest
+from support.windows import windows_rules  # noqa: F401  a fixture
 
 from frogzmq.store.disk import Store
 
