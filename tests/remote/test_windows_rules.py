@@ -3,6 +3,7 @@
 import os
 import stat
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from support.stores import read_tree, write_tree
@@ -14,7 +15,7 @@ from frogzmq.platform import files
 from frogzmq.remote import environments
 from frogzmq.remote.dependencies import installer
 from frogzmq.remote.project import select_files
-from frogzmq.remote.worker import checkouts, records
+from frogzmq.remote.worker import checkouts, processes, records
 from frogzmq.store.checkout import checkout
 from frogzmq.store.importing import add_path
 from frogzmq.wire.launch import FilesRequest, JobState, Share
@@ -181,3 +182,16 @@ def test_an_environment_with_paths_beyond_the_limit_is_built_and_deleted(tmp_pat
     environments.prepare(root, None, cache, {}, print, None)
     environments.clean(cache)
     assert os.listdir(cache) == ["lock"]
+
+
+def test_the_python_exe_of_a_virtual_environment_lives_to_report_the_exit_code(monkeypatch):
+    """On Windows it is the parent of the real interpreter, and has the variable that marks the job."""
+    worker, redirector, own, stray = 1, 2, os.getpid(), os.getpid() + 1
+    marked = [redirector, own, stray]
+    monkeypatch.setattr(os, "getppid", lambda: redirector)
+    monkeypatch.setattr(processes, "children", Mock(parent_pid=lambda: worker))
+    found = Mock(with_variable=lambda *_: marked, descendants_of=lambda _: [], command_line_of=lambda _: [])
+    monkeypatch.setattr(processes, "processes", found)
+    monkeypatch.setattr(processes, "signals", Mock(send=lambda pid, _: marked.remove(pid)))
+    processes.kill_job_processes(Path("job"))
+    assert marked == [redirector, own]

@@ -53,12 +53,14 @@ def kill_job_processes(directory: Path) -> None:
 
     They are recognized by a variable that they inherit. A peer that the job has started is spared.
     """
+    # On Windows, the direct parent is a virtual environment's python.exe, which reports this one's exit code.
+    own = {os.getpid(), os.getppid(), children.parent_pid()}
     for _ in range(KILL_ROUNDS):
         marked = processes.with_variable(WORKER_JOB_VARIABLE, os.fspath(directory))
         found = {pid for root in marked for pid in (root, *processes.descendants_of(root))}
         victims = [
             pid
-            for pid in found - {os.getpid(), children.parent_pid()}
+            for pid in found - own
             if processes.is_alive(pid) and "frogzmq.daemon" not in processes.command_line_of(pid)
         ]
         if not victims:
