@@ -36,6 +36,8 @@ class Environment:
     """The programs that it needs on the PATH."""
     expected: ClassVar[dict[str, str]]
     """What its processes must report about themselves. Each value is a prefix."""
+    tests_remote_launch = False
+    """Whether the scenario also uses it as a worker and as a launcher."""
 
     def __init__(self, cache: Path) -> None:
         self.directory = cache / self.name
@@ -165,7 +167,8 @@ def _cross_install(target: Path, platforms: Sequence[str], torch: str, pins: Seq
     pip: list[Word] = [sys.executable, "-m", "pip", "install", "--only-binary=:all:", "--no-compile"]
     pip += ["--target", target, "--python-version", CROSS_PYTHON]
     pip += [f"--platform={platform}" for platform in platforms]
-    return [[*pip, "--no-deps", torch], [*pip, *sorted({*pins, *requirements.pinned(TORCH_DEPENDENCIES)})]]
+    # Only the first command installs programs, and a worker needs uv.
+    return [[*pip, *sorted({*pins, *requirements.pinned(TORCH_DEPENDENCIES)})], [*pip, "--no-deps", torch]]
 
 
 # With -0, this script is also `sys.executable`, so the peers and ranks that it starts are emulated too.
@@ -229,6 +232,7 @@ class Windows(Environment):
     name = "windows"
     programs = ("micromamba", "wine", "wineserver", "ld")
     expected: ClassVar = {"system": "Windows", "architecture": "AMD64"}
+    tests_remote_launch = True
 
     def recipe(self) -> Recipe:
         on_linux = requirements.runtime(CROSS_PYTHON)

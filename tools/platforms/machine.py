@@ -74,10 +74,10 @@ class Machine:
         self.commands: list[Command] = []
         self._logs = logs
         self._changed = changed
-        self._directory = Path("/dev/shm", self.name)  # private to the sandbox
-        self._directory.mkdir(mode=0o700)
-        shutil.copy(Path(__file__).with_name("workload.py"), self._directory)
-        settings = self._directory / "peer.toml"
+        self.directory = Path("/dev/shm", self.name)  # private to the sandbox
+        self.directory.mkdir(mode=0o700)
+        shutil.copy(Path(__file__).with_name("workload.py"), self.directory)
+        settings = self.directory / "peer.toml"
         settings.write_text(
             f'name = "{self.name}"\nport = {port}\nadvertise = ["127.0.0.1"]\ndiscover = false\n'
         )
@@ -86,17 +86,19 @@ class Machine:
             # Their children outlive them and would keep a pipe open.
             subprocess.run(service, env=variables, stdin=subprocess.DEVNULL, timeout=TIMEOUT_S, check=True)
         self._variables = variables | {
-            "FROGZMQ_RUNTIME_DIR": environment.path(self._directory / "runtime"),
+            "FROGZMQ_RUNTIME_DIR": environment.path(self.directory / "runtime"),
             "FROGZMQ_CONFIG": environment.path(settings),
+            "HF_HUB_CACHE": environment.path(self.directory / "hub"),
+            "HF_HUB_OFFLINE": "1",
         }
 
-    def start(self, *arguments: str) -> Command:
-        """Start ``frogzmq`` with these arguments."""
+    def start(self, *arguments: str, cwd: Path | None = None) -> Command:
+        """Start ``frogzmq`` with these arguments, by default in the machine's directory."""
         words = [*self.environment.python(), "-m", "frogzmq", *arguments]
         name = f"frogzmq {arguments[0]} on {self.name}"
         log = self._logs / f"{self.name}.log"
         self.commands.append(
-            Command(name, words, log, self._changed, cwd=self._directory, env=self._variables)
+            Command(name, words, log, self._changed, cwd=cwd or self.directory, env=self._variables)
         )
         return self.commands[-1]
 
@@ -120,7 +122,7 @@ class Machine:
         return len(processes)
 
     def save_peer_logs(self) -> None:
-        for path in (self._directory / "runtime").glob("*.log"):
+        for path in (self.directory / "runtime").glob("*.log"):
             shutil.copy(path, self._logs / f"{self.name}-{path.name}")
 
 

@@ -11,6 +11,7 @@ from typing import Any
 from environments import Environment
 from machine import Command, Machine, Record, wait_until
 from processes import JobError
+from remote_project import RemoteProject
 
 FIRST_PORT = 29701
 TEAM_STEPS = 10  # between two events
@@ -30,7 +31,7 @@ def describe_platform(environment: Environment, record: Record) -> str:
 
 
 class Scenario:
-    """Pairs two machines, and runs collectives, DDP and a Team on them. ``findings`` lists what passed."""
+    """Pairs two machines, and runs collectives, DDP, a Team and jobs. ``findings`` lists what passed."""
 
     def __init__(self, environments: Sequence[Environment], logs: Path) -> None:
         self._changed = threading.Condition()
@@ -46,6 +47,9 @@ class Scenario:
             self._pair()
             self._collectives_and_ddp()
             self._team()
+            if self.machines[1].environment.tests_remote_launch:
+                self._restart_a_worker(*self.machines)
+                self._launch_twice(*reversed(self.machines))
         finally:
             for machine in self.machines:
                 machine.save_peer_logs()
@@ -124,3 +128,33 @@ class Scenario:
         self._finish(self.machines[1].start("stop", "team"), *members)
         self._compare(members, "team")
         self._found("Team: each machine was killed and rejoined. The final parameters are bitwise identical.")
+
+    def _start_worker(self, machine: Machine, launcher: Machine) -> None:
+        worker = machine.start("worker", "--allow", launcher.name)
+        self._wait(f"{worker.name} to start", lambda: any("runs jobs from" in line for line in worker.lines))
+
+    def _restart_a_worker(self, launcher: Machine, machine: Machine) -> None:
+        """Run a job with a shared model and data, kill its worker in the middle of it, and run another."""
+        project = RemoteProject(launcher.directory)
+        self._start_worker(machine, launcher)
+        launch = launcher.start(*project.command(machine.name, "--await-restart"), cwd=project.root)
+        self._record(launch, "waiting")
+        self._progress(f"The job is running. Killed the {machine.kill()} processes of {machine.name}.")
+        self._start_worker(machine, launcher)
+        self._finish(launch)
+        project.check_results(runs=2)
+        self._finish(launcher.start(*project.command(machine.name), cwd=project.root))  # from the caches
+        project.check_results(runs=3)
+        self._finish(machine.start("worker", "clean"))
+        if left := [path for path in machine.directory.glob("runtime/worker/*/*") if path.is_dir()]:
+            raise JobError(f"`frogzmq worker clean` has left {', '.join(map(str, left))}.")
+        self._found(f"Worker on {machine.name}: a job with a shared model finished after a restart.")
+
+    def _launch_twice(self, launcher: Machine, machine: Machine) -> None:
+        """Launch two jobs. The results of the second replace read-only ones."""
+        project = RemoteProject(launcher.directory)
+        self._start_worker(machine, launcher)
+        for runs in (1, 2):
+            self._finish(launcher.start(*project.command(machine.name), cwd=project.root))
+            project.check_results(runs)
+        self._found(f"Launcher on {launcher.name}: the results of two jobs with a shared model arrived.")
