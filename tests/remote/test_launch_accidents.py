@@ -105,7 +105,7 @@ def finished_unattended(cluster, gate, on="a"):
 def test_unfetched_results_outlive_later_jobs_and_are_fetched_before_the_next_launch(cluster, gate):
     laptop, bob, a, _ = cluster.machines
     name = finished_unattended(cluster, gate)
-    work = a.runtime_dir / "worker/jobs" / jobs(laptop)[name]["id"] / "work"
+    [work] = a.runtime_dir.glob(f"worker/jobs/{name[-6:]}*/work")
     bob.frogzmq("run", "--on", "a", "idle.py")
     wait_until(lambda: os.listdir(work) == ["out"])
     assert "Unfetched results were kept" in a.frogzmq("worker", "clean")
