@@ -68,7 +68,7 @@ class CheckoutCache:
         name: str,
         downloader: Downloader,
         *,
-        read_only: bool,
+        read_only: bool = True,
         entries: Sequence[FileEntry] = (),
     ) -> Path:
         """Return the path of an intact checkout that is not borrowed. Call this inside ``reserve``."""
@@ -88,14 +88,10 @@ class CheckoutCache:
     def _create(self, digest: str, name: str, downloader: Downloader, read_only: bool) -> Path:
         entry = self.directory / f"{_key(digest)}-{secrets.token_hex(3)}"
         entry.mkdir(parents=True)
-
-        def write() -> None:
-            self._store.check(digest)
-            self._evict(downloader.require(digest).size)
-            downloader.write(digest, name, entry / CONTENT, is_cached=True, read_only=read_only)
-
         try:
-            downloader.use([digest], name, write)
+            downloader.fetch_and_checkout(
+                digest, name, entry / CONTENT, writable=not read_only, make_space=self._evict
+            )
         except BaseException:
             files.remove_tree(entry)
             raise
