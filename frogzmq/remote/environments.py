@@ -147,7 +147,7 @@ def shrink(cache_dir: Path) -> bool:
         for entry in victims:
             files.remove(entry / _READY)
     for entry in victims:
-        shutil.rmtree(entry, ignore_errors=True)
+        files.remove_tree(entry)
     return any(not entry.exists() for entry in victims)
 
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -21,7 +20,7 @@ from typing import NamedTuple
 from frogzmq.config import PeerConfig, load_config, locate_runtime_dir, state_dir
 from frogzmq.errors import ConfigError
 from frogzmq.files import read_json, write_atomic
-from frogzmq.platform.files import make_private_dir
+from frogzmq.platform.files import make_private_dir, remove_tree
 from frogzmq.runtime.directories import is_listening, lasting_machine_name, other_state_dirs
 from frogzmq.store import space
 
@@ -64,7 +63,7 @@ def _claim(store_dir: Path, machine: str) -> None:
         (claim / machine).touch()
         claim.rename(store_dir / _OWNER)  # fails if that is a directory with a file in it
     finally:
-        shutil.rmtree(claim, ignore_errors=True)
+        remove_tree(claim)
 
 
 def record(state: Path, config: PeerConfig) -> None:
