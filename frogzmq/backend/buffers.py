@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -16,6 +17,8 @@ from frogzmq.tensors.accelerator import is_accelerator, need_one_thread
 from frogzmq.tensors.conversion import TORCH_DTYPES, Bytes, as_bytes, as_carrier_dtype, is_plain, read_bytes
 from frogzmq.tensors.staging import OutputStaging
 from frogzmq.types import DTYPES
+
+_deferred_write_backs: deque[Callable[[], None]] = deque()
 
 
 def dtype_name(tensor: Tensor) -> str:
@@ -158,7 +161,8 @@ def output_buffers(tensors: Sequence[Tensor]) -> tuple[list[Bytes], Callable[[],
     """Prepare ``tensors`` to receive a result.
 
     Returns one byte buffer per tensor, and a function to call once the buffers are filled. That function
-    copies staged results into the tensors that are not plain. It is None if all tensors are plain.
+    copies staged results into the tensors that are not plain. It is None if all tensors are plain. Any thread
+    may call it. If the device does not allow that, it leaves the copy to ``run_deferred_write_backs``.
     """
     sinks: list[Bytes] = []
     write_backs: list[Callable[[], None]] = []
@@ -177,26 +181,20 @@ def output_buffers(tensors: Sequence[Tensor]) -> tuple[list[Bytes], Callable[[],
         for write_back in write_backs:
             write_back()
 
-    return sinks, finish
+    if not need_one_thread(tensors):
+        return sinks, finish
+    run_deferred_write_backs(tensors)  # bounds the queue if the caller never waits
+    return sinks, partial(_deferred_write_backs.append, finish)
 
 
-class DeferredWriteBacks:
-    """A group's results that are on the host, but that the receiving thread may not copy to their device.
+def run_deferred_write_backs(outputs: Sequence[Tensor]) -> None:
+    """Copy the results that have reached the host to their devices, if this thread may use those.
 
-    The caller copies all of them whenever it finds any operation of the group complete. A barrier therefore
-    completes earlier operations, as it does on the CPU.
+    ``outputs`` are the tensors that the caller is dealing with. The main thread also copies the results when
+    it deals with others, so that a barrier completes earlier operations as it does on the CPU.
     """
-
-    def __init__(self) -> None:
-        self._ready: deque[Callable[[], None]] = deque()
-
-    def wrap(self, finish: Callable[[], None] | None, outputs: Sequence[Tensor]) -> Callable[[], None] | None:
-        """Return a replacement for the function from ``output_buffers`` that any thread may call."""
-        if finish is None or not need_one_thread(outputs):
-            return finish
-        self.run()  # bounds the queue if the caller never waits
-        return partial(self._ready.append, finish)
-
-    def run(self) -> None:
-        while self._ready:
-            self._ready.popleft()()
+    if _deferred_write_backs and (
+        threading.current_thread() is threading.main_thread() or need_one_thread(outputs)
+    ):
+        while _deferred_write_backs:
+            _deferred_write_backs.popleft()()

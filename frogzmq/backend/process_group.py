@@ -28,14 +28,7 @@ from torch._C._distributed_c10d import (
 )
 
 from frogzmq.backend import NAME
-from frogzmq.backend.buffers import (
-    DeferredWriteBacks,
-    concat_bytes,
-    dtype_name,
-    output_buffers,
-    premultiplied,
-    read_unaliased,
-)
+from frogzmq.backend.buffers import concat_bytes, dtype_name, output_buffers, premultiplied, read_unaliased
 from frogzmq.backend.errors import (
     BadTensor,
     GroupBroken,
@@ -160,7 +153,6 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         self._desc = "undefined"
         self.membership = membership
         self._descriptors: dict[Any, Descriptor] = {}
-        self._write_backs = DeferredWriteBacks()
         self._batch: list[Any] | None = None  # The works of the open coalescing block, if there is one.
         # Call counters that give each uneven all-to-all and each monitored barrier a distinct message tag.
         self._all_to_all_calls = self._monitored_barrier_calls = 0
@@ -443,8 +435,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         blocks = {r: read_bytes(ins[r]) for r in others}
         works = []
         for r, (sinks, finish) in recv_buffers.items():
-            message = messages.receive(r, tag, name, sinks, timeout_s, self._write_backs.wrap(finish, outs))
-            works.append(FrogWork(message, [outs[r]], "all_to_all", write_backs=self._write_backs))
+            message = messages.receive(r, tag, name, sinks, timeout_s, finish)
+            works.append(FrogWork(message, [outs[r]], "all_to_all"))
         for r, block in blocks.items():
             works.append(FrogWork(messages.send(r, tag, name, block, timeout_s), [ins[r]], "all_to_all"))
         overwrite(outs[rank], ins[rank].view_as(outs[rank]))
@@ -462,7 +454,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         op = self._group.post(
             _BARRIER, None, (), timeout_s=timeout_s, fence=True, waits=_is_synchronous(opts)
         )
-        return FrogWork(op, [], "barrier", write_backs=self._write_backs)
+        return FrogWork(op, [], "barrier")
 
     @collective("monitored_barrier")
     def monitored_barrier(self, timeout: Timeout = None, wait_all_ranks: bool = False, **_: object) -> None:
@@ -538,9 +530,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         tensor = _single_tensor(tensors)
         name = dtype_name(tensor)
         sinks, finish = output_buffers([tensor])
-        finish = self._write_backs.wrap(finish, [tensor])
         message = self._group.messages.receive(src, tag, name, sinks, finish=finish)
-        return FrogWork(message, [tensor], "recv", write_backs=self._write_backs)
+        return FrogWork(message, [tensor], "recv")
 
     # --------------------------------------------------------------------- coalescing blocks
     def _start_coalescing(self, device: torch.device) -> None:
@@ -616,13 +607,11 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     ) -> FrogWork:
         """Post an op and return its ``Work``. The result goes to ``buffers``, or to ``outputs`` if None."""
         sinks, finish = output_buffers(outputs) if buffers is None else buffers
-        finish = self._write_backs.wrap(finish, outputs)
         timeout_s = _timeout_of(opts, timeout)
         waits = _is_synchronous(opts)
         op = self._group.post(descriptor, src, sinks, timeout_s=timeout_s, finish=finish, waits=waits)
         count_step(self._group)
-        name = _OP_NAMES[descriptor.kind]
-        return self._track_work(FrogWork(op, outputs, name, descriptor.root, self._write_backs))
+        return self._track_work(FrogWork(op, outputs, _OP_NAMES[descriptor.kind], descriptor.root))
 
     def _track_work(self, work: W) -> W:
         """Add the work to the open coalescing block, if there is one.

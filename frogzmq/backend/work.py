@@ -34,7 +34,7 @@ from torch.autograd.graph import _engine_run_backward
 from torch.distributed import Work
 from torch.utils._pytree import tree_leaves
 
-from frogzmq.backend.buffers import DeferredWriteBacks
+from frogzmq.backend.buffers import run_deferred_write_backs
 from frogzmq.backend.errors import FrogError, in_nested_backward, profiled_wait, to_torch_error, untraced
 from frogzmq.backend.timeouts import Duration, to_seconds
 from frogzmq.client.group import GroupHandle
@@ -50,7 +50,6 @@ from frogzmq.tensors.accelerator import accelerator_of, need_one_thread
 IDLE_TIMEOUT_S = 30.0  # A thread that completes futures exits after it has been idle this long.
 MAX_THREADS = 32
 """The maximum number of threads that complete futures. Each callback that blocks on a collective uses one."""
-_NO_WRITE_BACKS = DeferredWriteBacks()
 
 
 @untraced
@@ -262,14 +261,12 @@ class FrogWork(GroupWork):
         outputs: Sequence[torch.Tensor],
         name: str,
         root: int = -1,
-        write_backs: DeferredWriteBacks = _NO_WRITE_BACKS,
     ) -> None:
         super().__init__()
         self._op = op
         self.outputs = outputs
         self._name = name
         self._root = root
-        self._write_backs = write_backs
 
     @profiled_wait
     def wait(self, timeout: Duration | None = None) -> bool:
@@ -283,7 +280,7 @@ class FrogWork(GroupWork):
             self._op.wait(seconds if seconds is None or seconds > 0 else None)
         except PlainError as error:
             raise to_torch_error(error) from None
-        self._write_backs.run()
+        run_deferred_write_backs(self.outputs)
         return True
 
     @property
@@ -296,7 +293,7 @@ class FrogWork(GroupWork):
 
     def is_completed(self) -> bool:
         is_done = self._op.is_done()
-        self._write_backs.run()
+        run_deferred_write_backs(self.outputs)
         return is_done
 
     def is_success(self) -> bool:

@@ -250,6 +250,10 @@ def receive_in_the_background(rank: int, store: Path) -> dict[str, Any]:
     all_reduce("poll", lambda work: work.is_completed())
     all_reduce("barrier", lambda _: dist.barrier())
     all_reduce("future", lambda work: torch.futures.wait_all([work.get_future()]))
+    other_group = dist.new_group()
+    all_reduce("another group", lambda _: dist.barrier(other_group))
+    with ThreadPoolExecutor(1) as thread:  # it would abort the process if it copied the result
+        all_reduce("thread", lambda work: (thread.submit(dist.barrier).result(), work.wait()))
     received = torch.zeros(1, device=where)
     works = [dist.irecv(received, 1 - rank), dist.isend(torch.full((1,), 2.0, device=where), 1 - rank)]
     results["irecv"] = all([work.wait() for work in works]) and received.item()
@@ -259,4 +263,7 @@ def receive_in_the_background(rank: int, store: Path) -> dict[str, Any]:
 
 def test_the_caller_copies_results_to_a_single_threaded_device(members: Members, tmp_path: Path) -> None:
     results = run(members, *(partial(receive_in_the_background, rank, tmp_path / "store") for rank in (0, 1)))
-    assert results == [dict.fromkeys(["wait", "poll", "barrier", "future", "irecv"], 2)] * 2
+    assert (
+        results
+        == [dict.fromkeys(["wait", "poll", "barrier", "future", "another group", "thread", "irecv"], 2)] * 2
+    )
