@@ -197,7 +197,6 @@ class TrainingLoop(ABC):
         except BaseException:
             self.source.close()
             raise
-        member.log(f"This member trains on {describe_devices(self._model.parameters())}.")
         self._loader = ScreenedLoader(self.source, member)
         self.feed = BatchFeed(self._loader, self.plan.batcher, self._seed)
         self._signals = signals = SignalGuard(member)
@@ -207,6 +206,7 @@ class TrainingLoop(ABC):
         try:
             self.is_running = True
             signals.install()
+            member.log(f"This member trains on {describe_devices(self._model.parameters())}.")
             # A backward pass in a device thread could not be interrupted while it waits for other members.
             with torch.autograd.set_multithreading_enabled(False):
                 for batch in self._iterate():

@@ -124,6 +124,7 @@ class TeamMember:
         self._fetcher = StateFetcher(driver)
         self._group: GroupHandle | None = None
         self._saved = start.position  # the position of the last checkpoint
+        self._is_save_due = False
         self._retried_internal_error = False
         self.exchange_s = 0.0
         self.finishers: list[MemberInfo] = []
@@ -294,8 +295,9 @@ class TeamMember:
         checkpoint = self._checkpoint
         # A checkpoint from before two runs merged would be refused as another run's, so it is replaced.
         merged = self._saved.origin not in ("", position.origin)
-        if checkpoint is not None and (checkpoint.is_due(position.step) or merged):
-            self._save(self._handoff.call(self._donor.snapshot))
+        self._is_save_due |= checkpoint is not None and (checkpoint.is_due(position.step) or merged)
+        if self._is_save_due:
+            self._handoff.submit(self._save_if_stable)  # waiting for it would hold up DiLoCo's exchanges
         self.on_publish()
         self._donor.yield_to_joining_members(self.exchange_s)
 
@@ -383,8 +385,13 @@ class TeamMember:
             self._save(snapshot)
         return snapshot is not None
 
+    def _save_if_stable(self) -> None:
+        if self._is_save_due and (snapshot := self._donor.snapshot_if_stable()) is not None:
+            self._save(snapshot)
+
     def _save(self, snapshot: Content) -> None:
         assert self._checkpoint is not None
+        self._is_save_due = False
         changes: dict[str, Any] = {"bad_samples": self.bad_samples} if self.bad_samples else {}
         if self._machine.roster.status.done and self.stop_request == StopRequest.FINISH:
             changes["stopped_with"] = (

@@ -457,3 +457,28 @@ def test_a_scripts_own_state_returns_to_the_device(members: Members, tmp_path: P
         results.append(member.error or member.value)
     assert "Loaded the checkpoint for step 2" in member.log
     assert results[2] == results[0]
+
+
+def pause_with_diloco(pauses: bool, directory: Path) -> None:
+    """One member pauses, as for a validation, until the other has seen several more exchanges."""
+    where = select("gpu")
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(8, 8).requires_grad_(False), nn.Linear(8, 1)).to(where)
+    optimizer = torch.optim.SGD(model[1].parameters(), foreach=False)
+    checkpoint = Checkpoint(directory / str(pauses), steps=1)
+    team = Team(model, optimizer, exchange=DiLoCo(model, every=2, quorum=1), checkpoint=checkpoint)
+    for x in team.batches(ROWS, 8, epochs=10_000):
+        team.backward(model(x.to(where)).square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+        if pauses and team.size == 2:
+            member = team._loop.member
+            target = member.position.step + 5
+            wait_until(lambda: member.position.step >= target, "more exchanges")  # noqa: B023
+            team.stop()
+
+
+def test_a_due_checkpoint_does_not_hold_up_diloco(members: Members, tmp_path: Path) -> None:
+    team = members.start(*(partial(pause_with_diloco, pauses, tmp_path) for pauses in (True, False)))
+    members.finish()
+    assert [(member.error, member.process.returncode) for member in team] == [(None, 0)] * 2

@@ -155,6 +155,7 @@ class Donor:
         driver = self._driver
         started_at = time.monotonic()
         while self._needed_after and time.monotonic() - started_at < driver.timeout_s:
+            self._handoff.serve()  # the joining member may be asking for the state again
             with driver.lock:
                 joining = driver.machine.roster.teammates(TeamPhase.JOINING)
             with self._changed:
