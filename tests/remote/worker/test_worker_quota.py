@@ -45,7 +45,7 @@ def fill_cache(world, machine):
     for age, name in enumerate(("old", "recent")):
         data = shares(world, name)
         world.run_job(machine, {}, shares=data)
-        os.utime(next(machine.directory.glob(f"checkouts/{data[0].digest}-*")), (age, age))
+        os.utime(next(machine.directory.glob(f"checkouts/{data[0].digest[:12]}-*")), (age, age))
 
 
 def start(world, machine, **fields):
