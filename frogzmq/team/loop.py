@@ -31,7 +31,7 @@ from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
 from frogzmq.team.metrics import MetricLog, heartbeat_means, means
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.setups import make_setup
-from frogzmq.team.scaler import LossScaling, find_enabled_scaler
+from frogzmq.team.scaler import LossScaling
 from frogzmq.team.schedule import Spans
 from frogzmq.team.signals import SignalGuard
 from frogzmq.team.state.shared import SharedState
@@ -97,8 +97,7 @@ class TrainingLoop(ABC):
         self.source = plan.batcher.source
         self._model = model = plan.state.model
         self._devices = {each.device for each in model.parameters() if not each.is_cpu}
-        self._scaler = find_enabled_scaler(plan.state.parts.values())
-        self._loss_scaling = LossScaling(self._scaler)
+        self._loss_scaling = LossScaling(plan.state.parts.values())
         self._metrics = MetricLog()
         self._accumulator = Accumulator(model, 0, 1.0)
         self._is_last_part = True
@@ -224,6 +223,7 @@ class TrainingLoop(ABC):
         finally:
             self.is_running = False
             self._batch = None
+            self._loss_scaling.close()
             if os.getpid() == pid:  # a forked child, such as a DataLoader worker, is not a member
                 self._close(signals, clean, reason)
 
@@ -274,8 +274,7 @@ class TrainingLoop(ABC):
     ) -> Any:
         """Return what the loop receives for ``batch``. ``upcoming`` forecasts the following local batches."""
         self.loaded = batch.spans
-        if batch.spans:  # an idle member still runs its scaler's step
-            self._loss_scaling.start_step()
+        self._loss_scaling.start_step()
         accumulator = Accumulator(self._model, schedule.count(batch.spans), weight_per_sample)
         self._accumulator = accumulator
         self.feed.start(batch, upcoming)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import cache, wraps
 from typing import Any
 
@@ -12,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
-_last_used: weakref.WeakValueDictionary[int, GradScaler] = weakref.WeakValueDictionary()  # by thread
+logger = logging.getLogger("frogzmq")
 
 
 def find_enabled_scaler(objects: Iterable[Any]) -> GradScaler | None:
@@ -20,49 +21,70 @@ def find_enabled_scaler(objects: Iterable[Any]) -> GradScaler | None:
     return next((scaler for scaler in scalers if scaler.is_enabled()), None)
 
 
+class _Observers(threading.local):
+    def __init__(self) -> None:
+        self.all: weakref.WeakSet[LossScaling] = weakref.WeakSet()
+
+
+_observers = _Observers()
+
+
 @cache
-def _observe_scalers() -> None:
-    """Record which scaler each thread calls. After a plain ``backward()``, nothing else reveals that."""
-    scale = GradScaler.scale
+def _observe(method: str, notify: Callable[[LossScaling, GradScaler, Any], None]) -> None:
+    """Report a method's calls to this thread's loops. Nothing else reveals a scaler to them."""
+    original = getattr(GradScaler, method)
 
-    @wraps(scale)
-    def record_and_scale(self: GradScaler, outputs: Any) -> Any:
-        if self.is_enabled():
-            _last_used[threading.get_ident()] = self
-        return scale(self, outputs)
+    @wraps(original)
+    def notify_and_call(self: GradScaler, *args: Any, **kwargs: Any) -> Any:
+        for observer in list(_observers.all) if self.is_enabled() else ():
+            notify(observer, self, args[0] if args else kwargs.get("optimizer"))
+        return original(self, *args, **kwargs)
 
-    GradScaler.scale = record_and_scale  # type: ignore[method-assign]
+    setattr(GradScaler, method, notify_and_call)
 
 
 class LossScaling:
     """Recognizes a loss that the script has scaled, and scales any other with the team's scaler.
 
-    The script may use a scaler that the team was not given, as it must with DiLoCo. Such an *unshared*
-    scaler can have another scale on each member, or be disabled on some. Gradients are therefore exchanged
-    unscaled.
+    The script may use a scaler that is not among the team's ``parts``, as it must with DiLoCo. Such an
+    *unshared* scaler can have another scale on each member, or be disabled on some. Gradients are therefore
+    exchanged unscaled.
     """
 
-    def __init__(self, scaler: GradScaler | None) -> None:
-        _observe_scalers()
-        self._scaler = scaler
-        self.start_step()
+    def __init__(self, parts: Collection[Any]) -> None:
+        self.shared = find_enabled_scaler(parts)
+        self._parts = parts
+        self._used: list[GradScaler] = []  # those that have scaled a loss in this step, with the latest last
+        self._stepping: GradScaler | None = None  # the last one that was given the team's optimizer
+        self._on_unscale: Callable[[GradScaler], None] | None = None
+        self._has_warned = False
+
+    def start_step(self) -> None:
+        self._used = []
+        self._on_unscale = None
+        if self.shared is None:
+            _observe("scale", LossScaling._note_scale)
+            _observe("unscale_", LossScaling._note_unscale)
+            _observe("step", LossScaling._note_unscale)
+            _observers.all.add(self)
+
+    def close(self) -> None:
+        _observers.all.discard(self)
+        self._on_unscale = None
+
+    def _note_scale(self, scaler: GradScaler, _: object) -> None:
+        self._used = [*(each for each in self._used if each is not scaler), scaler]
+
+    def _note_unscale(self, scaler: GradScaler, optimizer: object) -> None:
+        if any(optimizer is part for part in self._parts):
+            self._stepping = scaler
+            callback, self._on_unscale = self._on_unscale, None
+            if callback is not None:
+                callback(scaler)
 
     @property
     def _unshared(self) -> GradScaler | None:
-        return _last_used.get(self._thread) if self._scaler is None else None
-
-    @property
-    def has_scaler(self) -> bool:
-        return self._scaler is not None or self._unshared is not None
-
-    def initialize(self, device: torch.device) -> None:
-        """Prepare the scaler for a step without a loss. It creates its scale when it first scales one."""
-        if self._scaler is not None:
-            self._scaler.scale(torch.zeros((), device=device))
-
-    def start_step(self) -> None:
-        self._thread = threading.get_ident()  # autograd's threads may call the other methods
-        _last_used.pop(self._thread, None)
+        return self._stepping if self._stepping in self._used else next(reversed(self._used), None)
 
     def unshared_scale(self) -> float:
         """Return the factor in this member's gradients that does not come from the team's scaler."""
@@ -73,12 +95,46 @@ class LossScaling:
         if (scaler := self._unshared) is not None:
             scaler.update(scaler.get_scale() * scaler.get_backoff_factor())
 
+    def initialize(self, device: torch.device) -> None:
+        """Prepare the scaler for a step without a loss. It creates its scale when it first scales one."""
+        if self.shared is not None:
+            self.shared.scale(torch.zeros((), device=device))
+
+    def prepare_result(self, prepare: Callable[[float], None], device: torch.device, has_loss: bool) -> None:
+        """If a scaler handles this step, call ``prepare`` with the factor that the team's gradients need.
+
+        In a step without a loss, an unshared scaler shows itself only when it is about to unscale them.
+        """
+        assumed, scale = self._unshared, self.unshared_scale()
+        is_known = self.shared is not None or assumed is not None
+
+        def on_unscale(scaler: GradScaler) -> None:
+            if not has_loss:
+                scaler.scale(torch.zeros((), device=device))
+            elif scaler is not assumed and scaler.get_scale() != scale:
+                self._warn_about_unknown_scaler()
+            if not is_known:
+                prepare(1.0 if has_loss else scaler.get_scale())
+
+        if is_known:
+            prepare(scale)
+        self._on_unscale = on_unscale
+
+    def _warn_about_unknown_scaler(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "The team did not see the optimizer's GradScaler scale this step's loss, so the step is "
+                "wrong if members have different scales. Call `scaler.scale(loss).backward()` in one "
+                "expression, or pass the scaler to Team."
+            )
+
     def scaled_and_unscaled(self, loss: Tensor) -> tuple[Tensor, Tensor]:
         factor = _last_factor(loss)
-        scaler = self._scaler or self._unshared
-        if factor is not None and scaler is not None and factor.item() == scaler.get_scale():
+        scalers = self._used if self.shared is None else [self.shared]
+        if factor is not None and any(factor.item() == scaler.get_scale() for scaler in scalers):
             return loss, loss.detach() / factor
-        return (loss if self._scaler is None else self._scaler.scale(loss)), loss
+        return (loss if self.shared is None else self.shared.scale(loss)), loss
 
 
 def _last_factor(loss: Tensor) -> Tensor | None:

@@ -144,7 +144,7 @@ def test_qlora_accepts_another_vector_width_and_names_a_different_bf16(members, 
     (refused,) = members.start(partial(member, bf16=True))
     members.finish(refused)
     assert refused.error.startswith("Mismatch")
-    assert "precision is bfloat16 here, but float32 there (with a Trainer, give all" in refused.error
+    assert "precision is bfloat16 here, but float32 there (give all" in refused.error
     assert "the same bf16=" in refused.error
     (second,) = members.start(partial(member, shift=1.0), prefix=OTHER_CPU)
     members.finish()

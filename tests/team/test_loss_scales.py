@@ -85,3 +85,74 @@ def test_a_scaler_backs_off_until_its_member_contributes(scripted, other):
     used = [len(indices) for _, indices, _ in gpu.notes]
     assert used == ([0, 0, 6] if other else [6, 6, 6]) + [12] * 5
     assert gpu.value == second.value == pytest.approx(single_process(gpu), abs=1e-6)
+
+
+def train_in_micro_batches(scale, *, skipped_step=None, whole=False):
+    model, optimizer = make_model()
+    scaler = torch.amp.GradScaler("cpu", scale or 1, enabled=bool(scale))
+    team = Team(model, optimizer)
+    for parts in team.batches(ROWS, 12, micro_batch_size=6, whole_batches=whole):
+        for x in parts:
+            if team.step != skipped_step:
+                scaler.scale(model(x).square().mean()).backward()
+        scaler.unscale_(optimizer)
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+        note((team.step, team.global_indices, scaler.get_scale()))
+    return values_of(model)
+
+
+@pytest.mark.parametrize("steps", [(0, None), (3, None), (3, 3)], ids=["first", "later", "both"])
+def test_a_member_that_computes_no_loss_gets_scaled_gradients(scripted, steps):
+    scripts = [partial(train_in_micro_batches, 1024.0, skipped_step=step) for step in steps]
+    for member in scripted.run(*scripts):
+        assert member.value == pytest.approx(single_process(member), abs=1e-6)
+        assert "downloaded" not in member.log
+
+
+def test_a_member_replays_steps_before_its_scaler_has_seen_a_loss(scripted):
+    (first,) = scripted.start(partial(train_in_micro_batches, None, whole=True))
+    scripted.run_to(2)
+    late = scripted.join(partial(train_in_micro_batches, 1024.0, whole=True))
+    scripted.finish()
+    assert late.value == first.value == pytest.approx(single_process(first), abs=1e-6)
+    assert "downloaded" not in late.log  # it replayed all steps, and ended with the same bits
+
+
+def train_with_two_scalers(own_scale, other_scale):
+    model, optimizer = make_model()
+    scaler, other = (
+        torch.amp.GradScaler("cpu", each, growth_interval=1) for each in (own_scale, other_scale)
+    )
+    team = Team(model, optimizer)
+    for x in team.batches(ROWS, 12):
+        loss = scaler.scale(model(x).square().mean())
+        other.scale(torch.ones(()))
+        loss.backward()
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+        note((team.step, team.global_indices, scaler.get_scale()))
+    return values_of(model)
+
+
+def test_the_scaler_of_another_model_is_told_apart(scripted):
+    for member in scripted.run(*(partial(train_with_two_scalers, each, each) for each in (4.0, 1024.0))):
+        assert member.value == pytest.approx(single_process(member), abs=1e-6)
+        assert "GradScaler" not in member.log
+    (alone,) = scripted.run(partial(train_with_two_scalers, 4.0, 1024.0))
+    assert alone.log.count("did not see the optimizer's GradScaler") == 1
+
+
+def train_with_a_shared_scaler(enabled):
+    model, optimizer = make_model()
+    team = Team(model, optimizer, torch.amp.GradScaler("cpu", enabled=enabled))
+    for _ in team.batches(ROWS, 48):
+        pass
+
+
+def test_a_shared_scaler_that_one_member_has_disabled_is_refused_with_advice(scripted):
+    first, second = scripted.run(*(partial(train_with_a_shared_scaler, each) for each in (True, False)))
+    assert first.error is None
+    assert "(to use a GradScaler on only some members, do not pass it to Team)" in second.error

@@ -473,6 +473,6 @@ def test_a_scaler_on_only_one_member_is_explained_by_fp16():
         for parts in ({}, {"scaler": torch.amp.GradScaler("cpu")})
     )
     assert setups.differences(scaled, plain)[0] == (
-        "the training precision is float32 with a GradScaler here, but float32 there (with a Trainer, give "
-        "all members the same bf16= and fp16=)"
+        "the training precision is float32 with a GradScaler here, but float32 there (give "
+        "all members the same bf16= and fp16=, or the same mixed_precision= or precision=)"
     )

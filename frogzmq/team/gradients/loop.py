@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from functools import partial
 from typing import Any, cast
 
 from frogzmq.client.group import GroupHandle
@@ -253,12 +254,20 @@ class GradientLoop(TrainingLoop):
             self.loss = self._accumulator.mean_loss()
         elif not result["updates"]:  # the team skipped this step, but this loop will run the optimizer
             self._diverged = True
-        if result is not None and not result["gradients"] and self._loss_scaling.has_scaler:
-            self._replica.fill_gradients_with_nan()  # a scaler needs gradients, and skips the step for these
+        if result is not None:
+            prepare = partial(self._prepare_for_scaler, bool(result["gradients"]))
+            device = next(self._model.parameters()).device
+            self._loss_scaling.prepare_result(prepare, device, has_loss=bool(self._accumulator.passes))
         if self._diverged:
             self._diverged = False
             self.member.notify(events.StateDiverged())
         self._seed("team", self.position.step)
+
+    def _prepare_for_scaler(self, has_gradients: bool, scale: float) -> None:
+        if not has_gradients:
+            self._replica.fill_gradients_with_nan()  # a scaler needs gradients, and skips the step for these
+        elif scale != 1:
+            scale_gradients(self._model, scale)
 
     # --------------------------------------------------------------------------------------- the result
     def _obtain_result(self, skipped: bool) -> StepResult | None:
@@ -285,8 +294,6 @@ class GradientLoop(TrainingLoop):
             return None
         result = cast(StepResult, content.value)
         self._replica.apply(result["gradients"], result["buffers"])
-        if (scale := self._loss_scaling.unshared_scale()) != 1:  # the script's scaler will divide by it
-            scale_gradients(self._model, scale)
         self.counted = result["counted"]
         self.skipped = result["skipped"]
         self.loss = result["loss"]
@@ -322,7 +329,13 @@ class GradientLoop(TrainingLoop):
             unit /= self._loss_scaling.unshared_scale()
             estimate = max(sum(shares), 1) * steps.weight_per_sample
             self._exchange = GradientExchange(
-                self._replica, steps.group, self._quantizer, shares, unit, estimate, self._scaler is None
+                self._replica,
+                steps.group,
+                self._quantizer,
+                shares,
+                unit,
+                estimate,
+                self._loss_scaling.shared is None,
             )
         return self._exchange
 

@@ -38,7 +38,10 @@ _DIGESTS_PER_FIELD = 16
 _SCALED_DIGESTS_PER_FIELD = 8
 _RANDOM_ADVICE = "random weights need the same seed and the same kind of CPU and system"
 _QUANTIZED_ADVICE = "if their devices quantize differently, load a model that was saved after quantization"
-_ADVICE = {PRECISION: " (with a Trainer, give all members the same bf16= and fp16=)"}  # by field
+_ADVICE = {  # by the last part of a field's name
+    PRECISION: " (give all members the same bf16= and fp16=, or the same mixed_precision= or precision=)",
+    "enabled": " (to use a GradScaler on only some members, do not pass it to Team)",
+}
 _NUMBER = re.compile(r"\d+")
 
 
@@ -199,7 +202,7 @@ def differences(ours: Setup, theirs: Setup, ignored: Sequence[str] = ()) -> list
     """Describe each field that both setups have and in which they differ."""
     found = _frozen_differences(ours, theirs) + [
         f"{field_label(name, ours.settings)} is {value} here, but {theirs.settings[name]} there"
-        + _ADVICE.get(name, "")
+        + _ADVICE.get(name.rpartition(".")[2], "")
         for name, value in ours.settings.items()
         if theirs.settings.get(name, value) != value and not (name in ignored or _is_frozen(name))
     ]

@@ -36,7 +36,7 @@ class Rank(NamedTuple):
         actual, expected = actual.detach().cpu().double(), expected.detach().double()
         difference = float((actual - expected).abs().max() / expected.abs().max())
         if self.number == 0 and not difference <= tolerance:
-            raise WrongResult(f"{name} differs from the CPU's by {difference:.3g} of its largest value.")
+            raise WrongResult(f"{name} differs from the CPU's by {difference:.2%} of its largest value.")
         return difference
 
 
