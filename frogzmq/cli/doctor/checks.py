@@ -183,7 +183,8 @@ def _check_disks(runtime: Path | None) -> Iterator[Finding]:
     for disk in {disk.mount: disk for disk in map(space.measure, (directory, hosts.path))}.values():
         free_text = f"{format_bytes(disk.free)} free of {format_bytes(disk.total)}"
         if disk.full:
-            fix = f"Free some space on it. {system.advice().disk_usage}"
+            usage = "`quota -s` shows the quota." if disk.over_quota else system.advice().disk_usage
+            fix = f"Free some space on it. {usage}"
             yield Finding("bad", f"No peer can start: {disk}.", fix)
         elif disk.free < MIN_DISK_BYTES:
             yield Finding(

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.files import describe_os_error, expand_path
+from frogzmq.files import describe_os_error, disk_of, expand_path
 from frogzmq.platform import files
 from frogzmq.remote import accelerators, environments, huggingface
 from frogzmq.remote.names import join_names
@@ -46,9 +46,11 @@ class Resources:
         self._counts: dict[frozenset[tuple[str, str]], Future[int]] = {}
 
     def evict(self) -> bool:
-        """Free some disk space by evicting what no job uses. Return False if nothing is left to evict."""
-        shrink_environments = partial(environments.shrink, self.environments_dir)
-        for shrink in (self.checkouts.shrink, shrink_environments, self.store.shrink):
+        """Free space on the worker's disk by evicting what no job uses. Return False if nothing is left."""
+        caches = [self.checkouts.shrink, partial(environments.shrink, self.environments_dir)]
+        if disk_of(self.store.directory).mount == disk_of(self.directory).mount:
+            caches.append(self.store.shrink)
+        for shrink in caches:
             with suppress(FrogError, OSError):
                 if shrink():
                     return True

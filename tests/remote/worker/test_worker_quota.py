@@ -13,7 +13,8 @@ from support.virtual_workers import World
 from frogzmq.errors import ConfigError, StoreFull
 from frogzmq.remote import environments
 from frogzmq.remote.dependencies.installer import Installation
-from frogzmq.remote.worker import spare_space, storage
+from frogzmq.remote.worker import spare_space, storage, workspace
+from frogzmq.store.importing import add_path
 from frogzmq.wire import launch
 from frogzmq.wire.launch import JobState, Share
 
@@ -125,3 +126,14 @@ def test_the_oldest_unused_environment_is_evicted_if_uv_lacks_space(world, machi
         start(world, machine)
     assert machine.processes is not None
     assert [entry.exists() for entry in (held, old, recent)] == [True, False, True]
+
+
+@pytest.mark.parametrize("is_on_another_disk", [False, True])
+def test_only_a_store_on_the_full_disk_is_evicted(tmp_path, monkeypatch, is_on_another_disk):
+    resources = workspace.Resources(tmp_path / "worker", tmp_path / "runtime", {})
+    with resources.store as store:
+        digest = add_path(store, write_tree(tmp_path / "data", {"a": b"1"}), copy=True).digest
+        disks = {store.directory: "/scratch"} if is_on_another_disk else {}
+        monkeypatch.setattr(workspace, "disk_of", lambda path: Mock(mount=disks.get(path, "/home")))
+        assert resources.evict() != is_on_another_disk
+        assert (store.entry(digest) is not None) == is_on_another_disk
