@@ -4,8 +4,9 @@ Commands and trainers open the store themselves, but may not know the settings f
 started with. The peer therefore records its store settings in its state directory.
 
 SQLite's write-ahead log works only within one machine, but several may read the same ``store_dir`` setting.
-The first one claims that directory, with any store that is already there, by creating ``owner/MACHINE``.
-Each of the others has its store in ``machines/MACHINE``.
+The first one claims that directory, with any store that is already there, by creating ``owner/MACHINE``. It
+leaves that to another machine if only that one's record names the directory. Each of the others has its store
+in ``machines/MACHINE``.
 """
 
 from __future__ import annotations
@@ -19,10 +20,11 @@ from typing import NamedTuple
 
 from frogzmq.config import PeerConfig, load_config, locate_runtime_dir, state_dir
 from frogzmq.errors import ConfigError
-from frogzmq.files import read_json, write_atomic
+from frogzmq.files import DISK_FULL_ERRNOS, read_json, write_atomic
 from frogzmq.platform.files import make_private_dir, remove_tree
 from frogzmq.runtime.directories import is_listening, lasting_machine_name, other_state_dirs
 from frogzmq.store import space
+from frogzmq.store.index import INDEX_NAME, write_error
 
 FORMAT = 1
 RECORD_NAME = "store.json"
@@ -42,17 +44,36 @@ class StoreSettings(NamedTuple):
 
     def private_dirs(self) -> list[Path]:
         """Return the other directories that must never be shared: keys, and the files of other machines."""
-        is_guest = self.directory.parent.name == _MACHINES and (self.directory.parents[1] / _OWNER).is_dir()
+        is_guest = self.directory.parent.name == _MACHINES and any(
+            os.path.exists(self.directory.parents[1] / name) for name in (_OWNER, INDEX_NAME)
+        )
         store_dir = self.directory.parents[1] if is_guest else self.directory
         return [self.state_dir / "keys", store_dir, *other_state_dirs(self.state_dir)]
 
 
 def _own_part(store_dir: Path, state: Path) -> Path:
     machine = lasting_machine_name(state)
-    with suppress(OSError):  # the store reports an unusable directory when it is opened
-        if not (store_dir / _OWNER).exists():
+    separate = store_dir / _MACHINES / machine
+    is_decided = os.path.exists(store_dir / _OWNER) or os.path.exists(separate)
+    if not (is_decided or _was_used_only_by_others(store_dir, state)):
+        try:
             space.with_reserve(store_dir, lambda: _claim(store_dir, machine))
-    return store_dir if os.path.exists(store_dir / _OWNER / machine) else store_dir / _MACHINES / machine
+        except OSError as error:  # the store reports an unusable directory when it is opened
+            if error.errno in DISK_FULL_ERRNOS and os.path.exists(store_dir / INDEX_NAME):
+                raise write_error(store_dir, error) from None  # an empty store would hide the existing one
+    return store_dir if os.path.exists(store_dir / _OWNER / machine) else separate
+
+
+def _was_used_only_by_others(store_dir: Path, state: Path) -> bool:
+    def has_used(each: Path) -> bool:
+        with suppress(ConfigError, KeyError, TypeError):
+            return (
+                Path(read_json(each / RECORD_NAME, "record of the store's settings")["directory"])
+                == store_dir
+            )
+        return False
+
+    return not has_used(state) and any(map(has_used, other_state_dirs(state)))
 
 
 def _claim(store_dir: Path, machine: str) -> None:

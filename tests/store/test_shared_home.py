@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import errno
+import json
 import shutil
 import sys
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from support.faulty_disk import FaultyDisk, crashes
@@ -14,7 +17,7 @@ from support.stores import write_tree
 
 from frogzmq.config import PeerConfig
 from frogzmq.daemon.build import _build_arena
-from frogzmq.errors import ConfigError
+from frogzmq.errors import ConfigError, StoreFull
 from frogzmq.runtime.directories import default_state_dirs
 from frogzmq.store.checkout import list_files
 from frogzmq.store.disk import Store
@@ -119,3 +122,28 @@ def test_each_machine_has_its_own_arena(tmp_path):
                 arena = _build_arena(PeerConfig(arena_dir=str(tmp_path / "shared")), tmp_path / host)
             stack.callback(arena.close)
         assert len(list(tmp_path.glob("shared/*/frogzmq-*"))) == 2
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems have local state directories")
+def test_the_machine_whose_peer_has_used_the_store_keeps_it(store_dir):
+    with on_host("a"):
+        state = default_state_dirs({"XDG_STATE_HOME": str(store_dir.parent)})[0]
+    write_tree(state, {"store.json": json.dumps({"format": 1, "directory": str(store_dir)}).encode()})
+    assert contents(open_on("b", store_dir)) == {}
+    assert contents(open_on("a", store_dir)) == RELEASED
+
+
+def test_a_full_disk_does_not_hide_the_existing_store(store_dir, monkeypatch):
+    with monkeypatch.context() as full:
+        full.setattr(Path, "touch", Mock(side_effect=OSError(errno.EDQUOT, "Disk quota exceeded")))
+        with pytest.raises(StoreFull, match="quota"):
+            open_on("a", store_dir)
+    assert contents(open_on("a", store_dir)) == RELEASED
+
+
+def test_a_machine_keeps_its_separate_store_if_the_owner_is_gone(store_dir, tmp_path):
+    open_on("a", store_dir).close()
+    with open_on("b", store_dir) as store:
+        add_path(store, write_tree(tmp_path / "b", {"b": b"1"}), name="b", copy=True)
+    shutil.rmtree(store_dir / "owner")
+    assert list(contents(open_on("b", store_dir))) == ["b"]
