@@ -27,7 +27,7 @@ import re
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -125,6 +125,15 @@ class CheckpointFiles:
             return np.fromfile(self.chunk_path(digest), np.uint8)
         except OSError:
             return None
+
+    def read_renamed_chunks(self, digests: Collection[str]) -> dict[str, NDArray[np.uint8]]:
+        """Return those of the chunks that pruning has renamed and not yet restored, unverified."""
+        found = {}
+        with suppress(OSError):
+            for path in self._chunk_directory.iterdir():
+                if path.stem in digests and _RENAMED_CHUNK.fullmatch(path.name):
+                    found[path.stem] = np.fromfile(path, np.uint8)
+        return found
 
     def load(self, read: Callable[[StateManifest], T | None]) -> T | None:
         """Load the newest intact checkpoint, or return None if there is none. Needs no write access.
@@ -297,9 +306,10 @@ class CheckpointFiles:
         Without a file lock, such a chunk may belong to the unfinished save of an earlier release, which has
         no pending manifest. Pass ``previously_used`` then. Any other chunk is deleted only once it is old.
         """
+        paths = list(self._chunk_directory.iterdir())  # first, so that the chunks of later saves are left out
         needed = self._needed_chunks()
         renamed = []
-        for path in list(self._chunk_directory.iterdir()):
+        for path in paths:
             if _RENAMED_CHUNK.fullmatch(path.name):
                 renamed.append(path)
             elif _CHUNK_NAME.fullmatch(path.name) and path.name not in needed:

@@ -141,3 +141,10 @@ def test_a_chunk_that_another_machine_has_pruned_is_written_again(tmp_path, monk
         stale.setattr(Path, "exists", lambda path: True)  # an NFS client caches this for up to a minute
         save("a", a, 4, 1)
     assert_intact(tmp_path)
+
+
+def test_a_checkpoint_loads_if_a_machine_died_before_it_restored_a_renamed_chunk(tmp_path):
+    save("a", Checkpoint(tmp_path), 1, 7)
+    (chunk,) = (tmp_path / "chunks").iterdir()
+    chunk.rename(chunk.with_suffix(".0123abcd"))
+    assert Checkpoint(tmp_path).load().value == [torch.tensor(7)]

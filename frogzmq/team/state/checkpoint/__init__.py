@@ -40,6 +40,8 @@ def _load_newest(files: CheckpointFiles) -> Content | None:
     def read(manifest: StateManifest) -> Content | None:
         assembly = Assembly([manifest])
         assembly.fill(files.read_chunk)
+        if assembly.missing:
+            assembly.fill(files.read_renamed_chunks(assembly.missing).get)
         return None if assembly.missing else assembly.contents()[0]
 
     return files.load(read)
