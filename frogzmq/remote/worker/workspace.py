@@ -47,7 +47,10 @@ class Resources:
 
     def evict(self) -> bool:
         """Free space on the worker's disk by evicting what no job uses. Return False if nothing is left."""
-        caches = [self.checkouts.shrink, partial(environments.shrink, self.environments_dir)]
+        caches: list[Callable[[], bool]] = [
+            self.checkouts.shrink,
+            partial(environments.shrink, self.environments_dir),
+        ]
         if disk_of(self.store.directory).mount == disk_of(self.directory).mount:
             caches.append(self.store.shrink)
         for shrink in caches:
