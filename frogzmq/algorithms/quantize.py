@@ -72,7 +72,11 @@ def _encode(blocks: Tensor, bits: int, rows: Tensor) -> None:
         low, high = codes.add_(8).view(torch.uint8).chunk(2, 1)
         torch.add(low, high, alpha=16, out=rows[:, :-4])
     rows[:, -4:] = scale.view(torch.uint8)
-    blocks.sub_(scaled.copy_(levels).mul_(scale)).nan_to_num_(0.0, 0.0, 0.0)
+    blocks.sub_(scaled.copy_(levels).mul_(scale))
+    if blocks.is_cpu:
+        blocks.nan_to_num_(0.0, 0.0, 0.0)
+    else:  # before macOS 15, the in-place operator does nothing to a view with an offset
+        blocks.copy_(blocks.nan_to_num(0.0, 0.0, 0.0))
 
 
 def _levels(codes: Tensor) -> Tensor:

@@ -24,6 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import frogzmq
 from frogzmq import hooks
+from frogzmq.algorithms import quantize
 from frogzmq.backend.buffers import output_buffers
 from frogzmq.diloco import DiLoCo
 from frogzmq.tensors import staging
@@ -267,3 +268,14 @@ def test_the_caller_copies_results_to_a_single_threaded_device(members: Members,
         results
         == [dict.fromkeys(["wait", "poll", "barrier", "future", "another group", "thread", "irecv"], 2)] * 2
     )
+
+
+def quantize_an_overflow() -> list[bool]:
+    where = device.register(like_mps=True)
+    blocks = torch.full((2, quantize.BLOCK), torch.inf).to(where)
+    quantize._encode(blocks[1:], 8, torch.empty(1, quantize.BLOCK + 4, dtype=torch.uint8, device=where))
+    return blocks.isfinite().all(1).tolist()
+
+
+def test_an_overflow_leaves_no_quantization_error_on_mps(members: Members) -> None:
+    assert run(members, quantize_an_overflow) == [[False, True]]

@@ -306,7 +306,8 @@ def _dispatch(function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     if function._schema.name.endswith("_") and function._schema.is_mutable:
         if torch.Tag.inplace_view in function.tags:
             raise NotImplementedError(f"{NAME} cannot change a tensor's shape in place: {function}.")
-        stream.enqueue(kernel)
+        if not (State.like_mps and function is aten.nan_to_num_.default and args[0].storage_offset()):
+            stream.enqueue(kernel)  # before macOS 15, that one changes only a temporary copy
         if "generator" in kwargs:  # random numbers are determined when the kernel is launched
             stream.execute(stream.queued)
         return args[0] if function._schema.returns else None
