@@ -97,7 +97,9 @@ class TrainingLoop(ABC):
         self.source = plan.batcher.source
         self._model = model = plan.state.model
         self._devices = {each.device for each in model.parameters() if not each.is_cpu}
-        self._loss_scaling = LossScaling(plan.state.parts.values())
+        self._loss_scaling = LossScaling(
+            plan.state.parts.values(), min(self._devices, key=str, default=torch.device("cpu"))
+        )
         self._metrics = MetricLog()
         self._accumulator = Accumulator(model, 0, 1.0)
         self._is_last_part = True
@@ -293,7 +295,7 @@ class TrainingLoop(ABC):
             accumulator.end_part()
         if not parts:
             self._check_is_current(accumulator)
-            self._loss_scaling.initialize(next(self._model.parameters()).device)
+            self._loss_scaling.initialize()
         if not accumulator.is_complete:  # no backward pass has ended the step
             self._complete_gradient()
 

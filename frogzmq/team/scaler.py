@@ -51,9 +51,10 @@ class LossScaling:
     exchanged unscaled.
     """
 
-    def __init__(self, parts: Collection[Any]) -> None:
+    def __init__(self, parts: Collection[Any], device: torch.device) -> None:
         self.shared = find_enabled_scaler(parts)
         self._parts = parts
+        self._device = device  # of the scale, if no loss has determined that
         self._used: list[GradScaler] = []  # those that have scaled a loss in this step, with the latest last
         self._stepping: GradScaler | None = None  # the last one that was given the team's optimizer
         self._on_unscale: Callable[[GradScaler], None] | None = None
@@ -95,12 +96,12 @@ class LossScaling:
         if (scaler := self._unshared) is not None:
             scaler.update(scaler.get_scale() * scaler.get_backoff_factor())
 
-    def initialize(self, device: torch.device) -> None:
+    def initialize(self) -> None:
         """Prepare the scaler for a step without a loss. It creates its scale when it first scales one."""
         if self.shared is not None:
-            self.shared.scale(torch.zeros((), device=device))
+            self.shared.scale(torch.zeros((), device=self._device))
 
-    def prepare_result(self, prepare: Callable[[float], None], device: torch.device, has_loss: bool) -> None:
+    def prepare_result(self, prepare: Callable[[float], None], *, has_loss: bool) -> None:
         """If a scaler handles this step, call ``prepare`` with the factor that the team's gradients need.
 
         In a step without a loss, an unshared scaler shows itself only when it is about to unscale them.
@@ -110,7 +111,7 @@ class LossScaling:
 
         def on_unscale(scaler: GradScaler) -> None:
             if not has_loss:
-                scaler.scale(torch.zeros((), device=device))
+                scaler.scale(torch.zeros((), device=self._device))
             elif scaler is not assumed and scaler.get_scale() != scale:
                 self._warn_about_unknown_scaler()
             if not is_known:

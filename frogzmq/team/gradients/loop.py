@@ -256,8 +256,7 @@ class GradientLoop(TrainingLoop):
             self._diverged = True
         if result is not None:
             prepare = partial(self._prepare_for_scaler, bool(result["gradients"]))
-            device = next(self._model.parameters()).device
-            self._loss_scaling.prepare_result(prepare, device, has_loss=bool(self._accumulator.passes))
+            self._loss_scaling.prepare_result(prepare, has_loss=bool(self._accumulator.passes))
         if self._diverged:
             self._diverged = False
             self.member.notify(events.StateDiverged())
