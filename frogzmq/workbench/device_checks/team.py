@@ -13,8 +13,10 @@ import torch
 from torch import Tensor
 
 from frogzmq.team.gradients import replica
+from frogzmq.team.gradients.buckets import BucketMemory
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.team import Team
+from frogzmq.tensors.packing import copy_all, host_copies
 from frogzmq.workbench.device_checks.rank import (
     BATCH_SIZE,
     CPU,
@@ -148,11 +150,24 @@ def _resume(rank: Rank, reference: Reference, saved_steps: int) -> None:
             team.stop()
 
 
+def _check_packed_copies(rank: Rank) -> None:
+    """Copy from a bucket's memory to the device and back: one tensor alone, and several at odd offsets."""
+    for dtype in (torch.float16, torch.int64, torch.bool):
+        for sizes in ([4099], [1, 3, 0, 5, 4090]):
+            expected = (torch.arange(sum(sizes)) % 251).to(dtype)
+            parts = BucketMemory().empty(0, sum(sizes), dtype).copy_(expected).split_with_sizes(sizes)
+            on_device = [torch.empty_like(part, device=rank.device) for part in parts]
+            copy_all(zip(on_device, parts, strict=True))
+            returned = torch.cat(list(host_copies(dict(enumerate(on_device))).values()))
+            rank.compare(f"A packed copy in {dtype}", returned, expected)
+
+
 def check_team(rank: Rank) -> str:
     replica.BUCKET_BYTES = 8 * WIDTH * WIDTH  # several buckets, so that copies overlap the backward pass
     if rank.number:
         _join(rank)
         return ""
+    _check_packed_copies(rank)
     reference = Reference(rank)
     joined_at, saved_steps, other_device = _train_until_joined(rank, reference)
     _resume(rank, reference, saved_steps)
