@@ -306,8 +306,7 @@ def _dispatch(function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     if function._schema.name.endswith("_") and function._schema.is_mutable:
         if torch.Tag.inplace_view in function.tags:
             raise NotImplementedError(f"{NAME} cannot change a tensor's shape in place: {function}.")
-        if not (State.like_mps and function is aten.nan_to_num_.default and args[0].storage_offset()):
-            stream.enqueue(kernel)  # before macOS 15, that one changes only a temporary copy
+        stream.enqueue((lambda: None) if _changes_only_a_copy(function, args[0]) else kernel)
         if "generator" in kwargs:  # random numbers are determined when the kernel is launched
             stream.execute(stream.queued)
         return args[0] if function._schema.returns else None
@@ -321,6 +320,11 @@ def _dispatch(function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     if function._schema.is_mutable and "out" in kwargs:
         return kwargs["out"]
     return tree_map_only(Tensor, lambda each: DeviceTensor(each, _indexed(target)), result)
+
+
+def _changes_only_a_copy(function: Any, target: Any) -> bool:
+    """Before macOS 15, this in-place operator has no effect on a view with an offset."""
+    return State.like_mps and function is aten.nan_to_num_.default and target.storage_offset() > 0
 
 
 def _check_devices(function: Any, tensors: list[Tensor]) -> None:
