@@ -24,6 +24,8 @@ from frogzmq.team.state.content import Content
 from frogzmq.team.state.shared import SharedState
 from frogzmq.wire.team import Position, Setup
 
+pytestmark = [pytest.mark.integration, pytest.mark.ecosystem]  # the first tier runs without bitsandbytes
+
 with pytest.MonkeyPatch.context() as patch:
     patch.setitem(sys.modules, "kernels", None)  # bitsandbytes would look for a kernel on the Hub
     bnb = pytest.importorskip("bitsandbytes")
