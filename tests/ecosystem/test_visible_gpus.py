@@ -89,7 +89,7 @@ def test_local_rank_1_gets_gpu_1_without_a_warning(members, tmp_path, script, as
     assert ADVICE not in member.log
 
 
-def test_a_single_sft_trainer_uses_one_gpu_and_says_how_to_use_both(members, tmp_path):
+def test_a_single_sft_trainer_uses_one_gpu_and_logs_how_to_use_both(members, tmp_path):
     member = run(members, gpus_of_sft_trainer, tmp_path)
     assert (member.error, member.value) == (None, {0}), member.log
     assert member.log.count(ADVICE) == 1
@@ -119,7 +119,7 @@ def test_a_single_accelerator_uses_one_gpu_as_the_stock_one_does(members, tmp_pa
     assert (member.error, member.value) == (None, {0}), member.log
 
 
-def test_a_single_lightning_trainer_says_how_to_use_both_gpus(members, tmp_path):
+def test_a_single_lightning_trainer_explains_how_to_use_both_gpus(members, tmp_path):
     assert ADVICE in run(members, gpus_of_lightning, tmp_path).error
 
 
@@ -130,7 +130,7 @@ def batch_sizes_with_a_late_import(directory):
     return stock, prepare(trainer).get_train_dataloader().batch_sampler.batch_size
 
 
-def test_a_trainer_from_before_the_import_gives_up_data_parallel_with_a_warning(members, tmp_path):
+def test_a_trainer_from_before_the_import_disables_data_parallel_with_a_warning(members, tmp_path):
     member = run(members, batch_sizes_with_a_late_import, tmp_path)
     assert (member.error, member.value) == (None, (8, 4)), member.log
     assert ADVICE in member.log

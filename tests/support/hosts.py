@@ -12,7 +12,7 @@ from frogzmq.runtime import directories
 
 @contextmanager
 def on_host(name: str, machine_id: str | None = None) -> Iterator[None]:
-    """Give all threads this host name and machine ID. By default, the system has an ID of its own."""
+    """Give all threads this host name and machine ID. By default, each host has a distinct ID."""
     with (
         patch.object(platform, "node", lambda: name),
         patch.object(directories, "machine_id", lambda: machine_id or f"id of {name}"),

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import torch
 from support import device
-from support.members import Members, note
+from support.members import Members, note, wait_for_members
 from support.waiting import wait_until
 from torch import nn
 
@@ -282,13 +282,14 @@ def compute_while_the_state_is_requested(kind: str, is_donor: bool) -> dict[str,
             note("computing")
             awaited = team._loop.member._donor._awaited
             wait_until(lambda: any(each.step == 0 for each in [*awaited.values()]), "a request")  # noqa: B023
+        elif is_donor and team.step == 4:
+            wait_for_members(team, 2)
         team.backward(loss)
         optimizer.step()
         optimizer.zero_grad()
         if len(team.shares) == 2:
             note(state_of(model))
             team.stop()
-        time.sleep(0.01)
     return state_of(model)
 
 

@@ -137,7 +137,7 @@ def train_with_two_scalers(own_scale, other_scale):
     return values_of(model)
 
 
-def test_the_scaler_of_another_model_is_told_apart(scripted):
+def test_the_scaler_of_another_model_is_ignored(scripted):
     for member in scripted.run(*(partial(train_with_two_scalers, each, each) for each in (4.0, 1024.0))):
         assert member.value == pytest.approx(single_process(member), abs=1e-6)
         assert "GradScaler" not in member.log
