@@ -2,7 +2,8 @@
 
 A *worker* runs jobs for the machines that its owner has allowed. A *launcher* is the command that starts,
 follows or stops such a job. An *order* is an instruction that a launcher encrypts for all workers of a job,
-so that they can pass it on to each other but cannot forge it.
+so that they can pass it on to each other but cannot forge it. A queued job's *keeper* is the worker that
+stores its order and its files until other workers have *claimed* it.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from pydantic import Field
 from frogzmq.compat import StrEnum
 from frogzmq.wire import limits
 from frogzmq.wire.messages.base import U63, HexDigest, HexId, MaybeDigest, Name, Text, WireModel
+from frogzmq.wire.metrics import MAX_METRICS, CurvePoint, MetricName, MetricValue
 
 JobId = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]  #: Random. Users see its first six digits.
 LaunchName = Annotated[str, Field(pattern=r"^[ -~]{1,48}$")]
@@ -22,6 +24,9 @@ RelativePath = Annotated[str, Field(max_length=limits.PATH_CHARS)]
 """A POSIX path relative to the job's working directory. The worker checks that it stays inside."""
 UnixTime = Annotated[float, Field(ge=0, le=1e11)]
 ProcessCount = Annotated[int, Field(ge=0, le=4096)]
+DeviceCount = Annotated[int, Field(ge=0, le=limits.DEVICES)]
+JobIds = Annotated[list[JobId], Field(max_length=limits.LISTED_JOBS)]
+LatestMetrics = Annotated[dict[MetricName, MetricValue], Field(max_length=MAX_METRICS)]
 
 
 class Share(WireModel):
@@ -52,6 +57,18 @@ class LocalEnvironment(WireModel):
     versions: dict[Name, Name] = Field(default={})  #: Of the conda packages in the requirements.
 
 
+class SweepLine(WireModel):
+    """A job's place in a sweep."""
+
+    id: JobId  #: The sweep's id. A line that is run again keeps it.
+    name: LaunchName  #: The sweep's name.
+    line: U63  #: The line's number in the file, from 1.
+
+    @property
+    def full_name(self) -> str:
+        return f"{self.name}-{self.id[:6]}"
+
+
 class JobSpec(WireModel):
     """An order to run a job."""
 
@@ -78,6 +95,9 @@ class JobSpec(WireModel):
     unwilling: Annotated[list[HexId], Field(max_length=limits.JOB_WORKERS)] = Field(default=[])
     """Those of them that had no worker or would not take the job at its launch. It does not wait for them."""
     max_restarts: ProcessCount = 0  #: For each process of an elastic job.
+    gpus: DeviceCount = 0  #: The accelerators that it gets on each worker. With 0, it gets the whole machine.
+    keeper: HexId | None = None  #: Set if the job is queued. Only this worker may assign it.
+    sweep: SweepLine | None = None
 
     @property
     def full_name(self) -> str:
@@ -112,6 +132,7 @@ class SealedOrder(WireModel):
 class JobState(StrEnum):
     """The state of a job on one worker."""
 
+    QUEUED = "queued"  #: Only a keeper reports this state.
     PREPARING = "preparing"  #: Fetching files and installing dependencies.
     RUNNING = "running"
     PAUSED = "paused"  #: Waiting until the worker is resumed, or for its hours.
@@ -163,10 +184,32 @@ class JobStatus(WireModel):
     output: RelativePath = ""  #: As in the ``JobSpec``.
     results: Results = Field(default=Results.NONE, strict=False)
     other_files: Text = ""  #: A summary of what the job wrote elsewhere, as long as that can be fetched.
+    keeper: HexId | None = None  #: As in the ``JobSpec``.
+    sweep: SweepLine | None = None
+    gpus: DeviceCount = 0  #: As in the ``JobSpec``.
+    devices: Annotated[list[DeviceCount], Field(max_length=limits.DEVICES)] = Field(default=[])
+    """The positions of those accelerators among the worker's."""
+    script: RelativePath = ""
+    arguments: list[str] | None = None  #: None unless the job addresses the machine that asks.
+    duration_s: float | None = None  #: Since its processes first started, until it ended.
+    step: U63 | None = None  #: As in the ``JobMetrics``.
+    metrics: LatestMetrics = Field(default={})
+    awaits_record: bool = False  #: Whether the worker keeps it until a ``RecordedRequest`` arrives.
 
     @property
     def full_name(self) -> str:
         return f"{self.name}-{self.id[:6]}"
+
+
+class JobMetrics(WireModel):
+    """What a job's processes on one worker have reported about their training."""
+
+    step: U63 | None = None  #: None if they have reported nothing.
+    latest: LatestMetrics = Field(default={})
+    curves: Annotated[
+        dict[MetricName, Annotated[list[CurvePoint], Field(max_length=limits.CURVE_POINTS)]],
+        Field(max_length=MAX_METRICS),
+    ] = Field(default={})
 
 
 class StatusRequest(WireModel):
@@ -174,6 +217,7 @@ class StatusRequest(WireModel):
 
     type: Literal["status"] = "status"
     before: tuple[UnixTime, JobId] | None = None  #: Lists only the jobs that are older than this one.
+    only: JobId | None = None  #: Lists only the job or the sweep that has this id.
 
 
 class ReserveRequest(WireModel):
@@ -182,6 +226,7 @@ class ReserveRequest(WireModel):
     type: Literal["reserve"] = "reserve"
     id: JobId
     cancel: bool = False
+    gpus: DeviceCount = 0  #: As in the ``JobSpec``.
 
 
 class LaunchRequest(WireModel):
@@ -198,6 +243,28 @@ class JobStopRequest(WireModel):
     order: SealedOrder
 
 
+class QueueRequest(WireModel):
+    """Gives a keeper orders to run jobs, or to stop jobs that it keeps. The reply is ``Done``."""
+
+    type: Literal["queue"] = "queue"
+    launches: Annotated[list[SealedOrder], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
+    stops: Annotated[list[SealedOrder], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
+
+
+class MetricsRequest(WireModel):
+    """Requests a job's ``JobMetrics``."""
+
+    type: Literal["metrics"] = "metrics"
+    id: JobId
+
+
+class RecordedRequest(WireModel):
+    """Reports that the launching machine has stored how these jobs ended. The reply is ``Done``."""
+
+    type: Literal["recorded"] = "recorded"
+    ids: JobIds
+
+
 class LogRequest(WireModel):
     """Requests a ``LogReply``, which is sent on new output, on a new status, or after ``wait_s``."""
 
@@ -207,12 +274,32 @@ class LogRequest(WireModel):
     wait_s: Annotated[float, Field(ge=0, le=60)] = 0.0
 
 
+class Capacity(WireModel):
+    """Which queued jobs a worker could run, once it is free."""
+
+    launchers: Annotated[list[HexId], Field(max_length=limits.HOSTS)]  #: The machines that it allows.
+    devices: DeviceCount
+    unavailable: Text = ""  #: Why it takes no job at the moment, as in ``is paused``; empty if it does.
+
+
+class Receipt(StrEnum):
+    """A worker's answer to an ``Assignment``."""
+
+    TAKEN = "taken"  #: It has the job and its files.
+    STOPPED = "stopped"  #: It has the job, and has received the order to stop it.
+    DROPPED = "dropped"  #: It does not have the job, and will not run it.
+
+
 class OrdersRequest(WireModel):
     """Requests an ``OrdersReply``. It is the only request that a machine may send without being allowed."""
 
     type: Literal["orders"] = "orders"
-    known: Annotated[list[JobId], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
-    """Jobs whose order to run the sender already has."""
+    known: JobIds = Field(default=[])  #: Jobs whose order to run the sender already has.
+    capacity: Capacity | None = None
+    claim: JobId | None = None  #: The queued job that the sender would start now. It replaces its last claim.
+    receipts: Annotated[
+        dict[JobId, Annotated[Receipt, Field(strict=False)]], Field(max_length=limits.LISTED_JOBS)
+    ] = Field(default={})
 
 
 class FilesRequest(WireModel):
@@ -245,6 +332,9 @@ WorkerRequest: TypeAlias = (
     | ReserveRequest
     | LaunchRequest
     | JobStopRequest
+    | QueueRequest
+    | MetricsRequest
+    | RecordedRequest
     | LogRequest
     | FilesRequest
     | FetchedRequest
@@ -267,6 +357,13 @@ class FilesReply(WireModel):
     omitted: Text = ""  #: Sentences about files that cannot be sent; empty if there are none.
 
 
+class Device(WireModel):
+    """An accelerator."""
+
+    name: Name
+    memory_bytes: U63 | None = None
+
+
 class WorkerStatus(WireModel):
     """A worker and its recent jobs, newest first."""
 
@@ -275,7 +372,14 @@ class WorkerStatus(WireModel):
     no_space: Text = ""  #: Why it has no space for a new job, and what is using it; empty if it has.
     max_content_bytes: U63 | None = None  #: Its store cannot receive a larger directory.
     jobs: Annotated[list[JobStatus], Field(max_length=limits.LISTED_JOBS)]
+    queue: Annotated[list[JobStatus], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
+    """The other jobs that it keeps. Their ``workers`` are those to which it has assigned them."""
     has_more: bool = False  #: Whether there are older jobs than fit into this reply.
+    version: Name = ""  #: The release of frogzmq.
+    devices: Annotated[list[Device], Field(max_length=limits.DEVICES)] | None = None
+    """None until the worker has counted them."""
+    memory_bytes: U63 | None = None
+    free_disk_bytes: U63 | None = None
 
 
 class LogReply(WireModel):
@@ -296,7 +400,26 @@ class KnownJob(WireModel):
     stop: SealedOrder | None = None
 
 
+class QueueOffer(WireModel):
+    """The oldest waiting job of a keeper that the receiver could run."""
+
+    id: JobId
+    queued_at: UnixTime  #: By the keeper's clock.
+    gpus: DeviceCount
+
+
+class Assignment(WireModel):
+    """A keeper's final choice of a job's workers. It is repeated until the receiver sends a ``Receipt``."""
+
+    id: JobId
+    workers: Annotated[list[HexId], Field(max_length=limits.JOB_WORKERS)]
+    launch: SealedOrder | None = None  #: None if the receiver has it, or if the job was stopped.
+    stop: SealedOrder | None = None
+
+
 class OrdersReply(WireModel):
     """The recent jobs that list the requesting machine among their workers."""
 
     jobs: Annotated[list[KnownJob], Field(max_length=limits.LISTED_JOBS)]
+    offer: QueueOffer | None = None
+    assignments: Annotated[list[Assignment], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])

@@ -11,7 +11,7 @@ from pydantic import BaseModel, ValidationError
 from frogzmq.errors import ConfigError
 from frogzmq.files import write_atomic
 from frogzmq.platform import files
-from frogzmq.wire.launch import JobSpec, JobState, Results, SealedOrder
+from frogzmq.wire.launch import JobMetrics, JobSpec, JobState, Results, SealedOrder
 
 MAX_PAST_JOBS = 4096
 NAME_CHARS = 12  # of a job's id, in the name of its directory
@@ -44,6 +44,10 @@ class JobRecord(BaseModel):
     other_files: str = ""  # a summary
     is_trimmed: bool = False  # whether everything but the results and the log has been deleted
     exported: list[str] = []  # the digests under which its files were added to the store
+    devices: list[int] = []  # with ``spec.gpus``, the positions of its accelerators among the worker's
+    started_at: float | None = None  # Unix time
+    metrics: JobMetrics = JobMetrics()  # the latest values once it has ended, without their curves
+    is_recorded: bool = False  # whether its launcher has stored its log
 
     @classmethod
     def load(cls, directory: Path) -> JobRecord | None:
