@@ -8,6 +8,7 @@ import unicodedata
 from pathlib import Path
 
 from frogzmq.errors import ConfigError
+from frogzmq.remote.accelerators import selects_devices
 from frogzmq.wire.launch import JobSpec
 
 RESERVED_VARIABLES = frozenset(
@@ -64,6 +65,11 @@ def _check_variables(spec: JobSpec) -> None:
             raise ConfigError(f"{name!r} is not a valid name for an environment variable.")
         if name.upper() in RESERVED_VARIABLES:
             raise ConfigError(f"A job cannot set {name}, because frogzmq needs the worker's own value.")
+        if spec.gpus and selects_devices(name):
+            raise ConfigError(
+                f"--gpus cannot be combined with --env {name}, because the worker chooses the job's GPUs. "
+                "Remove one of the two options."
+            )
     if any("\0" in text for text in (*spec.arguments, *spec.env.values())):
         raise ConfigError("The job's arguments and environment variables must not contain NUL characters.")
 

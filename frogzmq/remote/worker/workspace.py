@@ -4,31 +4,36 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import describe_os_error, disk_of, expand_path
 from frogzmq.platform import files
+from frogzmq.platform.processes import usable_cpu_count
 from frogzmq.remote import accelerators, environments, huggingface
+from frogzmq.remote.accelerators import Inventory
 from frogzmq.remote.names import join_names
 from frogzmq.remote.snapshots import Snapshot, Tree
 from frogzmq.remote.worker import spare_space
 from frogzmq.remote.worker.checkouts import CheckoutCache
+from frogzmq.remote.worker.devices import DeviceCache
 from frogzmq.remote.worker.downloads import Downloader
 from frogzmq.remote.worker.loans import Loan
 from frogzmq.remote.worker.outputs import Outputs
 from frogzmq.remote.worker.processes import Installation, working_dir
 from frogzmq.store.disk import Store
 from frogzmq.types import PeerId
-from frogzmq.wire.launch import JobSpec
+from frogzmq.wire.launch import Device, JobSpec
+
+T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.02
 _PROJECT = "the working directory"
-_DEVICE_VARIABLES = ("VISIBLE_DEVICES", "ZE_AFFINITY_MASK", "ONEAPI_DEVICE_SELECTOR")  # suffixes
 
 
 class Resources:
@@ -43,7 +48,7 @@ class Resources:
         self.store = Store.of_peer(runtime_dir, env)
         self.checkouts = CheckoutCache(directory / "checkouts", self.store)
         self.environments_dir = directory / "environments"
-        self._counts: dict[frozenset[tuple[str, str]], Future[int]] = {}
+        self.accelerators = DeviceCache(self.env)
 
     def evict(self) -> bool:
         """Free space on the worker's disk by evicting what no job uses. Return False if nothing is left."""
@@ -59,22 +64,9 @@ class Resources:
                     return True
         return False
 
-    def count_accelerators(self, env: Mapping[str, str]) -> Future[int]:
-        """Count in the background. A successful count is cached, because counting has to import torch."""
-        selection = frozenset(item for item in env.items() if item[0].endswith(_DEVICE_VARIABLES))
-        cached = self._counts.get(selection)
-        if cached is not None and not (cached.done() and cached.exception()):
-            return cached
-        future = self._counts[selection] = Future()
-
-        def count() -> None:
-            try:
-                future.set_result(accelerators.count({**self.env, **dict(selection)}))
-            except Exception as error:
-                future.set_exception(error)
-
-        threading.Thread(target=count, daemon=True).start()
-        return future
+    def devices(self) -> list[Device] | None:
+        """Return the worker's accelerators, or None until they are known. This never blocks."""
+        return self.accelerators.devices()
 
 
 class Workspace:
@@ -103,12 +95,16 @@ class Workspace:
         ]
         self.outputs = Outputs(self._root, spec, resources.store)
 
-    def prepare(self, launcher: PeerId, *, has_run: bool) -> Installation:
-        """Fetch the files and install the dependencies. After a restart, the working directory is kept."""
+    def prepare(self, launcher: PeerId, *, has_run: bool, devices: Sequence[int] = ()) -> Installation:
+        """Fetch the files and install the dependencies. After a restart, the working directory is kept.
+
+        ``devices`` are positions in ``Resources.devices()``. Without any, the job gets the whole machine.
+        """
         spec = self._spec
         resources = self._resources
         env = {**resources.env, **spec.env, "FROGZMQ_RUNTIME_DIR": os.fspath(resources.runtime_dir)}
-        count = None if spec.nproc else resources.count_accelerators(env)
+        count = None if spec.nproc or devices else resources.accelerators.count(env)
+        inventory = resources.accelerators.inventory() if devices else None
         downloader = Downloader(
             resources.store,
             resources.runtime_dir,
@@ -143,14 +139,20 @@ class Workspace:
         self._inputs.enter_context(environments.hold(python))
         env |= environments.variables(python, self._root, env)
         self._report("Counting the accelerators.", 0, 0)
-        while count is not None and not count.done():
+        nproc = (spec.nproc or len(devices)) if count is None else self._default_nproc(count, downloader)
+        if inventory is not None:
+            env = _limit_to_devices(env, self._wait_for(inventory, downloader), devices, nproc)
+        return Installation(python, env, nproc)
+
+    def _wait_for(self, future: Future[T], downloader: Downloader) -> T:
+        while not future.done():
             self.cancel.wait(POLL_INTERVAL_S)
             downloader.check_canceled()
-        return Installation(python, env, spec.nproc if count is None else self._default_nproc(count))
+        return future.result()
 
-    def _default_nproc(self, count: Future[int]) -> int:
+    def _default_nproc(self, count: Future[int], downloader: Downloader) -> int:
         try:
-            return max(count.result(), 1)
+            return max(self._wait_for(count, downloader), 1)
         except ConfigError as error:
             self._note(f"{error} Running one process. To run more, launch the job with --nproc-per-node.")
             return 1
@@ -214,3 +216,12 @@ class Workspace:
         for path in list(self._directory.glob("*")):
             if path.suffix != ".json":
                 files.remove_tree(path)
+
+
+def _limit_to_devices(
+    env: Mapping[str, str], inventory: Inventory, devices: Sequence[int], nproc: int
+) -> dict[str, str]:
+    """Return the environment of a job that gets ``devices``, and the same fraction of the cores."""
+    mask = accelerators.mask(inventory, devices, env)
+    threads = usable_cpu_count() * len(devices) // (len(inventory.devices) * nproc)
+    return {"OMP_NUM_THREADS": str(max(threads, 1)), **env, **mask}

@@ -1,0 +1,88 @@
+"""What a worker knows about its accelerators. Asking torch is slow, so that happens in the background."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import TypeVar
+
+from frogzmq.errors import ConfigError
+from frogzmq.remote import accelerators
+from frogzmq.remote.accelerators import Inventory, Kind
+from frogzmq.wire import limits
+from frogzmq.wire.launch import Device
+
+T = TypeVar("T")
+
+RETRY_INTERVAL_S = 300.0
+
+
+class DeviceCache:
+    """Caches torch's answers for a worker with the variables ``env``. Any thread may call the methods."""
+
+    def __init__(self, env: Mapping[str, str]) -> None:
+        self._env = env
+        self._lock = threading.RLock()
+        self._counts: dict[frozenset[tuple[str, str]], Future[int]] = {}
+        self._inventory: Future[Inventory] | None = None
+        self._retry_at: float | None = None  # set by a failure
+
+    def count(self, env: Mapping[str, str]) -> Future[int]:
+        """Count the accelerators that the variables in ``env`` select. A failed count is repeated."""
+        selection = frozenset(item for item in env.items() if accelerators.selects_devices(item[0]))
+        with self._lock:
+            if selection not in self._counts or _has_failed(self._counts[selection]):
+                self._counts[selection] = _in_background(
+                    lambda: accelerators.count({**self._env, **dict(selection)})
+                )
+            return self._counts[selection]
+
+    def inventory(self) -> Future[Inventory]:
+        """Count and describe the worker's accelerators. A failed count is repeated."""
+        with self._lock:
+            if self._inventory is None or _has_failed(self._inventory):
+                self._inventory = _in_background(self._take_inventory)
+            return self._inventory
+
+    def devices(self) -> list[Device] | None:
+        """Return None until the first count has ended, and an empty list until a count has succeeded."""
+        with self._lock:
+            future = self._inventory
+            if future is None or (self._retry_at is not None and time.monotonic() >= self._retry_at):
+                future = self.inventory()
+            if future.done() and not future.exception():
+                return list(future.result().devices)
+            return None if self._retry_at is None else []
+
+    def _take_inventory(self) -> Inventory:
+        try:
+            count = self.count(self._env).result()
+        except Exception:
+            self._retry_at = time.monotonic() + RETRY_INTERVAL_S
+            raise
+        inventory = Inventory(Kind.CUDA, [Device(name=f"GPU {index}") for index in range(count)])
+        with suppress(ConfigError):
+            if count and len((described := accelerators.describe(self._env)).devices) == count:
+                inventory = described
+        return Inventory(inventory.kind, inventory.devices[: limits.DEVICES])
+
+
+def _has_failed(future: Future[T]) -> bool:
+    return future.done() and future.exception() is not None
+
+
+def _in_background(work: Callable[[], T]) -> Future[T]:
+    """Use a daemon thread, because the threads of an executor would delay the worker's exit."""
+    future: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="frogzmq-devices", daemon=True).start()
+    return future
