@@ -57,7 +57,8 @@ class TeamSession:
     def __init__(self, job: str) -> None:
         self.job = job
         self.pid = os.getpid()
-        self.under_worker = bool(environment().get(WORKER_JOB_VARIABLE))
+        self._worker_job = os.path.basename(environment().get(WORKER_JOB_VARIABLE, ""))
+        self.under_worker = bool(self._worker_job)
         self._services: dict[str, Handler] = {}
         self._wakeup = PendingReply()
         self._is_leaving = False
@@ -89,7 +90,7 @@ class TeamSession:
                 last_call_s=0.0,
                 timeout_s=0.0,
                 member=True,
-                protected=self.under_worker,
+                worker_job=self._worker_job,
             )
         )
 

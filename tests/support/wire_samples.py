@@ -288,7 +288,7 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
     heartbeats.SendHeartbeat(beat=HEARTBEAT),
     heartbeats.LoadingSamples(ranges=[(2, 64, 96)], testing=17),
     heartbeats.HeartbeatReceived(who=IDENTITY, beat=HEARTBEAT),
-    stopping.WorkerStopRequest(req=4, requester="laptop"),
+    stopping.WorkerStopRequest(req=4, requester="laptop", worker_job="1" * 32),
     stopping.TeamStopRequest(req=4, job="team digits"),
     stopping.TeamStopReply(
         req=4,

@@ -104,8 +104,8 @@ def test_a_waiting_team_can_be_stopped_from_another_machine(tmp_path_factory, tm
     assert check_finished(survivor).step == 2
 
 
-def wait_under_a_worker():
-    os.environ[WORKER_JOB_VARIABLE] = os.getcwd()
+def wait_under_a_worker(directory):
+    os.environ[WORKER_JOB_VARIABLE] = os.fspath(directory)
     return evaluate_once(False)
 
 
@@ -114,9 +114,10 @@ def test_a_worker_can_stop_a_team_that_has_never_had_its_minimum(tmp_path_factor
     with Fleet(tmp_path_factory.mktemp("machines")) as fleet:
         peer = fleet.start()
         with closing(Members(peer.runtime_dir, tmp_path)) as members:
-            (member,) = members.start(wait_under_a_worker)
+            (member,) = members.start(partial(wait_under_a_worker, tmp_path / "job"))
             peer.wait_for(lambda state: any(row["phase"] == "ready" for row in state["teams"]))
             assert needs_other_machines(peer.runtime_dir, lambda pid: pid == member.pid)
-            assert stop_team(peer.runtime_dir, "laptop")
+            assert not stop_team(peer.runtime_dir, tmp_path / "other-job", "laptop")
+            assert stop_team(peer.runtime_dir, tmp_path / "job", "laptop")
             members.finish()
     assert check_finished(member).step == 0

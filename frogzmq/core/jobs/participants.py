@@ -62,7 +62,8 @@ class LocalParticipant:
 
     def to_record(self, now: float) -> Participant:
         """Return this participant's entry for the job record."""
-        fields = self.join.model_dump(include={"num_ranks", "node_rank", "min_size", "max_size", "protected"})
+        fields = self.join.model_dump(include={"num_ranks", "node_rank", "min_size", "max_size"})
+        fields["protected"] = bool(self.join.worker_job)
         fields |= {"state": self.state, "round": self.round, "closed": self.closed, "text": ""}
         waited_s = max(0.0, now - self.joined_at)
         return Participant(id=self.id, pid=self.pid, waited_s=waited_s, **fields)

@@ -97,9 +97,13 @@ class StopRelay:
     def on_worker_request(
         self, event: JobRequestReceived, request: WorkerStopRequest, now: float, out: list[Effect]
     ) -> None:
-        """Deliver a stop that this machine's worker has authorized to its members, and reply with them."""
+        """Deliver the stop of a job of this machine's worker to that job's members, and reply with them."""
         me = self._directory.me
-        members = [each for each in self._participants.values() if each.join.member and each.join.protected]
+        members = [
+            each
+            for each in self._participants.values()
+            if each.join.member and each.join.worker_job == request.worker_job
+        ]
         out += [SendToProcess(each.conn, TeamStopNotice(requester=request.requester)) for each in members]
         rows = [
             StoppingMember(peer=me.peer, name=me.name, id=each.id, pid=each.pid, reachable=True)
@@ -121,7 +125,7 @@ class StopRelay:
 
         Such a member protects its whole team, because members pass a stop request on to each other.
         """
-        if any(each.join.job == job and each.join.protected for each in self._participants.values()):
+        if any(each.join.job == job and each.join.worker_job for each in self._participants.values()):
             return self._directory.me.name
         for row in self._directory.eligible_records(job).values():
             if any(each.protected and each.state == ParticipantState.MEMBER for each in row.participants):

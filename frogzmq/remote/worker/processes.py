@@ -75,16 +75,16 @@ def is_in_team(runtime_dir: Path, directory: Path) -> bool:
     return needs_other_machines(runtime_dir, pids.__contains__)
 
 
-def stop_team(runtime_dir: Path, requester: str) -> bool:
-    """Ask the job's members to stop their team, so that the script continues after its training loop.
+def stop_team(runtime_dir: Path, directory: Path, requester: str) -> bool:
+    """Ask the members of the job in ``directory`` to stop their team.
 
-    Returns False if no member could be asked.
+    The script then continues after its training loop. Returns False if no member could be asked.
     """
     if not is_listening(runtime_dir):
         return False
     try:
         with closing(LocalConnection(runtime_dir)) as connection:
-            connection.send(WorkerStopRequest(req=1, requester=requester))
+            connection.send(WorkerStopRequest(req=1, requester=requester, worker_job=directory.name))
             reply = connection.receive(ANSWER_TIMEOUT_S)
     except FrogError:
         return False

@@ -147,7 +147,8 @@ class JobJoin(JobJson):
     member: bool = False
     """Whether this is a team member. A member receives the team's heartbeats and does not wait for a
     round."""
-    protected: bool = False  #: Whether a worker started this member. A ``TeamStop`` is then refused.
+    worker_job: Name = ""
+    """If a worker started this member, the name of its job's directory. A ``TeamStop`` is then refused."""
     team: Name = ""
     """Set by a launcher. While a team with this name is running, the launcher starts its workers without
     waiting for other participants, and the other participants are not restarted.

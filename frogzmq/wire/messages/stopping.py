@@ -34,10 +34,11 @@ class TeamStopRequest(JobJson):
 
 
 class WorkerStopRequest(JobJson):
-    """A worker stops the team of the members that it has started. The reply is a ``TeamStopReply``."""
+    """A worker stops the team of one of its jobs. The reply is a ``TeamStopReply``."""
 
     req: U32
     requester: Name  #: Name of the machine that ordered the stop.
+    worker_job: Annotated[Name, Field(min_length=1)]  #: As in the ``JobJoin`` of the job's members.
 
 
 class StoppingMember(WireModel):

@@ -15,6 +15,7 @@ from frogzmq.wire.messages.stopping import (
     TeamStopNotice,
     TeamStopReply,
     TeamStopRequest,
+    WorkerStopRequest,
 )
 
 JOB = "team train.py"
@@ -79,7 +80,7 @@ def test_stop_does_not_reach_a_job_without_a_team() -> None:
 
 def test_a_member_that_a_worker_has_started_protects_its_whole_team() -> None:
     cluster = PairedCluster(3)
-    protected = cluster.launch(JOB, "B", member=True, protected=True)
+    protected = cluster.launch(JOB, "B", member=True, worker_job="job-1")
     members = [*protected, *cluster.launch(JOB, "C", member=True)]
     cluster.world.advance(5)
     for name in "AC":
@@ -95,3 +96,18 @@ def test_a_member_that_a_worker_has_started_protects_its_whole_team() -> None:
     cluster.world.advance(5)
     run_stop(cluster, "A")
     assert requesters(members[1]) == {"A"}
+
+
+def test_a_worker_stops_only_the_members_of_one_job() -> None:
+    cluster = PairedCluster(1)
+    members = [
+        *cluster.launch(JOB, "AA", member=True, worker_job="job-1"),
+        *cluster.launch("team other.py", "A", member=True, worker_job="job-2"),
+        *cluster.launch("team local.py", "A", member=True),
+    ]
+    command = cluster.processes[ConnId(1000)] = Process(cluster.peers["A"], ConnId(1000), JOB)
+    request = WorkerStopRequest(req=1, requester="laptop", worker_job="job-1")
+    command.peer.event(JobRequestReceived(command.conn, 1000, request))
+    cluster.world.advance(1)
+    assert [requesters(member) for member in members] == [{"laptop"}, {"laptop"}, set(), set()]
+    assert len(command.received(TeamStopReply)[0].members) == 2
