@@ -264,7 +264,7 @@ class Job:
             self.post(lifecycle.TooFewMachines(self.machine.shortage, is_waiting=True))
 
     def _stop_team(self) -> None:
-        if not stop_team(self._context.resources.runtime_dir, self.machine.stop_requester):
+        if not stop_team(self._context.resources.runtime_dir, self.directory, self.machine.stop_requester):
             self.post(lifecycle.NoTeam())
 
     def _prepare(self) -> None:
