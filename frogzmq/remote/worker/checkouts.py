@@ -6,13 +6,15 @@ import os
 import secrets
 import threading
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 from frogzmq.errors import FrogError
 from frogzmq.files import disk_of
 from frogzmq.platform import files
+from frogzmq.remote.locks import KeyLocks
 from frogzmq.remote.snapshots import Snapshot, Tree
 from frogzmq.remote.worker.downloads import Downloader
 from frogzmq.remote.worker.usage import size_on_disk
@@ -41,13 +43,14 @@ class CheckoutCache:
     An entry is a directory ``KEY-RANDOM``, whose modification time is its last use. ``KEY`` is the start of
     the digest, or all of it if an earlier release has created the entry. A modified checkout is replaced by a
     new entry, because the store still reads the unchanged files from the old one. While a job has borrowed a
-    checkout (see ``loans``), the entry has a link to it instead.
+    checkout (see ``loans``), the entry has a link to it instead, and another job gets its own entry.
     """
 
     def __init__(self, directory: Path, store: Store) -> None:
         self.directory = directory
         self._store = store
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # for reserving, and for listing and removing entries
+        self._key_locks = KeyLocks()
         self._users: Counter[str] = Counter()  # by key
 
     @contextmanager
@@ -62,16 +65,38 @@ class CheckoutCache:
             with self._lock:
                 self._users -= keys
 
-    def get(
+    @contextmanager
+    def lock(self, digest: str, on_wait: Callable[[], None] = lambda: None) -> Iterator[None]:
+        """Keep other jobs from creating, copying or moving the checkouts of ``digest``.
+
+        Do not download inside this block, because a job that has ended needs the lock to return its data.
+        """
+        with self._key_locks.hold(_key(digest), on_wait):
+            yield
+
+    def get(self, digest: str, name: str, downloader: Downloader, *, read_only: bool = True) -> Path:
+        """Return an intact checkout that jobs can share, fetching it if necessary. Call it in ``reserve``."""
+
+        def attempt() -> Path:
+            with self.lock(digest, partial(downloader.wait_for_other_job, name)):
+                return self.find_or_create(digest, name, downloader, read_only=read_only)
+
+        return downloader.use([digest], name, attempt)
+
+    def find_or_create(
         self,
         digest: str,
         name: str,
         downloader: Downloader,
         *,
-        read_only: bool = True,
+        read_only: bool,
         entries: Sequence[FileEntry] = (),
     ) -> Path:
-        """Return the path of an intact checkout that is not borrowed. Call this inside ``reserve``."""
+        """Return an intact checkout that is not borrowed. Call this inside ``reserve`` and ``lock``.
+
+        Raises:
+            MissingChunks: If the content has to be fetched first.
+        """
         outdated = []
         for entry in self.directory.glob(f"{_key(digest)}*"):
             if (entry / CONTENT).exists() and not (entry / CONTENT).is_symlink():
@@ -81,19 +106,23 @@ class CheckoutCache:
         else:
             entry = self._create(digest, name, downloader, read_only)
         os.utime(entry)
-        for each in outdated:
-            files.remove_tree(each)
+        with self._lock:
+            if not read_only or self._users[_key(digest)] <= 1:  # other jobs read a model where it is
+                for each in outdated:
+                    files.remove_tree(each)
         return entry / CONTENT
 
     def _create(self, digest: str, name: str, downloader: Downloader, read_only: bool) -> Path:
+        self._store.check(digest)
+        size = downloader.require(digest).size
         entry = self.directory / f"{_key(digest)}-{secrets.token_hex(3)}"
         entry.mkdir(parents=True)
         try:
-            downloader.fetch_and_checkout(
-                digest, name, entry / CONTENT, writable=not read_only, make_space=self._evict
-            )
+            self._evict(size)
+            downloader.write(digest, name, entry / CONTENT, is_cached=True, read_only=read_only)
         except BaseException:
-            files.remove_tree(entry)
+            with self._lock:
+                files.remove_tree(entry)
             raise
         return entry
 

@@ -92,18 +92,6 @@ class Downloader:
                     cancel=self.cancel,
                 )
 
-    def fetch_and_checkout(
-        self, digest: str, name: str, dest: Path, *, writable: bool, make_space: Callable[[int], None]
-    ) -> None:
-        """Write content into a cache, fetching it if necessary. ``make_space`` is given its size first."""
-
-        def write() -> None:
-            self.store.check(digest)
-            make_space(self.require(digest).size)
-            self.write(digest, name, dest, is_cached=True, read_only=not writable)
-
-        self.use([digest], name, write)
-
     def write(self, digest: str, name: str, dest: Path, *, is_cached: bool, read_only: bool = False) -> None:
         """Write content that is in the store. The store refers to a cached checkout, instead of a copy."""
 
@@ -121,6 +109,11 @@ class Downloader:
         if entry is None or not entry.complete:
             raise MissingChunks(f"{digest[:12]} is not in this machine's store.")
         return entry
+
+    def wait_for_other_job(self, name: str) -> None:
+        """Report that another job has locked the cached ``name``. Raises ``Canceled`` to end the wait."""
+        self.check_canceled()
+        self.report(f"Waiting for another job that is preparing {name}.", 0, 0)
 
     def check_canceled(self) -> None:
         if self.cancel.is_set():

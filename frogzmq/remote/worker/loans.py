@@ -1,7 +1,8 @@
 """Lends cached data to a job, so that it is an ordinary directory there and is still not copied.
 
 The checkout is renamed into the job's working directory, and back when the job has ended. What the job has
-written there stays with the job. Every step can be repeated after a crash.
+written there stays with the job. Every step can be repeated after a crash. A job that needs the data while
+it is lent gets a copy, which also returns to the cache.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from frogzmq.remote.worker.processes import working_dir
 from frogzmq.remote.worker.trees import move_into
 from frogzmq.remote.worker.validation import resolve_inside
 from frogzmq.store.checkout import restamp
-from frogzmq.store.disk import MissingChunks, Store
+from frogzmq.store.disk import Store
 from frogzmq.wire.launch import Share
 
 
@@ -53,12 +54,22 @@ class Loan:
         """Return where the checkout belongs, if the job has it."""
         with suppress(FileNotFoundError):
             content = self._cache.directory / Path(self._receipt.read_text("utf-8")).name / CONTENT
-            if content.is_symlink() or not content.exists():
+            if not content.exists():
                 return content
+            if content.is_symlink() and os.path.realpath(content) == os.path.realpath(self._path):
+                return content  # any other link is that of a job that has borrowed it since
         return None
 
     def take(self, downloader: Downloader, note: Callable[[str], None], *, has_run: bool) -> None:
         """Put the data into the working directory, unless the job already has it."""
+
+        def attempt() -> None:
+            with self._cache.lock(self._snapshot.content, partial(downloader.wait_for_other_job, self._name)):
+                self._take(downloader, note, has_run)
+
+        downloader.use(self._snapshot.digests, self._name, attempt)
+
+    def _take(self, downloader: Downloader, note: Callable[[str], None], has_run: bool) -> None:
         path = self._path
         if path.is_symlink() and path.readlink().is_relative_to(self._cache.directory):
             files.remove(path)  # earlier releases linked to the cache
@@ -76,12 +87,10 @@ class Loan:
             )
         files.remove_tree(path)  # an unfinished copy
         snapshot = self._snapshot
-        with suppress(MissingChunks):  # a long listing is parsed only once
-            self._tree = Tree.read(self._store, snapshot)
-        entries = self._tree.entries if self._tree else ()
-        content = self._cache.get(snapshot.content, self._name, downloader, read_only=False, entries=entries)
-        read = partial(Tree.read, self._store, snapshot)
-        self._tree = self._tree or downloader.use(snapshot.digests[1:], self._name, read)
+        self._tree = self._tree or Tree.read(self._store, snapshot)  # a long listing is parsed only once
+        content = self._cache.find_or_create(
+            snapshot.content, self._name, downloader, read_only=False, entries=self._tree.entries
+        )
         if failed := self._cache.restore(content, snapshot, self._tree):
             note(f"Warning: This system cannot create these links in {self._name}: {join_names(failed)}.")
         files.check_length(path, self._tree.items)
@@ -105,7 +114,8 @@ class Loan:
 
     def return_to_cache(self) -> None:
         """Return the data to the cache. If that fails, it remains among the job's files."""
-        with suppress(OSError, FrogError):
+        digest = self._snapshot.content
+        with suppress(OSError, FrogError), self._cache.reserve([digest]), self._cache.lock(digest):
             if (content := self._origin()) is not None and content.parent.is_dir():
                 files.remove(content)
                 self._move_back(content, self._tree or Tree.read(self._store, self._snapshot))

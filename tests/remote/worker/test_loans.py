@@ -5,7 +5,9 @@ import itertools
 import os
 import shutil
 import stat
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -13,9 +15,12 @@ import pytest
 from support.faulty_disk import crashes
 from support.stores import read_tree, write_tree
 from support.virtual_workers import World
+from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.errors import ConfigError
 from frogzmq.platform import files
+from frogzmq.remote import locks
+from frogzmq.remote.environments import Canceled
 from frogzmq.remote.snapshots import add_snapshot
 from frogzmq.remote.worker.checkouts import CheckoutCache
 from frogzmq.remote.worker.downloads import Downloader
@@ -306,3 +311,140 @@ def test_a_shipped_file_is_not_replaced_by_shared_data(lender):
     write_tree(job.data, {"shipped": b""})
     with pytest.raises(ConfigError, match="also part of the shipped"):
         job.take()
+
+
+class Interleaving:
+    """Holds one thread before a call, and observes which other threads then wait for a lock."""
+
+    def __init__(self, monkeypatch, pool):
+        self._monkeypatch = monkeypatch
+        self._pool = pool
+        self._waiting = set()
+        self.resume = threading.Event()
+
+        def acquire(key_locks, key, real=locks.KeyLocks._acquire):
+            if not (is_free := real(key_locks, key)):
+                self._waiting.add(threading.get_ident())
+            return is_free
+
+        monkeypatch.setattr(locks.KeyLocks, "_acquire", acquire)
+
+    def start_until(self, action, owner, method):
+        real, reached = getattr(owner, method), threading.Event()
+
+        def hold(*arguments, **options):
+            if not reached.is_set():
+                reached.set()
+                assert self.resume.wait(DEADLINE_S)
+            return real(*arguments, **options)
+
+        self._monkeypatch.setattr(owner, method, hold)
+        future = self._pool.submit(action)
+        assert reached.wait(DEADLINE_S)
+        return future
+
+    def start_until_blocked(self, action):
+        before = len(self._waiting)
+        future = self._pool.submit(action)
+        wait_until(lambda: future.done() or len(self._waiting) > before)
+        assert not future.done()
+        return future
+
+
+@pytest.fixture
+def order(lender, monkeypatch):
+    with ThreadPoolExecutor(4) as pool:
+        interleaving = Interleaving(monkeypatch, pool)
+        yield interleaving
+        interleaving.resume.set()
+
+
+@pytest.mark.parametrize("path", ["", "a.txt"], ids=["directory", "file"])
+def test_simultaneous_jobs_get_their_own_copies_from_one_download(lender, order, monkeypatch, path):
+    share = lender.share(path)
+    jobs = [lender.job(share) for _ in range(4)]
+    futures = [order.start_until(jobs[0].take, lender.cache, "restore")]  # it has chosen its checkout
+    monkeypatch.setattr(Downloader, "_fetch", Mock(side_effect=AssertionError))
+    futures += [order.start_until_blocked(job.take) for job in jobs[1:]]
+    order.resume.set()
+    for future in futures:
+        future.result()
+    (jobs[0].data if path else jobs[0].data / "a.txt").write_bytes(b"changed")
+    assert [describe(job.data) for job in jobs[1:]] == [describe(lender.source / path)] * 3
+    for job in jobs:
+        job.return_to_cache()
+    assert describe(lender.job(share).take().data) == describe(lender.source / path)
+
+
+def test_data_is_not_returned_while_another_job_copies_it(lender, order, monkeypatch):
+    share = lender.share()
+    first, second = lender.job(share).take(), lender.job(share)
+    monkeypatch.setattr(Downloader, "_fetch", Mock(side_effect=AssertionError))
+    copying = order.start_until(second.take, Downloader, "write")
+    returning = order.start_until_blocked(first.return_to_cache)
+    order.resume.set()
+    assert describe(copying.result().data) == describe(lender.source)
+    assert not returning.result().data.exists()
+
+
+def test_a_job_that_starts_during_a_return_gets_the_returned_data(lender, order):
+    share = lender.share()
+    returning = order.start_until(lender.job(share).take().return_to_cache, Loan, "_move_back")
+    taking = order.start_until_blocked(lender.job(share).take)
+    order.resume.set()
+    returning.result()
+    assert describe(taking.result().data) == describe(lender.source)
+    assert len(list(lender.cache.directory.iterdir())) == 1
+
+
+def test_a_download_does_not_delay_the_end_of_another_job(lender, order):
+    share = lender.share()
+    first = lender.job(share).take()
+    write_tree(first.data, {"a.txt": b"changed"})
+    downloading = order.start_until(lender.job(share).take, Downloader, "_fetch")
+    assert read_tree(first.return_to_cache().data) == {"a.txt": b"changed"}
+    order.resume.set()
+    assert describe(downloading.result().data) == describe(lender.source)
+
+
+def test_a_job_can_be_stopped_while_it_waits_for_another(lender, order):
+    share = lender.share()
+    with lender.cache.lock(share.digest):
+        waiting = order.start_until_blocked(lender.job(share).take)
+        lender.downloader.cancel.is_set.return_value = True
+        with pytest.raises(Canceled):
+            waiting.result()
+
+
+def test_a_receipt_from_before_a_crash_does_not_claim_another_jobs_loan(lender):
+    share = lender.share()
+    first = lender.job(share).take()
+    receipt = first.data.parent.with_name("loan-0")
+    entry = receipt.read_bytes()
+    first.return_to_cache()
+    receipt.write_bytes(entry)
+    lender.job(share).take()
+    first.restart().return_to_cache()
+    assert is_readable(lender.store, share)
+
+
+def test_simultaneous_jobs_share_one_checkout_of_a_model(lender, order):
+    digest = lender.share().digest
+
+    def get():
+        return lender.cache.get(digest, "model", lender.downloader)
+
+    first = order.start_until(get, Downloader, "write")
+    second = order.start_until_blocked(get)
+    order.resume.set()
+    assert first.result() == second.result()
+
+
+def test_an_outdated_model_is_kept_while_another_job_reads_it(lender):
+    digest = lender.share().digest
+    with lender.cache.reserve([digest]):
+        old = lender.cache.get(digest, "model", lender.downloader)
+        os.utime(old / "a.txt", (1, 1))
+        with lender.cache.reserve([digest]):
+            assert lender.cache.get(digest, "model", lender.downloader) != old
+        assert read_tree(old) == DATA
