@@ -1,8 +1,8 @@
 """A cache of Python environments for jobs, each on top of the worker's own environment.
 
 An entry is a directory named ``KEY-RANDOM``. It is complete once it contains ``ready.json``, whose
-modification time records its last use. Every installation has its own directory, so it is not disturbed by a
-concurrent one, or by the uv process of a worker that was killed.
+modification time records its last use. Every installation has its own directory, so it is not disturbed by
+the uv process of a worker that was killed. Jobs with the same key take turns, so only the first one installs.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 from blake3 import blake3
@@ -31,25 +32,27 @@ from frogzmq.remote.dependencies.installer import Canceled
 from frogzmq.remote.dependencies.projects import requirement_fields
 from frogzmq.remote.dependencies.requirements import Requirements
 from frogzmq.remote.dependencies.startup import PROJECT_VARIABLE
+from frogzmq.remote.locks import KeyLocks
 from frogzmq.remote.project import select_files
 from frogzmq.wire.launch import LocalEnvironment
 
-__all__ = ["Canceled", "clean", "hold", "prepare", "shrink", "variables"]
+__all__ = ["Canceled", "clean", "prepare", "shrink", "variables"]
 
 FORMAT = 2
 INSTALL_TIMEOUT_S = 3600.0
 LOCK_TIMEOUT_S = 60.0
 MAX_ENTRIES = 16
 MAX_BYTES = 10 << 30
-MIN_IDLE_S = 600.0  # an entry is not evicted sooner after its use, so the caller has time to hold it
+MIN_IDLE_S = 600.0  # an entry is not evicted sooner after its use, because the next job may need it
 _READY = "ready.json"
 _HOLDS = "holds"
 _BUILD_INPUTS = ("pyproject.toml", "setup.py", "setup.cfg", "*requirements*.*", "requirements/*", "VERSION*")
 _INDEX_FILES = ("*.whl", "*.gz", "*.zip", "*/index.html", "*/*.whl")
 _ENTRY_PATTERN = f"{'[0-9a-f]' * 16}-*"
+_key_locks = KeyLocks()
 
 
-def prepare(
+def prepare(  # noqa: PLR0913  the options are keyword-only
     root: Path,
     script: Path | None,
     cache_dir: Path,
@@ -60,11 +63,12 @@ def prepare(
     local: LocalEnvironment | None = None,
     data: Sequence[str] = (),
     base: Installed | None = None,
+    holds: ExitStack | None = None,
 ) -> Path:
     """Return a Python interpreter that has the dependencies of a project, installing them if necessary.
 
-    The job needs the result of ``variables``, and runs inside ``hold``. If this process's environment has
-    everything, the result is this process's interpreter.
+    The job needs the result of ``variables``. If this process's environment has everything, the result is
+    this process's interpreter.
 
     Args:
         root: The job's working directory.
@@ -76,6 +80,7 @@ def prepare(
         local: What ``check_dependencies`` found on the launching machine.
         data: Paths relative to ``root`` that builds do not need, such as shared data and the output.
         base: The packages to build on. The default is this process's.
+        holds: The environment is not evicted until this stack is closed.
 
     Raises:
         ConfigError: If the requirements are invalid or cannot be installed.
@@ -90,12 +95,13 @@ def prepare(
     try:
         key = _cache_key(root, wanted, base)
         files.make_private_dir(cache_dir)
-        with ExitStack() as stack:
+        with _key_locks.hold((cache_dir, key), partial(_check_canceled, cancel)), ExitStack() as stack:
             with _locked(cache_dir):
-                if python := _reuse(cache_dir, key, sources, log):
-                    return python
-                entry = cache_dir / f"{key}-{os.urandom(4).hex()}"
-                stack.enter_context(_hold_entry(entry))
+                ready = _find_ready(cache_dir, key, sources)
+                entry = ready or cache_dir / f"{key}-{os.urandom(4).hex()}"
+                (holds or stack).enter_context(_hold_entry(entry))
+            if ready:
+                return _use(entry, log)
             stack.callback(_evict, cache_dir)
             stack.callback(_remove_unless_ready, entry)
             env = {**_versions_without_git(local), **env}
@@ -117,17 +123,6 @@ def variables(python: Path, root: Path, env: Mapping[str, str]) -> dict[str, str
         "PATH": os.pathsep.join(dict.fromkeys(path)),
         PROJECT_VARIABLE: os.fspath(root.absolute()),
     }
-
-
-@contextmanager
-def hold(python: Path) -> Iterator[None]:
-    """Keep the environment of an interpreter from ``prepare`` from being evicted."""
-    entry = python.parent.parent
-    with ExitStack() as stack:
-        if (entry / _HOLDS).is_dir() and python != Path(sys.executable):
-            with _locked(entry.parent):
-                stack.enter_context(_hold_entry(entry))
-        yield
 
 
 def clean(cache_dir: Path) -> None:
@@ -169,6 +164,11 @@ class _Sources:
             paths = [directory / file for file in self.files(directory)] if directory.is_dir() else []
             self._digests[name] = _digest_files(self.root, paths)
         return self._digests[name]
+
+
+def _check_canceled(cancel: threading.Event) -> None:
+    if cancel.is_set():
+        raise Canceled("The job was stopped.")
 
 
 def _versions_without_git(local: LocalEnvironment | None) -> dict[str, str]:
@@ -261,11 +261,11 @@ def _read_record(entry: Path) -> _Record | None:
     return None
 
 
-def _reuse(cache_dir: Path, key: str, sources: _Sources, log: Callable[[str], None]) -> Path | None:
+def _find_ready(cache_dir: Path, key: str, sources: _Sources) -> Path | None:
     for entry in sorted(cache_dir.glob(f"{key}-*")):
         record = _read_record(entry)
         if record and all(sources.digest(name) == digest for name, digest in record.sources.items()):
-            return _use(entry, log)
+            return entry
     return None
 
 

@@ -7,7 +7,9 @@ import os
 import shutil
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -46,8 +48,6 @@ def test_no_installer_runs_if_the_worker_has_everything(
             "Warning: requirements.txt requires torch==2.1.0, but the job uses "
             "the worker's own torch 2.9.0+cu128."
         ]
-    with environments.hold(python):
-        pass
 
 
 def test_only_missing_and_unsuitable_packages_are_installed(worker: Worker) -> None:
@@ -214,12 +214,21 @@ def test_a_killed_installation_is_neither_used_nor_kept(worker: Worker) -> None:
     assert worker.entries() == [python.parent.parent]
 
 
-def test_concurrent_installations_all_succeed(worker: Worker) -> None:
+def test_concurrent_jobs_share_one_installation(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
     build_wheel(worker.wheels, "lib", "1.0")
     worker.require("lib")
+    waiting = set()
+    monkeypatch.setattr(environments, "_check_canceled", lambda _: waiting.add(threading.get_ident()))
+
+    def build(*arguments, real=environments._build):
+        wait_until(lambda: len(waiting) == 2)
+        real(*arguments)
+
+    monkeypatch.setattr(environments, "_build", build)
     with ThreadPoolExecutor(3) as pool:
-        interpreters = list(pool.map(lambda _: worker.prepare(), range(3)))
-    assert [worker.values(python, "lib") for python in interpreters] == ["1.0"] * 3
+        [python] = set(pool.map(lambda _: worker.prepare(), range(3)))
+    assert worker.values(python, "lib") == "1.0"
+    assert len(worker.entries()) == 1
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_ENTRIES", 1), ("MAX_BYTES", 1)])
@@ -229,9 +238,10 @@ def test_eviction_spares_environments_in_use(
     monkeypatch.setattr(environments, limit, value)
     build_wheel(worker.wheels, "lib", "9")
     held, idle, recent = (worker.prepare(f"lib>{number}") for number in range(3))
-    for python in (held, idle):
-        os.utime(python.parent.parent / "ready.json", (0, 0))
-    with environments.hold(held):
+    os.utime(idle.parent.parent / "ready.json", (0, 0))
+    with ExitStack() as holds:
+        worker.prepare("lib>0", holds=holds)
+        os.utime(held.parent.parent / "ready.json", (0, 0))
         newest = worker.prepare("lib>3")
     assert [python.exists() for python in (held, idle, recent, newest)] == [True, False, True, True]
     worker.prepare("lib>4")
@@ -241,8 +251,12 @@ def test_eviction_spares_environments_in_use(
 def test_cleaning_spares_only_held_environments(worker: Worker) -> None:
     environments.clean(worker.cache)
     build_wheel(worker.wheels, "lib", "9")
-    held, _ = (worker.prepare(f"lib>{number}") for number in range(2))
-    with environments.hold(held):
+    with ExitStack() as holds:
+        held = worker.prepare("lib>0", holds=holds)
+        worker.prepare("lib>1")
+        assert environments.shrink(worker.cache)
+        assert not environments.shrink(worker.cache)
+        worker.prepare("lib>2")
         environments.clean(worker.cache)
     assert worker.entries() == [held.parent.parent]
     environments.clean(worker.cache)

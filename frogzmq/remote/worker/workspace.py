@@ -135,8 +135,8 @@ class Workspace:
             self.cancel,
             local=spec.local_environment,
             data=[name for name in (spec.output, *(share.name for share in spec.shares)) if name],
+            holds=self._inputs,
         )
-        self._inputs.enter_context(environments.hold(python))
         env |= environments.variables(python, self._root, env)
         self._report("Counting the accelerators.", 0, 0)
         nproc = (spec.nproc or len(devices)) if count is None else self._default_nproc(count, downloader)
