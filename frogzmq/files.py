@@ -77,7 +77,8 @@ def decode(data: bytes) -> str:
     try:
         text = data.decode(encoding or "utf-8")
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
+        before = error.object[: error.start].decode(encoding or "utf-8", "replace")
+        line = len(re.findall(r"\r\n?|\n", before)) + 1
         raise ValueError(
             f"line {line} is not valid {(encoding or 'utf-8').upper()} text. Save the file as UTF-8"
         ) from None
