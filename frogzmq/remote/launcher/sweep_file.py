@@ -1,0 +1,118 @@
+"""Reads a sweep file, which has the arguments of one job on each line.
+
+Quotes and comments work as in a shell, but nothing is expanded, and a backslash is an ordinary character, so
+that Windows paths need no escaping. A backslash that a shell user may mean as an escape is refused.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from pathlib import Path
+
+from frogzmq.errors import ConfigError
+from frogzmq.files import MAX_QUOTED_CHARS, decode, describe_os_error
+from frogzmq.wire import limits
+
+MAX_SWEEP_BYTES = 4 << 20
+
+_QUOTED = re.compile(r"""'[^']*'|"[^"]*["]""")
+# ``\s`` includes the no-break space and the other Unicode spaces.
+_TOKEN = re.compile(rf"""#.*|(?P<word>(?:{_QUOTED.pattern}|[^\s'"])+)|(?P<unclosed>['"])""")
+_CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028\u2029]")
+_TYPOGRAPHIC = re.compile(r"(?:^-?|=)([\u2010-\u2015\u2212\uff0d\u2018-\u201f«»‹›])")
+_ESCAPED_QUOTE = re.compile(r"""\\['"]""")
+
+
+def read_sweep(path: Path, shown_as: str) -> dict[int, list[str]]:
+    """Return the arguments of each line that has some, by the line's number in the file, counted from 1.
+
+    Args:
+        path: The file, which may be a pipe.
+        shown_as: Its name in messages.
+
+    Raises:
+        ConfigError: If the file cannot be read, has an invalid line, or has no or too many arguments.
+    """
+    lines: dict[int, list[str]] = {}
+    for number, line in enumerate(_read_text(path, shown_as).split("\n"), 1):
+        try:
+            arguments = _split(line.removeprefix("\ufeff"))  # concatenated files have several BOMs
+        except ValueError as error:
+            raise ConfigError(f"{shown_as}:{number}: {error}") from None
+        if arguments:
+            lines[number] = arguments
+        if len(lines) > limits.SWEEP_LINES:
+            raise ConfigError(
+                f"{shown_as}:{number}: A sweep can have at most {limits.SWEEP_LINES:,} lines of arguments. "
+                "Move this line and the following ones to another sweep."
+            )
+    if not lines:
+        raise ConfigError(
+            f"The sweep {shown_as} has no arguments. Write those of one job on each line, such as --lr 3e-4."
+        )
+    return lines
+
+
+def _read_text(path: Path, shown_as: str) -> str:
+    remedy = "Pass --sweep a text file with the arguments of one job on each line."
+    try:
+        with path.open("rb") as file:
+            data = file.read(MAX_SWEEP_BYTES + 1)
+    except OSError as error:
+        reason = "It is a directory" if path.is_dir() else describe_os_error(error, path)
+        raise ConfigError(f"Cannot read the sweep {shown_as}: {reason}. {remedy}") from None
+    if len(data) > MAX_SWEEP_BYTES:
+        raise ConfigError(f"The sweep {shown_as} is larger than {MAX_SWEEP_BYTES >> 20} MiB. {remedy}")
+    try:
+        return decode(data)
+    except ValueError as error:
+        raise ConfigError(f"Cannot read the sweep {shown_as}: {error}.") from None
+
+
+def _split(line: str) -> list[str]:
+    """Return the arguments of a line, or raise a ``ValueError`` with the problem and its remedy."""
+    if control := _CONTROL.search(line):
+        raise ValueError(
+            f"Column {control.start() + 1} has the control character U+{ord(control[0]):04X}. Remove it, and "
+            "save the file as plain UTF-8 text."
+        )
+    arguments = []
+    for token in _TOKEN.finditer(line):
+        if token["unclosed"]:
+            raise ValueError(
+                f"The quote {token[0]} in column {token.start() + 1} is not closed. Close it on the same "
+                """line. To pass a quote, put it in quotes of the other kind, as in "it's"."""
+            )
+        if word := token["word"]:
+            _check_word(word)
+            arguments.append(_QUOTED.sub(lambda quoted: quoted[0][1:-1], word))
+    return arguments
+
+
+def _check_word(word: str) -> None:
+    """Refuse a word, as it is written, that would reach the script differently than its author expects."""
+    shown = word[:MAX_QUOTED_CHARS]
+    unquoted = _QUOTED.sub("''", word)
+    if unquoted.endswith("\\"):
+        raise ValueError(
+            f"A trailing backslash neither continues a line nor escapes a space: {shown} Write all arguments "
+            "of a job on one line, and quote an argument that has spaces or ends with a backslash."
+        )
+    ends_early = any(each[0][-2] == "\\" and each.end() < len(word) for each in _QUOTED.finditer(word))
+    if ends_early or _ESCAPED_QUOTE.search(unquoted):
+        raise ValueError(
+            f"A backslash does not escape a quote, in {shown}. Put the whole argument in quotes of the other "
+            """kind, as in '{"rank": 8}'."""
+        )
+    if typographic := _TYPOGRAPHIC.search(unquoted):
+        raise ValueError(
+            f"{shown} has the typographic character {typographic[1]}, as word processors insert it. Retype "
+            """it as -, --, ' or ". If the script should receive it, put the argument in straight quotes."""
+        )
+    for char in "" if unquoted.isascii() else unquoted:
+        if unicodedata.category(char) == "Cf":
+            raise ValueError(
+                f"{shown!r} has the invisible character U+{ord(char):04X}. Retype the argument. If the "
+                "script should receive that character, put the argument in quotes."
+            )
