@@ -3,22 +3,15 @@
 from __future__ import annotations
 
 import ast
-import warnings
-from collections import deque
-from collections.abc import Container, Iterator
-from pathlib import Path, PurePosixPath
+from collections.abc import Container
+from pathlib import Path
+
+from frogzmq.remote.launcher.sources import module_files, walk_sources
+
+__all__ = ["find_elastic_api", "module_files"]
 
 ELASTIC_APIS = ("frogzmq.Team", "frogzmq.team", "frogzmq.integrations")
 ELASTIC_INIT_METHOD = "frogzmq://"  # such a script does its own rendezvous, and needs no ranks
-MAX_MODULES = 500
-MAX_SOURCE_BYTES = 2 << 20
-
-
-def module_files(name: str, directory: PurePosixPath) -> list[str]:
-    """Return the files that importing ``name`` from ``directory`` could execute."""
-    parts = [part for part in name.split(".") if part]
-    packages = [directory.joinpath(*parts[:count]) for count in range(1, len(parts) + 1)]
-    return [path for package in packages for path in (f"{package}/__init__.py", f"{package}.py")]
 
 
 def find_elastic_api(
@@ -26,34 +19,12 @@ def find_elastic_api(
 ) -> str:
     """Return a clause such as ``train.py uses frogzmq.Team``, or "" if no elastic API is used.
 
-    Args:
-        files: The files of the project. All paths are POSIX paths relative to ``root``.
-        search_path: The directories from which absolute imports are resolved.
+    The arguments are those of ``walk_sources``.
     """
-    pending = deque(entry_points)
-    seen = set(entry_points)
-    while pending:
-        path = pending.popleft()
-        nodes = _parse(root / path)
+    for path, nodes in walk_sources(root, files, entry_points, search_path):
         if api := _elastic_api(nodes):
             return f"{path} uses {api}"
-        for imported in _imported_files(nodes, PurePosixPath(path).parent, search_path):
-            if imported in files and imported not in seen and len(seen) < MAX_MODULES:
-                seen.add(imported)
-                pending.append(imported)
     return ""
-
-
-def _parse(path: Path) -> list[ast.AST]:
-    """Return all nodes. A file that cannot be parsed has none, because the worker's Python may be newer."""
-    try:
-        if path.stat().st_size > MAX_SOURCE_BYTES:
-            return []
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # invalid escape sequences
-            return list(ast.walk(ast.parse(path.read_bytes())))
-    except (OSError, SyntaxError, ValueError, RecursionError):
-        return []
 
 
 def _elastic_api(nodes: list[ast.AST]) -> str:
@@ -76,18 +47,3 @@ def _is_elastic_url(value: object) -> bool:
     if not isinstance(value, str) or not value.startswith(ELASTIC_INIT_METHOD):
         return False
     return ":" in value.partition("size=")[2].partition("&")[0]
-
-
-def _imported_files(nodes: list[ast.AST], package: PurePosixPath, search_path: list[str]) -> Iterator[str]:
-    for node in nodes:
-        if not isinstance(node, ast.Import | ast.ImportFrom):
-            continue
-        directories = [PurePosixPath(directory) for directory in search_path]
-        prefix = ""
-        if isinstance(node, ast.ImportFrom):
-            prefix = f"{node.module or ''}."
-            if node.level:
-                directories = [package, *package.parents][node.level - 1 : node.level]
-        for directory in directories:
-            for alias in node.names:
-                yield from module_files(prefix + alias.name, directory)
