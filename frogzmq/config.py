@@ -85,6 +85,20 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "can stop such a job.",
         "none",
     ),
+    "FROGZMQ_QUEUED_JOB": (
+        "The full name of a queued job. Workers set this. It is put before any job name that the script "
+        "chooses, so that the processes of two queued jobs never join each other.",
+        "none",
+    ),
+    "FROGZMQ_SWEEP_LINE": (
+        "The sweep and the line that a job runs, such as `rates.txt-3f9a1c:7`. Workers set this. A "
+        "checkpoint directory outside the job's output directory must then belong to that line.",
+        "none",
+    ),
+    "FROGZMQ_JOB_OUTPUT": (
+        "The absolute path of a sweep line's output directory, if it has one. Workers set this.",
+        "none",
+    ),
     "FROGZMQ_RESTARTED": (
         "Workers set this to `1` when they start a job again after a pause or a crash. The Transformers "
         "integration then resumes from its checkpoint.",
@@ -102,6 +116,9 @@ VARIABLES: dict[str, tuple[str, str]] = {
 }
 """``(description, default)`` of each environment variable, rendered into docs/reference/configuration.md."""
 WORKER_JOB_VARIABLE = "FROGZMQ_WORKER_JOB"
+QUEUED_JOB_VARIABLE = "FROGZMQ_QUEUED_JOB"
+SWEEP_LINE_VARIABLE = "FROGZMQ_SWEEP_LINE"
+JOB_OUTPUT_VARIABLE = "FROGZMQ_JOB_OUTPUT"
 RESTARTED_VARIABLE = "FROGZMQ_RESTARTED"
 
 LogLevel = Literal["debug", "info", "warning", "error"]

@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 from frogzmq.addresses import DEFAULT_PORT, as_endpoint, is_dialable, tcp_endpoint
 from frogzmq.client.handles import PendingReply, copy_error
 from frogzmq.client.session import PeerSession
+from frogzmq.config import QUEUED_JOB_VARIABLE, environment
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, GroupBroken, PeerUnreachable, from_code
 from frogzmq.wire import local
 from frogzmq.wire.limits import MAX_JOB_ADDRESSES, MAX_PENDING_CALLS, clip
@@ -104,11 +105,28 @@ def validate_job_name(name: str) -> str:
 
 def derive_job_name(kind: str, name: str) -> str:
     """Return a valid job name that is unique to ``name``, the name of a torchrun run or of a team."""
+    return _shorten_if_invalid(f"{kind} {name}", name)
+
+
+def qualify_job_name(name: str) -> str:
+    """In a queued job, put that job's name before ``name``, so that no other job's processes can join.
+
+    The queued job's own name, which is the default for its processes, stays as it is.
+    """
+    queued_job = environment().get(QUEUED_JOB_VARIABLE)
+    if not queued_job or name == queued_job:
+        return name
+    qualified = f"{queued_job}/{name}"
+    return _shorten_if_invalid(qualified, qualified)
+
+
+def _shorten_if_invalid(name: str, identity: str) -> str:
+    """Return ``name`` if it is a valid job name, and otherwise its start and a digest of ``identity``."""
     try:
-        return validate_job_name(f"{kind} {name}")
+        return validate_job_name(name)
     except ConfigError:  # too long, or not printable ASCII
-        printable = "".join(char for char in f"{kind} {name}" if char.isascii() and char.isprintable())
-        return f"{printable[:40]} {hashlib.sha256(name.encode(errors='surrogatepass')).hexdigest()[:16]}"
+        printable = "".join(char for char in name if char.isascii() and char.isprintable())
+        return f"{printable[:40]} {hashlib.sha256(identity.encode(errors='surrogatepass')).hexdigest()[:16]}"
 
 
 ReplyT = TypeVar("ReplyT")

@@ -22,7 +22,7 @@ from pathlib import Path
 from types import FrameType
 
 from frogzmq.client.client import Client
-from frogzmq.client.jobs import validate_job_name
+from frogzmq.client.jobs import qualify_job_name, validate_job_name
 from frogzmq.client.script import command_digest, describe_difference
 from frogzmq.commands import EXIT_INTERRUPTED
 from frogzmq.config import environment, store_variable
@@ -179,7 +179,7 @@ class Launcher:
         """Wait until all machines have joined, and determine this machine's ranks."""
         spec = self.spec
         join = JobJoin(
-            job=validate_job_name(spec.job),
+            job=qualify_job_name(validate_job_name(spec.job)),
             num_ranks=spec.nproc,
             node_rank=spec.node_rank,
             min_size=spec.nnodes,

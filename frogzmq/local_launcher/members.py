@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 
-from frogzmq.client.jobs import derive_job_name
+from frogzmq.client.jobs import derive_job_name, qualify_job_name
 from frogzmq.commands import EXIT_INTERRUPTED
 from frogzmq.config import RESTARTED_VARIABLE
 from frogzmq.errors import DeadlineExceeded, FrogError
@@ -49,7 +49,8 @@ class MemberLauncher:
         self._job = job
         self._nproc = nproc
         self._leftover_timeout_s = LEFTOVER_TIMEOUT_S if max_restarts else 0.0
-        self._policy = restarts.RestartPolicy(nproc, max_restarts, derive_job_name("team", job))
+        default_team = derive_job_name("team", qualify_job_name(job))
+        self._policy = restarts.RestartPolicy(nproc, max_restarts, default_team)
         self._ranks = RankProcesses(prefix_width=len(str(nproc - 1)))
         self._watched: dict[int, RankProcess] = {}  # by local rank, until the policy knows of the exit
         self._pids: dict[int, set[int]] = {}  # by local rank

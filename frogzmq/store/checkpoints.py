@@ -6,6 +6,7 @@
 ``step-N.damaged``      a manifest that could not be loaded
 ``HOST-RANDOM.pending`` a copy of the manifest that a process is saving
 ``lock``                serializes the processes that share the directory
+``_sweep_line``         the line of a sweep that owns the directory, if any (see ``checkpoint_owner``)
 
 Chunks reach the disk before the manifest that names them, and the previous checkpoint is kept. A power
 failure at any moment therefore leaves a complete checkpoint.
@@ -40,6 +41,7 @@ from frogzmq.errors import ConfigError, DeadlineExceeded, IntegrityError
 from frogzmq.files import describe_os_error, write_atomic
 from frogzmq.platform import files, forks
 from frogzmq.runtime.directories import machine_name
+from frogzmq.store.checkpoint_owner import claim_for_sweep_line
 from frogzmq.wire.team import StateManifest
 
 logger = logging.getLogger("frogzmq")
@@ -77,6 +79,13 @@ class CheckpointFiles:
         self._verified: set[str] = set()  # chunks that this process has written, or read and found intact
         self._damaged: dict[Path, bytes] = {}  # renamed by the next save, or they would evict intact ones
         self._last_step = 0  # of the last checkpoint that this object loaded or saved
+
+    def claim(self) -> None:
+        """In a line of a sweep, raise ``ConfigError`` unless the directory is or becomes that line's own."""
+        claim_for_sweep_line(self.directory, self.has_checkpoints)
+
+    def has_checkpoints(self) -> bool:
+        return self.directory.is_dir() and bool(self.manifest_paths())
 
     def prepare(self) -> str:
         """Create the directory if needed. Return why it cannot be written, or "" if it can.

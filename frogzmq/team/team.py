@@ -14,10 +14,11 @@ from weakref import WeakKeyDictionary, WeakSet
 from torch import Tensor, nn
 
 from frogzmq.algorithms.diloco.settings import OuterSettings
-from frogzmq.client.jobs import derive_job_name
+from frogzmq.client.jobs import derive_job_name, qualify_job_name
 from frogzmq.config import as_range, environment
 from frogzmq.errors import ConfigError
 from frogzmq.hooks import QuantizedState, Report
+from frogzmq.store.checkpoints import CheckpointFiles
 from frogzmq.team.batches import Batches
 from frogzmq.team.context import current_context
 from frogzmq.team.data.batching import Batcher
@@ -175,13 +176,16 @@ class Team:
         machine_range = None
         if machines or nnodes is not None:
             machine_range = as_range(machines or "", "FROGZMQ_NNODES" if nnodes is None else "Team: nnodes")
+        job = str(job or env.get("TORCHELASTIC_RUN_ID") or Path(sys.argv[0]).name)
         self._options = MemberOptions(
-            job=derive_job_name("team", str(job or env.get("TORCHELASTIC_RUN_ID") or Path(sys.argv[0]).name)),
+            job=derive_job_name("team", qualify_job_name(job)),
             timeout_s=float(timeout),
             requirement=MachineRange(majority=alone == "wait"),
             machines=machine_range,
             checkpoint=Checkpoint(checkpoint) if isinstance(checkpoint, str | os.PathLike) else checkpoint,
         )
+        if self._options.checkpoint is not None:
+            CheckpointFiles(self._options.checkpoint.folder).claim()
         self._use_script_settings = resume_settings == "script"
         self._settings = config_settings(config) | self._state.settings | {"resume_settings": resume_settings}
         if machine_range is not None:

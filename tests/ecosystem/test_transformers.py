@@ -389,6 +389,42 @@ def test_launchers_start_members_instead_of_a_process_group(peer, tmp_path, laun
     assert done.stdout.count(f"result 2 {STEPS} False") == 2, done.stdout + done.stderr
 
 
+def run_sweep_lines(directory):
+    """Train in the directories of a trial run, a stock Trainer and two lines. Return the refusals."""
+    from frogzmq import ConfigError
+    from frogzmq.integrations.transformers import prepare_trainer
+
+    def train(name, steps=2, resume=False):
+        arguments = {"max_steps": steps, "save_strategy": "steps", "save_steps": 2}
+        trainer = prepare_trainer(make_trainer(directory / name, **arguments))
+        before = set((directory / name).rglob("*"))
+        try:
+            trainer.train(resume_from_checkpoint=resume)
+        except ConfigError as error:
+            assert set((directory / name).rglob("*")) == before
+            return str(error)
+        return ""
+
+    train("trial")
+    (directory / "stock" / "checkpoint-2").mkdir(parents=True)
+    os.environ["FROGZMQ_SWEEP_LINE"] = "rates:1"
+    errors = [train("trial"), train("stock", resume=True), train("new"), train("new"), train("new", 4, True)]
+    os.environ["FROGZMQ_SWEEP_LINE"] = "rates:2"
+    return [*errors, train("new")]
+
+
+def test_a_line_of_a_sweep_needs_its_own_output_dir(members, tmp_path):
+    (member,) = members.start(partial(run_sweep_lines, tmp_path))
+    members.finish()
+    succeeded(member)
+    trial, stock, *own, other_line = member.value
+    assert "checkpoints of an earlier run" in trial
+    assert "checkpoints of an earlier run" in stock
+    assert own == ["", "", ""]
+    assert "Loaded the checkpoint for step 2" in member.log
+    assert "belongs to line rates:1" in other_line
+
+
 def run_example(directory):
     """Run the example on a tiny model, resume it with more steps, and restart it as a worker does."""
     import runpy

@@ -27,7 +27,7 @@ from frogzmq.backend.errors import as_torch_errors, to_torch_error
 from frogzmq.backend.rendezvous.store import FrogStore
 from frogzmq.backend.timeouts import to_seconds
 from frogzmq.client.client import Client
-from frogzmq.client.jobs import validate_job_name
+from frogzmq.client.jobs import qualify_job_name, validate_job_name
 from frogzmq.config import as_range, environment, store_from_environment
 from frogzmq.errors import ConfigError, PeerUnreachable
 from frogzmq.wire.limits import GROUP_RANKS
@@ -65,7 +65,7 @@ def _join_job(url: str, timeout: timedelta) -> tuple[Store, int, int]:
     """Join the job that ``url`` names and block until a round forms. Returns (store, rank, world size)."""
     parts = urlparse(url)
     query = {name: values[-1] for name, values in parse_qs(parts.query, keep_blank_values=True).items()}
-    job = validate_job_name(unquote(parts.netloc + parts.path).strip("/"))
+    job = qualify_job_name(validate_job_name(unquote(parts.netloc + parts.path).strip("/")))
     min_size, max_size = _parse_size(url, query)
     rank = _parse_int(url, "rank", query.pop("rank", "-1"), -1)
     last_call_s = _parse_last_call(url, query.pop("last_call", None), to_seconds(timeout))

@@ -59,7 +59,7 @@ def job_of(run_id: str) -> str:
     """Return the job name for a torchrun run ID. Different run IDs get different names."""
     if not run_id:
         raise ValueError("The run ID (--rdzv-id) must not be empty.")
-    return jobs.derive_job_name("torchrun", run_id)
+    return jobs.derive_job_name("torchrun", jobs.qualify_job_name(run_id))
 
 
 class LauncherStore(FrogStore):
@@ -122,7 +122,7 @@ class FrogRendezvous(RendezvousHandler):
             timeout_s=self._join_timeout_s,
             endpoints=self._endpoints,
             standby=True,
-            team=jobs.derive_job_name("team", self._parameters.run_id),
+            team=jobs.derive_job_name("team", jobs.qualify_job_name(self._parameters.run_id)),
         )
         try:
             formed = client.jobs.join(request)

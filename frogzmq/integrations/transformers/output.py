@@ -14,6 +14,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoin
 from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE, environment
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.platform.files import remove_tree
+from frogzmq.store.checkpoint_owner import claim_for_sweep_line
 from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
@@ -47,6 +48,13 @@ class OutputDirectory:
         self._checkpoint_path = self._path / CHECKPOINT_DIRECTORY
         self._write_lock = FileLock(self._path / "_write.lock")
         self._run_lock = FileLock(self._path / "_run.lock")  # held by one of the members that are training
+
+    def claim(self) -> None:
+        """In a line of a sweep, raise ``ConfigError`` unless the directory is or becomes that line's own."""
+        team_files = CheckpointFiles(self._checkpoint_path)
+        claim_for_sweep_line(
+            self._path, lambda: team_files.has_checkpoints() or self._latest_trainer_checkpoint() is not None
+        )
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -132,10 +140,11 @@ class OutputDirectory:
         """Return the team's checkpoint. Unless ``resume`` is set, that of an earlier run is moved aside."""
         path = self._checkpoint_path
         with self.locked():
+            CheckpointFiles(path).claim()
             with suppress(Timeout):
                 self._run_lock.acquire(blocking=False)
             is_first_member = self._run_lock.is_locked
-            has_state = path.is_dir() and bool(CheckpointFiles(path).manifest_paths())
+            has_state = CheckpointFiles(path).has_checkpoints()
             if is_first_member and has_state and not resume:
                 self._move_checkpoint_aside()
             if resume and not has_state:

@@ -71,6 +71,7 @@ class TeamTrainer(Trainer):
         if trial is not None:
             raise ConfigError(f"{CALLER}: hyperparameter_search() is not supported. Run one job per trial.")
         directory = OutputDirectory(self.args.output_dir)
+        directory.claim()
         resume = self._choose_checkpoint(directory, resume_from_checkpoint)
         if self._imported is not None:
             kwargs["resume_from_checkpoint"] = self._imported

@@ -179,7 +179,8 @@ class Checkpoint:
         """
         from frogzmq.team.state.checkpoint.dcp import CheckpointWriter
 
-        if self.folder.is_dir() and self._files.manifest_paths():
+        self._files.claim()
+        if self._files.has_checkpoints():
             raise ConfigError(f"{self.folder} already contains a checkpoint. Write to a new directory.")
         return CheckpointWriter(self.save)
 
