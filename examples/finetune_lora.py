@@ -31,6 +31,7 @@ parser.add_argument(
     "--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="a Hub name or a directory"
 )
 parser.add_argument("--steps", type=int, default=30, help="the number of training steps")
+parser.add_argument("--learning-rate", type=float, default=1e-3, help="the initial learning rate")
 parser.add_argument("--output", default="lora-run", help="the directory for checkpoints and the adapter")
 parser.add_argument("--resume", action="store_true", help="continue from the checkpoint in --output")
 args = parser.parse_args()
@@ -54,7 +55,7 @@ config = SFTConfig(
     per_device_train_batch_size=2,
     gradient_accumulation_steps=4,  # 8 samples per step, on any number of machines
     max_length=128,
-    learning_rate=1e-3,
+    learning_rate=args.learning_rate,
     logging_steps=5,
     eval_strategy="steps",
     eval_steps=10,

@@ -439,8 +439,9 @@ def run_example(directory):
         arguments = options.split()
         if options == "--steps 1":
             os.environ |= {"FROGZMQ_WORKER_JOB": str(directory), "FROGZMQ_RESTARTED": "1"}
-        sys.argv = ["finetune_lora.py", "text.txt", "--model", "model", *arguments]
-        runpy.run_path(str(ROOT / "examples" / "finetune_lora.py"), run_name="__main__")
+        sys.argv = ["finetune_lora.py", "text.txt", "--model", "model", "--learning-rate", "2e-3", *arguments]
+        example = runpy.run_path(str(ROOT / "examples" / "finetune_lora.py"), run_name="__main__")
+        assert example["trainer"].args.learning_rate == 2e-3
 
 
 @pytest.mark.soak
