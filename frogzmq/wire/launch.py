@@ -8,11 +8,12 @@ stores its order and its files until other workers have *claimed* it.
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias
 
 from pydantic import Field
 
 from frogzmq.compat import StrEnum
+from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.messages.base import U63, HexDigest, HexId, MaybeDigest, Name, Text, WireModel
 from frogzmq.wire.metrics import MAX_METRICS, CurvePoint, MetricName, MetricValue
@@ -109,6 +110,23 @@ class JobSpec(WireModel):
         """All content that the job needs."""
         shared = [each for share in (*self.shares, *self.models) for each in (share.digest, share.attributes)]
         return [digest for digest in (self.project, self.project_attributes, *shared) if digest]
+
+    def status(self, launcher: PeerId, launcher_name: str, state: JobState, **fields: Any) -> JobStatus:
+        """Describe the job. The arguments are left out unless they are among the ``fields``."""
+        same = (
+            "id",
+            "name",
+            "created_at",
+            "elastic",
+            "workers",
+            "output",
+            "keeper",
+            "sweep",
+            "gpus",
+            "script",
+        )
+        fields = {name: getattr(self, name) for name in same} | fields
+        return JobStatus(launcher=launcher, launcher_name=launcher_name, state=state, **fields)
 
 
 class StopOrder(WireModel):
@@ -373,7 +391,9 @@ class WorkerStatus(WireModel):
     max_content_bytes: U63 | None = None  #: Its store cannot receive a larger directory.
     jobs: Annotated[list[JobStatus], Field(max_length=limits.LISTED_JOBS)]
     queue: Annotated[list[JobStatus], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
-    """The other jobs that it keeps. Their ``workers`` are those to which it has assigned them."""
+    """The other jobs that it keeps. Their ``workers`` are those to which it has assigned them. The state
+    ``running`` means only that one of those has taken the job.
+    """
     has_more: bool = False  #: Whether there are older jobs than fit into this reply.
     version: Name = ""  #: The release of frogzmq.
     devices: Annotated[list[Device], Field(max_length=limits.DEVICES)] | None = None
@@ -405,7 +425,7 @@ class QueueOffer(WireModel):
 
     id: JobId
     queued_at: UnixTime  #: By the keeper's clock.
-    gpus: DeviceCount
+    launch: SealedOrder
 
 
 class Assignment(WireModel):
