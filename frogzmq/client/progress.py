@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import math
 import os
 import time
@@ -9,16 +10,22 @@ from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from frogzmq.client.handles import PendingReply
 from frogzmq.client.session import PeerSession
+from frogzmq.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.errors import FrogError
 from frogzmq.platform import forks
 from frogzmq.wire import limits
 from frogzmq.wire.messages.monitoring import MetricUpdate, Peek, ProgressReport
 from frogzmq.wire.metrics import LOSS, MAX_METRICS, Curve, encode_value
 from frogzmq.wire.reports import printable
+
+if TYPE_CHECKING:
+    from frogzmq.client.job_metrics import MetricsFile
 
 # minimum time between two progress reports to the peer, and between two requests for a snapshot of its status
 REPORT_INTERVAL_S = 1.0
@@ -75,6 +82,18 @@ class TrainingProgress:
         self._pending_request: tuple[PeerSession, PendingReply] | None = None
         self._next_request_at = 0.0
         self._reset(None)
+
+    @cached_property
+    def _file(self) -> MetricsFile | None:
+        """Where a worker reads the progress, if it has started this process."""
+        directory = environment().get(WORKER_JOB_VARIABLE)
+        if not directory:
+            return None
+        from frogzmq.client.job_metrics import MetricsFile
+
+        file, pid = MetricsFile(Path(directory)), os.getpid()
+        atexit.register(lambda: file.save() if os.getpid() == pid else None)
+        return file
 
     def _reset(self, job: str | None) -> None:
         self._job = job
@@ -138,6 +157,8 @@ class TrainingProgress:
         self._report_client = client
         self._steps = self._steps + 1 if steps is None else steps
         self._fraction_done = fraction_done or (self._steps / total_steps if total_steps else 0.0)
+        if self._file:
+            self._file.record_step(self._steps)
         self._epoch = epoch
         self._total_steps = total_steps
         if not self._samples or now >= self._samples[-1][0] + REPORT_INTERVAL_S:
@@ -156,6 +177,8 @@ class TrainingProgress:
         now = time.monotonic()
         is_due = False
         with self._lock:
+            if self._file:
+                self._file.record_metrics(step, values)
             for name, value in values.items():
                 metric = self._metrics.get(name)
                 if metric is None:
@@ -189,6 +212,8 @@ class TrainingProgress:
 
     def _send(self, client: PeerSession | None) -> None:
         """Send a report if ``client`` is still connected. The caller holds the lock."""
+        if self._file:
+            self._file.save()
         if client is None or client.departed or client.connection.lost is not None:
             return
         now = time.monotonic()
