@@ -33,6 +33,7 @@ SERVICE = "worker"
 TICKET_INTERVAL_S = 60.0
 MAX_REQUESTS_PER_TICKET = 1 << 14
 TICKET_ATTEMPTS = 3
+BODY_BYTES = limits.CALL_BYTES - 4096  # of a request or a reply, without the header and the encryption
 _KEY_CHARS = 40
 
 
@@ -84,15 +85,17 @@ class WorkerChannel:
         )
 
 
-def read_status(channel: WorkerChannel, key: str, timeout_s: float) -> WorkerStatus:
-    """Return a worker's status with all its jobs, which can take several requests."""
-    page = status = channel.request(key, StatusRequest(), WorkerStatus, timeout_s)
-    jobs = list(page.jobs)
-    while page.has_more and page.jobs and len(jobs) <= 2 * limits.UNFETCHED_JOBS:
-        request = StatusRequest(before=(jobs[-1].created_at, jobs[-1].id))
-        page = channel.request(key, request, WorkerStatus, timeout_s)
+def read_status(channel: WorkerChannel, key: str, timeout_s: float, only: str | None = None) -> WorkerStatus:
+    """Return a worker's status with all its jobs, or ``only`` one job or sweep."""
+    page = status = channel.request(key, StatusRequest(only=only), WorkerStatus, timeout_s)
+    jobs, queue = list(page.jobs), list(page.queue)
+    limit = 2 * (limits.UNFETCHED_JOBS + limits.QUEUED_JOBS)
+    while page.has_more and (page.jobs or page.queue) and len(jobs) + len(queue) <= limit:
+        oldest = min((job.created_at, job.id) for job in (*page.jobs, *page.queue))
+        page = channel.request(key, StatusRequest(before=oldest, only=only), WorkerStatus, timeout_s)
         jobs += page.jobs
-    return status.model_copy(update={"jobs": jobs, "has_more": False})
+        queue += page.queue
+    return status.model_copy(update={"jobs": jobs, "queue": queue, "has_more": False})
 
 
 class WorkerEndpoint:

@@ -73,7 +73,7 @@ def test_a_job_with_a_shared_model_survives_a_restart(world, machine, no_symlink
     spec = world.launch(machine, world.spec([machine], **shares(world)))
     for _ in range(2):
         machine.settle()
-        machine.worker.end_round({}, world.clock.monotonic())
+        machine.rounds.end({}, world.clock.monotonic())
         machine.settle()
         assert machine.status(spec).state is JobState.RUNNING, machine.status(spec).detail
         [model] = machine.job_dir(spec).glob("hf/models--*")
@@ -84,7 +84,7 @@ def test_a_job_with_a_shared_model_survives_a_restart(world, machine, no_symlink
         machine.restart()
     write_tree(root, WRITTEN)
     machine.settle()
-    machine.worker.end_round({}, world.clock.monotonic())
+    machine.rounds.end({}, world.clock.monotonic())
     machine.settle()
     machine.processes.exit(0)
     machine.settle()
@@ -109,7 +109,7 @@ def test_the_long_names_of_earlier_releases_are_used_and_cleaned(world, machine,
     machine.restart()
     world.run_job(machine, {}, shares=shared)
     assert list(machine.directory.glob("checkouts/*")) == [entry]
-    assert machine.worker._context.resources.checkouts.size() == 3
+    assert machine.worker.context.resources.checkouts.size() == 3
     machine.clean()
     assert not entry.exists()
     assert world.fetch(machine, old) == RESULTS

@@ -31,8 +31,9 @@ from frogzmq.platform.files import remove_tree
 from frogzmq.remote import environments
 from frogzmq.remote.sealing import seal_order
 from frogzmq.remote.snapshots import Snapshot, Tree, add_snapshot
-from frogzmq.remote.worker import admission, downloads, exports, job, service, storage
+from frogzmq.remote.worker import admission, downloads, exports, job, rounds, service, storage
 from frogzmq.remote.worker.processes import working_dir
+from frogzmq.remote.worker.queue import driver
 from frogzmq.remote.worker.records import NAME_CHARS
 from frogzmq.remote.worker.settings import Policy, SettingsFile, worker_dir
 from frogzmq.remote.worker.workspace import Resources
@@ -133,6 +134,7 @@ class VirtualWorker(Launcher):
         self.store = Store.of_peer(directory, self.env)
         self.disk = FaultyDisk(self.store.directory)
         self.worker: service.Worker | None = None
+        self.devices: list[launch.Device] = []
         self.processes: FakeProcesses | None = None
         self.lock = Lock(self)
         self.events: list[tuple[str, str]] = []
@@ -159,6 +161,7 @@ class VirtualWorker(Launcher):
         self.lock = Lock(self)
         resources = Resources(self.directory, self.state, self.env)
         resources.store = resources.checkouts._store = self.store  # opening its index is slow
+        resources.devices = lambda: self.devices
         context = job.JobContext(
             resources,
             self.lock,
@@ -171,6 +174,7 @@ class VirtualWorker(Launcher):
             policy = Policy(self.state, self.keys.public)
             self.worker = service.Worker(self.directory, self.keys, policy, context)
             self.worker.name = self.name
+            self.rounds = rounds.Rounds(self.worker)
 
     def kill(self) -> None:
         """End the worker's process at once, and with it the job's."""
@@ -254,7 +258,10 @@ class World(ExitStack):
     def __enter__(self) -> World:
         never_sleeps = SimpleNamespace(time_ns=time.time_ns, sleep=lambda seconds: None)
         for target, name, value in [
-            *((module, "time", self.clock) for module in (admission, exports, job, service, storage)),
+            *(
+                (module, "time", self.clock)
+                for module in (admission, driver, exports, job, rounds, service, storage)
+            ),
             *((module, "time", never_sleeps) for module in (checkout, importing)),
             (job, "JobProcesses", self._start_processes),
             (job, "kill_job_processes", lambda directory: None),

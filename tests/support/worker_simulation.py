@@ -29,7 +29,7 @@ from frogzmq.wire import launch
 from frogzmq.wire.launch import JobSpec, JobState, JobStatus, Share
 
 KEPT_JOBS = 2
-CRASH_SITES = ("_remove", "_trim", "save", "copy_linked_files", "return_to_cache", "take", "_accept")
+CRASH_SITES = ("_remove", "_trim", "save", "copy_linked_files", "return_to_cache", "take", "accept")
 """Functions of the worker. A crash can happen anywhere, but those are counted and aimed at."""
 
 
@@ -243,18 +243,18 @@ class Simulation:
 
     def _exchange(self, machine: VirtualWorker) -> None:
         others = [each for each in self.world.workers if each is not machine]
-        asked_at, worker = self.world.clock.now, machine.worker
-        request, _ = worker.begin_round({each.id: each.name for each in others})
-        answers = {each.id: self._send(each, machine, request) for each in others}
-        replies = {peer: {row.id: row for row in reply.jobs} for peer, reply in answers.items() if reply}
+        asked_at, worker, rounds = self.world.clock.now, machine.worker, machine.rounds
+        rounds.begin({each.id: each.name for each in others})
+        answers = {each.id: self._send(each, machine, rounds.request(each.id)) for each in others}
+        replies = {peer: reply for peer, reply in answers.items() if reply}
         count = len(worker.storage.jobs)
         with machine.running():
-            worker.end_round(replies, asked_at)
+            rounds.end(replies, asked_at)
         self.seen["order passed on"] += len(worker.storage.jobs) > count
 
     # ----------------------------------------------------------------------------------- the launchers
     def _launch(self, machine: VirtualWorker) -> None:
-        if machine.worker.current is not None and self.random.random() < 0.8:
+        if machine.worker.active and self.random.random() < 0.8:
             return
         workers = [each for each in self.world.workers if each is machine or self.random.random() < 0.7]
         is_elastic = self.random.random() < 0.7
@@ -420,7 +420,7 @@ class Simulation:
             machine.settle()
             if machine.processes is not None:
                 machine.processes.exit(0)
-        assert machine.worker.current is None
+        assert not machine.worker.active
         machine.maintain()
 
     def _check_end(self, machine: VirtualWorker) -> None:
@@ -441,7 +441,7 @@ class Simulation:
         for spec, sender, request in self._orders:
             if self.model.run(machine, spec.id).has_ended:
                 self._deliver(machine, sender, request)
-                assert machine.worker.current is None, f"Job {spec.id} has ended, but it was accepted again."
+                assert not machine.worker.active, f"Job {spec.id} has ended, but it was accepted again."
 
 
 def _callers() -> set[str]:

@@ -27,7 +27,7 @@ RETRY_INTERVAL_S = 1.0
 
 @dataclass
 class Downloader:
-    """Fetches content for one job, from its launcher and its other ``workers``.
+    """Fetches content for one job, from its launcher and its keeper (``sources``) and its other ``workers``.
 
     ``report(text, done_bytes, total_bytes)`` receives the progress, and ``note`` writes to the job's log.
     """
@@ -35,7 +35,7 @@ class Downloader:
     store: Store
     runtime_dir: Path
     env: Mapping[str, str]
-    launcher: PeerId
+    sources: Sequence[PeerId]
     workers: Sequence[PeerId]
     cancel: threading.Event
     report: Callable[[str, int, int], None]
@@ -84,7 +84,7 @@ class Downloader:
                 entry = self.store.entry(digest)
                 client.fetch(
                     digest,
-                    sources=[self.launcher],
+                    sources=self.sources,
                     audience=self.workers,
                     name=entry.name if entry and entry.name else f"{name} (for a job)",
                     progress=progress,

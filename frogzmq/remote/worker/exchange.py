@@ -12,9 +12,10 @@ from typing import NamedTuple
 from frogzmq.errors import FrogError, ServiceUnavailable
 from frogzmq.remote.channel import WorkerChannel
 from frogzmq.remote.worker.orders import ASK_INTERVAL_S, MAX_ASKED, AskSchedule
+from frogzmq.remote.worker.rounds import Rounds
 from frogzmq.remote.worker.service import Worker
 from frogzmq.types import PeerId
-from frogzmq.wire.launch import KnownJob, OrdersReply, OrdersRequest
+from frogzmq.wire.launch import OrdersReply, OrdersRequest
 
 logger = logging.getLogger("frogzmq")
 
@@ -39,6 +40,7 @@ class OrderExchange:
     ) -> None:
         self.channel: WorkerChannel | None = None
         self._worker = worker
+        self._rounds = Rounds(worker)
         self._wakeup = wakeup
         self._list_machines = list_machines
         self._schedule = AskSchedule()
@@ -67,20 +69,22 @@ class OrderExchange:
         asked_at = time.monotonic()
         machines = self._list_machines()
         connected = [peer for peer, machine in machines.items() if machine.connected and machine.key]
-        request, job_workers = self._worker.begin_round({peer: each.name for peer, each in machines.items()})
-        if job_workers is None:
-            peers = self._schedule.due(connected, asked_at)
-        else:  # a busy worker takes no other job
-            peers = [peer for peer in connected if peer in job_workers]
-        results = self._pool.map(lambda peer: self._ask(channel, machines[peer].key, request), peers)
-        replies: dict[PeerId, dict[str, KnownJob]] = {}
+        needed = self._rounds.begin({peer: each.name for peer, each in machines.items()})
+        with self._worker.context.changed:
+            while self._worker.askers:
+                self._schedule.on_request(self._worker.askers.pop())
+        peers = list(needed.intersection(connected).union(self._schedule.due(connected, asked_at)))
+        results = self._pool.map(
+            lambda peer: self._ask(channel, machines[peer].key, self._rounds.request(peer)), peers
+        )
+        replies: dict[PeerId, OrdersReply] = {}
         for peer, result in zip(peers, results, strict=True):
             self._schedule.record(peer, asked_at, has_worker=isinstance(result, OrdersReply))
             if isinstance(result, OrdersReply):
-                replies[peer] = {job.id: job for job in result.jobs}
+                replies[peer] = result
             elif isinstance(result, ServiceUnavailable):
-                replies[peer] = {}
-        self._worker.end_round(replies, asked_at)
+                replies[peer] = OrdersReply(jobs=[])
+        self._rounds.end(replies, asked_at)
 
     @staticmethod
     def _ask(channel: WorkerChannel, key: str, request: OrdersRequest) -> OrdersReply | FrogError:

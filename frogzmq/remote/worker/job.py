@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from frogzmq.client.job_metrics import read_metrics
 from frogzmq.errors import FrogError
 from frogzmq.files import Disk, describe_os_error, disk_of
 from frogzmq.keys.keys import peer_id_of
@@ -25,9 +26,10 @@ from frogzmq.remote.worker.processes import (
     kill_job_processes,
     stop_team,
 )
-from frogzmq.remote.worker.records import JobRecord
+from frogzmq.remote.worker.records import JobRecord, visible_arguments
 from frogzmq.remote.worker.workspace import Resources, Workspace
 from frogzmq.store import space
+from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.launch import FilesReply, JobState, JobStatus, Results
 
@@ -63,6 +65,26 @@ class JobContext:
     announce: Callable[[str, str], None]
     ask_workers: Callable[[], None]
     spawn: Callable[[Callable[[], None]], None] = _start_thread
+
+    def in_background(self, work: Callable[[], None], completion: Callable[[str], None]) -> None:
+        """Call ``work`` in a thread, and then ``completion`` with the error's text or an empty string."""
+
+        def run() -> None:
+            directory = self.resources.directory
+            problem = ""
+            try:
+                work()
+            except FrogError as error:
+                problem = str(error)
+            except OSError as error:
+                path = Path(error.filename) if isinstance(error.filename, str) else directory
+                problem = f"Cannot access {path}: {describe_os_error(error, directory)}."
+            except Exception as error:
+                logger.exception("An internal error occurred in a job.")
+                problem = f"Internal error in the worker: {error!r}"
+            completion(problem)
+
+        self.spawn(run)
 
 
 class Job:
@@ -112,9 +134,14 @@ class Job:
         has_results = self.has_ended and self.record.starts > 0 and self.workspace.outputs.has_results
         return self.record.fetched if has_results else Results.NONE
 
-    def status(self) -> JobStatus:
+    @property
+    def activity(self) -> object:
+        """A value that changes whenever a launcher that follows the job has something new to show."""
+        return self.machine.phase, self.machine.unavailable, self._progress, self.workspace.has_files
+
+    def status(self, viewer: PeerId | None = None) -> JobStatus:
+        """Describe the job to the machine ``viewer``."""
         record = self.record
-        spec = record.spec
         machine = self.machine
         detail, done, total = self._progress
         if machine.phase is not Phase.PREPARING:
@@ -123,24 +150,26 @@ class Job:
             detail = machine.unavailable
         elif machine.outcome is not None:
             detail = machine.outcome.reason
-        return JobStatus(
-            id=spec.id,
-            name=spec.name,
-            launcher=peer_id_of(record.order.sender),
-            launcher_name=record.launcher_name,
-            created_at=spec.created_at,
-            elastic=spec.elastic,
-            workers=spec.workers,
-            state=machine.state,
+        metrics = record.metrics if self.has_ended else read_metrics(self.directory)
+        started_at = record.started_at
+        return record.spec.status(
+            peer_id_of(record.order.sender),
+            record.launcher_name,
+            machine.state,
             detail=limits.clip(detail.encode(errors="replace").decode()),
             exit_code=machine.exit_code,
             ended_ago_s=None if record.ended_at is None else max(time.time() - record.ended_at, 0.0),
             has_files=self.workspace.has_files,
             done_bytes=done,
             total_bytes=total,
-            output=spec.output,
             results=self.results,
             other_files=record.other_files,
+            devices=record.devices,
+            arguments=visible_arguments(record.spec, record.order, viewer),
+            duration_s=started_at and max((record.ended_at or time.time()) - started_at, 0.0),
+            step=metrics.step,
+            metrics=metrics.latest,
+            awaits_record=record.awaits_record,
         )
 
     def post(self, event: lifecycle.Event) -> None:
@@ -196,7 +225,7 @@ class Job:
         export = self._exports.get(other_files)
         if export is None or export.is_expired:
             export = self._exports[other_files] = Export(self._context.changed)
-            self._in_background(partial(self._add_to_store, export, other_files), export.finish)
+            self._context.in_background(partial(self._add_to_store, export, other_files), export.finish)
         return export.wait(wait_s)
 
     def _add_to_store(self, export: Export, other_files: bool) -> None:
@@ -225,6 +254,8 @@ class Job:
         record.exit_code = machine.exit_code
         if self.has_ended:
             record.ended_at = time.time()
+            record.metrics = read_metrics(self.directory).model_copy(update={"curves": {}})
+            self._context.ask_workers()  # for the next queued job
             reason = record.reason
             if record.outcome is JobState.FAILED and not record.starts:
                 # All known hosts can read events, and an installer's error may quote a variable's value.
@@ -240,7 +271,9 @@ class Job:
         match effect:
             case Effect.PREPARE:
                 self._is_preparing = True
-                self._in_background(self._prepare, lambda error: self.post(lifecycle.PreparationEnded(error)))
+                self._context.in_background(
+                    self._prepare, lambda error: self.post(lifecycle.PreparationEnded(error))
+                )
             case Effect.CANCEL_PREPARATION:
                 self.workspace.cancel.set()
             case Effect.ASK_WORKERS:
@@ -257,7 +290,9 @@ class Job:
                 self._processes.kill()
             case Effect.COLLECT:
                 self._watch_disk()
-                self._in_background(self._collect, lambda error: self.post(lifecycle.Collected(error)))
+                self._context.in_background(
+                    self._collect, lambda error: self.post(lifecycle.Collected(error))
+                )
 
     def _find_team(self) -> None:
         if is_in_team(self._context.resources.runtime_dir, self.directory):
@@ -269,30 +304,13 @@ class Job:
 
     def _prepare(self) -> None:
         launcher = peer_id_of(self.record.order.sender)
-        prepare = partial(self.workspace.prepare, launcher, has_run=self.record.starts > 0)
+        prepare = partial(
+            self.workspace.prepare, launcher, has_run=self.record.starts > 0, devices=self.record.devices
+        )
         self._installation = space.retry(self.directory, prepare, self._context.resources.evict)
 
     def _collect(self) -> None:
         self.record.other_files = self.workspace.collect(has_run=self.record.starts > 0)
-
-    def _in_background(self, work: Callable[[], None], completion: Callable[[str], None]) -> None:
-        """Call ``work`` in a thread, and then ``completion`` with the error's text or an empty string."""
-
-        def run() -> None:
-            problem = ""
-            try:
-                work()
-            except FrogError as error:
-                problem = str(error)
-            except OSError as error:
-                path = Path(error.filename) if isinstance(error.filename, str) else self.directory
-                problem = f"Cannot access {path}: {describe_os_error(error, self.directory)}."
-            except Exception as error:
-                logger.exception("An internal error occurred in job %s.", self.name)
-                problem = f"Internal error in the worker: {error!r}"
-            completion(problem)
-
-        self._context.spawn(run)
 
     def _start(self) -> None:
         assert self._installation is not None
@@ -302,9 +320,10 @@ class Job:
             self.log.note("Starting the job again.")
             self._context.announce("resumed", f"Job {self.name} is running again.")
         record.starts += 1
+        record.started_at = record.started_at or time.time()
         problem = self.save()
         if problem and not is_restart:  # after a crash, its output would not count as results
-            record.starts = 0
+            record.starts, record.started_at = 0, None
             self.post(lifecycle.Exited(None, problem))
             return
         try:

@@ -40,6 +40,10 @@ class JobLog:
         self._unwritten = bytearray()  # ends at ``size``
         self._is_in_line = False
 
+    @property
+    def stored_bytes(self) -> int:
+        return self._written - self._starts[0]
+
     def append(self, data: bytes) -> None:
         with self._lock:
             self._unwritten += data
@@ -51,6 +55,13 @@ class JobLog:
     def note(self, text: str) -> None:
         """Add a message from the worker."""
         self.append(b"\n" * self._is_in_line + f"frogzmq: {printable_lines(text)}\n".encode())
+
+    def copy(self, offset: int, data: bytes) -> None:
+        """Add the part of another log that starts at ``offset``. Raises ``OSError`` if it is not written."""
+        with self._lock:
+            self._unwritten[:], self.size = data, offset + len(data)
+            while self._unwritten:
+                self._write()
 
     def flush(self) -> None:
         """Write the output that is waiting in memory, as far as the disk has space."""

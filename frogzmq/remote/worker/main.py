@@ -120,16 +120,15 @@ class WorkerProcess:
             self._events.popleft()
 
     def _exit(self) -> None:
-        """Treat the job as in a pause. After a second signal, exit at once, which kills the job."""
+        """Treat the jobs as in a pause. After a second signal, exit at once, which kills them."""
         deadline = time.monotonic() + EXIT_TIMEOUT_S
         while self._signal_count < 2 and time.monotonic() < deadline:
             self._step()
             with self._changed:
-                job = self._worker.current
-                if job is None or job.machine.phase is Phase.HELD:
-                    return
-                if job.machine.phase is Phase.PREPARING:
-                    job.suspend_preparation()
+                for job in self._worker.active:
+                    if job.machine.phase is Phase.PREPARING:
+                        job.suspend_preparation()
+                if all(job.machine.phase in (Phase.HELD, Phase.PREPARING) for job in self._worker.active):
                     return
 
     def _announce(self, kind: str, text: str) -> None:

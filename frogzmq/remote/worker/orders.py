@@ -15,7 +15,7 @@ from frogzmq.wire.launch import JobSpec, JobState, KnownJob, SealedOrder
 
 ASK_INTERVAL_S = 2.0
 MAX_BACKOFF_S = 60.0
-MAX_ASKED = 16  # per round, while the worker has no job
+MAX_ASKED = 16  # per round, besides the workers and keepers of this worker's jobs
 
 Replies: TypeAlias = Mapping[PeerId, Mapping[str, KnownJob]]
 """The jobs that each machine has reported in one round, by id."""
@@ -34,6 +34,11 @@ class AskSchedule:
         self._intervals = {peer: value for peer, value in self._intervals.items() if peer in connected}
         due = sorted((at, peer) for peer, at in self._due_at.items() if at <= now)
         return [peer for _, peer in due[:MAX_ASKED]]
+
+    def on_request(self, peer: PeerId) -> None:
+        """Note that a machine has asked this one, and so has a worker by now."""
+        if self._intervals.get(peer, 0.0) > ASK_INTERVAL_S:
+            del self._intervals[peer], self._due_at[peer]
 
     def record(self, peer: PeerId, asked_at: float, *, has_worker: bool) -> None:
         backoff_s = min(2 * self._intervals.get(peer, ASK_INTERVAL_S / 2), MAX_BACKOFF_S)
@@ -54,6 +59,11 @@ def verify(
     return order if order.id == job_id else None
 
 
+def can_be_joined(spec: JobSpec) -> bool:
+    """A queued job of one size runs only on the workers that its keeper has chosen."""
+    return spec.elastic and (spec.keeper is None or spec.max_nodes > spec.min_nodes)
+
+
 def joinable_jobs(
     keys: KeyPair, allows: Callable[[str], bool], replies: Replies
 ) -> list[tuple[JobSpec, SealedOrder]]:
@@ -64,7 +74,7 @@ def joinable_jobs(
             spec = (
                 verify(keys, allows, job.id, job.launch, JobSpec) if job.state is JobState.RUNNING else None
             )
-            if spec is None or job.launch is None or not spec.elastic:
+            if spec is None or job.launch is None or not can_be_joined(spec):
                 continue
             states = states_of(spec, replies).values()
             is_full = (
@@ -86,7 +96,7 @@ def states_of(spec: JobSpec, replies: Replies) -> dict[PeerId, JobState]:
 
 
 class Attendance:
-    """Remembers which of an elastic job's other machines can still run it.
+    """Remembers which of a job's other machines can still run it.
 
     A machine's report counts only for itself, so it has no more effect than leaving the job has.
     """
@@ -100,7 +110,8 @@ class Attendance:
         """Add the latest reports. Return why the job cannot reach its minimum size, or an empty string."""
         self._states |= states
         lost = sorted(peer for peer, state in self._states.items() if state.is_final)
-        if not spec.elastic or not lost or JobState.FINISHED in self._states.values():
+        is_supervised = not spec.elastic and spec.keeper is None  # its launcher stays until it has started
+        if is_supervised or not lost or JobState.FINISHED in self._states.values():
             return ""
         willing = {*spec.workers} - {*spec.unwilling} | {me, *self._states}
         count = len(willing - {*lost})

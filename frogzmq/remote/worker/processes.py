@@ -13,7 +13,13 @@ from typing import NamedTuple
 
 from frogzmq.client.local_connection import LocalConnection
 from frogzmq.compat import module_command
-from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE
+from frogzmq.config import (
+    JOB_OUTPUT_VARIABLE,
+    QUEUED_JOB_VARIABLE,
+    RESTARTED_VARIABLE,
+    SWEEP_LINE_VARIABLE,
+    WORKER_JOB_VARIABLE,
+)
 from frogzmq.errors import FrogError
 from frogzmq.local_launcher.queries import needs_other_machines
 from frogzmq.platform import children, processes, signals, terminal
@@ -46,6 +52,17 @@ def launcher_arguments(spec: JobSpec, nproc: int) -> list[str]:
     fields |= {"max_restarts": spec.max_restarts}
     script = f"./{spec.script}" if spec.script.startswith("-") else spec.script
     return [json.dumps(fields), *["-m"] * spec.module, script, *spec.arguments]
+
+
+def _queue_variables(directory: Path, spec: JobSpec) -> dict[str, str]:
+    """Return the variables with which a queued job stays out of other jobs' teams and checkpoints."""
+    output = os.path.realpath(working_dir(directory) / spec.output)
+    values = {
+        QUEUED_JOB_VARIABLE: spec.keeper and spec.full_name,
+        SWEEP_LINE_VARIABLE: spec.sweep and f"{spec.sweep.full_name}:{spec.sweep.line}",
+        JOB_OUTPUT_VARIABLE: spec.sweep and spec.output and output,
+    }
+    return {name: value for name, value in values.items() if isinstance(value, str) and value}
 
 
 def kill_job_processes(directory: Path) -> None:
@@ -112,6 +129,7 @@ class JobProcesses:
         command += [str(os.getpid()), *launcher_arguments(spec, installation.nproc)]
         env = {**terminal.UTF8_ENVIRONMENT, **installation.env, WORKER_JOB_VARIABLE: os.fspath(directory)}
         env |= {"PYTHONUNBUFFERED": "1", RESTARTED_VARIABLE: str(int(is_restart))}
+        env |= _queue_variables(directory, spec)
         env["PWD"] = os.path.realpath(working_dir(directory))  # as a shell would set it
         reader, writer = os.pipe()
         try:

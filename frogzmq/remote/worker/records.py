@@ -10,10 +10,12 @@ from pydantic import BaseModel, ValidationError
 
 from frogzmq.errors import ConfigError
 from frogzmq.files import write_atomic
+from frogzmq.keys.keys import peer_id_of
 from frogzmq.platform import files
+from frogzmq.types import PeerId
 from frogzmq.wire.launch import JobMetrics, JobSpec, JobState, Results, SealedOrder
 
-MAX_PAST_JOBS = 4096
+MAX_PAST_JOBS = 8192
 NAME_CHARS = 12  # of a job's id, in the name of its directory
 
 
@@ -24,6 +26,11 @@ def new_job_dir(jobs_dir: Path, job_id: str) -> Path:
     """
     short = jobs_dir / job_id[:NAME_CHARS]
     return jobs_dir / job_id if JobRecord.exists(short) else short
+
+
+def visible_arguments(spec: JobSpec, order: SealedOrder, viewer: PeerId | None) -> list[str] | None:
+    """Return a job's arguments, if the machine ``viewer`` has launched it or can read its order."""
+    return spec.arguments if viewer in order.grants or viewer == peer_id_of(order.sender) else None
 
 
 class JobRecord(BaseModel):
@@ -48,6 +55,11 @@ class JobRecord(BaseModel):
     started_at: float | None = None  # Unix time
     metrics: JobMetrics = JobMetrics()  # the latest values once it has ended, without their curves
     is_recorded: bool = False  # whether its launcher has stored its log
+
+    @property
+    def awaits_record(self) -> bool:
+        """Whether its log has to stay. A queue can run many jobs before their launcher returns."""
+        return self.spec.keeper is not None and not self.is_recorded
 
     @classmethod
     def load(cls, directory: Path) -> JobRecord | None:
@@ -95,18 +107,18 @@ class PastJobs:
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "past-jobs.json"
-        self._ids: list[str] = []
+        self._ids: dict[str, None] = {}  # oldest first
         self._is_saved = True
         with suppress(OSError, ValidationError):
-            self._ids = _PastJobsFile.model_validate_json(self._path.read_bytes()).ids
+            self._ids = dict.fromkeys(_PastJobsFile.model_validate_json(self._path.read_bytes()).ids)
 
     def __contains__(self, job_id: str) -> bool:
         # Of a job whose record is damaged, only the name of the directory is known.
         return job_id in self._ids or job_id[:NAME_CHARS] in self._ids
 
-    def add(self, job_id: str) -> None:
-        if job_id not in self._ids:
-            self._ids = [*self._ids, job_id][-MAX_PAST_JOBS:]
+    def add(self, *job_ids: str) -> None:
+        if new := [job_id for job_id in job_ids if job_id not in self._ids]:
+            self._ids = dict.fromkeys([*self._ids, *new][-MAX_PAST_JOBS:])
             self._is_saved = False
         self.save()
 
@@ -114,7 +126,7 @@ class PastJobs:
         """Return whether the file is up to date. On a full disk, it may not be."""
         if not self._is_saved:
             with suppress(ConfigError):
-                text = _PastJobsFile(ids=self._ids).model_dump_json()
+                text = _PastJobsFile(ids=list(self._ids)).model_dump_json()
                 write_atomic(self._path, text, "list of past jobs", private=True)
                 self._is_saved = True
         return self._is_saved

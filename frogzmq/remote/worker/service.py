@@ -5,20 +5,27 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Mapping
 from datetime import datetime
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import TypeVar
 
+from frogzmq import __version__
+from frogzmq.client.job_metrics import read_metrics
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.files import describe_os_error
+from frogzmq.files import describe_os_error, disk_of
 from frogzmq.keys.keys import KeyPair, peer_id_of
 from frogzmq.platform import files
-from frogzmq.remote.names import quote_job
+from frogzmq.platform.memory import total_memory
+from frogzmq.remote.channel import BODY_BYTES
+from frogzmq.remote.names import join_names, quote_job
 from frogzmq.remote.sealing import open_order
-from frogzmq.remote.worker import lifecycle, orders
+from frogzmq.remote.slots import allot, count_gpus
+from frogzmq.remote.worker import lifecycle
 from frogzmq.remote.worker.admission import RefusalLimiter, Reservation
 from frogzmq.remote.worker.job import Job, JobContext
 from frogzmq.remote.worker.lifecycle import Origin
+from frogzmq.remote.worker.orders import can_be_joined
+from frogzmq.remote.worker.queue.keeper import Entry
 from frogzmq.remote.worker.records import JobRecord, new_job_dir
 from frogzmq.remote.worker.settings import Policy
 from frogzmq.remote.worker.storage import Storage
@@ -32,58 +39,74 @@ ModelT = TypeVar("ModelT", bound=WireModel)
 
 PREVIOUS_JOB_WAIT_S = 5.0  # how long a launch waits for a job that is stopping, or for another reservation
 PROGRESS_INTERVAL_S = 0.25
-REPLY_BYTES = limits.CALL_BYTES - 4096  # leaves space for the header and the encryption
+RECENT_JOBS = 32  # that a worker mentions to another one without being asked for them
+MAX_ASSIGNMENTS = limits.DEVICES  # in one reply
 
 
 class Worker:
-    """Runs one job at a time. Thread-safe.
+    """Runs one job, or several that share its devices, and keeps queued jobs. Thread-safe.
 
     Attributes:
         name: This machine's name.
         is_exiting: Makes the worker unavailable, like a pause.
+        names: The names of the other machines.
+        askers: The machines that have asked for orders since the last round. Hold the lock to use it.
     """
 
     def __init__(self, directory: Path, keys: KeyPair, policy: Policy, context: JobContext) -> None:
         self.keys = keys
         self.name = ""
         self.is_exiting = False
-        self._policy = policy
-        self._context = context
+        self.policy = policy
+        self.context = context
+        self.names: Mapping[PeerId, str] = {}
+        self.askers: set[PeerId] = set()
         self._changed = context.changed
         self.storage = Storage(directory, context)
         self._jobs = self.storage.jobs
         self._past = self.storage.past
+        self._queue = self.storage.queue
+        self._allowed: set[str] | None = None  # when the queue was last checked for revoked launchers
         self._reservation = Reservation()
-        self._names: Mapping[PeerId, str] = {}
         self._refusals = RefusalLimiter()
         with self._changed:
             for job in self._jobs.values():
                 job.begin()
+            self._queue.begin(self.peer)
 
     @property
-    def current(self) -> Job | None:
-        """The job that has not ended. Hold the lock to use it."""
-        return next((job for job in self._jobs.values() if not job.has_ended), None)
+    def peer(self) -> PeerId:
+        return peer_id_of(self.keys.public)
+
+    @property
+    def active(self) -> list[Job]:
+        """The jobs that have not ended. Hold the lock to use them."""
+        return [job for job in self._jobs.values() if not job.has_ended]
 
     def unavailable(self) -> str:
         if self.is_exiting:
             return "The worker was stopped."
-        return self._policy.settings.unavailable(datetime.now())
+        return self.policy.settings.unavailable(datetime.now())
 
     def tick(self) -> None:
         """Apply the settings and the passage of time to the jobs."""
         with self._changed:
             try:
-                self._policy.refresh()
+                self.policy.refresh()
             except ConfigError as error:
-                self._context.announce("warning", str(error))
-            for job in self._jobs.values():
-                if job.has_ended:
-                    continue
-                if not self._policy.allows(job.record.order.sender):
-                    reason = f"{job.record.launcher_name} is no longer allowed to run jobs on {self.name}."
+                self.context.announce("warning", str(error))
+            for job in self.active:
+                if reason := self._revocation(job.record):
                     job.post(lifecycle.Stop(reason, lifecycle.LEAVE_GRACE_S))
                 job.post(lifecycle.Tick(self.unavailable()))
+            if self.name and self._allowed != self.policy.settings.allowed.keys():
+                self._allowed = set(self.policy.settings.allowed)
+                self._queue.end_waiting(JobState.STOPPED, self._revocation)
+
+    def _revocation(self, job: JobRecord | Entry) -> str:
+        if self.policy.allows(job.order.sender):
+            return ""
+        return f"{job.launcher_name} is no longer allowed to run jobs on {self.name}."
 
     # ------------------------------------------------------------------------------------- requests
     def handle(self, sender: str, request: launch.WorkerRequest) -> WireModel:
@@ -91,7 +114,8 @@ class Worker:
         with self._changed:
             self.tick()  # a command that has just changed the settings expects them to be in effect
             if isinstance(request, launch.OrdersRequest):
-                return self._list_orders(peer_id_of(sender), request)
+                self.askers.add(peer_id_of(sender))
+                return self.list_orders(peer_id_of(sender), request)
             self._require_allowed(sender, request.type)
         if isinstance(request, launch.CleanRequest):
             if sender != self.keys.public:
@@ -99,8 +123,9 @@ class Worker:
             self.storage.clean(request.discard)
             return launch.Done()
         if isinstance(request, launch.StatusRequest):
-            return self._status(request)
-        no_space = self.storage.no_space(self.name) if isinstance(request, launch.LaunchRequest) else ""
+            return self._status(peer_id_of(sender), request)
+        needs_space = isinstance(request, launch.LaunchRequest | launch.QueueRequest)
+        no_space = self.storage.no_space(self.name) if needs_space else ""
         return self._handle_for_job(sender, request, no_space)
 
     def _handle_for_job(self, sender: str, request: launch.WorkerRequest, no_space: str) -> WireModel:
@@ -113,8 +138,15 @@ class Worker:
                 case launch.JobStopRequest():
                     self._require_allowed(request.order.sender, request.type)
                     order = open_order(self.keys, request.order, StopOrder)
-                    self._stop(order, request.order)
+                    self.stop(order, request.order)
                     return self._find(order.id).status()
+                case launch.QueueRequest():
+                    self._stop_queued(request.stops)
+                    self._enqueue(request.launches, no_space)
+                case launch.MetricsRequest():
+                    return read_metrics(self._find(request.id).directory)
+                case launch.RecordedRequest():
+                    self._mark_recorded(sender, request.ids)
                 case launch.LogRequest():
                     return self._read_log(sender, request)
                 case launch.FilesRequest():
@@ -123,25 +155,37 @@ class Worker:
                     self._mark_fetched(request)
             return launch.Done()
 
-    def _status(self, request: launch.StatusRequest) -> launch.WorkerStatus:
+    def _status(self, viewer: PeerId, request: launch.StatusRequest) -> launch.WorkerStatus:
         no_space, max_bytes = self.storage.no_space(self.name), self.storage.max_content_bytes()
         with self._changed:
-            keys = sorted(
-                ((job.record.spec.created_at, id_) for id_, job in self._jobs.items()), reverse=True
+            specs = {job_id: entry.spec for job_id, entry in self._queue.entries.items()}
+            specs |= {job_id: job.record.spec for job_id, job in self._jobs.items()}
+            keys = [
+                (spec.created_at, spec.id)
+                for spec in specs.values()
+                if request.only is None or request.only in (spec.id, spec.sweep and spec.sweep.id)
+            ]
+            ids = [key[1] for key in sorted(keys, reverse=True) if not request.before or key < request.before]
+            describe = self._queue.describer(viewer, self._name_of_peer)
+            rows = _fit(
+                self._jobs[each].status(viewer) if each in self._jobs else describe(each) for each in ids
             )
-            ids = [key[1] for key in keys if request.before is None or key < request.before]
-            jobs = _fit(self._jobs[job_id].status() for job_id in ids)
             return launch.WorkerStatus(
                 name=self.name,
                 unavailable=self.unavailable(),
                 no_space=no_space,
                 max_content_bytes=max_bytes,
-                jobs=jobs,
-                has_more=len(jobs) < len(ids),
+                jobs=[row for row in rows if row.id in self._jobs],
+                queue=[row for row in rows if row.id not in self._jobs],
+                has_more=len(rows) < len(ids),
+                version=__version__,
+                devices=self.context.resources.devices(),
+                memory_bytes=total_memory(),
+                free_disk_bytes=disk_of(self.storage.jobs_dir).free,
             )
 
     def _require_allowed(self, key: str, action: str) -> None:
-        if self._policy.allows(key):
+        if self.policy.allows(key):
             return
         name = self._name_of(key)
         peer = peer_id_of(key)
@@ -155,25 +199,39 @@ class Worker:
 
     def _log_refusal(self, key: str, subject: str, text: str) -> None:
         if self._refusals.should_log(key, subject):
-            self._context.announce("refused", text)
+            self.context.announce("refused", text)
 
     def _name_of(self, key: str) -> str:
         peer = peer_id_of(key)
         if key == self.keys.public:
             return self.name
-        return self._names.get(peer) or self._policy.settings.allowed.get(key) or peer
+        return self.names.get(peer) or self.policy.settings.allowed.get(key) or peer
+
+    def _name_of_peer(self, peer: PeerId) -> str:
+        return self.name if peer == self.peer else self.names.get(peer, peer)
 
     def _find(self, job_id: str) -> Job:
         if job_id not in self._jobs:
             raise ConfigError(f"The worker on {self.name} has no job {job_id[:6]}.")
         return self._jobs[job_id]
 
-    def _wait_for_turn(self, job_id: str) -> None:
+    def _allot(self, gpus: int, jobs: Iterable[Job]) -> list[int] | None:
+        total = len(self.context.resources.devices() or ()) if gpus else 0
+        return allot(gpus, total, [job.record.devices for job in jobs])
+
+    def fits(self, gpus: int) -> bool:
+        """Return whether a job that no launcher has announced could start now. Hold the lock to call this."""
+        is_free = self._allot(gpus, self.active) is not None
+        return is_free and not self.is_exiting and not self._reservation.rival_of("")
+
+    def _wait_for_turn(self, job_id: str, gpus: int) -> None:
         """Wait briefly while another job is about to end or about to be launched."""
 
         def is_decided() -> bool:
-            if (job := self.current) is not None:
-                return job.machine.outcome is None
+            if gpus and self.context.resources.devices() is None:
+                return False
+            if self._allot(gpus, self.active) is None:
+                return self._allot(gpus, (job for job in self.active if job.machine.outcome is None)) is None
             return not self._reservation.rival_of(job_id)
 
         self._changed.wait_for(lambda: job_id in self._jobs or is_decided(), PREVIOUS_JOB_WAIT_S)
@@ -183,18 +241,18 @@ class Worker:
             self._reservation.release(request.id)
             self._changed.notify_all()
         else:
-            self._wait_for_turn(request.id)
-            self._check_free(request.id)
+            self._wait_for_turn(request.id, request.gpus)
+            self._require_devices(request.id, request.gpus)
             self._reservation.take(request.id, self._name_of(sender))
 
     def _launch(self, order: SealedOrder, no_space: str) -> JobStatus:
         self._require_allowed(order.sender, "launch")
         spec = open_order(self.keys, order, JobSpec)
-        self._wait_for_turn(spec.id)
+        self._wait_for_turn(spec.id, spec.gpus)
         self._require_allowed(order.sender, "launch")
         job = self._jobs.get(spec.id)
         if job is None:
-            return self._accept(spec, order, Origin.LAUNCHER, no_space).status()
+            return self.accept(spec, order, Origin.LAUNCHER, no_space).status(peer_id_of(order.sender))
         record = job.record
         if order.sender != record.order.sender:
             raise ConfigError(
@@ -203,14 +261,15 @@ class Worker:
         record.order = order
         record.spec = record.spec.model_copy(update={"workers": spec.workers, "unwilling": spec.unwilling})
         job.save()
-        return job.status()
+        return job.status(peer_id_of(order.sender))
 
-    def _accept(self, spec: JobSpec, order: SealedOrder, origin: Origin, no_space: str) -> Job:
+    def accept(self, spec: JobSpec, order: SealedOrder, origin: Origin, no_space: str) -> Job:
+        """Start a job from an allowed launcher, or raise ``ConfigError``. Hold the lock to call this."""
         name = self._name_of(order.sender)
         directory = new_job_dir(self.storage.jobs_dir, spec.id)
         record = JobRecord(spec=spec, order=order, launcher_name=name, accepted_at=time.time())
         try:
-            self._check_acceptable(spec)
+            record.devices = self._check_acceptable(spec)
             if no_space:
                 raise ConfigError(no_space)
             try:
@@ -223,40 +282,54 @@ class Worker:
         except FrogError as error:
             self._log_refusal(order.sender, spec.id, f"Refused job {spec.full_name} from {name}. {error}")
             raise
-        job = self._jobs[spec.id] = Job(directory, record, origin, self._context)
+        job = self._jobs[spec.id] = Job(directory, record, origin, self.context)
         job.begin()
         self._reservation.release(spec.id)
         self._changed.notify_all()
         route = " Another worker passed it on." if origin is Origin.OTHER_WORKER else ""
-        self._context.announce(
+        self.context.announce(
             "launch",
             f"Job {spec.full_name} from {name} ({peer_id_of(order.sender)}) runs {spec.script}.{route}",
         )
         job.post(lifecycle.Tick(self.unavailable()))
         return job
 
-    def _check_acceptable(self, spec: JobSpec) -> None:
+    def _check_new(self, spec: JobSpec) -> None:
         check_spec(spec)
-        if peer_id_of(self.keys.public) not in spec.workers:
+        if self.peer not in spec.workers:
             raise ConfigError(f"{self.name} is not among the machines of job {spec.full_name}.")
         if spec.id in self._past:
             raise ConfigError(f"Job {spec.full_name} has already ended on {self.name}.")
-        self._check_free(spec.id)
+
+    def _check_acceptable(self, spec: JobSpec) -> list[int]:
+        """Return the job's devices."""
+        self._check_new(spec)
+        devices = self._require_devices(spec.id, spec.gpus)
         if (reason := self.unavailable()) and not spec.elastic:
             raise ConfigError(
                 f"{reason} Until then, {self.name} accepts only elastic jobs (--nnodes MIN:MAX)."
             )
+        return devices
 
-    def _check_free(self, job_id: str) -> None:
-        if (job := self.current) is not None:
+    def _require_devices(self, job_id: str, gpus: int) -> list[int]:
+        """Return the devices that a job would get, or raise ``ConfigError`` if the worker is not free."""
+        present = self.context.resources.devices() if gpus else []
+        if present is None:
+            raise ConfigError(f"{self.name} is still counting its GPUs. Try again, or pass --queue.")
+        if gpus > len(present):
+            raise ConfigError(f"{self.name} has {count_gpus(len(present))}, but --gpus asks for {gpus}.")
+        devices = self._allot(gpus, self.active)
+        if devices is None:
+            job = self.active[0]
             raise ConfigError(
-                f"{self.name} runs one job at a time, and job {job.name} from {job.record.launcher_name} is "
-                f"{job.machine.state} there. Wait for it to end, or run `frogzmq stop {quote_job(job.name)}`."
+                f"{self.name} is busy: job {job.name} from {job.record.launcher_name} is {job.machine.state} "
+                f"there. To wait for it, pass --queue. To end it, run `frogzmq stop {quote_job(job.name)}`."
             )
         if launcher := self._reservation.rival_of(job_id):
-            raise ConfigError(f"{self.name} runs one job at a time, and {launcher} is launching one there.")
+            raise ConfigError(f"{launcher} is launching a job on {self.name}. To wait for it, pass --queue.")
         if self.is_exiting:
             raise ConfigError(f"The worker on {self.name} is exiting.")
+        return devices
 
     def _export(self, request: launch.FilesRequest) -> launch.FilesReply:
         job = self._find(request.id)
@@ -270,7 +343,51 @@ class Worker:
             job.record.fetched = Results.FETCHED if request.is_complete else Results.PARTLY_FETCHED
             job.save()
 
-    def _stop(self, order: StopOrder, sealed: SealedOrder) -> None:
+    def _mark_recorded(self, sender: str, job_ids: list[str]) -> None:
+        """Only a job's launcher can release its log."""
+        for job in filter(None, map(self._jobs.get, job_ids)):
+            if job.has_ended and job.record.awaits_record and job.record.order.sender == sender:
+                job.record.is_recorded = True
+                job.save()
+        entries = filter(None, map(self._queue.entries.get, job_ids))
+        self._queue.remove([entry.spec.id for entry in entries if entry.order.sender == sender])
+
+    def _enqueue(self, sealed: list[SealedOrder], no_space: str) -> None:
+        new = []
+        for order in sealed:
+            self._require_allowed(order.sender, "launch")
+            spec = open_order(self.keys, order, JobSpec)
+            if spec.keeper != self.peer:
+                raise ConfigError(f"{self.name} is not the keeper of job {spec.full_name}.")
+            if spec.id not in self._queue.entries and spec.id not in self._jobs:
+                self._check_new(spec)
+                new.append((spec, order))
+        if not new:
+            return
+        if no_space:
+            raise ConfigError(no_space)
+        self._queue.add(new, self._name_of)
+        names = join_names(spec.full_name for spec, _ in new)
+        self.context.announce("queued", f"{self._name_of(new[0][1].sender)} has queued {names} here.")
+        self.context.ask_workers()
+
+    def _stop_queued(self, sealed: list[SealedOrder]) -> None:
+        stops = {}
+        for each in sealed:
+            self._require_allowed(each.sender, "stop")
+            order = open_order(self.keys, each, StopOrder)
+            stops[order.id] = self._stop_reason(order, each), each
+        self._queue.stop(stops)
+        self._past.add(*(stops.keys() - self._queue.entries.keys() - self._jobs.keys()))
+
+    def _stop_reason(self, order: StopOrder, sealed: SealedOrder) -> str:
+        name = self._name_of(sealed.sender)
+        if order.reason:
+            return f"{name} ended it, because {order.reason}."
+        return f"`frogzmq stop` was run on {name}."
+
+    def stop(self, order: StopOrder, sealed: SealedOrder) -> None:
+        """Execute an order from an allowed machine. Hold the lock to call this."""
         job = self._jobs.get(order.id)
         if job is None:
             self._past.add(order.id)
@@ -278,86 +395,55 @@ class Worker:
         if job.record.stop is None or (order.force and job.record.stop != sealed and not job.has_ended):
             job.record.stop = sealed
             job.save()
-        name = self._name_of(sealed.sender)
-        reason = (
-            f"{name} ended it, because {order.reason}."
-            if order.reason
-            else f"`frogzmq stop` was run on {name}."
-        )
-        job.post(lifecycle.Stop(reason, 0.0 if order.force else lifecycle.STOP_GRACE_S, name))
+        grace_s = 0.0 if order.force else lifecycle.STOP_GRACE_S
+        job.post(lifecycle.Stop(self._stop_reason(order, sealed), grace_s, self._name_of(sealed.sender)))
 
     def _read_log(self, sender: str, request: launch.LogRequest) -> launch.LogReply:
         job = self._find(request.id)
-        before = job.status()
+        before = job.activity
         deadline = time.monotonic() + request.wait_s
-        while not job.has_ended and job.log.size <= request.offset and job.status() == before:
+        while not job.has_ended and job.log.size <= request.offset and job.activity == before:
             remaining_s = deadline - time.monotonic()
             if remaining_s <= 0 or self.is_exiting:
                 break
             self._changed.wait(min(remaining_s, PROGRESS_INTERVAL_S))
         self._require_allowed(sender, request.type)
         offset, data = job.log.read(request.offset, limits.LOG_BYTES)
-        return launch.LogReply(offset=offset, data=data, size=job.log.size, status=job.status())
+        status = job.status(peer_id_of(sender))
+        if len(data) * 4 // 3 + len(status.model_dump_json().encode()) > BODY_BYTES:
+            data = data[: limits.LOG_BYTES // 2]
+        return launch.LogReply(offset=offset, data=data, size=job.log.size, status=status)
 
-    def _list_orders(self, peer: PeerId, request: launch.OrdersRequest) -> launch.OrdersReply:
+    def list_orders(self, peer: PeerId, request: launch.OrdersRequest) -> launch.OrdersReply:
         """Describe the jobs that list ``peer``. Their orders are encrypted for their recipients."""
+        known = [job_id for job_id in request.known if job_id in self._jobs]
+        others = (job_id for job_id in reversed(self._jobs) if job_id not in known)
+        listing = (
+            job for each in chain(known, others) if peer in (job := self._jobs[each]).record.spec.workers
+        )
         rows = []
-        for job_id, job in reversed(self._jobs.items()):
-            record = job.record
-            is_known = job_id in request.known
-            is_joinable = record.spec.elastic and job.machine.outcome is None and not is_known
-            if peer in record.spec.workers and (is_known or is_joinable):
-                order = record.order if is_joinable else None
-                rows.append(KnownJob(id=job_id, state=job.machine.state, launch=order, stop=record.stop))
-            elif peer in record.spec.workers:
-                rows.append(KnownJob(id=job_id, state=job.machine.state))
+        for job in islice(listing, len(known) + RECENT_JOBS):
+            record, job_id = job.record, job.record.spec.id
+            is_joinable = can_be_joined(record.spec) and job.machine.outcome is None and job_id not in known
+            stop = record.stop if is_joinable or job_id in known else None
+            order = record.order if is_joinable else None
+            rows.append(KnownJob(id=job_id, state=job.machine.state, launch=order, stop=stop))
         past = [job_id for job_id in request.known if job_id in self._past and job_id not in self._jobs]
         if past and self._past.save():  # otherwise the job could still start after a crash
-            rows += [KnownJob(id=job_id, state=JobState.STOPPED) for job_id in past]
-        return launch.OrdersReply(jobs=_fit(sorted(rows, key=lambda row: row.id not in request.known)))
-
-    # ------------------------------------------------------------------------- orders of other workers
-    def begin_round(self, names: Mapping[PeerId, str]) -> tuple[launch.OrdersRequest, list[PeerId] | None]:
-        """Return the request for other workers, and the machines of the current job, if there is one."""
-        with self._changed:
-            self._names = names
-            job = self.current
-            if job is not None:
-                return launch.OrdersRequest(known=[job.record.spec.id]), job.record.spec.workers
-            return launch.OrdersRequest(known=list(self._jobs)[-1:]), None
-
-    def end_round(self, replies: orders.Replies, asked_at: float) -> None:
-        """Act on the replies to a request that was sent after ``asked_at``."""
-        has_offers = any(row.launch for jobs in replies.values() for row in jobs.values())
-        no_space = self.storage.no_space(self.name) if has_offers else ""
-        with self._changed:
-            allows = self._policy.allows
-            for jobs in replies.values():
-                for row in jobs.values():
-                    stop = orders.verify(self.keys, allows, row.id, row.stop, StopOrder)
-                    if stop is not None and row.stop is not None:
-                        self._stop(stop, row.stop)
-            if (job := self.current) is not None:
-                spec = job.record.spec
-                states = orders.states_of(spec, replies)
-                named = {self._names.get(peer, peer): state for peer, state in states.items()}
-                me = peer_id_of(self.keys.public)
-                if shortage := job.attendance.shortage(spec, states, me, self._names):
-                    job.post(lifecycle.TooFewMachines(shortage))
-                job.post(lifecycle.Reports(named, asked_at, is_complete={*replies, me} >= set(spec.workers)))
-                return
-            for spec, order in orders.joinable_jobs(self.keys, allows, replies):
-                if spec.id not in self._jobs and spec.id not in self._past and self.current is None:
-                    try:
-                        self._accept(spec, order, Origin.OTHER_WORKER, no_space)
-                    except FrogError:  # it is in the event log
-                        continue
+            rows[len(known) : len(known)] = [KnownJob(id=job_id, state=JobState.STOPPED) for job_id in past]
+        offer, assignments = self._queue.answer(peer, request)
+        fitted = _fit(chain(islice(assignments, MAX_ASSIGNMENTS), filter(None, [offer]), rows))
+        return launch.OrdersReply(
+            jobs=[row for row in fitted if isinstance(row, KnownJob)],
+            offer=offer if offer in fitted else None,
+            assignments=[row for row in fitted if isinstance(row, launch.Assignment)],
+        )
 
 
 def _fit(rows: Iterable[ModelT]) -> list[ModelT]:
     """Return the first rows that fit into a reply."""
     kept: list[ModelT] = []
-    remaining = REPLY_BYTES - 8 * limits.TEXT_CHARS
+    remaining = BODY_BYTES - 8 * limits.TEXT_CHARS
     for row in islice(rows, limits.LISTED_JOBS):
         remaining -= len(row.model_dump_json().encode()) + 1
         if remaining < 0:

@@ -1,6 +1,6 @@
 """A worker's jobs on its disk: which are kept, and whether there is space for another one.
 
-The files of the last few jobs are kept. Of an older job, only unfetched results remain.
+The files of the last few jobs are kept. Of an older job, only unfetched results and the log remain.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from frogzmq.remote.names import SHOWN_ID_CHARS
 from frogzmq.remote.worker.checkouts import remove_if_incomplete
 from frogzmq.remote.worker.job import Job, JobContext
 from frogzmq.remote.worker.lifecycle import Origin
+from frogzmq.remote.worker.queue.driver import JobQueue
 from frogzmq.remote.worker.records import JobRecord, PastJobs
 from frogzmq.remote.worker.usage import Usage
 from frogzmq.remote.worker.workspace import Resources
@@ -43,6 +44,7 @@ class Storage:
         self.jobs_dir = directory / "jobs"
         self.jobs: dict[str, Job] = {}
         self.past = PastJobs(directory)
+        self.queue = JobQueue(directory, context, self.past)
         self._changed = context.changed
         self._resources = context.resources
         self._busy = threading.Lock()  # held while files are deleted
@@ -67,25 +69,28 @@ class Storage:
             self._measure_disk()
         with self._changed:
             self.past.save()
+            self.queue.maintain()
             for job in self.jobs.values():
                 job.maintain(self._over_quota)
         self._prune(KEPT_JOBS, ())
 
     def clean(self, discard: Collection[str]) -> None:
-        """Delete what the current job does not use. Unfetched results go only if they are in ``discard``."""
+        """Delete what no active or queued job uses. Unfetched results go only if they are in ``discard``."""
         self._prune(0, discard)
         in_use = self._digests_in_use()
         with self._resources.checkouts.reserve(in_use):
             self._resources.checkouts.clear()
         environments.clean(self._resources.environments_dir)
         store = self._resources.store
+        with self._changed:
+            needed = self.queue.digests.union(in_use)
         for entry in store.entries():
-            if not entry.announced and not entry.pinned and entry.digest not in in_use:
+            if not entry.announced and not entry.pinned and entry.digest not in needed:
                 store.remove(entry.digest)
         self._usage = None
 
     def _digests_in_use(self) -> list[str]:
-        """Return the current job's content. A job that is paused may not have reserved it."""
+        """Return the active jobs' content. A job that is paused may not have reserved it."""
         with self._changed:
             jobs = [job for job in self.jobs.values() if not job.has_ended]
             return [digest for job in jobs for digest in job.record.spec.digests]
@@ -107,7 +112,8 @@ class Storage:
                 ended = [job for job in self.jobs.values() if job.has_ended]
             for job in ended[: max(len(ended) - kept, 0)]:
                 with suppress(OSError):
-                    if not job.results.must_be_kept or job.record.spec.id in discard:
+                    is_wanted = job.record.awaits_record or job.results.must_be_kept
+                    if not is_wanted or job.record.spec.id in discard:
                         self._remove(job)
                     elif not job.record.is_trimmed:
                         self._trim(job)
@@ -142,7 +148,9 @@ class Storage:
             problem = f"{format_bytes(disk.free)} free" if disk.has_free_inodes else "no free inodes"
             problem = f"The disk {disk.mount} of {machine} is full ({problem} of {format_bytes(disk.total)})."
         elif count >= limits.UNFETCHED_JOBS:
-            problem = f"{machine} keeps {count:,} jobs for their unfetched results, which is the limit."
+            problem = (
+                f"{machine} keeps {count:,} jobs for their unfetched results or logs, which is the limit."
+            )
         else:
             return ""
         usage = self._usage

@@ -14,11 +14,14 @@ from frogzmq.wire.launch import JobSpec
 RESERVED_VARIABLES = frozenset(
     {
         "FROGZMQ_CONFIG",
+        "FROGZMQ_JOB_OUTPUT",
         "FROGZMQ_NNODES",
         "FROGZMQ_PLATFORM",
+        "FROGZMQ_QUEUED_JOB",
         "FROGZMQ_RESTARTED",
         "FROGZMQ_RUNTIME_DIR",
         "FROGZMQ_STORE",
+        "FROGZMQ_SWEEP_LINE",
         "FROGZMQ_WORKER_JOB",
         "HOME",
         "LOCALAPPDATA",

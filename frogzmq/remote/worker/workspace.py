@@ -109,7 +109,7 @@ class Workspace:
             resources.store,
             resources.runtime_dir,
             resources.env,
-            launcher,
+            [launcher, *filter(None, [spec.keeper])],
             spec.workers,
             self.cancel,
             self._report,

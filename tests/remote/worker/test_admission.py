@@ -28,9 +28,9 @@ def reserved(world):
 def test_a_reservation_admits_only_its_own_job(world, reserved):
     [machine], other = world.workers, world.spec(world.workers)
     machine.handle(world.launchers[0], ReserveRequest(id=other.id, cancel=True))
-    with pytest.raises(ConfigError, match="desktop is launching one there"):
+    with pytest.raises(ConfigError, match="desktop is launching a job on a"):
         machine.handle(world.launchers[0], ReserveRequest(id=other.id))
-    with pytest.raises(ConfigError, match="desktop is launching one there"):
+    with pytest.raises(ConfigError, match="desktop is launching a job on a"):
         world.launch(machine, other)
     world.launch(machine, reserved)
     with pytest.raises(ConfigError, match=f"job {reserved.full_name} from laptop is"):

@@ -101,7 +101,7 @@ def test_a_crash_while_deleting_leaves_all_results_or_none(world, machine):
             assert world.fetch(machine, spec) == RESULTS
         with suppress(ConfigError):
             world.launch(machine, spec)
-        assert machine.worker.current is None
+        assert not machine.worker.active
         machine.clean([spec.id])
         assert not machine.job_dir(spec).exists()
     assert count > 5
@@ -185,12 +185,13 @@ def test_a_stop_that_could_not_be_saved_is_not_reported_as_the_end(world, machin
     assert machine.handle(sender, launch.OrdersRequest(known=[spec.id])).jobs[0].state is JobState.STOPPED
 
 
-def test_all_jobs_are_listed_in_several_replies(world, machine):
+def test_all_jobs_are_listed_in_several_replies(world, machine, monkeypatch):
+    monkeypatch.setattr(limits, "LISTED_JOBS", 16)
     count = 2 * limits.LISTED_JOBS + 1
     specs = [world.spec([machine], created_at=1e9 + number // 5 / 3) for number in range(count)]
     for spec in specs:  # stopping each during its preparation is faster than running it
         world.launch(machine, spec)
-        machine.worker.current.workspace.prepare = lambda *_, **__: None
+        machine.worker.active[0].workspace.prepare = lambda *_, **__: None
         machine.handle(machine, launch.JobStopRequest(order=world.seal(launch.StopOrder(id=spec.id))))
         machine.settle()
     page = machine.handle(machine, launch.StatusRequest())

@@ -137,7 +137,7 @@ def test_a_paired_machine_that_is_not_allowed_can_do_nothing(cluster):
     with pytest.raises(IntegrityError):
         laptop.request(a, launch.JobStopRequest(order=forged), launch.JobStatus)
     assert laptop.request(a, launch.OrdersRequest(), launch.OrdersReply).jobs == []
-    with pytest.raises(ConfigError, match=f"one job at a time.*frogzmq stop {job.full_name}"):
+    with pytest.raises(ConfigError, match=f"is busy.*--queue.*frogzmq stop {job.full_name}"):
         laptop.launch(laptop.spec({"loop.py": LOOP}, [a]), [a])
     assert [(each.id, each.state) for each in laptop.status(a).jobs] == [(job.id, JobState.RUNNING)]
     wait_until(lambda: "Refused job" in a.frogzmq("events"))

@@ -1,0 +1,164 @@
+"""What a worker asks the other workers in each round, and what it does with their replies."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from itertools import islice
+
+from frogzmq.errors import FrogError
+from frogzmq.keys.keys import peer_id_of
+from frogzmq.remote.sealing import OrderT
+from frogzmq.remote.worker import lifecycle, orders
+from frogzmq.remote.worker.job import Job
+from frogzmq.remote.worker.lifecycle import Origin
+from frogzmq.remote.worker.queue.claims import Answer, Candidate, Claims, assigned_spec
+from frogzmq.remote.worker.service import Worker
+from frogzmq.types import PeerId
+from frogzmq.wire import limits
+from frogzmq.wire.launch import (
+    Assignment,
+    Capacity,
+    JobSpec,
+    OrdersReply,
+    OrdersRequest,
+    QueueOffer,
+    Receipt,
+    SealedOrder,
+    StopOrder,
+)
+
+
+class Rounds:
+    """One thread calls ``begin``, sends each machine its ``request``, and passes the replies to ``end``."""
+
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
+        self._storage = worker.storage
+        self._claims = Claims()
+        self._request = OrdersRequest()
+        self._no_space = ""
+
+    def begin(self, names: Mapping[PeerId, str]) -> set[PeerId]:
+        """Return the machines that must be asked: the jobs' other workers, and the keepers."""
+        worker = self._worker
+        if self._no_space or self._claims.oldest:
+            self._no_space = self._storage.no_space(worker.name)
+        with worker.context.changed:
+            worker.names = names
+            specs = [job.record.spec for job in worker.active]
+            self._request = OrdersRequest(
+                known=[spec.id for spec in specs] or list(islice(reversed(self._storage.jobs), 1)),
+                capacity=self._capacity(),
+            )
+            self._claims.begin_round(self._fits, time.monotonic())
+            return {*self._claims.keepers, *(peer for spec in specs for peer in spec.workers)}
+
+    def request(self, peer: PeerId) -> OrdersRequest:
+        fields = {"claim": self._claims.claim_for(peer), "receipts": self._claims.receipts_for(peer)}
+        return self._request.model_copy(update=fields)
+
+    def _capacity(self) -> Capacity:
+        worker = self._worker
+        devices = worker.context.resources.devices()
+        obstacles = {"is paused": worker.unavailable(), "has no space": self._no_space}
+        obstacles["is starting"] = "counting" * (devices is None)
+        return Capacity(
+            launchers=[worker.peer, *map(peer_id_of, worker.policy.settings.allowed)][: limits.HOSTS],
+            devices=len(devices or ()),
+            unavailable=next((text for text, cause in obstacles.items() if cause), ""),
+        )
+
+    def _fits(self, gpus: int) -> bool:
+        return self._worker.fits(gpus) and not self._worker.unavailable() and not self._no_space
+
+    def end(self, replies: Mapping[PeerId, OrdersReply], asked_at: float) -> None:
+        """Act on the replies to a request that was sent after ``asked_at``."""
+        worker = self._worker
+        with worker.context.changed:
+            own = worker.list_orders(
+                worker.peer, self.request(worker.peer)
+            )  # this worker may be a keeper too
+        answers = {**replies, worker.peer: own}
+        if any(row.launch for reply in answers.values() for row in reply.assignments) or any(
+            row.launch for reply in replies.values() for row in reply.jobs
+        ):
+            self._no_space = self._storage.no_space(worker.name)
+        reports = {peer: {row.id: row for row in reply.jobs} for peer, reply in replies.items()}
+        with worker.context.changed:
+            for reply in replies.values():
+                for row in reply.jobs:
+                    self._pass_stop(row.id, row.stop)
+            for job in worker.active:
+                self._report(job, reports, asked_at)
+            for keeper, reply in answers.items():
+                self._claims.on_answer(keeper, self._follow(keeper, reply))
+            self._join(reports)
+            if self._claims.has_changed(self._fits):
+                worker.context.ask_workers()
+
+    def _verify(self, job_id: str, sealed: SealedOrder | None, kind: type[OrderT]) -> OrderT | None:
+        return orders.verify(self._worker.keys, self._worker.policy.allows, job_id, sealed, kind)
+
+    def _is_new(self, job_id: str) -> bool:
+        return job_id not in self._storage.jobs and job_id not in self._storage.past
+
+    def _pass_stop(self, job_id: str, sealed: SealedOrder | None) -> bool:
+        """Execute an order to stop, and return whether it is valid."""
+        stop = self._verify(job_id, sealed, StopOrder)
+        if stop is not None and sealed is not None:
+            self._worker.stop(stop, sealed)
+        return stop is not None
+
+    def _report(self, job: Job, reports: orders.Replies, asked_at: float) -> None:
+        spec, me, names = job.record.spec, self._worker.peer, self._worker.names
+        states = orders.states_of(spec, reports)
+        if shortage := job.attendance.shortage(spec, states, me, names):
+            job.post(lifecycle.TooFewMachines(shortage))
+        named = {names.get(peer, peer): state for peer, state in states.items()}
+        job.post(lifecycle.Reports(named, asked_at, is_complete={*reports, me} >= set(spec.workers)))
+
+    def _join(self, reports: orders.Replies) -> None:
+        """Join a running elastic job, unless a queued job is older."""
+        worker, queued = self._worker, self._claims.oldest
+        for spec, order in orders.joinable_jobs(worker.keys, worker.policy.allows, reports):
+            is_next = not self._claims.has_assignment and not (queued and queued.queued_at < spec.created_at)
+            if is_next and self._is_new(spec.id) and worker.fits(spec.gpus):
+                with suppress(FrogError):  # it is in the event log
+                    worker.accept(spec, order, Origin.OTHER_WORKER, self._no_space)
+
+    def _follow(self, keeper: PeerId, reply: OrdersReply) -> Answer:
+        receipts = {row.id: self._take(keeper, row) for row in reply.assignments}
+        return Answer(
+            time.monotonic(),
+            self._candidate(keeper, reply.offer) if reply.offer else None,
+            {job_id: receipt for job_id, receipt in receipts.items() if receipt},
+            has_assignment=any(not receipt and self._is_new(job_id) for job_id, receipt in receipts.items()),
+        )
+
+    def _candidate(self, keeper: PeerId, offer: QueueOffer) -> Candidate | None:
+        spec = self._verify(offer.id, offer.launch, JobSpec)
+        if spec is None or spec.keeper != keeper:
+            return None
+        return Candidate(offer.queued_at, offer.id, spec.gpus, keeper)
+
+    def _take(self, keeper: PeerId, row: Assignment) -> Receipt | None:
+        """Start or stop an assigned job. Return None while this worker still needs its keeper."""
+        worker = self._worker
+        is_stopped = self._pass_stop(row.id, row.stop)
+        if (job := self._storage.jobs.get(row.id)) is not None:
+            if is_stopped or job.has_ended:
+                return Receipt.STOPPED
+            return Receipt.TAKEN if job.workspace.has_files else None
+        spec = self._verify(row.id, row.launch, JobSpec)
+        spec = spec and assigned_spec(spec, keeper, row.workers, worker.peer)
+        devices = worker.context.resources.devices()
+        if not spec or not row.launch or not self._is_new(row.id):
+            return Receipt.DROPPED
+        if devices is not None and spec.gpus > len(devices):
+            return Receipt.DROPPED
+        if self._fits(spec.gpus):
+            with suppress(FrogError):  # it is in the event log, and the keeper repeats the assignment
+                worker.accept(spec, row.launch, Origin.LAUNCHER, self._no_space)
+        return None
