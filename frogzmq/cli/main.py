@@ -113,7 +113,8 @@ def run(  # noqa: PLR0913  one parameter per option
         typer.Option(
             metavar="N",
             help="Number of machines in the job. For an elastic script that uses frogzmq.Team, give a range "
-            "MIN:MAX, such as 2:8. Default: 1, or with --on all available machines.",
+            "MIN:MAX, such as 2:8. Default: 1, or with --on all available machines, or with --queue one of "
+            "them.",
         ),
     ] = None,
     nproc_per_node: Annotated[
@@ -154,6 +155,10 @@ def run(  # noqa: PLR0913  one parameter per option
     env: options.Variables = None,
     detach: options.Detach = False,
     max_restarts: options.MaxRestarts = None,
+    queue: options.Queue = False,
+    sweep: options.SweepFile = None,
+    rerun: options.Rerun = None,
+    gpus: options.Gpus = None,
     runtime: RuntimeDir = None,
 ) -> None:
     """Run a training script on one or more machines, like torchrun but without a master address.
@@ -173,15 +178,23 @@ def run(  # noqa: PLR0913  one parameter per option
     if on:
         if node_rank >= 0:
             raise ConfigError("--node-rank cannot be combined with --on, which assigns the ranks by itself.")
-        from frogzmq.cli.jobs.launch import LaunchOptions, launch
+        from frogzmq.cli.jobs.drafts import LaunchOptions
+        from frogzmq.cli.jobs.launch import launch
         from frogzmq.remote.launcher.contents import CommandLine
 
         line = CommandLine(script, arguments or (), module, share or (), _last_output(output), env or ())
         how = LaunchOptions(
             ",".join(on), job, nnodes, nproc_per_node or 0, timeout, detach, runtime, max_restarts
         )
-        raise typer.Exit(launch(line, how))
-    given = {"--share": share, "--output": output, "--env": env, "--detach": detach}
+        raise typer.Exit(launch(line, how._replace(gpus=gpus or 0, queue=queue, sweep=sweep, rerun=rerun)))
+    given: dict[str, object] = {
+        "--share": share,
+        "--output": output,
+        "--env": env,
+        "--detach": detach,
+        "--queue": queue,
+    }
+    given |= {"--sweep": sweep, "--rerun": rerun, "--gpus": gpus}
     for option, value in (given | {"--max-restarts": max_restarts is not None}).items():
         if value:
             raise ConfigError(
@@ -224,8 +237,8 @@ def stop_job(
         str,
         typer.Argument(
             metavar="JOB",
-            help="The script's file name, the name given with --job, or the name that 'frogzmq jobs' or "
-            "'frogzmq peek' shows.",
+            help="The file name of the script or the sweep, the name given with --job, or the name that "
+            "'frogzmq jobs' or 'frogzmq peek' shows.",
         ),
     ],
     timeout: Annotated[

@@ -7,6 +7,8 @@ from typing import Annotated
 
 import typer
 
+from frogzmq.wire import limits
+
 RuntimeDir = Annotated[
     Path | None,
     typer.Option(
@@ -70,5 +72,43 @@ Detach = Annotated[
     bool,
     typer.Option(
         "--detach", help="With --on: return once the workers have all files, and leave the job running."
+    ),
+]
+Queue = Annotated[
+    bool,
+    typer.Option(
+        "--queue",
+        help="With --on: wait until --nnodes of the workers are free, by default one. A worker stores the "
+        "job meanwhile, so this machine can go offline.",
+    ),
+]
+SweepFile = Annotated[
+    str | None,
+    typer.Option(
+        "--sweep",
+        metavar="FILE",
+        help="With --on: queue one job for each line of arguments in this file. In the arguments, --output "
+        "and "
+        "--env, {n} stands for the line's number.",
+    ),
+]
+Rerun = Annotated[
+    str | None,
+    typer.Option(
+        "--rerun",
+        metavar="LINES",
+        help="With --sweep: queue only these lines of the file's latest sweep again: failed, stopped, "
+        "unknown or line numbers, separated by commas.",
+    ),
+]
+Gpus = Annotated[
+    int | None,
+    typer.Option(
+        "--gpus",
+        metavar="K",
+        min=1,
+        max=limits.DEVICES,
+        help="With --on: use K of each worker's GPUs, so that other jobs can run beside this one. Default: "
+        "the whole machine.",
     ),
 ]

@@ -5,11 +5,11 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-from support.waiting import DEADLINE_S, wait_until
+from support.remote_commands import Command
+from support.waiting import wait_until
 from support.workers import Cluster, Machine
 
 from frogzmq.keys.keys import load_or_create
@@ -67,44 +67,6 @@ def laptop(cluster, tmp_path, monkeypatch):
 
 def open_gate():
     Path(os.environ["GATE"]).touch()
-
-
-class Command:
-    """A command in its own process. Its stdout and stderr go to one file."""
-
-    def __init__(self, machine: Machine, *arguments: str, cwd: str = ".", stdout=None) -> None:
-        self._log = Path(os.environ["GATE"]).with_name(f"{id(self)}.log")
-        with self._log.open("wb") as log:
-            self.process = subprocess.Popen(
-                [sys.executable, "-m", "frogzmq", *arguments],
-                env=machine.env,
-                cwd=cwd,
-                stdout=stdout or log,
-                stderr=log,
-            )
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        self.process.kill()
-        self.process.wait()
-        print(self.text())
-
-    def text(self) -> str:
-        return self._log.read_text("utf-8", "replace")
-
-    def expect(self, text: str, count: int = 1) -> None:
-        def appeared():
-            has_exited = self.process.poll() is not None
-            assert self.text().count(text) >= count or not has_exited
-            return self.text().count(text) >= count
-
-        wait_until(appeared)
-
-    def finish(self, code: int = 0) -> str:
-        assert self.process.wait(DEADLINE_S) == code
-        return self.text()
 
 
 WAIT = ("--output", "out", "--env", "GATE", "wait.py")

@@ -74,7 +74,7 @@ def test_shares_and_output_are_shipped_although_ignored(root):
         "data": ["a.txt"],
         "images": ["1.png"],
     }
-    assert (found.output, found.output_files) == ("out", ["model.pt"])
+    assert (found.output, found.output_files) == ("out", {"out": ["model.pt"]})
     assert found.env == {"TOKEN": "secret", "A": "b=c"}
     assert notes == "../sets/images is outside the working directory. The script finds it as ./images."
 
@@ -200,7 +200,7 @@ def test_a_link_that_leaves_the_output_directory_gets_a_warning(root):
     (root / "out/latest").symlink_to("model.pt")
     (root / "out/images").symlink_to(root.parent / "sets/images")
     found, notes = check(root, output="out")
-    assert (found.links, found.output_files) == ({"out/latest": "model.pt"}, ["model.pt", "latest"])
+    assert (found.links, found.output_files) == ({"out/latest": "model.pt"}, {"out": ["model.pt", "latest"]})
     assert "lead out of out: out/images." in notes
 
 

@@ -11,7 +11,7 @@ from frogzmq.remote.launcher.placement import Demand, place
 from frogzmq.remote.launcher.supervisor import Notice, Outcome, Stop, Supervisor
 from frogzmq.wire.launch import JobState, WorkerStatus
 
-PREPARING, RUNNING, PAUSED, STOPPING, FINISHED, FAILED, STOPPED = JobState
+_, PREPARING, RUNNING, PAUSED, STOPPING, FINISHED, FAILED, STOPPED = JobState
 OFFLINE = Absence(Cause.OFFLINE)
 REFUSED = Absence(Cause.REFUSED, "Not allowed.")
 IDLE = WorkerStatus(name="", jobs=[])

@@ -15,17 +15,24 @@ from frogzmq.cli.options import RuntimeDir, Yes
 
 
 def jobs(
+    job: Annotated[
+        str, typer.Argument(metavar="JOB", help="List only this job, or all lines of this sweep.")
+    ] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
     runtime: RuntimeDir = None,
+    everything: Annotated[
+        bool, typer.Option("--all", help="Also list older jobs, and all lines of long sweeps.")
+    ] = False,
 ) -> None:
-    """List the running and recent jobs that were started with 'frogzmq run --on'.
+    """List the queued, running and recent jobs of 'frogzmq run --on', and the workers.
 
-    Run it on any machine that the workers allow. Jobs that were started without --on are shown by 'frogzmq
+    Run it on any machine that the workers allow. The machine that launched a job also lists it after the
+    workers have deleted it. Jobs that were started without --on are shown by 'frogzmq
     peek'. The exit code is 2 if every worker refuses this machine.
     """
-    from frogzmq.cli.jobs.manage import show_jobs
+    from frogzmq.cli.jobs.overview import show_jobs
 
-    show_jobs(runtime, as_json=as_json)
+    show_jobs(runtime, job, as_json=as_json, everything=everything)
 
 
 def logs(
@@ -33,8 +40,9 @@ def logs(
         str,
         typer.Argument(
             metavar="JOB",
-            help="The job's name, the full name that 'frogzmq jobs' shows, or the start of its id. Default: "
-            "the newest job that has not ended, preferably this machine's, or else the newest job.",
+            help="The name of a job or a sweep, the full name that 'frogzmq jobs' shows, or the start of its "
+            "id. Default: the newest job that has not ended, preferably this machine's, or else the newest "
+            "job.",
         ),
     ] = "",
     follow: Annotated[
@@ -46,7 +54,8 @@ def logs(
         typer.Option(
             metavar="DIR",
             help="Store the job's results in this directory. Default: with -f on the machine that launched "
-            "the job, the directory that was given to 'frogzmq run --output'.",
+            "the job, the directory that was given to 'frogzmq run --output'. For a sweep, {n} stands for "
+            "each line's number.",
         ),
     ] = None,
     runtime: RuntimeDir = None,
@@ -60,7 +69,7 @@ def logs(
     ] = None,
     yes: Yes = False,
 ) -> None:
-    """Print the output of a job that was started with 'frogzmq run --on', and fetch its results.
+    """Print the output of a job or a sweep that was started with 'frogzmq run --on', and fetch its results.
 
     Run it on any machine that the job's workers allow. With -f, the exit code is that of the job.
     """

@@ -16,6 +16,7 @@ from frogzmq.config import state_dir
 from frogzmq.errors import FrogError
 from frogzmq.remote.launcher.cluster import REQUEST_TIMEOUT_S, Answers, Cluster, Survey
 from frogzmq.remote.launcher.contents import Contents
+from frogzmq.remote.launcher.history import launch_id
 from frogzmq.remote.launcher.listing import Job, list_jobs
 from frogzmq.remote.launcher.machines import Absence, Machine
 from frogzmq.remote.launcher.paths import overlap
@@ -66,6 +67,8 @@ class Fetch:
             with suppress(FrogError):  # the worker then keeps the results
                 request = FetchedRequest(id=job.info.id, is_complete=is_complete)
                 self._cluster.channel.request(machine.key, request, Done, REQUEST_TIMEOUT_S)
+                results = Results.FETCHED if is_complete else Results.PARTLY_FETCHED
+                job.statuses[machine] = job.statuses[machine].model_copy(update={"results": results})
         if absent := dict.fromkeys([*pending, *silent]):
             say(
                 f"warning: The results may be incomplete, because {join_names(each.name for each in absent)} "
@@ -190,7 +193,7 @@ def fetch_previous_results(cluster: Cluster, awaited: AwaitedRecord, name: str, 
         and (machine.peer in awaited.expected or (answer.is_unreachable and not job))
     ]
     later = f"To fetch them later, run `frogzmq logs -f {quote_job(awaited.job)} --output DIR`."
-    if job is not None and job.is_active:
+    if job is not None and not job.has_ended:
         problem = "it has not ended"
     elif job is not None and job.results is not Results.NONE:
         display.say(f"Fetching the results of job {job.full_name} into {name} first.")
@@ -220,7 +223,7 @@ def warn_about_unfetched(
         info = job.info
         is_open = job.results is Results.UNFETCHED and info.id != awaited_id
         if is_open and info.launcher == cluster.calls.me.peer and overlap(info.output, contents.output):
-            project = records.project(info.id)  # its directory may have been renamed
+            project = records.project(launch_id(info))  # its directory may have been renamed
             if project and (Path(project.root) == contents.root or not os.path.isdir(project.root)):
                 names.append(job.full_name)
     if names:

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import math
-import os
-import secrets
 import sys
 import time
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from typing import NamedTuple
 
 from frogzmq.cli.jobs.connect import find_machines, open_cluster
 from frogzmq.cli.jobs.display import JobDisplay
-from frogzmq.cli.jobs.fetching import fetch_previous_results, warn_about_unfetched
+from frogzmq.cli.jobs.drafts import LaunchOptions, catch_up, draft_spec, record_launch, with_content
+from frogzmq.cli.jobs.fetching import warn_about_unfetched
+from frogzmq.cli.jobs.queueing import queue
 from frogzmq.cli.jobs.session import Destinations, JobSession
-from frogzmq.cli.options import DEFAULT_MAX_RESTARTS
-from frogzmq.client.store import StoreClient
-from frogzmq.config import as_range, environment, locate_runtime_dir, state_dir
+from frogzmq.config import environment, locate_runtime_dir, state_dir
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.remote.launcher.contents import (
@@ -25,49 +22,41 @@ from frogzmq.remote.launcher.contents import (
     Contents,
     Surroundings,
     check_contents,
-    output_directory,
 )
 from frogzmq.remote.launcher.follower import Follower
-from frogzmq.remote.launcher.listing import NAME_CHARS, launch_name
+from frogzmq.remote.launcher.history import History
+from frogzmq.remote.launcher.listing import NAME_CHARS, launch_name, list_jobs
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.remote.launcher.placement import Demand, Placement, is_available, place
-from frogzmq.remote.launcher.records import AwaitedRecord, ProjectRecord, Records
-from frogzmq.remote.launcher.shipping import Shipment, add_contents
+from frogzmq.remote.launcher.recording import Recorder
+from frogzmq.remote.launcher.records import Records
+from frogzmq.remote.launcher.shipping import add_contents
 from frogzmq.remote.launcher.supervisor import Supervisor
 from frogzmq.remote.names import quote_job
 from frogzmq.remote.sealing import seal_order
-from frogzmq.remote.worker.validation import check_spec
 from frogzmq.store.disk import Store
 from frogzmq.text import format_bytes
 from frogzmq.wire.launch import JobSpec
 
-ALL = "all"
 ELASTIC_SURVEY_S = 2.0  # A slower machine joins an elastic job a moment later.
 MAX_SURVEY_AGE_S = 10.0  # If reading the files takes longer, the workers are asked again.
 EXIT_BROKEN_PIPE = 141  # as if by SIGPIPE, because the job's outcome is unknown
 
 
-class LaunchOptions(NamedTuple):
-    """The options of ``frogzmq run --on`` that do not concern files. Empty values select the default."""
-
-    on: str
-    name: str = ""
-    nnodes: str | None = None
-    nproc: int = 0
-    timeout_s: float = 1800.0
-    detach: bool = False
-    runtime: Path | None = None
-    max_restarts: int | None = None
-
-    @property
-    def is_all(self) -> bool:
-        return ALL in (name.strip() for name in self.on.split(","))
-
-
 def launch(command: CommandLine, options: LaunchOptions) -> int:
     """Start the job, follow it unless it is detached, and return the command's exit code."""
+    if options.name != launch_name(options.name):
+        raise ConfigError(f"--job: With --on, a name has at most {NAME_CHARS} printable ASCII characters.")
+    if not math.isfinite(options.timeout_s):
+        raise ConfigError("--timeout: With --on, give a finite number of seconds.")
+    if options.rerun is not None and options.sweep is None:
+        raise ConfigError("--rerun requires --sweep. Repeat the command that launched the sweep, and add it.")
+    state = state_dir(locate_runtime_dir(explicit=options.runtime)[0])
     try:
-        return _launch(command, options)
+        is_queued = options.queue or options.sweep is not None
+        code = (queue if is_queued else _launch)(command, options, Records(state))
+        History(state).prune()
+        return code
     except BrokenPipeError:
         sys.stdout = None  # prevents a failing flush at interpreter exit
         with suppress(OSError):
@@ -77,20 +66,15 @@ def launch(command: CommandLine, options: LaunchOptions) -> int:
         return EXIT_BROKEN_PIPE
 
 
-def _launch(command: CommandLine, options: LaunchOptions) -> int:
-    if options.name != launch_name(options.name):
-        raise ConfigError(f"--job: With --on, a name has at most {NAME_CHARS} printable ASCII characters.")
-    if not math.isfinite(options.timeout_s):
-        raise ConfigError("--timeout: With --on, give a finite number of seconds.")
-    nnodes = None if options.nnodes is None else as_range(options.nnodes, "--nnodes")
-    records = Records(state_dir(locate_runtime_dir(explicit=options.runtime)[0]))
+def _launch(command: CommandLine, options: LaunchOptions, records: Records) -> int:
+    nnodes = options.size
     with JobDisplay("run") as display, Store.of_peer(options.runtime) as store, ExitStack() as holds:
-        awaited_id = _catch_up(command, options, records, display)
+        awaited_id = catch_up(command, options, records, display)
         here = Surroundings(Path.cwd(), environment(), store, records.result_directories())
         contents = check_contents(command, here, display.say)
         is_elastic = bool(contents.elastic_api) if options.nnodes is None else ":" in options.nnodes
-        demand = Demand(is_elastic, not options.is_all, nnodes, contents.largest_bytes)
-        spec = _draft_spec(command, contents, options, is_elastic)
+        demand = Demand(is_elastic, not options.is_all, nnodes, contents.largest_bytes, options.gpus)
+        spec = draft_spec(command, contents, options, is_elastic)
         with open_cluster(options.runtime, persistent=True) as cluster:
             seal_order(cluster.keys, [], spec)  # fails if it is too large
             machines = find_machines(cluster, options.on) if demand.is_named else cluster.machines
@@ -98,10 +82,13 @@ def _launch(command: CommandLine, options: LaunchOptions) -> int:
             _place(cluster, answers, demand)  # fails before the files are read
             warn_about_unfetched(cluster, answers, contents, awaited_id, display)
             chosen_at = time.monotonic()
+            Recorder(cluster, display.say).record(list_jobs(answers))  # before this job displaces one
             if contents.output:
-                records.save_launch(spec.id, contents.root, contents.output, contents.output_files)
+                records.save_launch(
+                    spec.id, contents.root, contents.output, contents.output_files.get(contents.output, ())
+                )
             shipment = add_contents(store, contents, holds, display.progress)
-            spec = _with_content(cluster, spec, shipment)
+            spec = with_content(cluster, spec, shipment)
             records.pin(store, spec.id, spec.digests)
             try:
                 if time.monotonic() > chosen_at + MAX_SURVEY_AGE_S:
@@ -124,45 +111,6 @@ def _launch(command: CommandLine, options: LaunchOptions) -> int:
             return _run(cluster, spec, placement, options, display)
 
 
-def _catch_up(command: CommandLine, options: LaunchOptions, records: Records, display: JobDisplay) -> str:
-    """Fetch the output directory's previous results, so that the script can resume. Return their job's id."""
-    root = Path.cwd().resolve()
-    output = "" if command.output is None else output_directory(root, command.output)
-    awaited = records.awaited(root / output) if output else None
-    if awaited is None:
-        return ""
-    with open_cluster(options.runtime, persistent=True) as cluster:
-        fetch_previous_results(cluster, awaited, output, display)
-    return awaited.id
-
-
-def _draft_spec(
-    command: CommandLine, contents: Contents, options: LaunchOptions, is_elastic: bool
-) -> JobSpec:
-    """Return the order without its content and machines, so that it can be checked early."""
-    spec = JobSpec(
-        id=secrets.token_hex(16),
-        name=options.name or launch_name(Path(command.script).name),
-        created_at=time.time(),
-        project="0" * 64,
-        script=contents.script,
-        module=command.module,
-        arguments=list(command.arguments),
-        env=contents.env,
-        output=contents.output,
-        local_environment=contents.local_environment,
-        elastic=is_elastic,
-        min_nodes=1,
-        max_nodes=1,
-        nproc=options.nproc,
-        max_restarts=DEFAULT_MAX_RESTARTS if options.max_restarts is None else options.max_restarts,
-        timeout_s=float(options.timeout_s),
-        workers=[],
-    )
-    check_spec(spec)
-    return spec
-
-
 def _survey(cluster: Cluster, machines: list[Machine], demand: Demand) -> Answers:
     def is_enough(answers: Answers) -> bool:
         if demand.is_named and not demand.is_elastic:
@@ -181,7 +129,9 @@ def _survey(cluster: Cluster, machines: list[Machine], demand: Demand) -> Answer
 def _reserve(cluster: Cluster, job_id: str, answers: Answers, demand: Demand) -> Placement:
     """Choose and reserve the machines. If another launch takes one first, choose again."""
     refusals: Answers = {}
-    while refusal := cluster.reserve((placement := _place(cluster, answers, demand)).accepting, job_id):
+    while refusal := cluster.reserve(
+        (placement := _place(cluster, answers, demand)).accepting, job_id, demand.gpus
+    ):
         refusals |= refusal
         answers = _survey(cluster, list(answers), demand) | refusals
     return placement
@@ -191,31 +141,14 @@ def _place(cluster: Cluster, answers: Answers, demand: Demand) -> Placement:
     return place(answers, demand, next(each.name for each in cluster.machines if each.is_local))
 
 
-def _with_content(cluster: Cluster, spec: JobSpec, shipment: Shipment) -> JobSpec:
-    """Have the peer serve the content, and return the order that names it."""
-    with StoreClient(cluster.calls.directory) as client:
-        client.refresh()
-    project = {"project": shipment.project.content, "project_attributes": shipment.project.attributes}
-    spec = spec.model_copy(update={**project, "shares": shipment.shares, "models": shipment.models})
-    check_spec(spec)
-    return spec
-
-
 def _record(spec: JobSpec, contents: Contents, placement: Placement, records: Records) -> JobSpec:
     """Record the launch, and return the order with its machines."""
     workers = [machine.peer for machine in placement.addressed]
     unwilling = [machine.peer for machine in placement.unwilling]
     limits = {"min_nodes": placement.min_nodes, "max_nodes": placement.max_nodes}
-    apart = [share.name for share in contents.shares] + [contents.output] * bool(contents.output)
-    root = os.fspath(contents.root)
-    records.save_project(
-        spec.id, ProjectRecord(root=root, search_path=contents.search_path, shipped_apart=apart)
-    )
-    if contents.output:
-        expected = [machine.peer for machine in placement.accepting]
-        awaited = AwaitedRecord(id=spec.id, job=spec.full_name, workers=[*workers], expected=[*expected])
-        records.save_awaited(contents.root / contents.output, awaited)
-    return spec.model_copy(update={"workers": workers, "unwilling": unwilling, **limits})
+    spec = spec.model_copy(update={"workers": workers, "unwilling": unwilling, **limits})
+    record_launch(records, spec, contents, placement.accepting)
+    return spec
 
 
 def _describe_kind(contents: Contents, demand: Demand, placement: Placement) -> str:
@@ -243,7 +176,7 @@ def _run(
     with closing(Follower(cluster, spec.id, machines, with_logs=not options.detach)) as follower:
         session = JobSession(cluster, name, follower, supervisor, display)
         follower.offer(spec)
-        with session.stopping_on_interrupt():
+        with session.interrupts.catching():
             follower.start(add_new_machines=spec.elastic and options.is_all)
             session.watch(until_independent=options.detach)
     if options.detach:
@@ -253,6 +186,7 @@ def _run(
         if options.detach:
             display.say(f"To see its output, run `frogzmq logs {name}`.")
         return code
+    Recorder(cluster, display.say).record([session.job])
     runs_here = any(each.machine.is_local for each in supervisor.participants)
     display.say(f"The workers have all files{'' if runs_here else ', so this machine can go offline'}.")
     display.line(f"  Follow it{' and fetch its results' * bool(spec.output)}: frogzmq logs -f {name}")

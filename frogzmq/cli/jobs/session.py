@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-import signal
-import threading
 import time
-from collections import deque
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
+from frogzmq.cli.jobs import interrupts
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.cli.jobs.fetching import Fetch
+from frogzmq.cli.jobs.interrupts import Interrupts
 from frogzmq.commands import EXIT_ERROR
 from frogzmq.config import state_dir
 from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.follower import Absent, Follower, Report
+from frogzmq.remote.launcher.history import launch_id
 from frogzmq.remote.launcher.listing import Job
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.omissions import explain_failure
+from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.supervisor import Notice, Outcome, Participant, Supervisor, describe, detail_of
 from frogzmq.store.disk import Store
@@ -27,7 +27,6 @@ from frogzmq.text import format_bytes
 from frogzmq.wire.launch import JobState
 
 POLL_INTERVAL_S = 0.1
-REPEAT_S = 0.3  # A wrapper such as `uv run` forwards Ctrl-C, so that it arrives twice.
 
 
 class Destinations(NamedTuple):
@@ -45,47 +44,34 @@ class JobSession:
     ) -> None:
         self._cluster = cluster
         self._name = name
-        self._follower = follower
-        self._supervisor = supervisor
+        self.follower = follower
+        self.supervisor = supervisor
         self._display = display
-        self._interrupts: deque[float] = deque()  # the times of Ctrl-Cs that have not been handled yet
-        self._handled: list[float] = []
+        self.interrupts = Interrupts(display)
         display.align(each.machine.name for each in supervisor.participants)
 
-    @contextmanager
-    def stopping_on_interrupt(self) -> Iterator[None]:
-        """Make Ctrl-C stop the job. Otherwise it raises ``KeyboardInterrupt``, and the job continues."""
-        is_main = threading.current_thread() is threading.main_thread()
-        if not is_main or signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
-            yield
-            return
-        previous = signal.signal(signal.SIGINT, self._on_interrupt)
-        try:
-            yield
-        finally:
-            signal.signal(signal.SIGINT, previous)
-
-    def _on_interrupt(self, *_: object) -> None:
-        self._display.ignore_closed_pipes()  # Ctrl-C also ends the rest of a pipeline, such as `tee`
-        self._interrupts.append(time.monotonic())
+    @property
+    def job(self) -> Job:
+        return Job({each.machine: each.status for each in self.supervisor.participants if each.status})
 
     def watch(self, *, until_independent: bool = False) -> None:
         """Follow the job until it has ended, or until it no longer needs this machine."""
-        supervisor = self._supervisor
+        supervisor = self.supervisor
         while True:
-            self._handle_interrupts()
+            for force in self.interrupts.take():
+                supervisor.request_stop(time.monotonic(), force=force, reason=interrupts.REASON)
             for effect in supervisor.tick(time.monotonic()):
                 if isinstance(effect, Notice):
                     self._display.say(effect.text)
                 else:
-                    self._follower.withdraw()
-                    self._follower.stop(effect.machines, effect.reason, force=effect.force)
+                    self.follower.withdraw()
+                    self.follower.stop(effect.machines, effect.reason, force=effect.force)
             if supervisor.is_done or (until_independent and supervisor.is_independent):
                 self._display.flush()
                 return
             if not supervisor.accepts_machines:
-                self._follower.withdraw()
-            report = self._follower.receive(POLL_INTERVAL_S)
+                self.follower.withdraw()
+            report = self.follower.receive(POLL_INTERVAL_S)
             self._cluster.require_peer(f"The job continues. Follow it with `frogzmq logs -f {self._name}`.")
             if report is not None:
                 self._show(report)
@@ -95,7 +81,7 @@ class JobSession:
         name = report.machine.name
         if isinstance(report, Absent):
             self._display.activity(name, "")
-            self._supervisor.on_absence(report.machine, report.absence, time.monotonic())
+            self.supervisor.on_absence(report.machine, report.absence, time.monotonic())
             return
         status = report.status
         show_log(self._display, name, report.data, report.skipped_bytes)
@@ -107,30 +93,12 @@ class JobSession:
         )
         # The final state is shown after the output, which may take many more reports.
         if report.is_complete or not status.state.is_final:
-            self._supervisor.on_status(report.machine, status, is_complete=report.is_complete)
-
-    def _handle_interrupts(self) -> None:
-        while self._interrupts:
-            pressed_at = self._interrupts.popleft()
-            if self._handled and pressed_at < self._handled[-1] + REPEAT_S:
-                continue
-            self._handled.append(pressed_at)
-            if len(self._handled) == 1:
-                self._display.say(
-                    "Stopping the job. A Team saves a checkpoint first. Press Ctrl-C again to kill it."
-                )
-            elif len(self._handled) == 2:
-                self._display.say("Killing the job's processes. Press Ctrl-C to stop waiting for that.")
-            else:
-                raise KeyboardInterrupt
-            self._supervisor.request_stop(
-                time.monotonic(), force=len(self._handled) > 1, reason="Ctrl-C was pressed"
-            )
+            self.supervisor.on_status(report.machine, status, is_complete=report.is_complete)
 
     def summarize(self) -> None:
         """Print how the job has ended on each machine."""
-        participants = self._supervisor.participants
-        self._display.say(f"Job {self._name} {self._supervisor.outcome.value}.")
+        participants = self.supervisor.participants
+        self._display.say(f"Job {self._name} {self.supervisor.outcome.value}.")
         width = max((len(each.machine.name) for each in participants), default=0)
         for each in participants:
             self._display.line(f"  {each.machine.name:<{width}}  {_describe_end(each)}")
@@ -142,17 +110,18 @@ class JobSession:
             unseen: Machines that could not be asked whether they have the job.
         """
         self.summarize()
-        supervisor = self._supervisor
-        statuses = {each.machine: each.status for each in supervisor.participants if each.status}
+        supervisor = self.supervisor
+        job = self.job
+        statuses = job.statuses
         is_delivered = True
         if supervisor.outcome is Outcome.UNKNOWN:
             self._display.say(f"To follow it again, run `frogzmq logs -f {self._name}`.")
         else:
-            release(self._cluster, self._follower.job_id)
+            release(self._cluster, self.follower.job_id)
         if not statuses and supervisor.outcome is not Outcome.UNKNOWN:  # no worker has accepted it
-            Records(state_dir(self._cluster.calls.directory)).settle(self._follower.job_id)
+            Records(state_dir(self._cluster.calls.directory)).settle(self.follower.job_id)
         if any(status.state.is_final for status in statuses.values()):
-            fetch = Fetch(self._cluster, Job(statuses), self._display)
+            fetch = Fetch(self._cluster, job, self._display)
             silent = [
                 each.machine for each in supervisor.participants if not each.status and not each.has_ended
             ]
@@ -162,7 +131,9 @@ class JobSession:
                 fetch.list_other_files()
             else:
                 is_delivered &= fetch.other_files(destinations.other_files)
-            explain_omissions(self._cluster, Job(statuses), self._display)
+            explain_omissions(self._cluster, job, self._display)
+        if statuses:
+            Recorder(self._cluster, self._display.say).record_all([job])
         return supervisor.exit_code or (0 if is_delivered else EXIT_ERROR)
 
 
@@ -194,10 +165,12 @@ def release(cluster: Cluster, job_id: str) -> None:
         Records(state_dir(cluster.calls.directory)).unpin(store, job_id)
 
 
-def explain_omissions(cluster: Cluster, job: Job, display: JobDisplay) -> None:
+def explain_omissions(cluster: Cluster, job: Job, display: JobDisplay, prefix: str = "") -> None:
     """If this machine has launched a job that failed on something that was left out, say why it was."""
     failed = [machine for machine, status in job.statuses.items() if status.state is JobState.FAILED]
-    project = Records(state_dir(cluster.calls.directory)).project(job.info.id) if failed else None
+    project = Records(state_dir(cluster.calls.directory)).project(launch_id(job.info)) if failed else None
     if project is not None:
-        for text in explain_failure(project, "\n".join(display.recent_output(each.name) for each in failed)):
+        for text in explain_failure(
+            project, "\n".join(display.recent_output(prefix + each.name) for each in failed)
+        ):
             display.say(text)

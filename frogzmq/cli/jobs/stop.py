@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,10 +14,21 @@ from frogzmq.client.client import Client
 from frogzmq.client.handles import PendingReply
 from frogzmq.client.jobs import derive_job_name
 from frogzmq.commands import EXIT_CHECK_FAILED
+from frogzmq.config import state_dir
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable
 from frogzmq.remote.launcher.cluster import Answers, Survey
-from frogzmq.remote.launcher.listing import Job, explain_missing, find_job, list_jobs, mismatches, refusals
-from frogzmq.remote.launcher.machines import Absence
+from frogzmq.remote.launcher.history import History
+from frogzmq.remote.launcher.listing import (
+    Job,
+    Run,
+    Sweep,
+    explain_missing,
+    find_job,
+    list_jobs,
+    mismatches,
+    refusals,
+    silent_machines,
+)
 from frogzmq.types import PeerId
 from frogzmq.wire.launch import JobState
 from frogzmq.wire.messages.stopping import MemberLeftNotice, StoppingMember
@@ -50,42 +62,49 @@ def stop(
     with open_cluster(directory) as cluster:
         me = cluster.calls.me.peer
         survey = Survey(cluster, cluster.machines)
+        find = partial(_find_on_workers, name, me, History(state_dir(cluster.calls.directory)).runs())
         answers = survey.of_connected(WORKER_SURVEY_S, wait_for_links=False)
-        job = _find_on_workers(answers, name, me)
+        job = find(answers)
         if job is None or not job.is_active:
             try:
                 if force:
                     raise _TeamNotFound("--force applies only to jobs that were started with --on.")
                 with closing(Client(directory)) as client:
-                    stopper = TeamStopper(client, _find_team(client, name, survey, me))
+                    stopper = TeamStopper(client, _find_team(client, name, lambda: find(survey.answers())))
                     return 0 if stopper.run(timeout_s) else EXIT_CHECK_FAILED
             except ConfigError as error:
                 answers = survey.of_connected()
-                job = _find_on_workers(answers, name, me)
+                job = find(answers)
                 if not isinstance(error, _TeamNotFound) and (job is None or not job.is_active):
                     raise
                 if job is None:
                     raise ConfigError(_explain_not_found(name, answers, error, force=force)) from None
-        if not job.is_active and not _may_run_offline(job, answers):
-            _print(f"Job {job.full_name} has already ended ({job.state}).")
+        job = find(survey.of_connected()) or job
+        if not job.is_active and not _may_run_offline(job):
+            ended = f"{job} All its lines have" if isinstance(job, Sweep) else f"Job {job.full_name} has"
+            _print(f"{ended} already ended{'' if isinstance(job, Sweep) else f' ({job.label})'}.")
             return 0
-        from frogzmq.cli.jobs.manage import confirm_owner, stop_job
+        from frogzmq.cli.jobs.manage import confirm_owner, stop_job, stop_queued
 
         confirm_owner(job, me, "Kill it" if force else "Stop it", yes=yes)
-        return stop_job(cluster, job, survey.of_connected(), force=force, timeout_s=timeout_s)
+        if isinstance(job, Sweep) or job.info.keeper:
+            return stop_queued(cluster, job, force=force, timeout_s=timeout_s)
+        return stop_job(cluster, job, force=force, timeout_s=timeout_s)
 
 
-def _find_on_workers(answers: Answers, name: str, me: str) -> Job | None:
-    return find_job(list_jobs(answers), name, me, must_be_unique=True) if name else None
+def _find_on_workers(name: str, me: str, history: list[Run], answers: Answers) -> Job | Sweep | None:
+    """Of the history, only queued jobs count. Any other one can be stopped only where it runs."""
+    queued = [run for run in history if run.info.keeper]
+    return find_job(list_jobs(answers, queued), name, me, must_be_unique=True) if name else None
 
 
-def _may_run_offline(job: Job, answers: Answers) -> bool:
+def _may_run_offline(job: Job | Sweep) -> bool:
     """Return whether a job that has ended on the reachable machines may continue on another one."""
-    offline = {
-        machine.peer
-        for machine, answer in answers.items()
-        if isinstance(answer, Absence) and answer.is_unreachable
-    }
+    if isinstance(job, Sweep):
+        return any(map(_may_run_offline, job.jobs))
+    if job.info.keeper:
+        return job.is_unknown and bool(job.entry or silent_machines(job) or job.absent_keeper)
+    offline = {machine.peer for machine, absence in job.absent.items() if absence.is_unreachable}
     return job.info.elastic and job.state is not JobState.FINISHED and bool(offline & job.workers)
 
 
@@ -99,7 +118,7 @@ def _explain_not_found(name: str, answers: Answers, team_error: ConfigError, *, 
     return f"{team_error}{mismatches(answers)}"
 
 
-def _find_team(client: Client, name: str, survey: Survey, me: str) -> str:
+def _find_team(client: Client, name: str, find_on_workers: Callable[[], Job | Sweep | None]) -> str:
     """Return the full job name of a team. A peer that has just started gets time to find the job."""
     names = [
         name,
@@ -108,7 +127,7 @@ def _find_team(client: Client, name: str, survey: Survey, me: str) -> str:
     ]  # `frogzmq run` shortens a name, and drops a script's directory
     team_names = [name, *(derive_job_name("team", variant) for variant in names)]
     while True:
-        job = _find_on_workers(survey.answers(), name, me)
+        job = find_on_workers()
         if job is not None and job.is_active:
             raise _TeamNotFound(f"Job {name!r} runs on workers.")
         snapshot = client.peek()

@@ -46,7 +46,7 @@ _CREDENTIAL_PATHS = (
 def about_arguments(arguments: Sequence[str], shipped: Shipped, report: Report) -> None:
     names = {argument.partition("=")[0] for argument in arguments}
     # Scripts often have their own --output or --env.
-    for option in sorted(names & {"--detach", "--share"}):
+    for option in sorted(names & {"--detach", "--share", "--queue", "--sweep", "--rerun"}):
         report(
             f"warning: {option} follows the script, so it is passed to the script. If it is meant for "
             "`frogzmq run`, put it before the script."
@@ -91,7 +91,7 @@ def _path_problem(value: str, shipped: Shipped) -> str:
         advice = f"Add --share {quote(value)} and pass {quote(path.name)} instead"
         return f"is a path on this machine. {advice}, unless workers have it."
     if os.path.isabs(value) and (not exists or shipped.covers(relative)):
-        is_result = bool(shipped.output) and is_within(relative, shipped.output)
+        is_result = bool(shipped.output_with(relative))
         extra = f", and add --output {quote(relative)} if the script writes there" * (
             not exists and not is_result
         )
@@ -130,7 +130,9 @@ def about_links(links: Iterable[str], report: Report) -> None:
         )
 
 
-def about_credentials(found: Scan, share: str, output: str, named: Container[str], report: Report) -> None:
+def about_credentials(
+    found: Scan, share: str, outputs: Sequence[str], named: Container[str], report: Report
+) -> None:
     """Check the working directory, or what is shared as ``share``. Skip the ``named`` paths."""
     paths = [
         entry.path
@@ -146,7 +148,8 @@ def about_credentials(found: Scan, share: str, output: str, named: Container[str
     else:
         names = list_some(paths)
         remedy = "add them to .gitignore"
-        remedy += f", or move them out of {output}" * any(is_within(path, output) for path in paths)
+        affected = [output for output in outputs if any(is_within(path, output) for path in paths)]
+        remedy += f", or move them out of {list_some(affected)}" * bool(affected)
     report(
         f"warning: These files usually hold credentials, and are about to be sent to the workers: {names}. "
         f"To leave them out, {remedy}. If the job needs one, name it with --share, which silences this "

@@ -18,6 +18,7 @@ from frogzmq.wire.launch import Done, ReserveRequest, WorkerStatus
 
 REQUEST_TIMEOUT_S = 15.0
 CONNECT_GRACE_S = 0.3  # how long a survey waits for a machine that is not connected
+HISTORY_WAIT_S = 2.0  # for the first worker, if the history can answer without one
 PEER_STARTUP_S = 3.0  # A younger peer may still be connecting to machines that are online.
 
 Answers: TypeAlias = dict[Machine, WorkerStatus | Absence]
@@ -41,13 +42,13 @@ class Cluster:
         self.machines, uptime_s = list_machines()
         self.connected_by = time.monotonic() + max(PEER_STARTUP_S - uptime_s, CONNECT_GRACE_S)
 
-    def ask(self, machine: Machine) -> WorkerStatus | Absence:
+    def ask(self, machine: Machine, only: str | None = None) -> WorkerStatus | Absence:
         try:
-            return read_status(self.channel, machine.key, REQUEST_TIMEOUT_S)
+            return read_status(self.channel, machine.key, REQUEST_TIMEOUT_S, only)
         except FrogError as error:
             return Absence.of(error)
 
-    def reserve(self, machines: Iterable[Machine], job_id: str) -> Answers:
+    def reserve(self, machines: Iterable[Machine], job_id: str, gpus: int = 0) -> Answers:
         """Reserve the workers that can be reached for a job, or return the refusal of one and reserve none.
 
         All launchers proceed in the same order and wait for each other, so one of them gets all its workers.
@@ -55,7 +56,9 @@ class Cluster:
         reserved: list[Machine] = []
         for machine in sorted(machines, key=lambda machine: machine.peer):
             try:
-                self.channel.request(machine.key, ReserveRequest(id=job_id), Done, REQUEST_TIMEOUT_S)
+                self.channel.request(
+                    machine.key, ReserveRequest(id=job_id, gpus=gpus), Done, REQUEST_TIMEOUT_S
+                )
                 reserved.append(machine)
             except ConfigError as error:
                 self._cancel_reservations(reserved, job_id)
@@ -78,16 +81,21 @@ class Cluster:
 
 
 class Survey:
-    """Asks machines for their status in the background. A machine without an answer counts as offline."""
+    """Asks machines for their status in the background. A machine without an answer counts as offline.
 
-    def __init__(self, cluster: Cluster, machines: Iterable[Machine]) -> None:
+    Args:
+        only: The id of the one job or sweep that the statuses list.
+    """
+
+    def __init__(self, cluster: Cluster, machines: Iterable[Machine], only: str | None = None) -> None:
         self._cluster = cluster
+        self._only = only
         self._futures: dict[Machine, Future[WorkerStatus | Absence]] = {each: Future() for each in machines}
         for machine in self._futures:
             threading.Thread(target=self._ask, args=[machine], name="frogzmq-survey", daemon=True).start()
 
     def _ask(self, machine: Machine) -> None:
-        self._futures[machine].set_result(self._cluster.ask(machine))
+        self._futures[machine].set_result(self._cluster.ask(machine, self._only))
 
     def of_connected(self, timeout_s: float = REQUEST_TIMEOUT_S, *, wait_for_links: bool = True) -> Answers:
         """Wait for the connected machines, and with ``wait_for_links`` briefly for the others to connect."""
@@ -96,14 +104,16 @@ class Survey:
             wait(self._futures.values(), max(0.0, self._cluster.connected_by - time.monotonic()))
         return self.answers()
 
-    def until(self, is_enough: Callable[[Answers], object]) -> Answers:
-        """Wait until the answers satisfy ``is_enough``, or until every request has ended."""
+    def until(
+        self, is_enough: Callable[[Answers], object], timeout_s: float = 2 * REQUEST_TIMEOUT_S
+    ) -> Answers:
+        """Wait until the answers satisfy ``is_enough``, or no more arrive within ``timeout_s``."""
         while True:
             pending = [future for future in self._futures.values() if not future.done()]
             answers = self.answers()
             if not pending or is_enough(answers):
                 return answers
-            if not wait(pending, 2 * REQUEST_TIMEOUT_S, FIRST_COMPLETED).done:
+            if not wait(pending, timeout_s, FIRST_COMPLETED).done:
                 return answers
 
     def answers(self) -> Answers:

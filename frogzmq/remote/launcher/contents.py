@@ -16,6 +16,7 @@ from frogzmq.remote.dependencies.local_indexes import report_local_indexes
 from frogzmq.remote.launcher import cautions
 from frogzmq.remote.launcher.cautions import Report
 from frogzmq.remote.launcher.elasticity import find_elastic_api, module_files
+from frogzmq.remote.launcher.fixed_names import refuse_fixed_names
 from frogzmq.remote.launcher.paths import Shipped, is_within, overlap, relative_to
 from frogzmq.remote.names import join_names, quote
 from frogzmq.store.disk import Store
@@ -37,6 +38,13 @@ class CommandLine(NamedTuple):
     shares: Sequence[str] = ()
     output: str | None = None
     env: Sequence[str] = ()
+
+
+class SweepOutputs(NamedTuple):
+    """The output directories of a sweep, which take the place of the command's."""
+
+    all: Sequence[str]
+    shipped: Sequence[str]  #: Those of the lines that are launched.
 
 
 class _Share(NamedTuple):
@@ -65,7 +73,7 @@ class Contents:
     shares: list[SharedPath]
     models: list[SharedPath]
     output: str
-    output_files: list[str]  # and links, relative to the output directory
+    output_files: dict[str, list[str]]  # and links, in each output directory that exists and relative to it
     env: dict[str, str]
     ignored: str  # sentences about the paths that ignore rules leave out; empty if there are none
     elastic_api: str  # a clause that names the elastic API that the script uses; empty if it uses none
@@ -86,33 +94,33 @@ class Surroundings(NamedTuple):
     has_received_results: Callable[[Path], bool]
 
 
-def check_contents(request: CommandLine, here: Surroundings, report: Report) -> Contents:
+def check_contents(
+    request: CommandLine, here: Surroundings, report: Report, sweep: SweepOutputs | None = None
+) -> Contents:
     """Return what to ship. ``report`` receives notes and warnings.
 
     Raises:
         ConfigError: The job could not run on a worker as it was requested.
     """
     root, env = here.root.resolve(), here.env
-    variables = dict(_variable(text, env) for text in request.env)
-    for text in (request.script, *request.arguments, *variables.values()):
-        if any("\ud800" <= char <= "\udfff" for char in text):
-            raise ConfigError("An argument or an --env value is not valid UTF-8, so it cannot be sent.")
+    variables = read_variables(request, env)
     output = "" if request.output is None else output_directory(root, request.output)
+    outputs = sweep or SweepOutputs(*[[output] * bool(output)] * 2)
     texts = list(dict.fromkeys(request.shares))
     if len(texts) > limits.SHARES:
         raise ConfigError(f"--share can be given {limits.SHARES} times. Share a common directory instead.")
     model_names = [text for text in texts if text.startswith(huggingface.PREFIX)]
-    named = _shares(root, [text for text in texts if text not in model_names], output, report)
+    named = _shares(root, [text for text in texts if text not in model_names], outputs.all, report)
     shares = [share for share in named if not any(_includes(other, share) for other in named)]
     excluded = [root / share.name for share in shares if root / share.name == share.path]
-    selection = project.select(root, [*excluded, *([root / output] if output else [])], env)
+    selection = project.select(root, [*excluded, *(root / each for each in outputs.all)], env)
     _check_share_names(shares, [*selection.files, *selection.links])
-    shipped = Shipped(root, selection, dict(shares), output)
+    shipped = Shipped(root, selection, dict(shares), outputs.all)
     entry_points = _entry_points(request, shipped)
     script = request.script if request.module else entry_points[0]
     wanted, local = _check_requirements(shipped, None if request.module else root / script, report)
     report_local_indexes(root, wanted, env, variables, report)
-    lister = _Lister(here.store, output, {share.name for share in named}, report)
+    lister = _Lister(here.store, outputs.shipped, {share.name for share in named}, report)
     found, links, output_files = lister.project(shipped, selection)
     search_path = ["." if request.module else str(PurePosixPath(script).parent), ".", "src"]
     search_path += [path for each in (local.editables if local else ()) for path in each.paths]
@@ -121,6 +129,8 @@ def check_contents(request: CommandLine, here: Surroundings, report: Report) -> 
     cautions.about_links(selection.skipped_links, report)
     cautions.about_size(found, selection.files, report)
     cautions.about_earlier_results(_earlier_results(root, selection, here.has_received_results), report)
+    if sweep:
+        refuse_fixed_names(root, shipped, entry_points, search_path)
     listed = [lister.share(share) for share in shares]
     models = [huggingface.locate(name.removeprefix(huggingface.PREFIX), env, report) for name in model_names]
     return Contents(
@@ -138,6 +148,14 @@ def check_contents(request: CommandLine, here: Surroundings, report: Report) -> 
         elastic_api=find_elastic_api(root, shipped, entry_points, search_path),
         local_environment=local,
     )
+
+
+def read_variables(request: CommandLine, env: Mapping[str, str]) -> dict[str, str]:
+    variables = dict(_variable(text, env) for text in request.env)
+    for text in (request.script, *request.arguments, *variables.values()):
+        if any("\ud800" <= char <= "\udfff" for char in text):
+            raise ConfigError("An argument or an --env value is not valid UTF-8, so it cannot be sent.")
+    return variables
 
 
 def _check_requirements(shipped: Shipped, script: Path | None, report: Report) -> Needs:
@@ -163,9 +181,9 @@ def _earlier_results(
 class _Lister:
     """Lists the parts of a launch, which checks their limits. The ``named`` paths were given to --share."""
 
-    def __init__(self, store: Store, output: str, named: set[str], report: Report) -> None:
+    def __init__(self, store: Store, outputs: Sequence[str], named: set[str], report: Report) -> None:
         self._store = store
-        self._output = output
+        self._outputs = outputs
         self._named = named
         self._report = report
         self._kept_sources = 0
@@ -175,20 +193,20 @@ class _Lister:
 
     def project(
         self, shipped: Shipped, selection: project.Selection
-    ) -> tuple[Scan, dict[str, str], list[str]]:
-        """Return the working directory's scan and links, and the files and links in the output directory."""
-        root, output, store = shipped.root, self._output, self._store
+    ) -> tuple[Scan, dict[str, str], dict[str, list[str]]]:
+        """Return the working directory's scan and links, and the files and links in each output directory."""
+        root, store = shipped.root, self._store
         paths = [
             each for each in selection.directories if not any(is_within(each, n) for n in shipped.shares)
         ]
         paths += selection.files
-        links, output_files = dict(selection.links), []
-        if output and (root / output).is_dir():
-            results = self._results(os.path.realpath(root / output))
+        links, output_files = dict(selection.links), {}
+        for output in (each for each in self._outputs if (root / each).is_dir()):
+            results = self._results(output, os.path.realpath(root / output))
             paths += [output, *(f"{output}/{source.entry.path}" for source in results.sources)]
             links |= {f"{output}/{path}": target for path, target in results.links.items()}
-            output_files = [each.entry.path for each in results.sources if not each.entry.is_directory]
-            output_files += results.links
+            names = [each.entry.path for each in results.sources if not each.entry.is_directory]
+            output_files[output] = [*names, *results.links]
         found = self._scan(Scope(os.fspath(root), paths))
         if found.size > store.max_bytes:
             raise ConfigError(
@@ -197,31 +215,31 @@ class _Lister:
                 f"{cautions.largest_entries(found)}. Add what the job does not need to .gitignore, or raise "
                 "the peer's `store_bytes` setting."
             )
-        cautions.about_credentials(found, "", output, self._named, self._report)
+        cautions.about_credentials(found, "", list(output_files), self._named, self._report)
         return found, links, output_files
 
-    def _results(self, directory: str) -> Scan:
+    def _results(self, output: str, directory: str) -> Scan:
         outer: list[str] = []
 
         def excludes(path: str, entry: os.DirEntry[str]) -> bool:
             if project.is_left_out(entry):
                 return True
             is_outer = entry.is_symlink() and inner_target(directory, path) is None
-            outer.extend([f"{self._output}/{path}"] * is_outer)
+            outer.extend([f"{output}/{path}"] * is_outer)
             return is_outer
 
         found = self._scan(Scope(directory, excludes=excludes, keeps_links=True))
         if outer:
             self._report(
                 "warning: These symbolic links are not shipped, because they are absolute or lead out of "
-                f"{self._output}: {join_names(sorted(outer))}."
+                f"{output}: {join_names(sorted(outer))}."
             )
         return found
 
     def share(self, share: _Share) -> SharedPath:
         root = os.path.realpath(share.path)
         found = self._scan(Scope(root, excludes=lambda _, each: project.is_left_out(each), keeps_links=True))
-        cautions.about_credentials(found, share.name, "", self._named, self._report)
+        cautions.about_credentials(found, share.name, (), self._named, self._report)
         return self._shared(share.name, found)
 
     def model(self, name: str, root: Path, files: list[str] | None) -> SharedPath:
@@ -264,7 +282,7 @@ def output_directory(root: Path, text: str) -> str:
     return output
 
 
-def _shares(root: Path, texts: list[str], output: str, report: Report) -> list[_Share]:
+def _shares(root: Path, texts: list[str], outputs: Sequence[str], report: Report) -> list[_Share]:
     shares: dict[Path, _Share] = {}
     for text in texts:
         relative = relative_to(root, os.path.expanduser(text))
@@ -286,7 +304,7 @@ def _shares(root: Path, texts: list[str], output: str, report: Report) -> list[_
             )
         if problem := path_problem(name):
             raise ConfigError(f"--share {text}: This path cannot be shared, because {problem}.")
-        if output and overlap(name, output):
+        if output := next((each for each in outputs if overlap(name, each)), ""):
             raise ConfigError(
                 f"--share {text} overlaps --output {output}. The output directory is shipped anyway. Keep "
                 "the inputs and the results in separate directories."
@@ -342,10 +360,8 @@ def _entry_points(request: CommandLine, shipped: Shipped) -> list[str]:
         require_python_script(root / request.script, request.script)
         paths = [script]
     for path in paths:
-        if shipped.output and is_within(path, shipped.output):
-            raise ConfigError(
-                f"--output {shipped.output} contains {path}. Choose a directory for results only."
-            )
+        if output := shipped.output_with(path):
+            raise ConfigError(f"--output {output} contains {path}. Choose a directory for results only.")
         if not shipped.covers(path):
             raise ConfigError(
                 f"{path} would not be shipped, because it is ignored by .gitignore, is in a virtual "

@@ -175,7 +175,7 @@ class Follower:
         return min(2 * interval_s, MAX_REFUSAL_INTERVAL_S) if is_refusal else RETRY_INTERVAL_S
 
     def _check_presence(self, machine: Machine) -> Absence | None:
-        answer = self._cluster.ask(machine)
+        answer = self._cluster.ask(machine, self.job_id)
         if isinstance(answer, Absence):
             return answer
         return None if any(job.id == self.job_id for job in answer.jobs) else Absence(Cause.NO_JOB)

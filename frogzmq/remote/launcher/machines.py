@@ -55,6 +55,15 @@ class Absence(NamedTuple):
         """Whether there is no connection to the machine, so that nothing is known about its worker."""
         return self.cause in (Cause.OFFLINE, Cause.OTHER_PROTOCOL)
 
+    @property
+    def clause(self) -> str:
+        """Words to follow the machine's name in a sentence."""
+        return {
+            Cause.NO_WORKER: "runs no worker",
+            Cause.OTHER_PROTOCOL: "has another version of frogzmq",
+            Cause.REFUSED: "refuses this machine",
+        }.get(self.cause, "is offline")
+
     def __str__(self) -> str:
         """A sentence to follow the machine's name and a colon."""
         return {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from frogzmq.remote.project import Selection
@@ -16,10 +16,12 @@ class Shipped:
         shares: The local paths of the shared files and directories, by the names under which they appear.
     """
 
-    def __init__(self, root: Path, selection: Selection, shares: Mapping[str, Path], output: str) -> None:
+    def __init__(
+        self, root: Path, selection: Selection, shares: Mapping[str, Path], outputs: Sequence[str]
+    ) -> None:
         self.root = root
         self.shares = shares
-        self.output = output
+        self.outputs = outputs
         self._files = set(selection.files)
         self._links = set(selection.links)
 
@@ -28,9 +30,13 @@ class Shipped:
         is_inside = any(is_within(path, name) for name in (*self.shares, *self._links))
         return path in self._files or (is_inside and (self.root / path).is_file())
 
+    def output_with(self, path: str) -> str:
+        """Return the output directory that contains ``path``, or an empty string."""
+        return next((output for output in self.outputs if is_within(path, output)), "")
+
     def covers(self, path: str) -> bool:
         """Return whether the file ``path``, or anything in the directory ``path``, is shipped."""
-        trees = [*self.shares, *self._links, *[self.output] * bool(self.output)]
+        trees = [*self.shares, *self._links, *self.outputs]
         if path == "." or path in self._files or any(overlap(path, tree) for tree in trees):
             return True
         return any(overlap(path, file) for file in self._files)  # a file may be a link to a directory

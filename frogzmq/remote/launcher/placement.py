@@ -8,6 +8,7 @@ from typing import NamedTuple
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.remote.names import quote, quote_job
+from frogzmq.remote.slots import allot, count_gpus
 from frogzmq.text import format_bytes
 from frogzmq.wire import limits
 from frogzmq.wire.launch import JobState, JobStatus, WorkerStatus
@@ -20,6 +21,7 @@ class Demand(NamedTuple):
     is_named: bool  #: Whether the machines were named, instead of ``all``.
     nnodes: tuple[int, int] | None = None
     largest_bytes: int = 0  #: The size of the largest directory that is shipped.
+    gpus: int = 0  #: On each machine. With 0, the job needs the whole machine.
 
 
 class Placement(NamedTuple):
@@ -31,24 +33,35 @@ class Placement(NamedTuple):
     unwilling: Sequence[Machine] = ()  #: The addressed machines that have no worker or would refuse the job.
 
 
+class QueuePlacement(NamedTuple):
+    keeper: Machine
+    addressed: list[Machine]  #: The machines that may claim the jobs.
+    notes: list[str]
+
+
 def is_available(answer: WorkerStatus | Absence, demand: Demand) -> bool:
     answer = _check_space(answer, demand)
-    return isinstance(answer, WorkerStatus) and not answer.unavailable and _current_job(answer) is None
+    return isinstance(answer, WorkerStatus) and not answer.unavailable and _rival(answer, demand) is None
 
 
 def _check_space(answer: WorkerStatus | Absence, demand: Demand) -> WorkerStatus | Absence:
-    """Turn the status of a worker that has no space for the job into a refusal."""
+    """Turn the status of a worker that has no space for the job, or too few GPUs, into a refusal."""
     if isinstance(answer, Absence):
         return answer
-    if answer.no_space:
-        return Absence(Cause.REFUSED, answer.no_space)
-    if answer.max_content_bytes is not None and demand.largest_bytes > answer.max_content_bytes:
-        return Absence(
-            Cause.REFUSED,
+    problem = answer.no_space or _too_small(answer, demand)
+    return Absence(Cause.REFUSED, problem) if problem else answer
+
+
+def _too_small(status: WorkerStatus, demand: Demand) -> str:
+    """Return why a worker could not run the job even if it were free, or an empty string."""
+    if status.max_content_bytes is not None and demand.largest_bytes > status.max_content_bytes:
+        return (
             f"The job ships a directory of {format_bytes(demand.largest_bytes)}, which exceeds the limit of "
-            "its store. Raise the peer's `store_bytes` setting there, or share the data in parts.",
+            "its store. Raise the peer's `store_bytes` setting there, or share the data in parts."
         )
-    return answer
+    if status.devices is not None and demand.gpus > len(status.devices):
+        return f"It has {count_gpus(len(status.devices))}, but --gpus asks for {demand.gpus}."
+    return ""
 
 
 def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own_name: str) -> Placement:
@@ -59,13 +72,15 @@ def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own
     """
     answers = {machine: _check_space(answer, demand) for machine, answer in answers.items()}
     reasons = {
-        machine: _reason(answer, own_name)
+        machine: _reason(answer, demand, own_name)
         for machine, answer in answers.items()
         if not is_available(answer, demand)
     }
     available = [machine for machine in answers if machine not in reasons]
-    paused = [machine for machine in reasons if _accepts_elastic_job(answers[machine])]
-    may_join = [machine for machine in reasons if demand.is_elastic and _may_join_later(answers[machine])]
+    paused = [machine for machine in reasons if _accepts_elastic_job(answers[machine], demand)]
+    may_join = [
+        machine for machine in reasons if demand.is_elastic and _may_join_later(answers[machine], demand)
+    ]
     if demand.is_named and (unable := [machine for machine in reasons if machine not in may_join]):
         raise ConfigError("The job was not started." + _lines({each: reasons[each] for each in unable}))
     if not available and not (demand.is_elastic and paused):
@@ -85,7 +100,7 @@ def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own
             raise ConfigError(f"--nnodes asks for at least {low} machines, but --on has {len(addressed)}.")
         if low > len(available):
             notes.append(f"Training waits until {low} of the machines can run it; {len(available)} can now.")
-        accepting = [machine for machine in addressed if _accepts_elastic_job(answers[machine])]
+        accepting = [machine for machine in addressed if _accepts_elastic_job(answers[machine], demand)]
         unwilling = [machine for machine in addressed if machine in reasons and machine not in may_join]
         return Placement(addressed, accepting, low, high, notes, unwilling)
     count = demand.nnodes[0] if demand.nnodes else min(len(available), limits.JOB_WORKERS)
@@ -98,29 +113,73 @@ def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own
     return Placement(available[:count], available[:count], count, count, notes)
 
 
-def _accepts_elastic_job(answer: WorkerStatus | Absence) -> bool:
-    return isinstance(answer, WorkerStatus) and _current_job(answer) is None
+def place_in_queue(
+    answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own_name: str, jobs: int
+) -> QueuePlacement:
+    """Choose the keeper and the machines for a number of ``jobs``. Workers may be busy, paused or offline.
 
-
-def _current_job(status: WorkerStatus) -> JobStatus | None:
-    """A worker runs one job at a time. It delays a new job briefly for one that is stopping."""
-    return next(
-        (job for job in status.jobs if not job.state.is_final and job.state is not JobState.STOPPING), None
+    Raises:
+        ConfigError: A named machine cannot take part, there are too few machines, or none can be the keeper.
+    """
+    workers = {machine: answer for machine, answer in answers.items() if isinstance(answer, WorkerStatus)}
+    absent = {machine: answer for machine, answer in answers.items() if isinstance(answer, Absence)}
+    too_small = {machine: text for machine, each in workers.items() if (text := _too_small(each, demand))}
+    reasons = {machine: _reason(each, demand, own_name) for machine, each in absent.items()} | too_small
+    offline = [machine for machine, absence in absent.items() if absence.is_unreachable]
+    unable = {machine: text for machine, text in reasons.items() if machine not in offline}
+    needed = demand.nnodes[0] if demand.nnodes else 1
+    if demand.is_named and unable:
+        raise ConfigError(f"Nothing was queued.{_lines(unable)}")
+    if (count := min(len(answers) - len(unable), limits.JOB_WORKERS)) < needed:
+        problem = f"--nnodes asks for {needed} machines, but only {count}" if count else "No worker"
+        raise ConfigError(f"{problem} can run the job.{_lines(unable)}")
+    full = {
+        machine: text for machine, each in workers.items() if (text := each.no_space or _no_room(each, jobs))
+    }
+    keepers = [machine for machine in workers if machine not in full and machine not in too_small]
+    if not keepers:
+        raise ConfigError(f"A queue needs a worker that stores it, but none can.{_lines(reasons | full)}")
+    keeper = min(keepers, key=lambda machine: (machine.is_local, machine.name))
+    addressed = dict.fromkeys([keeper, *workers, *offline, *absent])
+    notes = [
+        f"{machine} {'can take jobs later' if machine in offline else 'does not take part'}: {reason}"
+        for machine, reason in reasons.items()
+    ]
+    return QueuePlacement(
+        keeper, [each for each in addressed if each not in too_small][: limits.JOB_WORKERS], notes
     )
 
 
-def _may_join_later(answer: WorkerStatus | Absence) -> bool:
-    return _accepts_elastic_job(answer) or (isinstance(answer, Absence) and answer.is_unreachable)
+def _no_room(keeper: WorkerStatus, jobs: int) -> str:
+    waiting = sum(entry.state is JobState.QUEUED for entry in keeper.queue)
+    is_full = waiting + jobs > limits.QUEUED_JOBS
+    return f"Its queue has {waiting:,} jobs, and the limit is {limits.QUEUED_JOBS:,}." * is_full
 
 
-def _reason(answer: WorkerStatus | Absence, own_name: str) -> str:
+def _accepts_elastic_job(answer: WorkerStatus | Absence, demand: Demand) -> bool:
+    return isinstance(answer, WorkerStatus) and _rival(answer, demand) is None
+
+
+def _rival(status: WorkerStatus, demand: Demand) -> JobStatus | None:
+    """Return a job that leaves no room for the new one. A worker waits briefly for one that is stopping."""
+    active = [job for job in status.jobs if not job.state.is_final and job.state is not JobState.STOPPING]
+    total = limits.DEVICES if status.devices is None else len(status.devices)
+    is_free = allot(demand.gpus, total, [job.devices for job in active]) is not None
+    return None if is_free else next(iter(active), None)
+
+
+def _may_join_later(answer: WorkerStatus | Absence, demand: Demand) -> bool:
+    return _accepts_elastic_job(answer, demand) or (isinstance(answer, Absence) and answer.is_unreachable)
+
+
+def _reason(answer: WorkerStatus | Absence, demand: Demand, own_name: str) -> str:
     if isinstance(answer, WorkerStatus):
-        job = _current_job(answer)
+        job = _rival(answer, demand)
         if job is None:
             return as_sentence(answer.unavailable)
         return (
-            f"It is busy with job {job.full_name} from {job.launcher_name}. To end that, run `frogzmq stop "
-            f"{quote_job(job.full_name)}`."
+            f"It is busy with job {job.full_name} from {job.launcher_name}. To wait for it, pass --queue. To "
+            f"end it, run `frogzmq stop {quote_job(job.full_name)}`."
         )
     if answer.cause is Cause.NO_WORKER:
         return f"{answer} Start one with `frogzmq worker --allow {quote(own_name)}`."

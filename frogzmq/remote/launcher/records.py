@@ -21,7 +21,7 @@ from frogzmq.files import describe_os_error, write_atomic
 from frogzmq.platform import files
 from frogzmq.store.disk import Store
 
-MAX_RECORDS = 200  # of each kind
+MAX_RECORDS = 5000  # of each kind, which is more than a keeper can queue
 MAX_PINNED_LAUNCHES = 8
 MAX_PIN_AGE_S = 14 * 86400.0
 LOCK_TIMEOUT_S = 60.0
@@ -121,6 +121,7 @@ class Records:
 
     def __init__(self, state_dir: Path) -> None:
         self._directory = state_dir / "launches"
+        self._pruned: set[str] = set()
 
     def launch(self, job_id: str) -> LaunchRecord | None:
         return self._read(f"job-{job_id}", LaunchRecord)
@@ -140,6 +141,7 @@ class Records:
         self._prune("job")
 
     def project(self, job_id: str) -> ProjectRecord | None:
+        """Return the record of a job, or of a sweep for all its lines."""
         return self._read(f"project-{job_id}", ProjectRecord)
 
     def save_project(self, job_id: str, record: ProjectRecord) -> None:
@@ -192,14 +194,7 @@ class Records:
 
     @contextmanager
     def _edit_pins(self, store: Store) -> Iterator[dict[str, _PinnedLaunch]]:
-        self._create_directory()
-        fd = files.open_directory_lock(self._directory)
-        try:
-            if not files.lock(fd, LOCK_TIMEOUT_S):
-                raise DeadlineExceeded(
-                    f"Another process has kept {self._directory} locked for {LOCK_TIMEOUT_S:g} s. If a "
-                    "frogzmq command is suspended (Ctrl-Z), resume or end it, then try again."
-                )
+        with locked(self._directory, LOCK_TIMEOUT_S):
             launches = dict((self._read("pins", _Pins) or _Pins()).launches)
             before = _pinned_digests(launches)
             yield launches
@@ -209,8 +204,6 @@ class Records:
                 if store.entry(digest) is not None:
                     store.unpin(digest)
             self._write("pins", _Pins(launches=kept))
-        finally:
-            os.close(fd)
 
     def _read(self, name: str, kind: type[RecordT]) -> RecordT | None:
         try:
@@ -219,23 +212,43 @@ class Records:
             return None
 
     def _write(self, name: str, record: _Record) -> None:
-        self._create_directory()
+        _create(self._directory)
         write_atomic(
             self._directory / f"{name}.json", record.model_dump_json(), "launch record", private=True
         )
 
-    def _create_directory(self) -> None:
-        try:
-            files.make_private_dir(self._directory)
-        except OSError as error:
-            reason = describe_os_error(error, self._directory)
-            raise ConfigError(f"Cannot store the launch record in {self._directory}: {reason}.") from None
-
     def _prune(self, kind: str) -> None:
+        if kind in self._pruned:  # a sweep writes many records
+            return
+        self._pruned.add(kind)
         with suppress(OSError):  # another command may be pruning too
             paths = sorted(self._directory.glob(f"{kind}-*.json"), key=lambda path: path.stat().st_mtime_ns)
             for path in paths[:-MAX_RECORDS]:
                 files.remove(path)
+
+
+def _create(directory: Path) -> None:
+    try:
+        files.make_private_dir(directory)
+    except OSError as error:
+        reason = describe_os_error(error, directory)
+        raise ConfigError(f"Cannot store the launch record in {directory}: {reason}.") from None
+
+
+@contextmanager
+def locked(directory: Path, timeout_s: float) -> Iterator[None]:
+    """Create a directory of records, and keep other commands from changing it."""
+    _create(directory)
+    fd = files.open_directory_lock(directory)
+    try:
+        if not files.lock(fd, timeout_s):
+            raise DeadlineExceeded(
+                f"Another process has kept {directory} locked for {timeout_s:g} s. If a frogzmq command is "
+                "suspended (Ctrl-Z), resume or end it, then try again."
+            )
+        yield
+    finally:
+        os.close(fd)
 
 
 def _name_for(kind: str, directory: Path) -> str:

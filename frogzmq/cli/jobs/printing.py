@@ -1,0 +1,57 @@
+"""Prints the logs of jobs, from their workers or else from this machine's history."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from frogzmq.cli.jobs.display import JobDisplay
+from frogzmq.cli.jobs.session import show_log
+from frogzmq.config import state_dir
+from frogzmq.errors import FrogError
+from frogzmq.remote.launcher.cluster import Cluster
+from frogzmq.remote.launcher.follower import read_log
+from frogzmq.remote.launcher.history import History
+from frogzmq.remote.launcher.listing import Job
+from frogzmq.remote.launcher.machines import Machine
+from frogzmq.wire import limits
+
+Part = tuple[int, bytes, int]  # where the data begins, the data, and the size of the log
+
+
+class LogPrinter:
+    """Remembers what it has printed, so that it can be called again for new output."""
+
+    def __init__(self, cluster: Cluster, display: JobDisplay) -> None:
+        self._cluster = cluster
+        self._display = display
+        self._history = History(state_dir(cluster.calls.directory))
+        self._offsets: dict[tuple[str, Machine], int] = {}
+
+    def print(self, job: Job, machine: Machine, prefix: str = "") -> str:
+        """Print what a machine has logged so far. Return why a part may be missing, or an empty string."""
+        copy = partial(self._copy, (job.id, machine), prefix + machine.name)
+        if machine not in job.statuses:
+            log = self._history.log(job.info, machine)
+            copy(lambda offset: (*log.read(offset, limits.LOG_BYTES), log.size))
+            absence = job.absent.get(machine, "Its worker has deleted the job.")
+            return str(absence) * job.remembered[machine].awaits_record
+
+        def read(offset: int) -> Part:
+            reply = read_log(self._cluster, machine, job.id, offset)
+            return reply.offset, reply.data, reply.size
+
+        try:
+            copy(read)
+        except FrogError as error:
+            return str(error)
+        return ""
+
+    def _copy(self, key: tuple[str, Machine], source: str, read: Callable[[int], Part]) -> None:
+        offset = self._offsets.get(key, 0)
+        end = None  # a script may write faster than this reads
+        while end is None or offset < end:
+            start, data, size = read(offset)
+            show_log(self._display, source, data, max(start - offset, 0))
+            offset = self._offsets[key] = max(start + len(data), offset)
+            end = (size if end is None else end) if data else offset

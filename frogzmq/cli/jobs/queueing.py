@@ -1,0 +1,181 @@
+"""``frogzmq run --on`` with ``--queue`` or ``--sweep``: hands jobs to a keeper."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from frogzmq.cli.jobs.connect import find_machines, open_cluster
+from frogzmq.cli.jobs.display import JobDisplay
+from frogzmq.cli.jobs.drafts import LaunchOptions, catch_up, draft_spec, record_launch, with_content
+from frogzmq.cli.jobs.fetching import warn_about_unfetched
+from frogzmq.cli.jobs.manage import follow_queued
+from frogzmq.cli.jobs.session import Destinations
+from frogzmq.cli.jobs.sweep_plan import SweepPlan
+from frogzmq.cli.jobs.sweeps import SweepSession
+from frogzmq.cli.jobs.watching import Watch, in_batches
+from frogzmq.commands import EXIT_ERROR
+from frogzmq.config import environment
+from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreachable
+from frogzmq.remote.launcher.cluster import REQUEST_TIMEOUT_S, Answers, Cluster, Survey
+from frogzmq.remote.launcher.contents import CommandLine, Contents, Surroundings, check_contents
+from frogzmq.remote.launcher.history import RunRecord, launch_id
+from frogzmq.remote.launcher.machines import Machine
+from frogzmq.remote.launcher.placement import Demand, QueuePlacement, place_in_queue
+from frogzmq.remote.launcher.records import Records
+from frogzmq.remote.launcher.shipping import add_contents
+from frogzmq.remote.sealing import seal_order
+from frogzmq.store.disk import Store
+from frogzmq.text import format_bytes
+from frogzmq.wire.launch import Done, JobSpec, JobState, JobStatus, QueueRequest, SealedOrder, WorkerStatus
+
+SEND_ATTEMPTS = 3  # A keeper ignores the orders that it already has.
+
+
+def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int:
+    """Queue the jobs, follow them unless they are detached, and return the command's exit code."""
+    nnodes = options.size or (1, 1)
+    plan = None if options.sweep is None else SweepPlan(command, options)
+    with JobDisplay("run") as display, Store.of_peer(options.runtime) as store, ExitStack() as stack:
+        awaited_id = "" if plan else catch_up(command, options, records, display)
+        cluster = stack.enter_context(open_cluster(options.runtime, persistent=True))
+        machines = cluster.machines if options.is_all else find_machines(cluster, options.on)
+        answers = _survey(cluster, machines)
+        if plan and not plan.prepare(cluster, answers, records, display):
+            return 0
+        here = Surroundings(Path.cwd(), environment(), store, records.result_directories())
+        command = plan.command if plan else command
+        contents = check_contents(command, here, display.say, plan.outputs if plan else None)
+        is_elastic = bool(contents.elastic_api) or ":" in (options.nnodes or "")
+        spec = draft_spec(command, contents, options, is_elastic)
+        for each in plan.specs(spec) if plan else [spec]:
+            seal_order(cluster.keys, [], each)  # fails if it is too large
+        demand = Demand(is_elastic, not options.is_all, nnodes, contents.largest_bytes, options.gpus)
+        answers = {machine: answers[machine] for machine in machines}
+        placement = place_in_queue(answers, demand, cluster.calls.me.name, len(plan.lines) if plan else 1)
+        warn_about_unfetched(cluster, answers, contents, awaited_id, display)
+        shipment = add_contents(store, contents, stack, display.progress)
+        fields = {"workers": [each.peer for each in placement.addressed], "keeper": placement.keeper.peer}
+        spec = with_content(cluster, spec, shipment).model_copy(
+            update={
+                "id": plan.id if plan else spec.id,
+                "min_nodes": nnodes[0],
+                "max_nodes": nnodes[1],
+                **fields,
+            }
+        )
+        specs = plan.specs(spec) if plan else [spec]
+        record_launch(records, spec, contents, [placement.keeper])
+        for each in specs:
+            if each.output:
+                records.save_launch(
+                    each.id, contents.root, each.output, contents.output_files.get(each.output, ())
+                )
+        records.pin(store, spec.id, spec.digests)
+        for note in filter(None, [contents.ignored, *placement.notes]):
+            display.say(note)
+        display.say(_describe(specs, contents, placement, shipment.size))
+        watch = Watch(cluster, _info(cluster, specs[0]), display, is_sweep=plan is not None)
+        return _submit(watch, specs, placement, plan, detach=options.detach)
+
+
+def _survey(cluster: Cluster, machines: list[Machine]) -> Answers:
+    """Ask all machines, because the lines of an earlier sweep may be on any of them."""
+    survey = Survey(cluster, dict.fromkeys([*machines, *cluster.machines]))
+    survey.of_connected()
+    return survey.until(lambda answers: any(isinstance(answers[each], WorkerStatus) for each in machines))
+
+
+def _info(cluster: Cluster, spec: JobSpec) -> JobStatus:
+    me = cluster.calls.me
+    return spec.status(me.peer, me.name, JobState.QUEUED, workers=[], arguments=spec.arguments)
+
+
+def _describe(specs: Sequence[JobSpec], contents: Contents, placement: QueuePlacement, size: int) -> str:
+    spec = specs[0]
+    count = f"{len(specs):,} line{'s' * (len(specs) > 1)}"
+    subject = f"{count} of sweep {spec.sweep.full_name}" if spec.sweep else f"job {spec.full_name}"
+    machines = (
+        f"{spec.min_nodes} to {spec.max_nodes}" if spec.max_nodes > spec.min_nodes else str(spec.min_nodes)
+    )
+    kind = (
+        "is elastic, and continues after a pause"
+        if spec.elastic
+        else "is not elastic, so a pause makes it fail"
+    )
+    return (
+        f"Queueing {subject} on {placement.keeper}, with {format_bytes(size)} of files. "
+        f"{'Each job' if spec.sweep else 'It'} runs on {machines} worker{'s' * (spec.max_nodes > 1)}. It "
+        f"{kind}."
+    )
+
+
+def _submit(
+    watch: Watch, specs: Sequence[JobSpec], placement: QueuePlacement, plan: SweepPlan | None, *, detach: bool
+) -> int:
+    cluster, display, keeper = watch.cluster, watch.display, placement.keeper
+    keys = [machine.key for machine in placement.addressed]
+    orders = [seal_order(cluster.keys, keys, spec) for spec in specs]
+    infos = [_info(cluster, spec) for spec in specs]
+    with watch.interrupts.catching():
+        with watch.recorder.history.edit(launch_id(infos[0])) as launch:
+            launch.runs |= {info.id: RunRecord(info=info) for info in infos}
+            if plan:
+                plan.describe_in(launch)
+        _send(watch, keeper, orders, infos)
+        is_stored = _await_files(watch, keeper, {spec.id for spec in specs})
+        if is_stored:
+            offline = "so it must stay online" if keeper.is_local else "so this machine can go offline"
+            display.say(f"{keeper} keeps the queue and has all files, {offline}.")
+        if detach and not watch.is_stopping:
+            print((infos[0].sweep or infos[0]).full_name, flush=True)
+            display.line("  See what runs and what waits: frogzmq jobs")
+            fetch = " and fetch its results" * bool(specs[0].output)
+            display.line(f"  Follow it{fetch}: frogzmq logs -f {watch.name}")
+            display.line(f"  Stop it: frogzmq stop {watch.name}")
+            return 0 if is_stored else EXIT_ERROR
+        if plan:
+            return SweepSession(watch, Destinations(), plan.lines).run(follow=True)
+        return follow_queued(watch, Destinations())
+
+
+def _send(watch: Watch, keeper: Machine, orders: list[SealedOrder], infos: list[JobStatus]) -> None:
+    sent = 0
+    try:
+        for batch in in_batches(orders):
+            for remaining in reversed(range(SEND_ATTEMPTS)):
+                with suppress(*(PeerUnreachable, DeadlineExceeded) * bool(remaining)):
+                    watch.cluster.channel.request(
+                        keeper.key, QueueRequest(launches=batch), Done, REQUEST_TIMEOUT_S
+                    )
+                    break
+            sent += len(batch)
+    except FrogError as error:
+        # If the keeper has received some of these after all, its report replaces this.
+        failed = {"state": JobState.FAILED, "detail": f"{keeper.name} did not confirm it."}
+        with watch.recorder.history.edit(launch_id(infos[0])) as launch:
+            launch.runs |= {info.id: RunRecord(info=info.model_copy(update=failed)) for info in infos[sent:]}
+        partly = f" It has the first {sent:,} lines. To queue the others, add --rerun failed." * bool(sent)
+        raise ConfigError(f"Cannot queue on {keeper.name}: {error}{partly}") from None
+
+
+def _await_files(watch: Watch, keeper: Machine, job_ids: set[str]) -> bool:
+    """Return whether the keeper has the files. Ctrl-C ends the wait."""
+    try:
+        for jobs in watch.rounds():
+            own = [job for job in jobs if job.id in job_ids]
+            if watch.is_stopping:
+                return False
+            if failed := next((job for job in own if not job.known and job.state is JobState.FAILED), None):
+                raise ConfigError(f"Job {failed.full_name} was not queued on {keeper.name}. {failed.reason}")
+            waiting = [job for job in own if not job.known and not (job.entry and job.entry.has_files)]
+            if not waiting:
+                return True
+            info = waiting[0].info
+            watch.explain("" if waiting[0].entry else waiting[0].reason)
+            watch.display.activity(keeper.name, "Downloading the files", info.done_bytes, info.total_bytes)
+    finally:
+        watch.display.activity(keeper.name, "")
+    watch.display.say(f"warning: {keeper.name} has not received all files. Keep this machine online.")
+    return False

@@ -1,0 +1,141 @@
+"""Decides which lines of a sweep's file are launched, and that they will not use another run's results."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from pathlib import Path
+
+from frogzmq.cli.jobs.display import JobDisplay
+from frogzmq.cli.jobs.drafts import LaunchOptions
+from frogzmq.cli.jobs.fetching import Fetch
+from frogzmq.config import environment
+from frogzmq.errors import ConfigError
+from frogzmq.remote.launcher import sweeps
+from frogzmq.remote.launcher.cluster import Answers, Cluster
+from frogzmq.remote.launcher.contents import CommandLine, SweepOutputs, output_directory, read_variables
+from frogzmq.remote.launcher.history import History, Launch
+from frogzmq.remote.launcher.listing import NAME_CHARS, Job, launch_name, list_jobs, list_sweeps
+from frogzmq.remote.launcher.recording import Recorder
+from frogzmq.remote.launcher.records import Records
+from frogzmq.remote.launcher.sweep_file import read_sweep
+from frogzmq.remote.worker.validation import check_spec
+from frogzmq.wire.launch import JobSpec, Results, SweepLine
+
+SWEEP_NAME_CHARS = NAME_CHARS - 8  # A job's name also has its line's number.
+
+
+class SweepPlan:
+    """Reads the file, and raises ``ConfigError`` for anything that can be checked without the workers.
+
+    Attributes:
+        id: The sweep's. With ``--rerun``, it is that of the earlier launch after ``prepare``.
+        lines: Those that are launched.
+    """
+
+    def __init__(self, command: CommandLine, options: LaunchOptions) -> None:
+        assert options.sweep is not None
+        self._command = command
+        self._rerun = options.rerun
+        self._file = options.sweep
+        self._root = Path.cwd().resolve()
+        self._text = read_sweep(Path(self._file), self._file)
+        sweeps.require_own_outputs(command.output)
+        variables = read_variables(command, environment())
+        lines = sweeps.expand(self._text, command.arguments, command.output or "", variables)
+        self.lines = {
+            number: line._replace(output=line.output and output_directory(self._root, line.output))
+            for number, line in lines.items()
+        }
+        self._all_outputs = [line.output for line in self.lines.values() if line.output]
+        if len(set(self._all_outputs)) < len(self._all_outputs):  # as with `{n}/../out`
+            sweeps.require_own_outputs(self._all_outputs[0])
+        self.id = secrets.token_hex(16)
+        self._name = (options.name or launch_name(Path(self._file).name))[:SWEEP_NAME_CHARS]
+
+    @property
+    def outputs(self) -> SweepOutputs:
+        return SweepOutputs(self._all_outputs, [line.output for line in self.lines.values() if line.output])
+
+    @property
+    def command(self) -> CommandLine:
+        """The command with the arguments of all lines, so that their paths are checked."""
+        own = set(self._all_outputs)
+        arguments = dict.fromkeys(each for line in self.lines.values() for each in line.arguments)
+        return self._command._replace(arguments=[each for each in arguments if each not in own], output=None)
+
+    def prepare(self, cluster: Cluster, answers: Answers, records: Records, display: JobDisplay) -> bool:
+        """Select the lines, and fetch their earlier results. Return False if there is nothing to run."""
+        recorder = Recorder(cluster, display.say)
+        jobs = list_jobs(answers, recorder.history.runs())
+        if self._rerun is not None and not self._select_reruns(self._rerun, jobs, recorder.history, display):
+            return False
+        earlier = self._earlier_jobs(jobs, records)
+        for job in earlier.values():
+            if job.has_ended and job.statuses and job.results is Results.UNFETCHED:
+                display.say(f"Fetching the results of job {job.full_name} into {job.info.output} first.")
+                Fetch(cluster, job, display, is_requested=False).results(None)
+        recorder.record(jobs)
+        used = {
+            number: line
+            for number, line in self.lines.items()
+            if (last := earlier.get(line.output))
+            if last.is_active
+            or last.results is Results.UNFETCHED
+            or any((self._root / line.output).glob("*"))
+        }
+        sweeps.refuse_other_runs(used, earlier)
+        self._warn(display)
+        return True
+
+    def _select_reruns(self, choice: str, jobs: list[Job], history: History, display: JobDisplay) -> bool:
+        origin = os.fspath(self._root), os.path.abspath(self._file)
+        launch = next((each for each in history.launches() if (each.root, each.sweep_file) == origin), None)
+        sweep = next((each for each in list_sweeps(jobs) if launch and each.id == launch.id), None)
+        if launch is None or sweep is None:
+            raise ConfigError(
+                f"--rerun: This machine has not launched a sweep of {self._file} from this directory. To run "
+                "all its lines, leave out --rerun."
+            )
+        numbers = sweeps.select_reruns(choice, sweep)
+        sweeps.require_in_place(numbers, self._text, launch.lines, self._file)
+        if not numbers:
+            display.say(f"No line matches --rerun {choice}, so nothing was queued. {sweep}")
+        self.id, self._name = sweep.id, sweep.place.name
+        self.lines = {number: self.lines[number] for number in numbers}
+        return bool(numbers)
+
+    def _earlier_jobs(self, jobs: list[Job], records: Records) -> dict[str, Job]:
+        """Return the latest job that was launched into each of the output directories."""
+        wanted, found = set(self.outputs.shipped), {}
+        for job in jobs:
+            output = job.info.output if job.known or not job.has_ended else ""  # otherwise it has never run
+            if output in wanted and (launch := records.launch(job.id)) and Path(launch.root) == self._root:
+                found[output] = job
+                wanted.remove(output)
+        return found
+
+    def _warn(self, display: JobDisplay) -> None:
+        number, line = next(iter(self.lines.items()))
+        given = [*self._command.arguments, *self._command.env, *self._text[number]]
+        if not line.output:
+            display.say("The sweep has no --output, so only its logs and metrics come back.")
+        elif not any(sweeps.NUMBER in each or line.output in each for each in given):
+            display.say(
+                f"warning: No argument has {sweeps.NUMBER}, so the script cannot know that line {number} has "
+                f"to write to {line.output}. Pass the value of --output to the script too."
+            )
+
+    def specs(self, common: JobSpec) -> list[JobSpec]:
+        """Return a job with a new id for each line."""
+        specs = []
+        for number, line in self.lines.items():
+            place = SweepLine(id=self.id, name=self._name, line=number)
+            identity = {"id": secrets.token_hex(16), "name": f"{self._name}:{number}", "sweep": place}
+            specs.append(common.model_copy(update=identity | line._asdict()))
+            check_spec(specs[-1])
+        return specs
+
+    def describe_in(self, launch: Launch) -> None:
+        launch.root, launch.sweep_file = os.fspath(self._root), os.path.abspath(self._file)
+        launch.lines |= {number: self._text[number] for number in self.lines}

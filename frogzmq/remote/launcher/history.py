@@ -1,0 +1,116 @@
+"""The runs that this machine has launched, with their logs and metrics. They outlast the workers' copies.
+
+Each launch, which is a job or a sweep, has a directory in ``history/`` in the peer's state directory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Literal
+
+from pydantic import BaseModel, ValidationError
+
+from frogzmq.client.job_metrics import FILE_NAME, read_metrics
+from frogzmq.files import write_atomic
+from frogzmq.platform import files
+from frogzmq.remote.launcher.listing import Run
+from frogzmq.remote.launcher.machines import Machine
+from frogzmq.remote.launcher.records import LOCK_TIMEOUT_S, locked
+from frogzmq.remote.worker.log import JobLog
+from frogzmq.wire.launch import JobMetrics, JobStatus
+
+MAX_RUNS = 5000
+MAX_LOG_BYTES = 1 << 30
+_NAME_CHARS = 16  # of an id, in the name of a directory
+
+
+def launch_id(info: JobStatus) -> str:
+    """Return the id of a job's sweep, or its own."""
+    return info.sweep.id if info.sweep else info.id
+
+
+class WorkerRecord(BaseModel):
+    """A run on one worker."""
+
+    name: str
+    status: JobStatus  # ``awaits_record`` is set until it has ended, and its whole log and metrics are stored
+    log_bytes: int = 0  # that this machine stores
+
+
+class RunRecord(BaseModel):
+    info: JobStatus
+    workers: dict[str, WorkerRecord] = {}  # by public key
+
+    def as_run(self) -> Run:
+        return Run(self.info, {Machine(key, each.name): each.status for key, each in self.workers.items()})
+
+
+class Launch(BaseModel):
+    """The file ``runs.json``. It is private, because arguments may contain secrets."""
+
+    format: Literal[1] = 1
+    id: str
+    root: str = ""  # the working directory, for a sweep
+    sweep_file: str = ""  # as an absolute path
+    lines: dict[int, list[str]] = {}  # of that file, as they were last launched
+    runs: dict[str, RunRecord] = {}  # by id
+
+    @property
+    def created_at(self) -> float:
+        """When its latest run was launched."""
+        return max((run.info.created_at for run in self.runs.values()), default=0.0)
+
+
+class History:
+    """A launch whose file is damaged or has another format counts as missing."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._directory = state_dir / "history"
+
+    def launches(self, only: str | None = None) -> list[Launch]:
+        """Return the launches, or ``only`` the one with this id, newest first."""
+        found = []
+        for path in self._directory.glob(f"{only[:_NAME_CHARS] if only else '*'}/runs.json"):
+            with suppress(OSError, ValidationError):
+                found.append(Launch.model_validate_json(path.read_bytes()))
+        return sorted(found, key=lambda launch: -launch.created_at)
+
+    def runs(self, only: str | None = None) -> list[Run]:
+        return [run.as_run() for launch in self.launches(only) for run in launch.runs.values()]
+
+    @contextmanager
+    def edit(self, launch_id: str, timeout_s: float = LOCK_TIMEOUT_S) -> Iterator[Launch]:
+        """Lock a launch, which may be new, and save any changes. Raises ``FrogError``."""
+        directory = self._directory / launch_id[:_NAME_CHARS]
+        with locked(directory, timeout_s):
+            launch = next(iter(self.launches(launch_id)), None) or Launch(id=launch_id)
+            before = launch.model_dump_json()
+            yield launch
+            if (text := launch.model_dump_json()) != before:
+                write_atomic(directory / "runs.json", text, "history of jobs", private=True)
+
+    def log(self, info: JobStatus, machine: Machine) -> JobLog:
+        """Return the copy of a run's log on one worker. Write to it only inside ``edit``."""
+        return JobLog(self.directory_of(info, machine), lambda: None)
+
+    def metrics(self, info: JobStatus, machine: Machine) -> JobMetrics:
+        return read_metrics(self.directory_of(info, machine))
+
+    def save_metrics(self, info: JobStatus, machine: Machine, metrics: JobMetrics) -> None:
+        path = self.directory_of(info, machine) / FILE_NAME
+        write_atomic(path, metrics.model_dump_json(), "metrics of a job", private=True)
+
+    def directory_of(self, info: JobStatus, machine: Machine) -> Path:
+        name = f"{info.id[:_NAME_CHARS]}-{machine.peer}"
+        return self._directory / launch_id(info)[:_NAME_CHARS] / name
+
+    def prune(self) -> None:
+        """Delete the oldest launches that exceed the limits. The newest one always stays."""
+        runs = log_bytes = 0
+        for position, launch in enumerate(self.launches()):
+            runs += len(launch.runs) or 1
+            log_bytes += sum(each.log_bytes for run in launch.runs.values() for each in run.workers.values())
+            if position and (runs > MAX_RUNS or log_bytes > MAX_LOG_BYTES):
+                files.remove_tree(self._directory / launch.id[:_NAME_CHARS])

@@ -1,0 +1,102 @@
+"""Turns the lines of a sweep into the arguments of its jobs. This module does no I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple, TypeAlias
+
+from frogzmq.errors import ConfigError
+from frogzmq.remote.launcher.listing import Job, Sweep
+from frogzmq.remote.names import quote, quote_job
+from frogzmq.text import list_some
+from frogzmq.wire.launch import JobState
+
+NUMBER = "{n}"
+RERUN_STATES = (JobState.FAILED, JobState.STOPPED, "unknown")
+
+Lines: TypeAlias = Mapping[int, Sequence[str]]  # the arguments in the file, by line number
+
+
+class Line(NamedTuple):
+    """What differs between the jobs of a sweep."""
+
+    arguments: list[str]
+    output: str
+    env: dict[str, str]
+
+
+def require_own_outputs(output: str | None) -> None:
+    if output is not None and NUMBER not in output:
+        pattern = quote(f"{output.rstrip('/')}/{NUMBER}")
+        raise ConfigError(
+            f"--output {output}: All lines of the sweep would share this directory. Write --output "
+            f"{pattern}, and pass the same to the script. {NUMBER} stands for the line's number."
+        )
+
+
+def expand(lines: Lines, common: Sequence[str], output: str, env: Mapping[str, str]) -> dict[int, Line]:
+    """Append each line's arguments to the ``common`` ones, and insert its number everywhere."""
+
+    def line(number: int) -> Line:
+        text = str(number)
+        arguments = [each.replace(NUMBER, text) for each in (*common, *lines[number])]
+        variables = {name: value.replace(NUMBER, text) for name, value in env.items()}
+        return Line(arguments, output.replace(NUMBER, text), variables)
+
+    return {number: line(number) for number in lines}
+
+
+def select_reruns(choice: str, sweep: Sweep) -> list[int]:
+    """Return the numbers of the lines that ``--rerun`` selects by their states or numbers."""
+    numbers: set[int] = set()
+    for word in (each.strip() for each in choice.split(",")):
+        if word in RERUN_STATES:
+            numbers |= {number for number, job in sweep.lines.items() if job.label == word}
+        elif re.fullmatch(r"[0-9]{1,9}", word):
+            numbers.add(int(word))
+        else:
+            raise ConfigError(
+                f"--rerun {choice}: Give {', '.join(RERUN_STATES)} or line numbers, separated by commas, as "
+                "in --rerun failed."
+            )
+    if active := [number for number, job in sweep.lines.items() if number in numbers and job.is_active]:
+        raise ConfigError(
+            f"--rerun: These lines have not ended: {list_some(active)}. To end one, run `frogzmq stop "
+            f"{quote_job(sweep.lines[active[0]].full_name)}`."
+        )
+    return sorted(numbers)
+
+
+def require_in_place(numbers: Collection[int], lines: Lines, before: Lines, file: str) -> None:
+    """Lines may have been corrected or appended. If they have moved, they would use each other's results."""
+    advice = "Keep each line at its place, because its number identifies it, and add new lines at the end."
+    places = {tuple(arguments): number for number, arguments in before.items()}
+    for number, arguments in lines.items():
+        if arguments != before.get(number, arguments) and (old := places.get(tuple(arguments))):
+            raise ConfigError(f"--rerun: Line {number} of {file} was line {old} when it ran. {advice}")
+    if missing := [number for number in numbers if number not in lines]:
+        raise ConfigError(f"--rerun: Line {missing[0]} of {file} has no arguments. {advice}")
+
+
+def refuse_other_runs(used: Mapping[int, Line], earlier: Mapping[str, Job]) -> None:
+    """Refuse lines that would resume from the results of other arguments, and train with those settings.
+
+    Args:
+        used: The lines whose output directories have files or are awaited.
+        earlier: The latest job for each output directory.
+    """
+    for number, line in used.items():
+        job = earlier.get(line.output)
+        if job is not None and job.is_active:
+            problem = "which has not ended. Stop it"
+        elif job is not None and job.info.arguments != line.arguments:
+            problem = (
+                "which had other arguments. The script could resume from them. Move or delete the directory"
+            )
+        else:
+            continue
+        raise ConfigError(
+            f"Line {number} would write to {line.output}, which is for the results of job {job.full_name}, "
+            f"{problem}, or choose another --output. Nothing was queued."
+        )
