@@ -67,6 +67,7 @@ nav:
   - Guides:
       - guides/launching.md
       - guides/remote-launch.md
+      - guides/experiments.md
       - guides/networking.md
       - guides/fault-tolerance.md
       - guides/training-loop.md
@@ -82,6 +83,7 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/remote-jobs.md
+      - reference/queue.md
       - reference/dependencies.md
       - reference/torch-compatibility.md
       - reference/reproducibility.md

@@ -149,7 +149,7 @@ def test_a_launch_treats_the_machine_like_an_offline_one_but_says_why():
     elastic = place(answers, Demand(is_elastic=True, is_named=True), "a")
     assert elastic.notes == ["b can join later: Upgrade it."]
     assert explain_missing("train", answers).endswith("\n  b: Upgrade it.")
-    assert stop._may_run_offline(Job({A: status(JobState.STOPPED)}), answers)
+    assert stop._may_run_offline(Job({A: status(JobState.STOPPED)}, absent={B: answers[B]}))
 
 
 @pytest.mark.integration

@@ -122,7 +122,7 @@ def test_the_owner_of_a_worker_can_discard_results(cluster, gate):
     name = finished_unattended(cluster, gate)
     assert "Nothing was deleted" in a.frogzmq("worker", "clean", "train.py", code=2)
     a.frogzmq("worker", "clean", name)
-    assert name not in jobs(laptop)
+    assert jobs(laptop)[name]["reason"] == "Its workers no longer have it."
     assert "no worker has them any more" in run(laptop, "run", "--on", "a", "--output", "out", "idle.py")
 
 
@@ -252,7 +252,7 @@ def test_a_launch_on_all_machines_does_without_one_that_another_launch_has_taken
         text = run(laptop, "run", "--on", "all", "idle.py")
     finally:
         bob.request(a, ReserveRequest(id="3" * 32, cancel=True), Done)
-    assert "a does not take part: a runs one job at a time, and bob is launching one there." in text
+    assert "a does not take part: bob is launching a job on a. To wait for it, pass --queue." in text
     assert "  b  finished" in text
 
 

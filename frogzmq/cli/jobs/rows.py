@@ -1,0 +1,69 @@
+"""The rows of ``frogzmq jobs --json``, from which its tables are made too. Released keys never change."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from frogzmq.cli.formatting import Row
+from frogzmq.remote.launcher.listing import Job, Sweep, silent_machines
+from frogzmq.remote.launcher.machines import Absence, Cause, Machine
+from frogzmq.wire.launch import JobState, WorkerStatus
+from frogzmq.wire.metrics import LOSS
+
+
+def jobs_of(launch: Job | Sweep) -> list[Job]:
+    return list(launch.lines.values()) if isinstance(launch, Sweep) else [launch]
+
+
+def job_row(job: Job) -> Row:
+    info, furthest, known = job.info, job.furthest, job.known
+    fields = {"state", "detail", "exit_code", "results", "other_files", "devices"}
+    machines = [
+        {"name": machine.name, "peer": machine.peer} | status.model_dump(include=fields)
+        for machine, status in known.items()
+    ]
+    unknown: dict[str, Any] = {"state": "unknown", "exit_code": None, "results": "unknown", "other_files": ""}
+    machines += [
+        {"name": machine.name, "peer": machine.peer, "detail": str(absence), "devices": []} | unknown
+        for machine, absence in silent_machines(job).items()
+        if machine not in known and (not info.elastic or absence.cause is Cause.REFUSED)
+    ]
+    may_run_elsewhere = job.state is JobState.PAUSED and info.elastic and len(machines) > len(known)
+    return {
+        "name": job.full_name,
+        "id": info.id,
+        "state": "unknown" if may_run_elsewhere else job.label,
+        "elastic": info.elastic,
+        "created_at": info.created_at,
+        "launcher": info.launcher_name,
+        "output": info.output,
+        "results": job.results.value,
+        "machines": machines,
+        "reason": job.reason,
+        "script": info.script,
+        "arguments": info.arguments,
+        "gpus": info.gpus,
+        "sweep": info.sweep and info.sweep.full_name,
+        "line": info.sweep and info.sweep.line,
+        "duration_s": furthest.duration_s,
+        "step": furthest.step,
+        "loss": furthest.metrics.get(LOSS),
+        "metrics": furthest.metrics,
+    }
+
+
+def worker_row(machine: Machine, answer: WorkerStatus | Absence) -> Row:
+    names = ("version", "devices", "memory_bytes", "free_disk_bytes")
+    row: dict[str, Any] = {"name": machine.name, "peer": machine.peer}
+    if isinstance(answer, Absence):
+        facts = dict.fromkeys((*names, "jobs", "free_devices"))
+        return row | {"state": answer.cause.value, "detail": str(answer)} | facts
+    if answer.no_space and not answer.unavailable:
+        row |= {"state": "no space", "detail": answer.no_space}
+    else:
+        row |= {"state": "paused" if answer.unavailable else "available", "detail": answer.unavailable}
+    active = [job for job in answer.jobs if not job.state.is_final]
+    total = len(answer.devices or ())
+    row["jobs"] = [job.full_name for job in active]
+    row["free_devices"] = max(total - sum(job.gpus or total for job in active), 0)
+    return row | answer.model_dump(include={*names})

@@ -1,0 +1,185 @@
+"""The tables of ``frogzmq jobs``."""
+
+from __future__ import annotations
+
+import math
+import shutil
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import TypeAlias
+
+from frogzmq.cli.formatting import Row, format_duration
+from frogzmq.cli.jobs.rows import job_row, jobs_of
+from frogzmq.platform.processes import shell_command
+from frogzmq.remote.launcher.listing import Job, Sweep
+from frogzmq.remote.launcher.machines import Cause
+from frogzmq.remote.names import quote_job
+from frogzmq.text import format_bytes
+from frogzmq.wire.launch import JobState, Results
+from frogzmq.wire.metrics import LOSS
+from frogzmq.wire.reports import printable
+
+RECENT_LAUNCHES = 20  # Older ones are listed only while they are active or have unfetched results.
+SHOWN_LINES = 50  # of all sweeps together, unless one is named. Lines that are running are always shown.
+REASON_CHARS = 30  # A longer reason is printed below the table.
+EVALUATION_LOSSES = ("eval_loss", "eval/loss", "val_loss")
+OPTIONAL_COLUMNS = ("launched", "results")  # are left out of a table that is wider than the terminal
+EMPTY = "-"
+GAP = "  "
+
+Columns: TypeAlias = Mapping[str, Callable[[Row], str]]
+
+
+def note(text: str) -> None:
+    print(printable(text), file=sys.stderr)
+
+
+def print_jobs(launches: list[Job | Sweep], *, everything: bool) -> None:
+    shown = [
+        launch
+        for position, launch in enumerate(launches)
+        if everything or position < RECENT_LAUNCHES or launch.is_active or _has_unfetched(launch)
+    ]
+    rows: list[Row] = []
+    summaries = []
+    remaining_lines = SHOWN_LINES
+    for launch in shown:
+        jobs = jobs_of(launch)
+        if isinstance(launch, Sweep):
+            jobs = jobs if everything else _most_relevant(jobs, remaining_lines)
+            remaining_lines -= len(jobs)
+            more = f" To list all its lines, run `frogzmq jobs {quote_job(launch.full_name)}`."
+            summaries.append(f"{launch}{_best_line(launch)}{more * (len(jobs) < len(launch.lines))}")
+        rows += map(job_row, jobs)
+    notes = list(dict.fromkeys(row["reason"] for row in rows if len(row["reason"]) > REASON_CHARS))
+    _print_table(_job_columns(notes), rows, overflowing="arguments")
+    lines = [*(f"Note {number}: {text}" for number, text in enumerate(notes, 1)), *summaries]
+    if older := len(launches) - len(shown):
+        lines.append(f"To list {older:,} older launch{'es' * (older > 1)} too, run `frogzmq jobs --all`.")
+    if lines:
+        print("", *map(printable, lines), sep="\n", flush=True)
+    if unfetched := next(filter(_has_unfetched, launches), None):
+        command = f"frogzmq logs -f {quote_job(unfetched.full_name)}"
+        note(f"The workers keep unfetched results. To fetch the newest, run `{command}`.")
+
+
+def _has_unfetched(launch: Job | Sweep) -> bool:
+    return any(job.results is Results.UNFETCHED for job in jobs_of(launch))
+
+
+def _most_relevant(jobs: list[Job], count: int) -> list[Job]:
+    """Choose the lines that run, then those that have a problem, and then those that wait."""
+    ranks = {JobState.QUEUED: 1, JobState.FINISHED: 2, JobState.STOPPED: 2}
+    ranked = sorted(jobs, key=lambda job: (not (job.statuses and job.is_active), ranks.get(job.state, 0)))
+    chosen = {job.id for job in ranked[: max(count, 0)]}
+    return [job for job in jobs if job.id in chosen or (job.statuses and job.is_active)]
+
+
+def _best_line(sweep: Sweep) -> str:
+    """Name the finished line with the lowest evaluation loss, or else the lowest loss in its last step."""
+    finished = {n: job.furthest.metrics for n, job in sweep.lines.items() if job.label == JobState.FINISHED}
+    for name in (*EVALUATION_LOSSES, LOSS):
+        values = [(float(metrics[name]), number) for number, metrics in finished.items() if name in metrics]
+        if finite := [pair for pair in values if math.isfinite(pair[0])]:
+            value, number = min(finite)
+            what = "last loss" if name == LOSS else "eval loss"
+            return f" Line {number} has finished with the lowest {what}, {_number(value)}." * (
+                len(values) > 1
+            )
+    return ""
+
+
+def _print_table(columns: Columns, rows: list[Row], overflowing: str = "") -> None:
+    """Leave out empty columns. On a narrow terminal, the last column, ``overflowing``, gets its own lines."""
+    cells = {title: [title, *(printable(cell(row)) for row in rows)] for title, cell in columns.items()}
+    cells = {title: column for title, column in cells.items() if set(column[1:]) - {EMPTY}}
+    widths = {title: max(map(len, column)) for title, column in cells.items()}
+    limit = shutil.get_terminal_size().columns if sys.stdout.isatty() else math.inf
+    below = [EMPTY] * (len(rows) + 1)
+    for title in (overflowing, *OPTIONAL_COLUMNS):
+        if title in cells and sum(widths[each] + len(GAP) for each in cells) - len(GAP) > limit:
+            removed = cells.pop(title)
+            below[1:] = removed[1:] if title == overflowing else below[1:]
+    for index, extra in enumerate(below if cells else ()):
+        print(GAP.join(column[index].ljust(widths[title]) for title, column in cells.items()).rstrip())
+        if extra != EMPTY:
+            print(f"    {extra}")
+    sys.stdout.flush()
+
+
+def _job_columns(notes: list[str]) -> Columns:
+    def machines(row: Row) -> str:
+        reason = f"See note {notes.index(row['reason']) + 1}." if row["reason"] in notes else row["reason"]
+        return reason or ", ".join(_machine_cell(each, row["state"]) for each in row["machines"]) or EMPTY
+
+    def evaluation_loss(row: Row) -> str:
+        metrics = row["metrics"]
+        return _number(next((metrics[name] for name in EVALUATION_LOSSES if name in metrics), None))
+
+    return {
+        "job": lambda row: row["name"],
+        "state": lambda row: row["state"],
+        "results": lambda row: EMPTY if row["results"] == Results.NONE else row["results"],
+        "launched": lambda row: f"{format_duration(max(1.0, time.time() - row['created_at']))} ago",
+        "owner": lambda row: row["launcher"],
+        "duration": lambda row: format_duration(row["duration_s"]),
+        "step": lambda row: EMPTY if row["step"] is None else str(row["step"]),
+        "loss": lambda row: _number(row["loss"]),
+        "eval loss": evaluation_loss,
+        "machines": machines,
+        "arguments": lambda row: shell_command(row["arguments"]) if row["arguments"] else EMPTY,
+    }
+
+
+def _number(value: float | str | None) -> str:
+    return EMPTY if value is None else f"{float(value):#.4g}".rstrip(".")
+
+
+def _machine_cell(machine: Row, job_state: str) -> str:
+    """Mention a machine's state only if it differs from the job's."""
+    details = [machine["state"]] * (machine["state"] != job_state)
+    if machine["state"] == JobState.FAILED and machine["exit_code"]:
+        details.append(f"exit code {machine['exit_code']}")
+    return str(machine["name"]) + f" ({', '.join(details)})" * bool(details)
+
+
+def print_workers(machines: list[Row], *, has_table: bool) -> None:
+    rows = [row for row in machines if row["state"] != Cause.NO_WORKER.value]
+    columns: Columns = {
+        "worker": lambda row: row["name"],
+        "state": _use,
+        "devices": _devices,
+        "RAM": lambda row: _size(row["memory_bytes"]),
+        "free disk": lambda row: _size(row["free_disk_bytes"]),
+        "version": lambda row: row["version"] or EMPTY,
+    }
+    if has_table:
+        print()
+        _print_table(columns, rows)
+    for row in rows:
+        if row["state"] != "available":
+            note(f"{row['name']}: {row['detail']}")
+
+
+def _use(row: Row) -> str:
+    if row["state"] != "available":
+        return str(row["state"])
+    if row["jobs"] and row["free_devices"]:
+        return f"{row['free_devices']} of {len(row['devices'])} GPUs free"
+    return "busy" if row["jobs"] else "free"
+
+
+def _devices(row: Row) -> str:
+    if row["devices"] is None:
+        return "counting" if row["version"] else EMPTY
+    kinds = Counter(
+        each["name"] + f" ({_size(each['memory_bytes'])})" * bool(each["memory_bytes"])
+        for each in row["devices"]
+    )
+    return ", ".join(f"{count} x " * (count > 1) + kind for kind, count in kinds.items()) or "CPU"
+
+
+def _size(count: int | None) -> str:
+    return EMPTY if count is None else format_bytes(count)
