@@ -37,7 +37,15 @@ RECORD = ROOT / "tests" / "wire" / "record.txt"
 # The patterns in these tables match module names, without the leading "frogzmq.".
 
 # Their models are settings and files that stay on one machine, or belong to the testbed.
-NOT_MESSAGES = ("config", "keys.known_hosts", "remote.*.records", "remote.worker.settings", "workbench.*")
+NOT_MESSAGES = (
+    "config",
+    "keys.known_hosts",
+    "remote.*.records",
+    "remote.launcher.history",
+    "remote.worker.queue.*",
+    "remote.worker.settings",
+    "workbench.*",
+)
 # All of their data classes, enums and constants are part of the protocol.
 FORMAT_MODULES = ("wire.*", "types", "digests", "store.listing")
 # These constants in FORMAT_MODULES affect only the process that uses them.

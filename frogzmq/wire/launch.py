@@ -99,6 +99,7 @@ class JobSpec(WireModel):
     gpus: DeviceCount = 0  #: The accelerators that it gets on each worker. With 0, it gets the whole machine.
     keeper: HexId | None = None  #: Set if the job is queued. Only this worker may assign it.
     sweep: SweepLine | None = None
+    keeps_log: bool = False  #: Whether its log stays until a ``RecordedRequest``, like a queued job's.
 
     @property
     def full_name(self) -> str:

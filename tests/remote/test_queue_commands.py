@@ -13,6 +13,7 @@ from support.waiting import wait_until
 from support.workers import Cluster
 
 from frogzmq.remote.worker.storage import KEPT_JOBS
+from frogzmq.wire.launch import JobState
 
 pytestmark = pytest.mark.integration
 
@@ -260,6 +261,32 @@ def test_a_line_resumes_only_from_the_results_of_the_same_arguments(site):
     models = [Path(f"runs/{number}/model").read_text() for number in (1, 2, 3)]
     assert models == ["a" + data, ("b" + data) * 2, "c" + data]
     assert [job["line"] for job in site.jobs(name)] == [1, 2, 3]
+
+
+def test_the_log_of_a_detached_job_outlasts_the_jobs_of_other_machines(site):
+    site.open_gate()
+    command = (
+        "run",
+        "--on",
+        "a",
+        "--env",
+        "SHARED",
+        "--nnodes",
+        "1:1",
+        "--detach",
+        "train.py",
+        "--rate",
+        "old",
+    )
+    name = site.laptop.frogzmq(*command).strip()
+    site.wait_until_idle()
+    for _ in range(KEPT_JOBS + 2):
+        job = site.b.launch(site.b.spec({"empty.py": ""}, [site.a]), [site.a])
+        site.b.wait_for(site.a, job, JobState.FINISHED)
+    wait_until(lambda: sum(job.launcher_name == "b" for job in site.a.status(site.a).jobs) == KEPT_JOBS)
+    assert "training with old" in site.laptop.frogzmq("logs", name)
+    wait_until(lambda: all(job.full_name != name for job in site.a.status(site.a).jobs))
+    assert "training with old" in site.laptop.frogzmq("logs", name)
 
 
 def test_the_history_keeps_the_log_of_an_ordinary_job_that_the_workers_have_deleted(site):

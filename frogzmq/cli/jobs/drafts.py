@@ -85,6 +85,7 @@ def draft_spec(command: CommandLine, contents: Contents, options: LaunchOptions,
         timeout_s=float(options.timeout_s),
         workers=[],
         gpus=options.gpus,
+        keeps_log=True,
     )
     check_spec(spec)
     return spec

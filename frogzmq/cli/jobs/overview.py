@@ -7,7 +7,7 @@ from pathlib import Path
 
 from frogzmq.cli.jobs.connect import open_cluster
 from frogzmq.cli.jobs.rows import job_row, jobs_of, worker_row
-from frogzmq.cli.jobs.tables import note, print_jobs
+from frogzmq.cli.jobs.tables import note, print_jobs, print_workers
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.cluster import HISTORY_WAIT_S, Answers, Survey
 from frogzmq.remote.launcher.listing import (

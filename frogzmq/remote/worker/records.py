@@ -59,7 +59,7 @@ class JobRecord(BaseModel):
     @property
     def awaits_record(self) -> bool:
         """Whether its log has to stay. A queue can run many jobs before their launcher returns."""
-        return self.spec.keeper is not None and not self.is_recorded
+        return (self.spec.keeps_log or self.spec.keeper is not None) and not self.is_recorded
 
     @classmethod
     def load(cls, directory: Path) -> JobRecord | None:

@@ -76,7 +76,9 @@ class Storage:
 
     def clean(self, discard: Collection[str]) -> None:
         """Delete what no active or queued job uses. Unfetched results go only if they are in ``discard``."""
-        self._prune(0, discard)
+        with self._changed:  # a queued job's log may be the only sign that it has run
+            unqueued = [job for job in self.jobs.values() if job.has_ended and job.record.spec.keeper is None]
+        self._prune(0, {*discard, *(job.record.spec.id for job in unqueued if not job.results.must_be_kept)})
         in_use = self._digests_in_use()
         with self._resources.checkouts.reserve(in_use):
             self._resources.checkouts.clear()
