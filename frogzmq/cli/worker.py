@@ -25,7 +25,7 @@ from frogzmq.remote.worker.settings import Policy, SettingsFile, WorkerSettings,
 from frogzmq.runtime.directories import is_listening
 from frogzmq.text import format_bytes
 from frogzmq.types import PeerId
-from frogzmq.wire.launch import CleanRequest, Done, WorkerStatus
+from frogzmq.wire.launch import CleanRequest, Done, JobState, WorkerStatus
 from frogzmq.wire.reports import printable
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ def allow(ctx: typer.Context, name: MachineName, runtime: RuntimeDir = None) -> 
 
 @app.command()
 def deny(ctx: typer.Context, name: MachineName, runtime: RuntimeDir = None) -> None:
-    """Withdraw a machine's permission, and stop its job. It stays paired."""
+    """Withdraw a machine's permission, and stop its jobs. It stays paired."""
     directory = _directory(ctx, runtime)
     machines = read_machines(directory)[0]
     with SettingsFile(state_dir(directory)).edit() as settings:
@@ -119,7 +119,7 @@ def deny(ctx: typer.Context, name: MachineName, runtime: RuntimeDir = None) -> N
         if settings.allowed.pop(machine.key, None) is None:
             _print(f"{machine} was not allowed. The worker runs jobs from {describe_allowed(settings)}.")
             return
-    _print(f"{machine} can no longer use the worker. If it has a job here, that job is stopped.")
+    _print(f"{machine} can no longer use the worker. If it has jobs here, they are stopped.")
 
 
 @app.command("hours")
@@ -176,6 +176,8 @@ def status(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
         raise typer.Exit(EXIT_CHECK_FAILED)
     if report.no_space:
         print("It has no space for new jobs. To free some, run `frogzmq worker clean`.")
+    if waiting := sum(entry.state is JobState.QUEUED for entry in report.queue):
+        print(f"Queued jobs that wait while this worker is off: {waiting:,}. `frogzmq jobs` lists them.")
     print("Jobs:" if report.jobs else "Jobs: none")
     for job in report.jobs:
         results = f", with {job.results} results" * job.results.must_be_kept
@@ -200,8 +202,8 @@ def clean(
 ) -> None:
     """Free disk space: delete the files and logs of jobs that have ended, and cached data and environments.
 
-    Unfetched results are kept, unless you name their jobs or pass --unfetched. So is everything
-    that a running job uses.
+    Unfetched results, and the logs of queued jobs that their launcher has not copied, are kept unless you
+    name their jobs or pass --unfetched. So is everything that a running or queued job uses.
     """
     from frogzmq.remote.worker.storage import clean_while_stopped, find_ended_jobs
 

@@ -50,7 +50,7 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
         is_elastic = bool(contents.elastic_api) or ":" in (options.nnodes or "")
         spec = draft_spec(command, contents, options, is_elastic)
         for each in plan.specs(spec) if plan else [spec]:
-            seal_order(cluster.keys, [], each)  # fails if it is too large
+            _check_size(cluster, each)
         demand = Demand(is_elastic, not options.is_all, nnodes, contents.largest_bytes, options.gpus)
         answers = {machine: answers[machine] for machine in machines}
         placement = place_in_queue(answers, demand, cluster.calls.me.name, len(plan.lines) if plan else 1)
@@ -78,6 +78,13 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
         display.say(_describe(specs, contents, placement, shipment.size))
         watch = Watch(cluster, _info(cluster, specs[0]), display, is_sweep=plan is not None)
         return _submit(watch, specs, placement, plan, detach=options.detach)
+
+
+def _check_size(cluster: Cluster, spec: JobSpec) -> None:
+    try:
+        seal_order(cluster.keys, [], spec)
+    except ConfigError as error:
+        raise ConfigError(f"Line {spec.sweep.line}: {error}" if spec.sweep else str(error)) from None
 
 
 def _survey(cluster: Cluster, machines: list[Machine]) -> Answers:

@@ -112,7 +112,8 @@ def _print_table(columns: Columns, rows: list[Row], overflowing: str = "") -> No
 def _job_columns(notes: list[str]) -> Columns:
     def machines(row: Row) -> str:
         reason = f"See note {notes.index(row['reason']) + 1}." if row["reason"] in notes else row["reason"]
-        return reason or ", ".join(_machine_cell(each, row["state"]) for each in row["machines"]) or EMPTY
+        implied = row["state"] if len(row["machines"]) == 1 else ""
+        return reason or ", ".join(_machine_cell(each, implied) for each in row["machines"]) or EMPTY
 
     def evaluation_loss(row: Row) -> str:
         metrics = row["metrics"]
@@ -137,9 +138,8 @@ def _number(value: float | str | None) -> str:
     return EMPTY if value is None else f"{float(value):#.4g}".rstrip(".")
 
 
-def _machine_cell(machine: Row, job_state: str) -> str:
-    """Mention a machine's state only if it differs from the job's."""
-    details = [machine["state"]] * (machine["state"] != job_state)
+def _machine_cell(machine: Row, implied_state: str) -> str:
+    details = [machine["state"]] * (machine["state"] != implied_state)
     if machine["state"] == JobState.FAILED and machine["exit_code"]:
         details.append(f"exit code {machine['exit_code']}")
     return str(machine["name"]) + f" ({', '.join(details)})" * bool(details)
