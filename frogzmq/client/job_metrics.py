@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from pydantic import ValidationError
 
-from frogzmq.platform import files
+from frogzmq.platform import files, forks
 from frogzmq.wire import limits
 from frogzmq.wire.launch import JobMetrics
-from frogzmq.wire.metrics import LOSS, MAX_METRICS, Curve, encode_value
+from frogzmq.wire.metrics import LOSS, MAX_METRICS, Curve, CurvePoint, MetricValue, encode_value
 from frogzmq.wire.reports import printable
 
 FILE_NAME = "metrics.json"
-OTHER_CURVE_POINTS = 64  # for each metric except the loss, so that all of them fit into one reply
+OTHER_CURVE_POINTS = 32  # for each metric except the loss, so that all of them fit into one reply
+LOCK_WAIT_S = 0.2  # for another process of the job that is writing the file
 
 
 def read_metrics(directory: Path) -> JobMetrics:
@@ -27,44 +28,76 @@ def read_metrics(directory: Path) -> JobMetrics:
 
 
 class MetricsFile:
-    """Continues the file of the job's earlier processes. All ranks report the same, so any may write it."""
+    """One process's part in the file that all of a job's processes share, including earlier and later ones.
+
+    The caller serializes the calls.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        earlier = read_metrics(directory)
-        self._step = earlier.step
-        self._latest = dict(earlier.latest)
-        self._curves = {name: _new_curve(name) for name in earlier.latest}
-        self._is_saved = True
-        for name, curve in self._curves.items():
-            for point in earlier.curves.get(name, ()):
-                curve.add_point(point)
+        self._pid = forks.current_pid()
+        self._step: int | None = None
+        self._latest: dict[str, MetricValue] = {}
+        self._curves: dict[str, Curve] = {}
+        self._has_new_step = False
+        self._unsaved: set[str] = set()
+        self._seen = JobMetrics()  # the file, as this process last read or wrote it
+        self._merge(read_metrics(directory))
 
     def record_step(self, step: int) -> None:
-        self._step, self._is_saved = step, False
+        self._step, self._has_new_step = step, True
 
     def record_metrics(self, step: int, values: Mapping[str, float]) -> None:
-        self._is_saved = False
         for given, value in values.items():
             name = printable(given)[: limits.METRIC_NAME_CHARS]
-            if name not in self._curves and len(self._curves) < MAX_METRICS:
-                self._curves[name] = _new_curve(name)
-            if name in self._curves:
+            if self._has_room_for(name):
+                self._unsaved.add(name)
                 self._latest[name] = encode_value(float(value))
-                self._curves[name].add_value(step, float(value))
+                self._curves.setdefault(name, _new_curve(name)).add_value(step, float(value))
 
     def save(self) -> None:
         """Write any changes. This runs in the training loop, so it neither waits for the disk nor fails."""
-        if self._is_saved:
+        if not (self._has_new_step or self._unsaved) or forks.current_pid() != self._pid:
             return
-        curves = {name: curve.points for name, curve in self._curves.items()}
-        unfinished = self._directory / f"metrics-{os.getpid()}.partial"
         with suppress(OSError):
-            text = JobMetrics(step=self._step, latest=self._latest, curves=curves).model_dump_json()
-            unfinished.write_text(text, encoding="utf-8")
-            files.replace(unfinished, self._directory / FILE_NAME)
-            self._is_saved = True
+            lock = files.open_directory_lock(self._directory)
+            try:
+                files.lock(lock, LOCK_WAIT_S)  # If its holder is suspended, write without it.
+                self._merge(read_metrics(self._directory))
+                self._write()
+            finally:
+                os.close(lock)
+
+    def _has_room_for(self, name: str) -> bool:
+        return name in self._curves or len(self._curves) < MAX_METRICS
+
+    def _merge(self, stored: JobMetrics) -> None:
+        """Adopt what other processes have written, unless this one has a value for the same or a later step.
+
+        A value that this process has seen before does not count, so a run can go back to a checkpoint.
+        """
+        seen, self._seen = self._seen, stored
+        if stored.step not in (None, seen.step):
+            self._step = max(stored.step or 0, self._step or 0) if self._has_new_step else stored.step
+        for name, value in stored.latest.items():
+            points = stored.curves.get(name)
+            if not points or points == seen.curves.get(name) or not self._has_room_for(name):
+                continue
+            if name not in self._unsaved or points[-1][0] > self._curves[name].points[-1][0]:
+                self._latest[name] = value
+                self._curves[name] = _new_curve(name, points)
+
+    def _write(self) -> None:
+        curves = {name: list(curve.points) for name, curve in self._curves.items()}
+        metrics = JobMetrics(step=self._step, latest=dict(self._latest), curves=curves)
+        unfinished = self._directory / f"metrics-{self._pid}.partial"
+        unfinished.write_text(metrics.model_dump_json(), encoding="utf-8")
+        files.replace(unfinished, self._directory / FILE_NAME)
+        self._seen, self._has_new_step, self._unsaved = metrics, False, set()
 
 
-def _new_curve(name: str) -> Curve:
-    return Curve(limits.CURVE_POINTS if name == LOSS else OTHER_CURVE_POINTS)
+def _new_curve(name: str, points: Iterable[CurvePoint] = ()) -> Curve:
+    curve = Curve(limits.CURVE_POINTS if name == LOSS else OTHER_CURVE_POINTS)
+    for point in points:
+        curve.add_point(point)
+    return curve

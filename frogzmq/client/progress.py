@@ -85,14 +85,19 @@ class TrainingProgress:
 
     @cached_property
     def _file(self) -> MetricsFile | None:
-        """Where a worker reads the progress, if it has started this process."""
+        """Where a worker reads the progress, if it has started this process. Use it under the lock."""
         directory = environment().get(WORKER_JOB_VARIABLE)
         if not directory:
             return None
         from frogzmq.client.job_metrics import MetricsFile
 
-        file, pid = MetricsFile(Path(directory)), os.getpid()
-        atexit.register(lambda: file.save() if os.getpid() == pid else None)
+        file = MetricsFile(Path(directory))
+
+        @atexit.register
+        def save() -> None:
+            with self._lock:
+                file.save()
+
         return file
 
     def _reset(self, job: str | None) -> None:
@@ -157,8 +162,9 @@ class TrainingProgress:
         self._report_client = client
         self._steps = self._steps + 1 if steps is None else steps
         self._fraction_done = fraction_done or (self._steps / total_steps if total_steps else 0.0)
-        if self._file:
-            self._file.record_step(self._steps)
+        with self._lock:
+            if self._file:
+                self._file.record_step(self._steps)
         self._epoch = epoch
         self._total_steps = total_steps
         if not self._samples or now >= self._samples[-1][0] + REPORT_INTERVAL_S:
