@@ -15,7 +15,7 @@ from importlib.resources import files
 from pathlib import Path
 from socketserver import ThreadingTCPServer
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import parse_qsl, urlsplit
 
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -23,6 +23,7 @@ from prometheus_client.registry import Collector
 
 from frogzmq.cli.monitor.fabric import FabricState, Row
 from frogzmq.cli.monitor.feed import FIRST_REPORTS_TIMEOUT_S, FabricFeed
+from frogzmq.cli.monitor.sweeps import SweepFeed
 from frogzmq.cli.query import PeerQuery
 from frogzmq.errors import ConfigError, PeerUnreachable
 from frogzmq.platform import tcp
@@ -94,10 +95,11 @@ class PageServer(ThreadingTCPServer):
     daemon_threads = True
     request_queue_size = MAX_CONNECTIONS
 
-    def __init__(self, bind: str, port: int, hosts: Sequence[str]) -> None:
+    def __init__(self, bind: str, port: int, hosts: Sequence[str], sweeps: SweepFeed) -> None:
         self.address_family = socket.AF_INET6 if ":" in bind else socket.AF_INET
         self.hosts = {*LOOPBACK_HOSTS, socket.gethostname().lower(), *hosts}
         self.latest = LatestOverview()
+        self.sweeps = sweeps
         self._connection_slots = threading.Semaphore(MAX_CONNECTIONS)
         super().__init__((bind, port), PageRequest)
 
@@ -113,13 +115,13 @@ class PageServer(ThreadingTCPServer):
 
 
 class PageRequest(BaseHTTPRequestHandler):
-    """Serves the page's static files, ``/metrics``, and ``/live`` (overviews as server-sent events)."""
+    """Serves the page's static files, ``/metrics``, ``/sweeps`` and ``/live`` (server-sent overviews)."""
 
     server: PageServer
     timeout = SOCKET_TIMEOUT_S
 
     def do_GET(self) -> None:
-        path = self.path.partition("?")[0]
+        path, _, query = self.path.partition("?")
         # Prevents DNS rebinding: another site can point its name at this server, but a browser then sends
         # that site's name in the Host header.
         if _host_of(self.headers.get("Host", "")) not in self.server.hosts:
@@ -133,13 +135,17 @@ class PageRequest(BaseHTTPRequestHandler):
                 CONTENT_TYPE_PLAIN_0_0_4,
                 generate_latest(FabricMetrics(self.server.latest.wait_for_next(None))),
             )
+        elif path == "/sweeps":
+            sweeps = self.server.sweeps.describe(dict(parse_qsl(query)).get("name", ""))
+            self._respond("application/json", json.dumps(sweeps).encode())
         elif path == "/live":
             self._respond("text/event-stream", b"retry: 1000\n\n")
             overview = None
             while overview := self.server.latest.wait_for_next(overview, curves=True):
                 self.wfile.write(f"data: {json.dumps(overview)}\n\n".encode())
         else:
-            self._respond("text/plain", b"Not found. Use /, /live or /metrics.\n", HTTPStatus.NOT_FOUND)
+            text = b"Not found. Use /, /live, /sweeps or /metrics.\n"
+            self._respond("text/plain", text, HTTPStatus.NOT_FOUND)
 
     def _respond(self, content_type: str, body: bytes, status: HTTPStatus = HTTPStatus.OK) -> None:
         self.send_response(status)
@@ -175,7 +181,7 @@ def serve(directory: Path, bind: str, port: int | None, hosts: Sequence[str]) ->
     bind = bind.strip("[]") or (wildcard if set(names) - set(LOOPBACK_HOSTS) else "127.0.0.1")
     names = ["127.0.0.1" if bind in ("0.0.0.0", "::") else bind.lower(), *names]
     try:
-        server = PageServer(bind, port, names)
+        server = PageServer(bind, port, names, SweepFeed(directory))
     except OSError as error:
         raise ConfigError(
             f"Cannot listen on {bind} port {port}: {error.strerror}. Choose another port with --port or "
@@ -199,6 +205,7 @@ def serve(directory: Path, bind: str, port: int | None, hosts: Sequence[str]) ->
                 flush=True,
             )
         threading.Thread(target=server.serve_forever, daemon=True).start()
+        threading.Thread(target=server.sweeps.follow, daemon=True).start()
         with suppress(KeyboardInterrupt):
             server.latest.follow(directory)
         server.shutdown()

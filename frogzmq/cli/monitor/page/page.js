@@ -1,11 +1,13 @@
-// Renders the overviews that /live streams (see fabric.py).
+// Renders the overviews that /live streams (see fabric.py), and the sweeps from /sweeps (see sweeps.py).
 // Text from other machines is untrusted, so it is always inserted as text nodes and never as markup.
 const MAX_OPS = 3;
 const MAX_FULL_MAP_MACHINES = 6; // with more machines, the map shows only the selected machine's links
 const HISTORY = 60; // samples in the throughput chart, one per second
+const SWEEP_POLL_MS = 2000;
+const COLORED_LINES = 12; // of a sweep: six colors, solid and dashed
 const SVG = new Set(["svg", "g", "line", "circle", "text", "rect", "polyline", "path"]);
 const TONES = new Map([["up", "good"], ["joined", "good"], ["slow", "warn"], ["silent", "warn"],
-  ["training", "good"], ["stalled", "warn"], ["stopped", "bad"],
+  ["training", "good"], ["running", "good"], ["unknown", "warn"], ["stalled", "warn"], ["stopped", "bad"],
   ["lost", "bad"], ["down", "bad"], ["dead", "bad"], ["failed", "bad"]]);
 
 const find = (selector) => document.querySelector(selector);
@@ -61,7 +63,7 @@ function duration(seconds) {
 
 // ------------------------------------------------------------------------------------- components
 let overview = { jobs: [], waiting: [], machines: [], ops: [], events: [] };
-const choice = { job: "", observer: "", column: 0, ascending: true, paused: false };
+const choice = { job: "", observer: "", column: 0, ascending: true, paused: false, sweep: "", line: 0 };
 const color = (peer) => `c${overview.machines.findIndex((machine) => machine.peer === peer) % 6}`;
 // Each column is [heading, function that returns the sort value, function that formats that value].
 const COLUMNS = [
@@ -76,27 +78,43 @@ const COLUMNS = [
   ["GPU", (m) => m.gpus?.[0]?.busy, (_, m) => m.gpus.map((gpu) => percent(gpu.busy)).join(", ")],
 ];
 
-// Draws a metric's history over the steps. Red ticks mark the ranges of steps in which no value was finite.
+const finiteValues = (points) => points.map(([, mean]) => mean).filter((mean) => mean !== null);
+
+// Returns a chart's axes, and a function that draws a curve on them. Values above the ceiling are drawn at the top.
+// Red ticks mark the ranges of steps in which no value was finite.
+function plot(allPoints, { width = 340, height = 142, ceiling = Infinity, logarithmic = false } = {}) {
+  const [right, bottom] = [width - 6, height - 24];
+  const range = (values) => [Math.min(...values), Math.max(...values)];
+  // The values are halved so that their difference cannot overflow.
+  const [scale, unscale] = logarithmic ? [Math.log, Math.exp] : [(value) => value / 2, (value) => value * 2];
+  const values = finiteValues(allPoints);
+  const [low, high] = range(values).map((value) => scale(Math.min(value, ceiling)));
+  const [first, last] = range(allPoints.map(([step]) => step));
+  const x = (step) => (62 + (right - 62) * (last > first ? (step - first) / (last - first) : 0.5)).toFixed(1);
+  const y = (mean) => (bottom - (bottom - 10) * (high > low ? Math.min((scale(mean) - low) / (high - low), 1) : 0.5)).toFixed(1);
+  const levels = values.length ? [...new Set([low, low / 2 + high / 2, high])].map(unscale) : [];
+  const axes = [
+    ...levels.map((level) => h("g", {}, h("line", { x1: 62, x2: right, y1: y(level), y2: y(level) }),
+      h("text", { x: 57, y: y(level), dy: 4, "text-anchor": "end" }, formatMetric(level, 3)))),
+    ...(allPoints.length ? [h("text", { x: 62, y: height - 4 }, `step ${first}`),
+      h("text", { x: right, y: height - 4, "text-anchor": "end" }, last)] : [])];
+  const path = (points) => points.map(([step, mean], index) =>
+    (mean === null ? "" : `${points[index - 1]?.[1] == null ? "M" : "L"}${x(step)},${y(mean)}h0`)).join("");
+  const curve = (points) => [
+    h("path", { class: "curve", d: path(points) }),
+    h("path", { class: "bad", d: points.map(([step, mean]) => (mean === null ? `M${x(step)},${bottom - 4}v8` : "")).join("") }),
+    ...(values.length > 20 ? [] : points.filter(([, mean]) => mean !== null))
+      .map(([step, mean]) => h("circle", { cx: x(step), cy: y(mean), r: 3 }))];
+  return { viewBox: `0 0 ${width} ${height}`, axes, path, curve };
+}
+
+// Draws a metric's history over the steps.
 function chart(job, name, value) {
   const points = overview.curves?.find((curve) => curve.job === job.name && curve.name === name)?.points ?? [];
-  const finite = points.filter(([, mean]) => mean !== null);
-  const [low, high] = [Math.min, Math.max].map((extreme) => extreme(...finite.map(([, mean]) => mean)));
-  const [first, last] = [points[0]?.[0], points.at(-1)?.[0]];
-  const x = (step) => (last > first ? 62 + (272 * (step - first)) / (last - first) : 198).toFixed(1);
-  // The values are halved so that their difference cannot overflow.
-  const y = (mean) => (high / 2 > low / 2 ? 118 - 108 * ((mean / 2 - low / 2) / (high / 2 - low / 2)) : 64).toFixed(1);
-  const path = points.map(([step, mean], index) =>
-    (mean === null ? "" : `${points[index - 1]?.[1] == null ? "M" : "L"}${x(step)},${y(mean)}h0`)).join("");
-  const levels = finite.length ? new Set([low, low / 2 + high / 2, high]) : [];
+  const { viewBox, axes, curve } = plot(points);
   return h("figure", {},
     h("figcaption", {}, h("span", {}, name), h("b", { class: typeof value === "string" ? "bad" : "" }, formatMetric(value))),
-    h("svg", { viewBox: "0 0 340 142", role: "img", "aria-label": `${name} over the steps` },
-      [...levels].map((level) => h("g", {}, h("line", { x1: 62, x2: 334, y1: y(level), y2: y(level) }),
-        h("text", { x: 57, y: y(level), dy: 4, "text-anchor": "end" }, formatMetric(level, 3)))),
-      points.length ? [h("text", { x: 62, y: 138 }, `step ${first}`), h("text", { x: 334, y: 138, "text-anchor": "end" }, last)] : [],
-      h("path", { class: "curve c0", d: path }),
-      h("path", { class: "bad", d: points.map(([step, mean]) => (mean === null ? `M${x(step)},114v8` : "")).join("") }),
-      finite.length > 20 ? [] : finite.map(([step, mean]) => h("circle", { class: "c0", cx: x(step), cy: y(mean), r: 3 }))));
+    h("svg", { viewBox, role: "img", "aria-label": `${name} over the steps` }, axes, h("g", { class: "c0" }, curve(points))));
 }
 
 function memberTable(job) {
@@ -236,6 +254,86 @@ function draw() {
   fill("#events", overview.events.toReversed().map(eventLine));
 }
 
+// ------------------------------------------------------------------------------------- sweeps
+let sweeps = { names: [], sweep: null };
+
+// Chooses the vertical axis from the best curve and the typical start, so that a diverging run cannot flatten the others.
+function lossAxis(lines) {
+  const curves = lines.map(({ points }) => finiteValues(points)).filter((values) => values.length);
+  if (!curves.length) return {};
+  const [low, high] = [Math.min, Math.max].map((extreme) => extreme(...curves.flat()));
+  const starts = curves.map(([start]) => start).toSorted((a, b) => a - b);
+  const usual = Math.max(...curves[0], starts[(starts.length - 1) >> 1]);
+  const ceiling = Math.min(high, usual + Math.max(usual - low, Math.abs(usual)) || high);
+  return { ceiling, isCut: ceiling < high, logarithmic: low > 0 && ceiling > 10 * low };
+}
+
+function sweepChart(lines, marks) {
+  const axis = lossAxis(lines);
+  const { viewBox, axes, path, curve } = plot(lines.flatMap(({ points }) => points), { width: 480, height: 300, ...axis });
+  const chosen = lines.find(({ line }) => line === choice.line);
+  return h("figure", {},
+    h("figcaption", {}, h("span", {}, `loss${axis.logarithmic ? " (log scale)" : ""}`), h("span", {}, chosen ? `line ${chosen.line}` : "")),
+    h("svg", { viewBox, role: "img", "aria-label": "Loss of each line over the steps" }, axes,
+      lines.toReversed().map((row) => h("g", marks(row), curve(row.points), h("path", { class: "target", d: path(row.points) })))),
+    axis.isCut ? note(`Losses above ${formatMetric(axis.ceiling, 3)} are drawn at the top edge.`) : []);
+}
+
+function sweepLegend(lines, marks, style) {
+  const metric = (value) => (value === null ? "–" : h("span", { class: typeof value === "string" ? "bad" : "" }, formatMetric(value)));
+  const swatch = (row) => h("svg", { class: style(row), "aria-hidden": true }, h("path", { class: "curve", d: "M1,5h24" }));
+  const columns = [["Line", (row) => [swatch(row), row.line]], ["State", (row) => coloredLabel(row.state)],
+    ["Step", (row) => row.step ?? "–"], ["Last loss", (row) => metric(row.loss)],
+    ...(lines.some((row) => row.eval_loss !== null) ? [["Eval loss", (row) => metric(row.eval_loss)]] : [])];
+  return h("div", { class: "legend scrolls" }, h("table", { "aria-label": "Lines, lowest loss first" },
+    h("thead", {}, h("tr", {}, columns.map(([title]) => h("th", {}, title)))),
+    h("tbody", {}, lines.map((row) => h("tr", { ...marks(row, ""), tabindex: 0 }, columns.map(([, cell]) => h("td", {}, cell(row))))))));
+}
+
+function drawSweep() {
+  const { names, sweep } = sweeps;
+  find("#sweeps").hidden = !sweep;
+  if (!sweep) return;
+  const { lines } = sweep;
+  // Colors follow the line numbers, so they stay when two lines change places.
+  const colored = lines.slice(0, COLORED_LINES).toSorted((a, b) => a.line - b.line);
+  const style = (row, index = colored.indexOf(row)) => (index < 0 ? "other" : `c${index % 6}${index < 6 ? "" : " dashed"}`);
+  const marks = (row, base = style(row)) => ({ class: `${base}${row.line === choice.line ? " chosen" : ""}`, "data-line": row.line });
+  const states = Object.entries(sweep.states).sort();
+  const total = states.reduce((sum, [, count]) => sum + count, 0);
+  setOptions("#sweep", names.map((name) => [name, name]), sweep.name);
+  patch(find("#sweep-lines"), [
+    h("p", {}, `${states.map(([state, count]) => `${count} ${state}`).join(", ")}.`,
+      sweep.diverged ? ` Lines whose loss is not finite: ${sweep.diverged} of ${total}.` : "",
+      total > lines.length ? ` Showing ${lines.length} of ${total} lines: those with the lowest loss, and running ones.` : "",
+      lines.length > COLORED_LINES ? ` The best ${COLORED_LINES} are in color.` : ""),
+    h("div", { class: "overlay" },
+      lines.some(({ points }) => points.length) ? sweepChart(lines, marks) : note("No line has reported a loss. Only a Team reports one."),
+      sweepLegend(lines, marks, style)),
+    note(`To see each line's arguments, run: frogzmq jobs ${sweep.name}`),
+    ...(sweep.is_stale ? [h("p", { class: "warn" }, "This is the last recorded state. To keep it current, run: frogzmq peer")] : [])]);
+}
+
+async function loadSweeps() {
+  const name = choice.sweep;
+  const reply = await fetch(`sweeps?${new URLSearchParams({ name })}`).then((response) => response.json()).catch(() => null);
+  if (!reply || name !== choice.sweep) return; // the status line reports a lost connection
+  sweeps = reply;
+  drawSweep();
+}
+
+async function pollSweeps() {
+  if (!choice.paused && !document.hidden) await loadSweeps();
+  setTimeout(pollSweeps, SWEEP_POLL_MS);
+}
+
+function highlight(element) {
+  const line = Number(element?.closest("[data-line]")?.dataset.line ?? 0);
+  if (line === choice.line) return;
+  choice.line = line;
+  drawSweep();
+}
+
 // ------------------------------------------------------------------------------------- live updates
 const status = (tone, text) => patch(find("#status"), [h("span", { class: tone }, text)]);
 let source = null;
@@ -265,6 +363,12 @@ find("#machines thead").onclick = ({ target }) => {
 };
 find("#job").onchange = ({ target }) => choose({ job: target.value });
 find("#observer").onchange = ({ target }) => choose({ observer: target.value });
+find("#sweep").onchange = ({ target }) => {
+  choice.sweep = target.value;
+  loadSweeps();
+};
+for (const type of ["pointerover", "focusin"]) find("#sweeps").addEventListener(type, ({ target }) => highlight(target));
+for (const type of ["mouseleave", "focusout"]) find("#sweeps").addEventListener(type, () => highlight(null));
 find("#pause").onclick = ({ target }) => {
   choice.paused = !choice.paused;
   target.setAttribute("aria-pressed", choice.paused);
@@ -278,3 +382,4 @@ find("#theme").onclick = () => {
 document.onvisibilitychange = listen;
 draw();
 listen();
+pollSweeps();

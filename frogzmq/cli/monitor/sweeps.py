@@ -1,0 +1,141 @@
+"""This machine's sweeps for the web page, which reads them from the history of jobs.
+
+The page has no password. It gets a sweep's name, and only numbers and states for its lines.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import threading
+import time
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+from frogzmq.cli.jobs.connect import open_cluster
+from frogzmq.cli.jobs.overview import EVALUATION_LOSSES
+from frogzmq.cli.monitor.fabric import Row
+from frogzmq.cli.query import PeerQuery
+from frogzmq.config import state_dir
+from frogzmq.errors import FrogError
+from frogzmq.remote.launcher.cluster import Cluster, Survey
+from frogzmq.remote.launcher.history import History
+from frogzmq.remote.launcher.listing import Job, Sweep, list_jobs, list_sweeps
+from frogzmq.remote.launcher.recording import Recorder
+from frogzmq.wire.launch import JobState
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.metrics import LOSS
+
+MAX_SWEEPS = 20  # that the page offers
+MAX_LINES = 40  # of one sweep
+BEST_LINES = 30  # The other places go to running lines first.
+READ_INTERVAL_S = 1.0
+SURVEY_INTERVAL_S = 3.0
+IDLE_FACTOR = 20  # A pause is this many times as long as the work before it, which a long sweep makes slow.
+MAX_PAUSE_S = 30.0
+
+
+class SweepFeed:
+    """Describes the sweeps to any thread. One thread updates the history in ``follow``."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._history = History(state_dir(directory))
+        self._lock = threading.Lock()
+        self._sweeps: list[Sweep] = []
+        self._next_read_at = -math.inf
+        self._is_wanted = threading.Event()
+        self._is_live = True  # False while there is no peer through which the workers can be asked
+        self._unknown: set[str] = set()  # the jobs whose workers did not report them in the last survey
+
+    def describe(self, name: str = "") -> Row:
+        """Return the names of the recent sweeps, and the lines of the named one, or else of the newest."""
+        with self._lock:
+            if (started_at := time.monotonic()) >= self._next_read_at:
+                self._sweeps = list_sweeps(list_jobs({}, self._history.runs()))[:MAX_SWEEPS]
+                self._next_read_at = time.monotonic() + _pause_after(started_at, READ_INTERVAL_S)
+            sweeps = self._sweeps
+        if any(map(_may_change, sweeps)):
+            self._is_wanted.set()
+        sweep = min(sweeps, key=lambda each: each.full_name != name, default=None)
+        return {"names": [each.full_name for each in sweeps], "sweep": sweep and self._sweep_row(sweep)}
+
+    def _sweep_row(self, sweep: Sweep) -> Row:
+        lines = sweep.lines
+        ranked = sorted(lines, key=lambda number: _rank(lines[number]))
+        others = sorted(ranked[BEST_LINES:], key=lambda number: lines[number].state is not JobState.RUNNING)
+        chosen = {*ranked[:BEST_LINES], *others[: MAX_LINES - BEST_LINES]}
+        return {
+            "name": sweep.full_name,
+            "is_stale": not self._is_live and _may_change(sweep),
+            "states": Counter(map(self._state, lines.values())),
+            "diverged": sum(isinstance(job.furthest.metrics.get(LOSS), str) for job in lines.values()),
+            "lines": [self._line_row(number, lines[number]) for number in ranked if number in chosen],
+        }
+
+    def _state(self, job: Job) -> str:
+        return job.label if job.id in self._unknown else job.state.value
+
+    def _line_row(self, number: int, job: Job) -> Row:
+        status = job.furthest
+        curves = (self._history.metrics(status, machine).curves.get(LOSS, []) for machine in job.remembered)
+        points = max(curves, key=lambda points: (points[-1][0], len(points)) if points else (), default=[])
+        metrics = status.metrics
+        return {
+            "line": number,
+            "state": self._state(job),
+            "step": status.step,
+            "loss": metrics.get(LOSS),
+            "eval_loss": next((metrics[name] for name in EVALUATION_LOSSES if name in metrics), None),
+            "points": [(step, mean if count else None) for step, mean, count in points],
+        }
+
+    def follow(self) -> None:
+        """Update the history forever, but only while a page asks and some sweep has not ended."""
+        while self._is_wanted.wait():
+            with suppress(FrogError, OSError):
+                if _has_permanent_peer(self._directory):
+                    with open_cluster(self._directory) as cluster:
+                        self._record_while_wanted(cluster)
+                    continue
+            self._is_wanted.clear()
+            self._is_live, self._unknown = False, set()
+            time.sleep(SURVEY_INTERVAL_S)
+
+    def _record_while_wanted(self, cluster: Cluster) -> None:
+        recorder = Recorder(cluster, lambda text: print(text, file=sys.stderr))
+        while self._is_wanted.is_set():
+            self._is_wanted.clear()
+            cluster.require_peer()
+            started_at = time.monotonic()
+            connected = [machine for machine in cluster.list_machines()[0] if machine.is_connected]
+            jobs = list_jobs(Survey(cluster, connected).of_connected(), self._history.runs())
+            recorder.record(jobs)
+            # A queued job stays queued while its keeper is off.
+            unknown = {job.id for job in jobs if job.is_unknown and job.state is not JobState.QUEUED}
+            self._is_live, self._unknown = True, unknown
+            time.sleep(_pause_after(started_at, SURVEY_INTERVAL_S))
+
+
+def _has_permanent_peer(directory: Path) -> bool:
+    """``open_cluster`` would start a missing peer, keep a temporary one running, or replace an older one."""
+    with PeerQuery(directory) as peer:
+        return peer.protocol == PROTOCOL and not peer.welcome.ephemeral
+
+
+def _pause_after(started_at: float, shortest_s: float) -> float:
+    return min(max(IDLE_FACTOR * (time.monotonic() - started_at), shortest_s), MAX_PAUSE_S)
+
+
+def _may_change(sweep: Sweep) -> bool:
+    return any(
+        not job.has_ended or any(status.awaits_record for status in job.remembered.values())
+        for job in sweep.lines.values()
+    )
+
+
+def _rank(job: Job) -> tuple[int, float]:
+    """The lowest loss comes first. The lines that have diverged follow, and then those without a loss."""
+    loss = job.furthest.metrics.get(LOSS)
+    return (2, 0.0) if loss is None else (1, 0.0) if isinstance(loss, str) else (0, loss)
