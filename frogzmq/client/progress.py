@@ -304,6 +304,13 @@ def _extract_peer_stats(snapshot: dict[str, Any]) -> dict[str, float]:
 progress = TrainingProgress()
 
 
+def record_evaluation(step: int, values: Mapping[str, object]) -> None:
+    """Report the numbers among a framework's evaluation results, which may be the last of this process."""
+    numbers = {name: each for name, each in values.items() if isinstance(each, float) and name != LOSS}
+    progress.record_metrics(step, numbers)
+    progress.flush()
+
+
 def stats() -> dict[str, float]:
     """Return training and network statistics to log with Weights & Biases, TensorBoard or `print`.
 

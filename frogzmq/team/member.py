@@ -419,6 +419,7 @@ class TeamMember:
     def withdraw(self, clean: bool, reason: str) -> None:
         """Leave the team at once, from any thread. Pending requests fail, and ``close`` must still follow."""
         self._driver.close(clean, reason)
+        progress.flush()  # for a worker, because a signal may end this process next
 
     def close(self, clean: bool, reason: str) -> None:
         """Leave the team, and wait for the checkpoint. If the run is over, save the final one."""

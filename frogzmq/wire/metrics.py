@@ -11,6 +11,7 @@ from frogzmq.wire import limits
 from frogzmq.wire.messages.base import U63
 
 LOSS = "loss"  # the name of the one metric that every team reports
+EVALUATION_LOSSES = ("eval_loss", "eval/loss", "val_loss")  # the usual names of a loss on held-out data
 MAX_METRICS = limits.TEAM_METRICS + 1  # the logged metrics and the loss
 
 MetricName = Annotated[str, Field(max_length=limits.METRIC_NAME_CHARS)]

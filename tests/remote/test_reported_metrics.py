@@ -8,9 +8,8 @@ import pytest
 from support.waiting import wait_until
 from support.workers import Cluster
 
-from frogzmq.cli.jobs.overview import EVALUATION_LOSSES
 from frogzmq.remote.launcher.history import History
-from frogzmq.wire.metrics import encode_value
+from frogzmq.wire.metrics import EVALUATION_LOSSES, encode_value
 
 pytestmark = pytest.mark.integration
 
@@ -48,6 +47,14 @@ for x, y in team.batches(data, 4, steps=70):
     saw(team.step + 1, loss=team.loss)
     if team.loss != team.loss:
         raise RuntimeError("diverged")
+""",
+    "gradients that have diverged": """
+team = frogzmq.Team(model, optimizer)
+for x, y in team.batches(data, 4, steps=8):
+    update(team, x * (float("inf") if team.step >= 5 else 1.0), y)
+    loss = team.loss
+assert loss != loss
+saw(team.step, loss=loss)
 """,
     "DiLoCo": """
 from frogzmq.diloco import DiLoCo
@@ -177,16 +184,13 @@ def test_the_curve_continues_after_a_pause_and_ends_where_the_job_was_stopped(ma
     laptop.frogzmq("stop", run.name)
     row = run.wait_for("stopped")
     seen, curve = run.stored()
-    checkpoint_step = int(re.search(r"Loaded the checkpoint for step (\d+)", run.log())[1])
+    assert "Loaded the checkpoint for step" in run.log()
     assert (row["step"], row["metrics"]) == tuple(seen[-1])
     expected = [(step, metrics["loss"], 1) for step, metrics in seen]
-    assert curve == [point for point in expected if point in curve or not 1 < point[0] <= checkpoint_step]
-    if curve != expected:
-        pytest.xfail("A member that SIGTERM ends does not report its last second of steps.")
+    assert curve == expected
 
 
 @pytest.mark.ecosystem
-@pytest.mark.soak
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_frameworks_report_their_step_and_losses(machines, tmp_path, framework):
     pytest.importorskip(framework)
@@ -195,6 +199,4 @@ def test_frameworks_report_their_step_and_losses(machines, tmp_path, framework):
     step, metrics = run.stored()[0][-1]
     assert (row["step"], row["loss"]) == (step, pytest.approx(metrics["loss"], abs=1e-4))
     reported = [value for name, value in row["metrics"].items() if name in EVALUATION_LOSSES]
-    if not reported:
-        pytest.xfail("The integrations do not report their evaluations to the monitoring.")
     assert reported == [pytest.approx(metrics["evaluation"])]

@@ -18,13 +18,12 @@ from frogzmq.remote.launcher.machines import Cause
 from frogzmq.remote.names import quote_job
 from frogzmq.text import format_bytes
 from frogzmq.wire.launch import JobState, Results
-from frogzmq.wire.metrics import LOSS
+from frogzmq.wire.metrics import EVALUATION_LOSSES, LOSS
 from frogzmq.wire.reports import printable
 
 RECENT_LAUNCHES = 20  # Older ones are listed only while they are active or have unfetched results.
 SHOWN_LINES = 50  # of all sweeps together, unless one is named. Lines that are running are always shown.
 REASON_CHARS = 30  # A longer reason is printed below the table.
-EVALUATION_LOSSES = ("eval_loss", "eval/loss", "val_loss")
 OPTIONAL_COLUMNS = ("launched", "results")  # are left out of a table that is wider than the terminal
 EMPTY = "-"
 GAP = "  "

@@ -14,7 +14,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.cli.jobs.connect import open_cluster
-from frogzmq.cli.jobs.overview import EVALUATION_LOSSES
 from frogzmq.cli.monitor.fabric import Row
 from frogzmq.cli.query import PeerQuery
 from frogzmq.config import state_dir
@@ -25,7 +24,7 @@ from frogzmq.remote.launcher.listing import Job, Sweep, list_jobs, list_sweeps
 from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.wire.launch import JobState
 from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.metrics import LOSS
+from frogzmq.wire.metrics import EVALUATION_LOSSES, LOSS
 
 MAX_SWEEPS = 20  # that the page offers
 MAX_LINES = 40  # of one sweep

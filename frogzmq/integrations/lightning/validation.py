@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from frogzmq.client.progress import record_evaluation
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.lightning.packages import overridden
 from frogzmq.team.team import Team
@@ -35,6 +36,7 @@ def validate(trainer: Any, team: Team) -> dict[str, float]:
             connector.reset_results()
             restore_metrics(trainer, result)
             connector.log_eval_end_metrics(_tensors(result, _LOGGERS))
+            record_evaluation(team.step, _values(result, _CALLBACKS))
             loop._on_evaluation_end()
             loop._on_evaluation_model_train()
     trainer.training = True

@@ -13,6 +13,7 @@ from torch.utils.data import BatchSampler
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import has_length
 
+from frogzmq.client.progress import record_evaluation
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.loaders import take_apart
 from frogzmq.integrations.options import TeamOptions
@@ -202,9 +203,13 @@ class TeamTrainer(Trainer):
         is_stock_call = sys._getframe(1).f_globals.get("__name__") == Trainer.__module__
         is_shared = description == "Evaluation" and (is_stock_call or kwargs.get("prediction_loss_only"))
         if self._team_loop is None or self.team is None or args or not is_shared:
-            return super().evaluation_loop(dataloader, description, *args, **kwargs)
-        unit = self._team_progress.counters.evaluation_unit
-        return SharedEvaluation(self, self.team, dataloader, evaluate).run(unit)
+            output = super().evaluation_loop(dataloader, description, *args, **kwargs)
+        else:
+            unit = self._team_progress.counters.evaluation_unit
+            output = SharedEvaluation(self, self.team, dataloader, evaluate).run(unit)
+        losses = {name: value for name, value in (output.metrics or {}).items() if name.endswith("_loss")}
+        record_evaluation(self.state.global_step, losses)
+        return output
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         if self._team_loop is not None:

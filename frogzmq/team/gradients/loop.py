@@ -400,6 +400,8 @@ class GradientLoop(TrainingLoop):
         has_loss = result["loss"] is not None and bool(result["gradients"])
         metrics = result["metrics"] | ({"loss": result["loss"] or 0.0} if has_loss else {})
         self._step_metrics = metrics
+        if result["loss"] is not None and not has_loss and result["skipped"]:
+            metrics = metrics | {"loss": result["loss"]}  # NaN, or a run that has diverged would look healthy
         if metrics:
             progress.record_metrics(position.step, metrics)
 
