@@ -10,7 +10,6 @@ checkouts alternate. Needs Linux and root.
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import signal
 import statistics
@@ -19,7 +18,7 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from store_bench import FROGZMQ, Machine, build_network, output_of, start_paired_peers, wait_until
+from store_bench import FROGZMQ, Machine, build_network, output_of, start_paired_peers, start_worker
 
 MACHINES = 3
 MBIT = 10_000
@@ -40,13 +39,7 @@ class Site:
         build_network(machines, MBIT, stack)
         start_paired_peers(machines, stack)
         for worker in workers:
-            worker.frogzmq("worker", "allow", json.loads(self._peek())["me"]["peer"])
-            stack.enter_context(worker.daemon("worker", *FROGZMQ, "worker"))
-            log = worker.directory / "worker.log"
-            wait_until(lambda log=log: "runs jobs from" in log.read_text("utf-8"), "a worker")
-
-    def _peek(self) -> str:
-        return self.launcher.frogzmq("peek", "--once", "--json")
+            start_worker(worker, self.launcher, stack)
 
     def write_project(self, shared_files: int) -> None:
         for directory, count, size in (("pkg", SOURCE_FILES, 4000), ("data", shared_files, 500)):

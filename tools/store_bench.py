@@ -42,8 +42,11 @@ class Machine:
         self.env = {key: value for key, value in os.environ.items() if not key.startswith("FROGZMQ_")}
         self.env |= {"FROGZMQ_RUNTIME_DIR": str(self.directory / "run")}
 
+    def command_here(self, words: list[str]) -> Sequence[str]:
+        return namespaces.command_in(self.namespace, words)
+
     def start(self, *command: object, **options: Any) -> subprocess.Popen[str]:
-        arguments = namespaces.command_in(self.namespace, [str(word) for word in command])
+        arguments = self.command_here([str(word) for word in command])
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         return subprocess.Popen(arguments, env=self.env, encoding="utf-8", **(pipes | options))
 
@@ -58,11 +61,11 @@ class Machine:
         return int(output_of(self.start("cat", "/sys/class/net/eth0/statistics/tx_bytes")))
 
     @contextmanager
-    def daemon(self, name: str, *command: object) -> Iterator[None]:
+    def daemon(self, name: str, *command: object) -> Iterator[subprocess.Popen[str]]:
         with (self.directory / f"{name}.log").open("w", encoding="utf-8") as log:
             process = self.start(*command, stdout=log, stderr=log)
             try:
-                yield
+                yield process
             finally:
                 terminate([process], STARTUP_TIMEOUT_S)
 
@@ -104,12 +107,23 @@ def start_paired_peers(machines: Sequence[Machine], stack: ExitStack) -> None:
         wait_until(machine.is_peer_ready, f"the peer of {machine.name}")
     for machine in machines[1:]:
         machine.frogzmq("join", max(machines[0].frogzmq("invite").split(), key=len))
+    wait_until_connected(machines)
 
+
+def wait_until_connected(machines: Sequence[Machine]) -> None:
     def is_connected(machine: Machine) -> bool:
         peers = json.loads(machine.frogzmq("peek", "--once", "--json"))["peers"]
         return sum(peer["state"] == "up" for peer in peers) == len(machines) - 1
 
     wait_until(lambda: all(map(is_connected, machines)), "the peers to connect")
+
+
+def start_worker(machine: Machine, launcher: Machine, stack: ExitStack) -> subprocess.Popen[str]:
+    machine.frogzmq("worker", "allow", json.loads(launcher.frogzmq("peek", "--once", "--json"))["me"]["peer"])
+    process = stack.enter_context(machine.daemon("worker", *FROGZMQ, "worker"))
+    log = machine.directory / "worker.log"
+    wait_until(lambda: "runs jobs from" in log.read_text("utf-8"), f"the worker of {machine.name}")
+    return process
 
 
 def measure(
