@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from frogzmq.client.store import StoreClient
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import describe_os_error, disk_of, expand_path
 from frogzmq.platform import files
@@ -26,6 +27,7 @@ from frogzmq.remote.worker.downloads import Downloader
 from frogzmq.remote.worker.loans import Loan
 from frogzmq.remote.worker.outputs import Outputs
 from frogzmq.remote.worker.processes import Installation, working_dir
+from frogzmq.runtime.directories import is_listening
 from frogzmq.store.disk import Store
 from frogzmq.types import PeerId
 from frogzmq.wire.launch import Device, JobSpec
@@ -63,6 +65,12 @@ class Resources:
                 if shrink():
                     return True
         return False
+
+    def refresh_peer(self) -> None:
+        """Have the peer serve new content at once. Otherwise it denies the first query for it."""
+        if is_listening(self.runtime_dir):  # a StoreClient would start one
+            with suppress(FrogError), StoreClient(self.runtime_dir, self.env, persistent=True) as client:
+                client.refresh()
 
     def devices(self) -> list[Device] | None:
         """Return the worker's accelerators, or None until they are known. This never blocks."""
