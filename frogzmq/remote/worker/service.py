@@ -64,6 +64,7 @@ class Worker:
         self._changed = context.changed
         self.storage = Storage(directory, context)
         self._jobs = self.storage.jobs
+        self._active = list(self._jobs.values())  # and some that have ended since it was last used
         self._past = self.storage.past
         self._queue = self.storage.queue
         self._allowed: set[str] | None = None  # when the queue was last checked for revoked launchers
@@ -81,7 +82,8 @@ class Worker:
     @property
     def active(self) -> list[Job]:
         """The jobs that have not ended. Hold the lock to use them."""
-        return [job for job in self._jobs.values() if not job.has_ended]
+        self._active = [job for job in self._active if not job.has_ended]
+        return list(self._active)
 
     def unavailable(self) -> str:
         if self.is_exiting:
@@ -283,6 +285,7 @@ class Worker:
             self._log_refusal(order.sender, spec.id, f"Refused job {spec.full_name} from {name}. {error}")
             raise
         job = self._jobs[spec.id] = Job(directory, record, origin, self.context)
+        self._active.append(job)
         job.begin()
         self._reservation.release(spec.id)
         self._changed.notify_all()
