@@ -33,6 +33,7 @@ logger = logging.getLogger("frogzmq")
 
 TICK_S = 0.25
 MAINTENANCE_INTERVAL_S = 1.0
+MAINTAINED_JOBS_PER_S = 100  # Maintenance examines every job, so with many jobs it runs less often.
 PEER_RESTART_WAIT_S = 5.0  # how long a lost peer may take to restart, before the worker starts one
 EXIT_TIMEOUT_S = lifecycle.LEAVE_GRACE_S + 10.0
 MAX_PENDING_EVENTS = 100  # while there is no peer
@@ -192,8 +193,9 @@ class WorkerProcess:
                 self._exiting.wait(PEER_RESTART_WAIT_S)
 
     def _maintain(self) -> None:
-        while not self._exiting.wait(MAINTENANCE_INTERVAL_S):
+        storage = self._worker.storage
+        while not self._exiting.wait(max(len(storage.jobs) / MAINTAINED_JOBS_PER_S, MAINTENANCE_INTERVAL_S)):
             try:
-                self._worker.storage.maintain()
+                storage.maintain()
             except Exception:
                 logger.exception("An internal error occurred while deleting old jobs.")
