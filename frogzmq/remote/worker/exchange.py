@@ -79,7 +79,9 @@ class OrderExchange:
         )
         replies: dict[PeerId, OrdersReply] = {}
         for peer, result in zip(peers, results, strict=True):
-            self._schedule.record(peer, asked_at, has_worker=isinstance(result, OrdersReply))
+            has_worker = isinstance(result, OrdersReply)
+            # After a timeout, the machine must not be due at once, or it would delay the next round too.
+            self._schedule.record(peer, asked_at if has_worker else time.monotonic(), has_worker=has_worker)
             if isinstance(result, OrdersReply):
                 replies[peer] = result
             elif isinstance(result, ServiceUnavailable):
