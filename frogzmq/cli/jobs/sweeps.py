@@ -17,6 +17,8 @@ from frogzmq.remote.names import join_names, quote, quote_job
 from frogzmq.text import list_some
 from frogzmq.wire.launch import JobState, Results
 
+PAUSE_PER_LINE_S = 0.005  # between polls, because each of them lists all lines
+
 
 class SweepSession:
     """Shows the lines with these ``numbers``, or all. In a destination, ``{n}`` is the line's number."""
@@ -36,7 +38,7 @@ class SweepSession:
 
     def run(self, *, follow: bool) -> int:
         """Return the command's exit code. Without ``follow``, it only shows whether a fetch has failed."""
-        for jobs in self._watch.rounds():
+        for jobs in self._watch.rounds(PAUSE_PER_LINE_S):
             [sweep] = list_sweeps(jobs)
             lines = {n: job for n, job in sweep.lines.items() if self._numbers is None or n in self._numbers}
             for number, job in lines.items():

@@ -72,7 +72,7 @@ class Watch:
         self._due_at = -math.inf
         self._said = ""
 
-    def rounds(self) -> Iterator[list[Job]]:
+    def rounds(self, pause_per_job_s: float = 0.0) -> Iterator[list[Job]]:
         """Yield the jobs after each poll. This ends if no machine has reported an active one for too long."""
         heard_at = time.monotonic()
         while True:
@@ -81,7 +81,7 @@ class Watch:
                 self.display.refresh()
             for force in self.interrupts.take():
                 self.stop(force=force, reason=interrupts.REASON)
-            self._poll()
+            self._poll(0.0 if self.is_stopping else pause_per_job_s)
             if self.is_stopping:
                 self._send_stops([job for job in self.jobs if not job.has_ended])
             yield self.jobs
@@ -104,7 +104,7 @@ class Watch:
         self._delivered.clear()
         self._due_at = -math.inf
 
-    def _poll(self) -> None:
+    def _poll(self, pause_per_job_s: float) -> None:
         started_at = time.monotonic()
         answers: Answers = dict.fromkeys(self._machines.values(), Absence(Cause.OFFLINE))
         with suppress(FrogError):
@@ -117,7 +117,8 @@ class Watch:
         self.jobs = list_jobs(answers, runs.values())
         self._runs = {job.id: Run(job.info, job.remembered | job.statuses) for job in self.jobs}
         now = time.monotonic()
-        self._due_at = now + min(max(IDLE_FACTOR * (now - started_at), MIN_INTERVAL_S), ABSENCE_GRACE_S / 3)
+        pause_s = max(IDLE_FACTOR * (now - started_at), pause_per_job_s * len(self.jobs), MIN_INTERVAL_S)
+        self._due_at = now + min(pause_s, ABSENCE_GRACE_S / 3)
 
     def _send_stops(self, jobs: Sequence[Job]) -> None:
         """The keepers come first, or a worker whose job has stopped would start the next one."""
