@@ -17,7 +17,7 @@ from frogzmq.remote.launcher.history import History, RunRecord, WorkerRecord, la
 from frogzmq.remote.launcher.listing import Job
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.wire import limits
-from frogzmq.wire.launch import Done, JobMetrics, JobStatus, MetricsRequest, RecordedRequest
+from frogzmq.wire.launch import Done, JobMetrics, JobStatus, MetricsRequest, RecordedRequest, Results
 
 SLICE_S = 1.5  # of copying, after which the history is saved and other commands can use it
 LOCK_WAIT_S = 2.0  # A command that holds the lock for longer is doing the same work.
@@ -89,6 +89,8 @@ class Recorder:
         record = run.workers.setdefault(machine.key, WorkerRecord(name=machine.name, status=status))
         if is_complete and not status.state.is_final:  # another command has seen a later status
             return True
+        if is_complete and (record.status.results, status.results) == (Results.FETCHED, Results.NONE):
+            return True  # the worker is deleting the job
         record.status = status
         if not is_complete and machine not in self._failed and time.monotonic() < self._deadline:
             is_complete = self._copy(record, machine)
