@@ -196,7 +196,6 @@ class JobQueue:
             cause = f"{describe_os_error(error, path)}." if isinstance(error, OSError) else error
             self._problem = f"Its keeper cannot update {self._directory}: {cause}", time.monotonic() + RETRY_S
             raise ConfigError(self._problem[0]) from None
-        self._problem = "", -math.inf
 
     def _restock(self) -> None:
         needs = [entry.needs for entry in self.entries.values() if not entry.is_settled]
