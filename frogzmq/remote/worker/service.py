@@ -101,9 +101,9 @@ class Worker:
                 if reason := self._revocation(job.record):
                     job.post(lifecycle.Stop(reason, lifecycle.LEAVE_GRACE_S))
                 job.post(lifecycle.Tick(self.unavailable()))
-            if self.name and self._allowed != self.policy.settings.allowed.keys():
+            is_checked = not self.name or self._allowed == self.policy.settings.allowed.keys()
+            if not is_checked and self._queue.end_waiting(JobState.STOPPED, self._revocation):
                 self._allowed = set(self.policy.settings.allowed)
-                self._queue.end_waiting(JobState.STOPPED, self._revocation)
 
     def _revocation(self, job: JobRecord | Entry) -> str:
         if self.policy.allows(job.order.sender):

@@ -111,8 +111,10 @@ class JobQueue:
             if (entry := self.entries.get(job_id))
         )
 
-    def end_waiting(self, outcome: JobState, reason_for: Callable[[Entry], str]) -> None:
-        """End the waiting jobs for which there is a reason. On a full disk, they keep waiting."""
+    def end_waiting(self, outcome: JobState, reason_for: Callable[[Entry], str]) -> bool:
+        """End the waiting jobs for which there is a reason. Return False if the disk prevents that."""
+        if self._problem[0]:
+            return False
         waiting = (entry for entry in self.entries.values() if entry.is_waiting)
         with suppress(ConfigError):
             self._commit(
@@ -120,6 +122,7 @@ class JobQueue:
                 for entry in waiting
                 if (text := reason_for(entry))
             )
+        return not self._problem[0]
 
     def _fail(self, content: Content, error: str) -> None:
         reason = limits.clip(f"Its keeper cannot store its files. {error}")
