@@ -250,6 +250,8 @@ class Worker:
     def _launch(self, order: SealedOrder, no_space: str) -> JobStatus:
         self._require_allowed(order.sender, "launch")
         spec = open_order(self.keys, order, JobSpec)
+        if spec.keeper is not None:
+            raise ConfigError(f"Job {spec.full_name} is queued, so only its keeper can start it.")
         self._wait_for_turn(spec.id, spec.gpus)
         self._require_allowed(order.sender, "launch")
         job = self._jobs.get(spec.id)
