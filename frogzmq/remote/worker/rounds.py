@@ -139,9 +139,13 @@ class Rounds:
 
     def _candidate(self, keeper: PeerId, offer: QueueOffer) -> Candidate | None:
         spec = self._verify(offer.id, offer.launch, JobSpec)
-        if spec is None or spec.keeper != keeper:
+        if spec is None or spec.keeper != keeper or not self._could_run(spec):
             return None
         return Candidate(offer.queued_at, offer.id, spec.gpus, keeper)
+
+    def _could_run(self, spec: JobSpec) -> bool:
+        devices = self._worker.context.resources.devices()
+        return self._worker.peer in spec.workers and (devices is None or spec.gpus <= len(devices))
 
     def _take(self, keeper: PeerId, row: Assignment) -> Receipt | None:
         """Start or stop an assigned job. Return None while this worker still needs its keeper."""
@@ -153,10 +157,7 @@ class Rounds:
             return Receipt.TAKEN if job.workspace.has_files else None
         spec = self._verify(row.id, row.launch, JobSpec)
         spec = spec and assigned_spec(spec, keeper, row.workers, worker.peer)
-        devices = worker.context.resources.devices()
-        if not spec or not row.launch or not self._is_new(row.id):
-            return Receipt.DROPPED
-        if devices is not None and spec.gpus > len(devices):
+        if not spec or not row.launch or not self._is_new(row.id) or not self._could_run(spec):
             return Receipt.DROPPED
         if self._fits(spec.gpus):
             with suppress(FrogError):  # it is in the event log, and the keeper repeats the assignment
