@@ -159,7 +159,7 @@ class Rounds:
         spec = spec and assigned_spec(spec, keeper, row.workers, worker.peer)
         if not spec or not row.launch or not self._is_new(row.id) or not self._could_run(spec):
             return Receipt.DROPPED
-        if self._fits(spec.gpus):
+        if worker.fits(spec.gpus):
             with suppress(FrogError):  # it is in the event log, and the keeper repeats the assignment
                 worker.accept(spec, row.launch, Origin.LAUNCHER, self._no_space)
         return None
