@@ -103,6 +103,8 @@ class Attendance:
 
     def __init__(self) -> None:
         self._states: dict[PeerId, JobState] = {}
+        self._answered: set[PeerId] = set()
+        self._short_since = math.inf
 
     def shortage(
         self, spec: JobSpec, states: Mapping[PeerId, JobState], me: PeerId, names: Mapping[PeerId, str]
@@ -121,3 +123,22 @@ class Attendance:
             f"The job needs {spec.min_nodes} machines, but only {count} can still run it, because it has "
             f"ended on {join_names(names.get(peer, peer) for peer in lost)}."
         )
+
+    def overdue(
+        self, spec: JobSpec, answered: Collection[PeerId], me: PeerId, names: Mapping[PeerId, str], now: float
+    ) -> str:
+        """Return why a queued elastic job stops waiting for its machines, if so. Call ``shortage`` first.
+
+        A team waits forever, and no launcher watches a queued one. Two jobs could thus wait for each other's
+        workers. A machine that is paused or offline is still waited for, unless it is known to lack the job.
+        """
+        self._answered.update(answered)
+        expected = {*spec.workers} - {*spec.unwilling} | {me, *self._states}
+        active = {peer for peer, state in self._states.items() if not state.is_final}
+        missing = expected & (self._answered - active)
+        is_short = spec.elastic and spec.keeper is not None and len(expected - missing) < spec.min_nodes
+        self._short_since = min(self._short_since, now) if is_short else math.inf
+        if now - self._short_since < spec.timeout_s:
+            return ""
+        awaited = join_names(names.get(peer, peer) for peer in sorted(missing))
+        return f"The job needs {spec.min_nodes} machines, and has waited {spec.timeout_s:g} s for {awaited}."

@@ -114,7 +114,8 @@ class Rounds:
     def _report(self, job: Job, reports: orders.Replies, asked_at: float) -> None:
         spec, me, names = job.record.spec, self._worker.peer, self._worker.names
         states = orders.states_of(spec, reports)
-        if shortage := job.attendance.shortage(spec, states, me, names):
+        shortage = job.attendance.shortage(spec, states, me, names)
+        if shortage := shortage or job.attendance.overdue(spec, reports, me, names, asked_at):
             job.post(lifecycle.TooFewMachines(shortage))
         named = {names.get(peer, peer): state for peer, state in states.items()}
         job.post(lifecycle.Reports(named, asked_at, is_complete={*reports, me} >= set(spec.workers)))
