@@ -39,6 +39,7 @@ class Rounds:
         self._claims = Claims()
         self._request = OrdersRequest()
         self._no_space = ""
+        self._joining: JobSpec | None = None  # an elastic job that comes before the queued ones
 
     def begin(self, names: Mapping[PeerId, str]) -> set[PeerId]:
         """Return the machines that must be asked: the jobs' other workers, and the keepers."""
@@ -53,6 +54,7 @@ class Rounds:
                 capacity=self._capacity(),
             )
             self._claims.begin_round(self._fits, time.monotonic())
+            specs += filter(None, [self._joining])
             return {*self._claims.keepers, *(peer for spec in specs for peer in spec.workers)}
 
     def request(self, peer: PeerId) -> OrdersRequest:
@@ -71,7 +73,8 @@ class Rounds:
         )
 
     def _fits(self, gpus: int) -> bool:
-        return self._worker.fits(gpus) and not self._worker.unavailable() and not self._no_space
+        is_available = not (self._worker.unavailable() or self._no_space or self._joining)
+        return is_available and self._worker.fits(gpus)
 
     def end(self, replies: Mapping[PeerId, OrdersReply], asked_at: float) -> None:
         """Act on the replies to a request that was sent after ``asked_at``."""
@@ -121,13 +124,18 @@ class Rounds:
         job.post(lifecycle.Reports(named, asked_at, is_complete={*reports, me} >= set(spec.workers)))
 
     def _join(self, reports: orders.Replies) -> None:
-        """Join a running elastic job, unless a queued job is older."""
+        """Join a running elastic job, unless a queued job is older. A claim is withdrawn first."""
         worker, queued = self._worker, self._claims.oldest
+        self._joining = None
         for spec, order in orders.joinable_jobs(worker.keys, worker.policy.allows, reports):
-            is_next = not self._claims.has_assignment and not (queued and queued.queued_at < spec.created_at)
+            is_next = not (queued and queued.queued_at < spec.created_at)
             if is_next and self._is_new(spec.id) and worker.fits(spec.gpus):
+                self._joining = spec
+                if self._claims.is_bound:
+                    return
                 with suppress(FrogError):  # it is in the event log
                     worker.accept(spec, order, Origin.OTHER_WORKER, self._no_space)
+                    self._joining = None
 
     def _follow(self, keeper: PeerId, reply: OrdersReply) -> Answer:
         receipts = {row.id: self._take(keeper, row) for row in reply.assignments}

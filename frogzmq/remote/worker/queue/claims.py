@@ -55,6 +55,11 @@ class Claims:
     def has_assignment(self) -> bool:
         return any(answer.has_assignment for answer in self._answers.values())
 
+    @property
+    def is_bound(self) -> bool:
+        """Whether a keeper may count on this worker."""
+        return self._held is not None or self.has_assignment
+
     def begin_round(self, fits: Callable[[int], bool], now: float) -> None:
         """Choose this round's claim. ``fits`` tests whether a job with so many GPUs could start now."""
         self._answers = {peer: each for peer, each in self._answers.items() if now - each.at < SILENCE_S}
