@@ -48,17 +48,18 @@ Task = Callable[[], None]
 
 
 class Clock:
-    """Stands in for the module ``time``."""
+    """Stands in for the module ``time``. ``error_s`` is that of the running machine's wall clock."""
 
     def __init__(self) -> None:
         self.now = 0.0
+        self.error_s = 0.0
 
     def monotonic(self) -> float:
         return self.now
 
     def time(self) -> float:
         self.now += 1e-3  # so that events have an order
-        return 1e9 + self.now
+        return 1e9 + self.now + self.error_s
 
 
 class Lock:
@@ -109,8 +110,8 @@ class FakeProcesses:
         self.exit(137)
 
     def exit(self, code: int) -> None:
-        if self._machine.processes is self:
-            self._machine.processes = None
+        if self._machine.live.get(self.spec.id) is self:
+            del self._machine.live[self.spec.id]
             self._on_exit(code)
 
 
@@ -135,7 +136,8 @@ class VirtualWorker(Launcher):
         self.disk = FaultyDisk(self.store.directory)
         self.worker: service.Worker | None = None
         self.devices: list[launch.Device] = []
-        self.processes: FakeProcesses | None = None
+        self.live: dict[str, FakeProcesses] = {}  # by job id
+        self.clock_error_s = 0.0
         self.lock = Lock(self)
         self.events: list[tuple[str, str]] = []
         self._main: list[Task] = []
@@ -144,18 +146,36 @@ class VirtualWorker(Launcher):
             for launcher in world.launchers:
                 settings.allow(launcher.keys.public, launcher.name, None)
 
+    @property
+    def processes(self) -> FakeProcesses | None:
+        """Those of the only job that is running."""
+        assert len(self.live) <= 1
+        return next(iter(self.live.values()), None)
+
     def job_dir(self, spec: JobSpec) -> Path:
         return self.directory / "jobs" / spec.id[:NAME_CHARS]
 
     @contextmanager
     def running(self) -> Iterator[None]:
         """Run code in the worker's process. Raises ``PeerUnreachable`` if that crashes."""
+        self.world.clock.error_s = self.clock_error_s
         try:
             with self.disk.active():
                 yield
         except Crash:
             self.kill()
             raise PeerUnreachable(f"{self.name} has crashed.") from None
+        finally:
+            self.world.clock.error_s = 0.0
+
+    def call_soon(self, task: Task) -> None:
+        self._main.append(task)
+
+    def spawn(self, task: Task) -> None:
+        self._threads.append(task)
+
+    def ask_workers(self) -> None:
+        """Do nothing, because the test starts the rounds."""
 
     def start(self) -> None:
         self.lock = Lock(self)
@@ -165,10 +185,10 @@ class VirtualWorker(Launcher):
         context = job.JobContext(
             resources,
             self.lock,
-            call_soon=self._main.append,
+            call_soon=self.call_soon,
             announce=lambda kind, text: self.events.append((kind, text)),
-            ask_workers=lambda: None,
-            spawn=self._threads.append,
+            ask_workers=self.ask_workers,
+            spawn=self.spawn,
         )
         with self.running():
             policy = Policy(self.state, self.keys.public)
@@ -180,7 +200,10 @@ class VirtualWorker(Launcher):
         """End the worker's process at once, and with it the job's."""
         for each in self.worker.storage.jobs.values() if self.worker else ():
             each.workspace._inputs.close()  # as the system releases its locks
-        self.worker = self.processes = self.disk.crash_after = None
+        if self.worker is not None:
+            self.worker.storage.queue._stock.keep({}, self.id)
+        self.worker = self.disk.crash_after = None
+        self.live.clear()
         self._main.clear()
         self._threads.clear()
 
@@ -255,9 +278,10 @@ class World(ExitStack):
         self.workers = [VirtualWorker(self, directory / name) for name in "abc"[:workers]]
         self.on_start: Callable[[VirtualWorker, JobSpec], None] = lambda machine, spec: None
 
-    def __enter__(self) -> World:
+    def replacements(self) -> list[tuple[object, str, object]]:
+        """Return the attributes that are patched, with their new values."""
         never_sleeps = SimpleNamespace(time_ns=time.time_ns, sleep=lambda seconds: None)
-        for target, name, value in [
+        return [
             *(
                 (module, "time", self.clock)
                 for module in (admission, driver, exports, job, rounds, service, storage)
@@ -270,7 +294,10 @@ class World(ExitStack):
             (job, "logger", SimpleNamespace(exception=_raise_again)),
             (environments, "prepare", lambda *_, **__: self.directory / "environment/bin/python"),
             (downloads.Downloader, "_fetch", lambda each, digests, *_: self._download(each.store, digests)),
-        ]:
+        ]
+
+    def __enter__(self) -> World:
+        for target, name, value in self.replacements():
             self.enter_context(patch.object(target, name, value))
         self.enter_context(self.store)
         self.project = self.add("project", {"train.py": b"pass"})
@@ -282,10 +309,11 @@ class World(ExitStack):
 
     def _start_processes(self, directory: Path, spec: JobSpec, *_: object, **options: Any) -> FakeProcesses:
         machine = next(each for each in self.workers if each.job_dir(spec) == directory)
-        assert machine.processes is None, "A worker runs one job at a time."
+        is_shared = all(each.spec.gpus and spec.gpus for each in machine.live.values())
+        assert is_shared, "A job that has the whole machine runs alone."
         self.on_start(machine, spec)
-        machine.processes = FakeProcesses(machine, spec, options["on_output"], options["on_exit"])
-        return machine.processes
+        machine.live[spec.id] = FakeProcesses(machine, spec, options["on_output"], options["on_exit"])
+        return machine.live[spec.id]
 
     def _download(self, store: Store, digests: Sequence[str]) -> None:
         for digest in digests:
