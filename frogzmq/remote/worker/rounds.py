@@ -79,6 +79,7 @@ class Rounds:
     def end(self, replies: Mapping[PeerId, OrdersReply], asked_at: float) -> None:
         """Act on the replies to a request that was sent after ``asked_at``."""
         worker = self._worker
+        worker.tick()  # so that it takes no job after a pause or a denial
         with worker.context.changed:
             own = worker.list_orders(
                 worker.peer, self.request(worker.peer)
