@@ -147,7 +147,11 @@ def run(  # noqa: PLR0913  one parameter per option
     ] = False,
     timeout: Annotated[
         float,
-        typer.Option(min=1, help="Seconds to wait for all machines to join. Not used with --nnodes MIN:MAX."),
+        typer.Option(
+            min=1,
+            help="Seconds to wait for all machines to join. Not used with --nnodes MIN:MAX, unless the job "
+            "is queued.",
+        ),
     ] = 1800,
     on: options.Workers = None,
     share: options.Shares = None,

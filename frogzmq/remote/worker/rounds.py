@@ -81,9 +81,7 @@ class Rounds:
         worker = self._worker
         worker.tick()  # so that it takes no job after a pause or a denial
         with worker.context.changed:
-            own = worker.list_orders(
-                worker.peer, self.request(worker.peer)
-            )  # this worker may be a keeper too
+            own = worker.list_orders(worker.peer, self.request(worker.peer))  # it may be a keeper too
         answers = {**replies, worker.peer: own}
         if any(row.launch for reply in answers.values() for row in reply.assignments) or any(
             row.launch for reply in replies.values() for row in reply.jobs
