@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import signal
 from collections import Counter
 from pathlib import Path
@@ -200,7 +201,7 @@ def test_jobs_wait_while_their_keeper_is_off_and_one_that_needs_an_absent_worker
     site.a.stop_worker(signal.SIGKILL)
     site.b.frogzmq("worker", "resume")
     site.wait_for(pair, state="queued", reason="Its keeper a runs no worker")
-    assert "Run the command again" in site.laptop.frogzmq("stop", pair, "--timeout", "1", code=2)
+    assert "can be stopped once a is back" in site.laptop.frogzmq("stop", pair, "--timeout", "1", code=2)
     site.start_worker(site.a)
     site.wait_for(pair, state="finished")
     assert site.starts() == ["single", "pair", "pair"]
@@ -255,12 +256,55 @@ def test_a_line_resumes_only_from_the_results_of_the_same_arguments(site):
     Path("rates.txt").write_text("--rate b\n--rate a\n")
     assert "Line 1 of rates.txt was line 2" in site.run("--rerun", "1", *SWEEP, code=2)
     assert "had other arguments" in site.run(*SWEEP, code=2)
+    assert "--rerun follows the script" in site.run(*SWEEP, "--rerun", "failed", code=2)
     Path("rates.txt").write_text("--rate a\n--rate b\n--rate c\n")
     site.run("--rerun", "2,3", *SWEEP)
     data = Path("data/samples").read_text()
     models = [Path(f"runs/{number}/model").read_text() for number in (1, 2, 3)]
     assert models == ["a" + data, ("b" + data) * 2, "c" + data]
     assert [job["line"] for job in site.jobs(name)] == [1, 2, 3]
+
+
+def test_a_corrected_line_starts_without_its_unfetched_results(site):
+    site.open_gate()
+    site.sweep(["typo"])
+    site.wait_until_idle()
+    Path("rates.txt").write_text("--rate corrected\n")
+    assert "remain on its workers" in site.run("--rerun", "1", *SWEEP)
+    assert Path("runs/1/model").read_text() == "corrected" + Path("data/samples").read_text()
+    again = ("--queue", "--output", "runs/1", "train.py", "--rate", "other")
+    assert "which had other arguments. The script may resume" in site.run(*again)
+
+
+def test_results_stay_for_the_launcher_and_missing_ones_are_reported(site):
+    site.open_gate()
+    site.b.frogzmq("worker", "pause")
+    name = site.sweep(["a", "b"])
+    site.wait_until_idle()
+    site.b.frogzmq("logs", name, "--output", "../colleague/{n}")
+    assert Path("../colleague/2/model").exists()
+    site.jobs()
+    site.a.frogzmq("worker", "clean")
+    site.laptop.frogzmq("logs", "-f", name)
+    assert Path("runs/1/model").exists()
+    site.a.frogzmq("worker", "clean")
+    shutil.rmtree("runs/2")
+    assert "The results of line 2 are not in" in site.laptop.frogzmq("logs", "-f", name, code=2)
+
+
+def test_a_denied_launcher_still_sees_its_history(site):
+    site.a.frogzmq("worker", "pause")
+    site.b.frogzmq("worker", "pause")
+    name = site.queue("denied")
+    for worker in (site.a, site.b):
+        worker.frogzmq("worker", "deny", "laptop")
+    try:
+        text = site.laptop.frogzmq("jobs", name, code=2)
+    finally:
+        for worker in (site.a, site.b):
+            worker.frogzmq("worker", "allow", "laptop")
+    assert re.search(rf"{name} +unknown.*Note 1: laptop is not allowed", text, re.DOTALL)
+    assert site.wait_for(name, state="stopped")["reason"] == "laptop is no longer allowed to run jobs on a."
 
 
 def test_the_log_of_a_detached_job_outlasts_the_jobs_of_other_machines(site):
@@ -309,7 +353,9 @@ def test_the_history_keeps_the_log_of_an_ordinary_job_that_the_workers_have_dele
         ("--rate 1\n", ("--sweep", "rates.txt", "--output", "runs", "train.py"), r"--output 'runs/\{n\}'"),
         ("--rate 1\n", ("--gpus", "1", *SWEEP), "It has no GPUs, but --gpus asks for 1"),
         ("--rate 1\n", ("--nnodes", "3", *SWEEP), "asks for 3 machines, but only 2"),
-        ("--rate 1\n", ("--rerun", "failed", *SWEEP), "has not launched a sweep of rates.txt"),
+        ("--rate 1\n", ("--rerun", "failed", *SWEEP), "has no sweep of rates.txt"),
+        ("--rate 1\n", ("--sweep", "train.py", "train.py"), "This is the script"),
+        ("--rate 1\n", ("--queue", "--output", "runs/{n}", "train.py"), "needs --sweep"),
         ("--rate 1\n", ("--rerun", "failed", "train.py"), "--rerun requires --sweep"),
         ("--rate 1\n", ("--sweep", "rates.txt", "team.py"), "team.py.*job="),
     ],

@@ -231,3 +231,14 @@ def warn_about_unfetched(
             f"warning: This job starts without the unfetched results of {join_names(names)}. To fetch them, "
             f"run `frogzmq logs {quote_job(names[0])} --output DIR`."
         )
+
+
+def latest_jobs(records: Records, jobs: list[Job], root: Path, outputs: Collection[str]) -> dict[str, Job]:
+    """Return the latest of the ``jobs`` that was launched into each of the ``outputs`` in ``root``."""
+    wanted, found = set(outputs), {}
+    for job in jobs:
+        output = job.info.output if job.known or not job.has_ended else ""  # otherwise it has never run
+        if output in wanted and (launch := records.launch(job.id)) and Path(launch.root) == root:
+            found[output] = job
+            wanted.remove(output)
+    return found

@@ -240,7 +240,7 @@ def stop_queued(cluster: Cluster, job: Job | Sweep, *, force: bool, timeout_s: f
             display.say(reason)
         undelivered = [each for each in remaining if each.absent_keeper and not each.statuses]
         if remaining:
-            display.say("Run the command again later." if undelivered else "The request stays in effect.")
+            display.say(undelivered[0].stop_advice if undelivered else "The request stays in effect.")
         if any(each.results is Results.UNFETCHED for each in jobs):
             display.say(f"To fetch its results, run `{_fetch_command(job, cluster.calls.me.peer)}`.")
     if undelivered or any(each.statuses for each in remaining):

@@ -32,13 +32,15 @@ def show_jobs(runtime: Path | None, name: str = "", *, as_json: bool, everything
         jobs = list_jobs(answers, runs)
         recorder.record(jobs)
         named = find_job(jobs, name, cluster.calls.me.peer) if name else None
-    if not _has_worker(answers) and refusals(answers):
-        raise ConfigError(
-            f"No worker shows its jobs to this machine.{refusals(answers)}{mismatches(answers)}"
-        )
     if name and named is None:
         raise ConfigError(explain_missing(name, answers))
     launches = [named] if named else list_launches(jobs)
+    if not _has_worker(answers) and refusals(answers):
+        if launches and not as_json:
+            print_jobs(launches, everything=everything or named is not None)
+        raise ConfigError(
+            f"No worker shows its jobs to this machine.{refusals(answers)}{mismatches(answers)}"
+        )
     workers = [worker_row(machine, answer) for machine, answer in answers.items()]
     if as_json:
         print(

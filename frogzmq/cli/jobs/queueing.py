@@ -9,22 +9,24 @@ from pathlib import Path
 from frogzmq.cli.jobs.connect import find_machines, open_cluster
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.cli.jobs.drafts import LaunchOptions, catch_up, draft_spec, record_launch, with_content
-from frogzmq.cli.jobs.fetching import warn_about_unfetched
+from frogzmq.cli.jobs.fetching import latest_jobs, warn_about_unfetched
 from frogzmq.cli.jobs.manage import follow_queued
 from frogzmq.cli.jobs.session import Destinations
 from frogzmq.cli.jobs.sweep_plan import SweepPlan
 from frogzmq.cli.jobs.sweeps import SweepSession
 from frogzmq.cli.jobs.watching import Watch, in_batches
 from frogzmq.commands import EXIT_ERROR
-from frogzmq.config import environment
+from frogzmq.config import environment, state_dir
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreachable
 from frogzmq.remote.launcher.cluster import REQUEST_TIMEOUT_S, Answers, Cluster, Survey
 from frogzmq.remote.launcher.contents import CommandLine, Contents, Surroundings, check_contents
-from frogzmq.remote.launcher.history import RunRecord, launch_id
+from frogzmq.remote.launcher.history import History, RunRecord, launch_id
+from frogzmq.remote.launcher.listing import list_jobs
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.placement import Demand, QueuePlacement, place_in_queue
 from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.shipping import add_contents
+from frogzmq.remote.launcher.sweeps import NUMBER
 from frogzmq.remote.sealing import seal_order
 from frogzmq.store.disk import Store
 from frogzmq.text import format_bytes
@@ -37,6 +39,10 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
     """Queue the jobs, follow them unless they are detached, and return the command's exit code."""
     nnodes = options.size or (1, 1)
     plan = None if options.sweep is None else SweepPlan(command, options)
+    if not plan and NUMBER in (command.output or ""):
+        raise ConfigError(
+            f"--output {command.output}: {NUMBER} stands for a line's number, so it needs --sweep FILE."
+        )
     with JobDisplay("run") as display, Store.of_peer(options.runtime) as store, ExitStack() as stack:
         awaited_id = "" if plan else catch_up(command, options, records, display)
         cluster = stack.enter_context(open_cluster(options.runtime, persistent=True))
@@ -52,19 +58,15 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
         for each in plan.specs(spec) if plan else [spec]:
             _check_size(cluster, each)
         demand = Demand(is_elastic, not options.is_all, nnodes, contents.largest_bytes, options.gpus)
+        if contents.output_files.get(contents.output):
+            _warn_about_resuming(cluster, answers, records, contents, spec, display)
         answers = {machine: answers[machine] for machine in machines}
         placement = place_in_queue(answers, demand, cluster.calls.me.name, len(plan.lines) if plan else 1)
         warn_about_unfetched(cluster, answers, contents, awaited_id, display)
         shipment = add_contents(store, contents, stack, display.progress)
-        fields = {"workers": [each.peer for each in placement.addressed], "keeper": placement.keeper.peer}
-        spec = with_content(cluster, spec, shipment).model_copy(
-            update={
-                "id": plan.id if plan else spec.id,
-                "min_nodes": nnodes[0],
-                "max_nodes": nnodes[1],
-                **fields,
-            }
-        )
+        peers = {"workers": [each.peer for each in placement.addressed], "keeper": placement.keeper.peer}
+        fields = {"id": plan.id if plan else spec.id, "min_nodes": nnodes[0], "max_nodes": nnodes[1]}
+        spec = with_content(cluster, spec, shipment).model_copy(update=fields | peers)
         specs = plan.specs(spec) if plan else [spec]
         record_launch(records, spec, contents, [placement.keeper])
         for each in specs:
@@ -78,6 +80,23 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
         display.say(_describe(specs, contents, placement, shipment.size))
         watch = Watch(cluster, _info(cluster, specs[0]), display, is_sweep=plan is not None)
         return _submit(watch, specs, placement, plan, detach=options.detach)
+
+
+def _warn_about_resuming(
+    cluster: Cluster,
+    answers: Answers,
+    records: Records,
+    contents: Contents,
+    spec: JobSpec,
+    display: JobDisplay,
+) -> None:
+    jobs = list_jobs(answers, History(state_dir(cluster.calls.directory)).runs())
+    earlier = latest_jobs(records, jobs, contents.root, [spec.output]).get(spec.output)
+    if earlier and earlier.info.arguments != spec.arguments:
+        display.say(
+            f"warning: {spec.output} is shipped with the results of job {earlier.full_name}, which had other "
+            "arguments. The script may resume from them. Give each experiment its own --output."
+        )
 
 
 def _check_size(cluster: Cluster, spec: JobSpec) -> None:
@@ -123,9 +142,9 @@ def _submit(
 ) -> int:
     cluster, display, keeper = watch.cluster, watch.display, placement.keeper
     keys = [machine.key for machine in placement.addressed]
-    orders = [seal_order(cluster.keys, keys, spec) for spec in specs]
     infos = [_info(cluster, spec) for spec in specs]
     with watch.interrupts.catching():
+        orders = [seal_order(cluster.keys, keys, spec) for spec in specs]
         with watch.recorder.history.edit(launch_id(infos[0])) as launch:
             launch.runs |= {info.id: RunRecord(info=info) for info in infos}
             if plan:

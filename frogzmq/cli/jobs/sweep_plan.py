@@ -8,10 +8,10 @@ from pathlib import Path
 
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.cli.jobs.drafts import LaunchOptions
-from frogzmq.cli.jobs.fetching import Fetch
+from frogzmq.cli.jobs.fetching import Fetch, latest_jobs
 from frogzmq.config import environment
 from frogzmq.errors import ConfigError
-from frogzmq.remote.launcher import sweeps
+from frogzmq.remote.launcher import cautions, sweeps
 from frogzmq.remote.launcher.cluster import Answers, Cluster
 from frogzmq.remote.launcher.contents import CommandLine, SweepOutputs, output_directory, read_variables
 from frogzmq.remote.launcher.history import History, Launch
@@ -19,6 +19,7 @@ from frogzmq.remote.launcher.listing import NAME_CHARS, Job, launch_name, list_j
 from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.sweep_file import read_sweep
+from frogzmq.remote.names import quote_job
 from frogzmq.remote.worker.validation import check_spec
 from frogzmq.wire.launch import JobSpec, Results, SweepLine
 
@@ -40,6 +41,11 @@ class SweepPlan:
         self._file = options.sweep
         self._root = Path.cwd().resolve()
         self._text = read_sweep(Path(self._file), self._file)
+        if os.path.abspath(self._file) == os.path.abspath(command.script):
+            raise ConfigError(
+                f"--sweep {self._file}: This is the script. Name a file with one line of arguments for each "
+                "job."
+            )
         sweeps.require_own_outputs(command.output)
         variables = read_variables(command, environment())
         lines = sweeps.expand(self._text, command.arguments, command.output or "", variables)
@@ -66,24 +72,22 @@ class SweepPlan:
 
     def prepare(self, cluster: Cluster, answers: Answers, records: Records, display: JobDisplay) -> bool:
         """Select the lines, and fetch their earlier results. Return False if there is nothing to run."""
+        cautions.about_options(self._command.arguments, display.say)
         recorder = Recorder(cluster, display.say)
         jobs = list_jobs(answers, recorder.history.runs())
         if self._rerun is not None and not self._select_reruns(self._rerun, jobs, recorder.history, display):
             return False
-        earlier = self._earlier_jobs(jobs, records)
-        for job in earlier.values():
-            if job.has_ended and job.statuses and job.results is Results.UNFETCHED:
-                display.say(f"Fetching the results of job {job.full_name} into {job.info.output} first.")
-                Fetch(cluster, job, display, is_requested=False).results(None)
+        earlier = latest_jobs(records, jobs, self._root, self.outputs.shipped)
+        used = {}
+        for number, line in self.lines.items():
+            if job := earlier.get(line.output):
+                is_corrected = self._rerun is not None and job.info.arguments != line.arguments
+                if job.has_ended and job.results is Results.UNFETCHED:
+                    _fetch_first(cluster, job, display, is_wanted=not is_corrected)
+                is_awaited = job.is_active or (job.results is Results.UNFETCHED and not is_corrected)
+                if is_awaited or any((self._root / line.output).glob("*")):
+                    used[number] = line
         recorder.record(jobs)
-        used = {
-            number: line
-            for number, line in self.lines.items()
-            if (last := earlier.get(line.output))
-            if last.is_active
-            or last.results is Results.UNFETCHED
-            or any((self._root / line.output).glob("*"))
-        }
         sweeps.refuse_other_runs(used, earlier)
         self._warn(display)
         return True
@@ -94,7 +98,7 @@ class SweepPlan:
         sweep = next((each for each in list_sweeps(jobs) if launch and each.id == launch.id), None)
         if launch is None or sweep is None:
             raise ConfigError(
-                f"--rerun: This machine has not launched a sweep of {self._file} from this directory. To run "
+                f"--rerun: This machine's history has no sweep of {self._file} from this directory. To run "
                 "all its lines, leave out --rerun."
             )
         numbers = sweeps.select_reruns(choice, sweep)
@@ -104,16 +108,6 @@ class SweepPlan:
         self.id, self._name = sweep.id, sweep.place.name
         self.lines = {number: self.lines[number] for number in numbers}
         return bool(numbers)
-
-    def _earlier_jobs(self, jobs: list[Job], records: Records) -> dict[str, Job]:
-        """Return the latest job that was launched into each of the output directories."""
-        wanted, found = set(self.outputs.shipped), {}
-        for job in jobs:
-            output = job.info.output if job.known or not job.has_ended else ""  # otherwise it has never run
-            if output in wanted and (launch := records.launch(job.id)) and Path(launch.root) == self._root:
-                found[output] = job
-                wanted.remove(output)
-        return found
 
     def _warn(self, display: JobDisplay) -> None:
         number, line = next(iter(self.lines.items()))
@@ -139,3 +133,14 @@ class SweepPlan:
     def describe_in(self, launch: Launch) -> None:
         launch.root, launch.sweep_file = os.fspath(self._root), os.path.abspath(self._file)
         launch.lines |= {number: self._text[number] for number in self.lines}
+
+
+def _fetch_first(cluster: Cluster, job: Job, display: JobDisplay, *, is_wanted: bool) -> None:
+    if is_wanted and job.statuses:
+        display.say(f"Fetching the results of job {job.full_name} into {job.info.output} first.")
+        Fetch(cluster, job, display, is_requested=False).results(None)
+    else:
+        display.say(
+            f"The results of job {job.full_name} remain on its workers. To fetch them, run `frogzmq logs "
+            f"{quote_job(job.full_name)} --output DIR`."
+        )

@@ -10,7 +10,9 @@ from frogzmq.cli.jobs.printing import LogPrinter
 from frogzmq.cli.jobs.session import Destinations, explain_omissions, release
 from frogzmq.cli.jobs.watching import Watch
 from frogzmq.commands import EXIT_CHECK_FAILED, EXIT_ERROR, EXIT_INTERRUPTED
+from frogzmq.config import state_dir
 from frogzmq.remote.launcher.listing import Job, Sweep, list_sweeps
+from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.supervisor import describe
 from frogzmq.remote.launcher.sweeps import NUMBER
 from frogzmq.remote.names import join_names, quote, quote_job
@@ -48,7 +50,8 @@ class SweepSession:
             remaining = [job for job in lines.values() if job.id not in self._concluded]
             if not follow or not remaining:
                 break
-            self._watch.explain("" if any(job.statuses for job in remaining) else remaining[0].reason)
+            is_running = any(job.statuses for job in remaining)
+            self._watch.explain("" if is_running else _explain_delay(remaining))
         self._display.flush()
         self._summarize(sweep, follow=follow)
         if follow and not remaining:
@@ -95,7 +98,7 @@ class SweepSession:
             silent = [machine for machine, each in job.remembered.items() if each.results.must_be_kept]
             if any(status.results is not Results.NONE for status in job.statuses.values()):
                 is_complete = fetch.results(results, silent)
-            is_complete &= not silent
+            is_complete &= job.results is not Results.UNFETCHED and not self._is_lost(number, job, results)
         if not any(status.other_files for status in job.statuses.values()):
             return is_complete
         if others:
@@ -104,6 +107,18 @@ class SweepSession:
             self._has_listed_other_files = True
             fetch.list_other_files()
         return is_complete
+
+    def _is_lost(self, number: int, job: Job, directory: Path | None) -> bool:
+        """Report a finished line whose results are neither in their directory nor on a worker."""
+        launch = Records(state_dir(self._watch.cluster.calls.directory)).launch(job.id)
+        directory = directory or (Path(launch.directory) if launch else None)
+        is_deleted = job.state is JobState.FINISHED and bool(job.info.output) and not job.statuses
+        if is_lost := is_deleted and not (directory and directory.exists()):
+            self._display.say(
+                f"The results of line {number} are not in {directory or job.info.output}, and no reachable "
+                "worker has them."
+            )
+        return is_lost
 
     def _summarize(self, sweep: Sweep, *, follow: bool) -> None:
         name, line = self._watch.name, self._display.line
@@ -116,15 +131,24 @@ class SweepSession:
                 f"  Failed lines: {list_some(failed)}. To see the output of one, run `frogzmq logs {first}`."
             )
             if is_own:
-                line("  To run them again, add `--rerun failed` to the options of the same `frogzmq run`.")
+                line("  To run them again, repeat `frogzmq run` with `--rerun failed` before the script.")
         if unfetched := [number for number, job in sweep.lines.items() if job.results is Results.UNFETCHED]:
-            command = f"logs -f {name}" if is_own else f"logs {name} --output {quote(f'DIR/{NUMBER}')}"
+            elsewhere = f"`frogzmq logs {name} --output {quote(f'DIR/{NUMBER}')}`"
+            command = f"`frogzmq logs -f {name}`" if is_own and not follow else elsewhere
+            when = " once their workers answer" * any(not sweep.lines[n].statuses for n in unfetched)
             line(
-                f"  Lines with unfetched results: {list_some(unfetched)}. To fetch them, run `frogzmq "
-                f"{command}`."
+                f"  Lines with unfetched results: {list_some(unfetched)}. To fetch them{when}, run {command}."
             )
         if follow and (unended := [job for job in sweep.lines.values() if not job.has_ended]):
-            line(f"  To follow the rest, run `frogzmq logs -f {name}`. {unended[0].reason}".rstrip())
+            line(f"  To follow the rest, run `frogzmq logs -f {name}`. {_explain_delay(unended)}".rstrip())
+            if is_own and any(job.is_unknown for job in unended):
+                line("  To run the unknown lines again, pass `--rerun unknown`.")
+
+
+def _explain_delay(jobs: list[Job]) -> str:
+    """Explain why the first line that waits does so, and likewise the first one whose state is unknown."""
+    firsts = {job.is_unknown: job for job in reversed(jobs) if job.reason}
+    return " ".join(f"Line {job.info.sweep.line}: {job.reason}" for job in firsts.values() if job.info.sweep)
 
 
 def _directory_for(pattern: Path, number: int) -> Path:

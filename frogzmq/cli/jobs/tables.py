@@ -17,13 +17,15 @@ from frogzmq.remote.launcher.listing import Job, Sweep
 from frogzmq.remote.launcher.machines import Cause
 from frogzmq.remote.names import quote_job
 from frogzmq.text import format_bytes
-from frogzmq.wire.launch import JobState, Results
+from frogzmq.wire import limits
+from frogzmq.wire.launch import JobState, Results, exit_text
 from frogzmq.wire.metrics import EVALUATION_LOSSES, LOSS
 from frogzmq.wire.reports import printable
 
 RECENT_LAUNCHES = 20  # Older ones are listed only while they are active or have unfetched results.
 SHOWN_LINES = 50  # of all sweeps together, unless one is named. Lines that are running are always shown.
 REASON_CHARS = 30  # A longer reason is printed below the table.
+NOTE_CHARS = 300
 OPTIONAL_COLUMNS = ("launched", "results")  # are left out of a table that is wider than the terminal
 EMPTY = "-"
 GAP = "  "
@@ -52,7 +54,7 @@ def print_jobs(launches: list[Job | Sweep], *, everything: bool) -> None:
             more = f" To list all its lines, run `frogzmq jobs {quote_job(launch.full_name)}`."
             summaries.append(f"{launch}{_best_line(launch)}{more * (len(jobs) < len(launch.lines))}")
         rows += map(job_row, jobs)
-    notes = list(dict.fromkeys(row["reason"] for row in rows if len(row["reason"]) > REASON_CHARS))
+    notes = list(dict.fromkeys(filter(None, map(_note_for, rows))))
     _print_table(_job_columns(notes), rows, overflowing="arguments")
     lines = [*(f"Note {number}: {text}" for number, text in enumerate(notes, 1)), *summaries]
     if older := len(launches) - len(shown):
@@ -108,11 +110,21 @@ def _print_table(columns: Columns, rows: list[Row], overflowing: str = "") -> No
     sys.stdout.flush()
 
 
+def _note_for(row: Row) -> str:
+    """Return a long reason, or why a job has failed if that was not the script's decision."""
+    failed = [each for each in row["machines"] if each["state"] == JobState.FAILED == row["state"]]
+    details = [each["detail"] for each in failed if each["detail"] != exit_text(each["exit_code"])]
+    text = row["reason"] * (len(row["reason"]) > REASON_CHARS) or next(iter(details), "")
+    return limits.clip(text, NOTE_CHARS)
+
+
 def _job_columns(notes: list[str]) -> Columns:
     def machines(row: Row) -> str:
-        reason = f"See note {notes.index(row['reason']) + 1}." if row["reason"] in notes else row["reason"]
         implied = row["state"] if len(row["machines"]) == 1 else ""
-        return reason or ", ".join(_machine_cell(each, implied) for each in row["machines"]) or EMPTY
+        cells = [_machine_cell(each, implied) for each in row["machines"]]
+        if text := _note_for(row):
+            return ", ".join([*cells, f"see note {notes.index(text) + 1}"])
+        return row["reason"] or ", ".join(cells) or EMPTY
 
     def evaluation_loss(row: Row) -> str:
         metrics = row["metrics"]

@@ -88,7 +88,7 @@ class Watch:
             remaining = [job for job in self.jobs if not job.has_ended]
             if not all(map(_is_out_of_reach, remaining)):
                 heard_at = time.monotonic()
-            may_return = not self.is_stopping and any(map(_has_absent_machines, remaining))
+            may_return = not self.is_stopping and any(map(_may_return, remaining))
             if time.monotonic() > heard_at + (ABSENCE_TIMEOUT_S if may_return else ABSENCE_GRACE_S):
                 return
 
@@ -155,8 +155,9 @@ class Watch:
         self.cluster.channel.request(machine.key, request, reply, REQUEST_TIMEOUT_S)
 
 
-def _has_absent_machines(job: Job) -> bool:
-    return any(machine.peer in {job.info.keeper, *job.workers} for machine in job.absent)
+def _may_return(job: Job) -> bool:
+    peers = {job.info.keeper, *job.workers}
+    return any(each.peer in peers and why.cause is not Cause.REFUSED for each, why in job.absent.items())
 
 
 def _is_out_of_reach(job: Job) -> bool:

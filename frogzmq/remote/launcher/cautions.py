@@ -21,6 +21,9 @@ LARGE_PROJECT_FILES = 20_000
 MAX_IGNORED = 8  # that are named
 MAX_KEY_BYTES = 64 << 10
 
+MIN_SWEEP_DIRECTORIES = 3
+# Scripts often have their own --output, --env or --gpus.
+LAUNCH_OPTIONS = {"--detach", "--share", "--queue", "--sweep", "--rerun"}
 Report = Callable[[str], None]
 
 _CLUTTER = re.compile(  # of editors and development tools
@@ -43,14 +46,15 @@ _CREDENTIAL_PATHS = (
 )
 
 
-def about_arguments(arguments: Sequence[str], shipped: Shipped, report: Report) -> None:
-    names = {argument.partition("=")[0] for argument in arguments}
-    # Scripts often have their own --output or --env.
-    for option in sorted(names & {"--detach", "--share", "--queue", "--sweep", "--rerun"}):
+def about_options(arguments: Sequence[str], report: Report) -> None:
+    for option in sorted({argument.partition("=")[0] for argument in arguments} & LAUNCH_OPTIONS):
         report(
             f"warning: {option} follows the script, so it is passed to the script. If it is meant for "
             "`frogzmq run`, put it before the script."
         )
+
+
+def about_arguments(arguments: Sequence[str], shipped: Shipped, report: Report) -> None:
     for value in dict.fromkeys(argument.partition("=")[2] or argument for argument in arguments):
         if problem := _path_problem(value, shipped):
             report(f"warning: The argument {value} {problem}")
@@ -172,9 +176,14 @@ def _is_credential(root: str, path: str) -> bool:
 
 
 def about_earlier_results(directories: Iterable[str], report: Report) -> None:
-    for directory in directories:
+    """The many directories of a sweep get one warning for their parent."""
+    found = list(directories)
+    counts = Counter(map(posixpath.dirname, found))
+    parents = {parent for parent, count in counts.items() if parent and count >= MIN_SWEEP_DIRECTORIES}
+    for directory in [*sorted(parents), *(each for each in found if posixpath.dirname(each) not in parents)]:
         report(
-            f"warning: {directory} has the results of another job, and is shipped with the working "
+            f"warning: {directory} has the results of "
+            f"{'other jobs' if directory in parents else 'another job'}, and is shipped with the working "
             f"directory. To leave it out, add /{directory}/ to .gitignore. If the script reads it, add "
             f"--share {quote(directory)}."
         )

@@ -124,6 +124,8 @@ def check_contents(
     found, links, output_files = lister.project(shipped, selection)
     search_path = ["." if request.module else str(PurePosixPath(script).parent), ".", "src"]
     search_path += [path for each in (local.editables if local else ()) for path in each.paths]
+    if not sweep:  # its command is checked before its lines are
+        cautions.about_options(request.arguments, report)
     cautions.about_arguments(request.arguments, shipped, report)
     cautions.about_variables(variables, env, shipped, report)
     cautions.about_links(selection.skipped_links, report)

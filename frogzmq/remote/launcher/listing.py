@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
-from frogzmq.remote.names import join_names
+from frogzmq.remote.names import join_names, quote, quote_job
 from frogzmq.text import list_some
 from frogzmq.wire.launch import JobState, JobStatus, Results, SweepLine, WorkerStatus
 
@@ -105,7 +105,8 @@ class Job:
             return not is_finished and len(self.known) < len(self.remembered)
         if self.entry is not None:
             return self.entry.state is JobState.RUNNING
-        is_waiting = self.state is JobState.QUEUED and self.absent_keeper is not None
+        keeper = self.absent_keeper  # one that refuses this machine has stopped its jobs
+        is_waiting = self.state is JobState.QUEUED and keeper and keeper[1].cause is not Cause.REFUSED
         return not is_waiting and not self.state.is_final
 
     @property
@@ -133,18 +134,29 @@ class Job:
         """Why no worker reports the job: it waits, has never started, or its machines are offline."""
         if self.statuses or (self.known and not self.is_unknown):
             return ""
-        silent = [
-            f"{machine.name} {why.clause}"
-            for machine, why in self.absent.items()
-            if machine.peer in self.workers
-        ]
+        silent = {machine: why for machine, why in self.absent.items() if machine.peer in self.workers}
         if self.has_ended or (self.entry and not self.is_unknown and not silent):
             return self.info.detail
+        keeper = None if self.entry else self.absent_keeper
+        for _, why in [*silent.items(), *filter(None, [keeper])]:
+            if why.cause is Cause.REFUSED:
+                return why.text
         if silent:
-            return f"It was sent to a worker that does not answer: {join_names(silent)}."
-        if keeper := None if self.entry else self.absent_keeper:
-            return f"Its keeper {keeper[0].name} {keeper[1].clause}. Queued jobs wait until it is back."
+            clauses = join_names(f"{machine.name} {why.clause}" for machine, why in silent.items())
+            return f"It was sent to a worker that does not answer: {clauses}."
+        if keeper:
+            name = keeper[0].name
+            return f"Its keeper {name} {keeper[1].clause}. Unless it has started there, it waits for {name}."
         return "Its workers no longer have it."
+
+    @property
+    def stop_advice(self) -> str:
+        """Sentences about how to end a job that has not ended."""
+        if self.statuses or not (keeper := self.absent_keeper):
+            return f"To end it, run `frogzmq stop {quote_job(self.full_name)}`."
+        name = keeper[0].name
+        forget = f"If that machine is gone for good, run `frogzmq forget {quote(name)}`."
+        return f"It can be stopped once {name} is back. {forget}"
 
     @property
     def furthest(self) -> JobStatus:

@@ -61,7 +61,6 @@ class Absence(NamedTuple):
         return {
             Cause.NO_WORKER: "runs no worker",
             Cause.OTHER_PROTOCOL: "has another version of frogzmq",
-            Cause.REFUSED: "refuses this machine",
         }.get(self.cause, "is offline")
 
     def __str__(self) -> str:

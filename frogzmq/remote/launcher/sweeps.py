@@ -8,8 +8,7 @@ from typing import NamedTuple, TypeAlias
 
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.listing import Job, Sweep
-from frogzmq.remote.names import quote, quote_job
-from frogzmq.text import list_some
+from frogzmq.remote.names import quote
 from frogzmq.wire.launch import JobState
 
 NUMBER = "{n}"
@@ -61,10 +60,7 @@ def select_reruns(choice: str, sweep: Sweep) -> list[int]:
                 "in --rerun failed."
             )
     if active := [number for number, job in sweep.lines.items() if number in numbers and job.is_active]:
-        raise ConfigError(
-            f"--rerun: These lines have not ended: {list_some(active)}. To end one, run `frogzmq stop "
-            f"{quote_job(sweep.lines[active[0]].full_name)}`."
-        )
+        raise ConfigError(f"--rerun: Line {active[0]} has not ended. {sweep.lines[active[0]].stop_advice}")
     return sorted(numbers)
 
 
@@ -87,16 +83,16 @@ def refuse_other_runs(used: Mapping[int, Line], earlier: Mapping[str, Job]) -> N
         earlier: The latest job for each output directory.
     """
     for number, line in used.items():
-        job = earlier.get(line.output)
-        if job is not None and job.is_active:
-            problem = "which has not ended. Stop it"
-        elif job is not None and job.info.arguments != line.arguments:
+        job = earlier[line.output]
+        if job.is_active:
+            problem = f"which has not ended. {job.stop_advice} Or"
+        elif job.info.arguments != line.arguments:
             problem = (
-                "which had other arguments. The script could resume from them. Move or delete the directory"
+                "which had other arguments. The script could resume from them. Move the directory away, or"
             )
         else:
             continue
         raise ConfigError(
             f"Line {number} would write to {line.output}, which is for the results of job {job.full_name}, "
-            f"{problem}, or choose another --output. Nothing was queued."
+            f"{problem} choose another --output. Nothing was queued."
         )

@@ -154,7 +154,7 @@ class Worker:
                 case launch.FilesRequest():
                     return self._export(request)
                 case launch.FetchedRequest():
-                    self._mark_fetched(request)
+                    self._mark_fetched(sender, request)
             return launch.Done()
 
     def _status(self, viewer: PeerId, request: launch.StatusRequest) -> launch.WorkerStatus:
@@ -342,9 +342,10 @@ class Worker:
             raise ConfigError(f"The worker on {self.name} has no such files of job {job.name}.")
         return job.export(request.wait_s, other_files=request.other_files)
 
-    def _mark_fetched(self, request: launch.FetchedRequest) -> None:
+    def _mark_fetched(self, sender: str, request: launch.FetchedRequest) -> None:
+        """A queued job's results stay for its launcher, which may be offline while others look at them."""
         job = self._find(request.id)
-        if job.results.must_be_kept:
+        if job.results.must_be_kept and (job.record.spec.keeper is None or sender == job.record.order.sender):
             job.record.fetched = Results.FETCHED if request.is_complete else Results.PARTLY_FETCHED
             job.save()
 
