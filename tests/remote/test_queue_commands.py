@@ -25,6 +25,7 @@ import argparse, os, pathlib, sys, time
 parser = argparse.ArgumentParser()
 parser.add_argument("--rate", default="")
 parser.add_argument("--out")
+parser.add_argument("--resume", action="store_true")
 args = parser.parse_args()
 shared = pathlib.Path(os.environ["SHARED"])
 with (shared / "starts").open("a") as file:
@@ -258,7 +259,7 @@ def test_a_line_resumes_only_from_the_results_of_the_same_arguments(site):
     assert "had other arguments" in site.run(*SWEEP, code=2)
     assert "--rerun follows the script" in site.run(*SWEEP, "--rerun", "failed", code=2)
     Path("rates.txt").write_text("--rate a\n--rate b\n--rate c\n")
-    site.run("--rerun", "2,3", *SWEEP)
+    site.run("--rerun", "2,3", *SWEEP, "--resume")
     data = Path("data/samples").read_text()
     models = [Path(f"runs/{number}/model").read_text() for number in (1, 2, 3)]
     assert models == ["a" + data, ("b" + data) * 2, "c" + data]

@@ -90,7 +90,7 @@ class JobDisplay:
         screen = self._screens.get(machine)
         if screen is None:
             screen = self._screens[machine] = RankScreen(
-                f"[{printable(machine)}]".ljust(self._name_width + 3)
+                f"[{printable(machine)}] ".ljust(self._name_width + 3)
             )
         screen.feed(data, time.monotonic())
         if reopened := screen.take_reopened():

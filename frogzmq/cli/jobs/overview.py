@@ -52,6 +52,8 @@ def show_jobs(runtime: Path | None, name: str = "", *, as_json: bool, everything
         return
     if launches:
         print_jobs(launches, everything=everything or named is not None)
+        if not _has_worker(answers):
+            note("No worker is reachable, so these are the states that this machine last saw.")
     elif _has_worker(answers):
         print("The workers have no jobs. Start one with `frogzmq run --on all SCRIPT`.")
     elif mismatches(answers):

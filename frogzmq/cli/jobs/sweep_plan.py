@@ -56,6 +56,7 @@ class SweepPlan:
         self._all_outputs = [line.output for line in self.lines.values() if line.output]
         if len(set(self._all_outputs)) < len(self._all_outputs):  # as with `{n}/../out`
             sweeps.require_own_outputs(self._all_outputs[0])
+        self._before: sweeps.Lines = {}  # the lines as they last ran, for --rerun
         self.id = secrets.token_hex(16)
         self._name = (options.name or launch_name(Path(self._file).name))[:SWEEP_NAME_CHARS]
 
@@ -78,19 +79,29 @@ class SweepPlan:
         if self._rerun is not None and not self._select_reruns(self._rerun, jobs, recorder.history, display):
             return False
         earlier = latest_jobs(records, jobs, self._root, self.outputs.shipped)
-        used = {}
+        conflicts = {}
         for number, line in self.lines.items():
-            if job := earlier.get(line.output):
-                is_corrected = self._rerun is not None and job.info.arguments != line.arguments
-                if job.has_ended and job.results is Results.UNFETCHED:
-                    _fetch_first(cluster, job, display, is_wanted=not is_corrected)
-                is_awaited = job.is_active or (job.results is Results.UNFETCHED and not is_corrected)
-                if is_awaited or any((self._root / line.output).glob("*")):
-                    used[number] = line
+            if (job := earlier.get(line.output)) and self._has_conflict(number, job, cluster, display):
+                conflicts[number] = job
         recorder.record(jobs)
-        sweeps.refuse_other_runs(used, earlier)
+        sweeps.refuse_other_runs(conflicts)
         self._warn(display)
         return True
+
+    def _has_conflict(self, number: int, job: Job, cluster: Cluster, display: JobDisplay) -> bool:
+        """Fetch the results of the previous ``job`` in a line's directory. Return whether they are in its way."""
+        line = self.lines[number]
+        is_rerun = job.info.sweep is not None and job.info.sweep.id == self.id
+        # A rerun may change what all lines have in common, for example to add the script's --resume.
+        is_same = (
+            self._text[number] == self._before.get(number)
+            if is_rerun
+            else job.info.arguments == line.arguments
+        )
+        if job.has_ended and job.results is Results.UNFETCHED:
+            _fetch_first(cluster, job, display, is_wanted=is_same or not is_rerun)
+        is_awaited = job.results is Results.UNFETCHED and not is_rerun
+        return job.is_active or (not is_same and (is_awaited or any((self._root / line.output).glob("*"))))
 
     def _select_reruns(self, choice: str, jobs: list[Job], history: History, display: JobDisplay) -> bool:
         origin = os.fspath(self._root), os.path.abspath(self._file)
@@ -105,7 +116,7 @@ class SweepPlan:
         sweeps.require_in_place(numbers, self._text, launch.lines, self._file)
         if not numbers:
             display.say(f"No line matches --rerun {choice}, so nothing was queued. {sweep}")
-        self.id, self._name = sweep.id, sweep.place.name
+        self.id, self._name, self._before = sweep.id, sweep.place.name, launch.lines
         self.lines = {number: self.lines[number] for number in numbers}
         return bool(numbers)
 

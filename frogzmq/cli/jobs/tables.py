@@ -86,7 +86,7 @@ def _best_line(sweep: Sweep) -> str:
         if finite := [pair for pair in values if math.isfinite(pair[0])]:
             value, number = min(finite)
             what = "last loss" if name == LOSS else "eval loss"
-            return f" Line {number} has finished with the lowest {what}, {_number(value)}." * (
+            return f" Of the finished lines, line {number} has the lowest {what}: {_number(value)}." * (
                 len(values) > 1
             )
     return ""

@@ -75,24 +75,18 @@ def require_in_place(numbers: Collection[int], lines: Lines, before: Lines, file
         raise ConfigError(f"--rerun: Line {missing[0]} of {file} has no arguments. {advice}")
 
 
-def refuse_other_runs(used: Mapping[int, Line], earlier: Mapping[str, Job]) -> None:
-    """Refuse lines that would resume from the results of other arguments, and train with those settings.
-
-    Args:
-        used: The lines whose output directories have files or are awaited.
-        earlier: The latest job for each output directory.
-    """
-    for number, line in used.items():
-        job = earlier[line.output]
+def refuse_other_runs(conflicts: Mapping[int, Job]) -> None:
+    """Refuse lines whose output directories are those of the given jobs, from which they could resume."""
+    for number, job in conflicts.items():
         if job.is_active:
             problem = f"which has not ended. {job.stop_advice} Or"
-        elif job.info.arguments != line.arguments:
-            problem = (
-                "which had other arguments. The script could resume from them. Move the directory away, or"
-            )
         else:
-            continue
+            problem = (
+                "which had other arguments. The script could resume that run. Move the directory away, or"
+            )
+        others = list_some([each for each in conflicts if each != number])
+        also = f" The same applies to these lines: {others}." * bool(others)
         raise ConfigError(
-            f"Line {number} would write to {line.output}, which is for the results of job {job.full_name}, "
-            f"{problem} choose another --output. Nothing was queued."
+            f"Line {number} would write to {job.info.output}, which is for the results of job "
+            f"{job.full_name}, {problem} choose another --output.{also} Nothing was queued."
         )
