@@ -109,6 +109,7 @@ def test_a_worker_keeps_its_settings_jobs_and_logs(stored: Path) -> None:
     for name, text in OUTPUT_FILES.items():
         (output / name).write_bytes(text)
     resources = Resources(directory, stored, {})
+    resources.devices = list  # counting them would start a process
     context = JobContext(resources, threading.Condition(), Mock(), Mock(), Mock())
     with resources.store:
         worker = Worker(directory, keys, policy, context)

@@ -89,7 +89,7 @@ class SweepPlan:
         return True
 
     def _has_conflict(self, number: int, job: Job, cluster: Cluster, display: JobDisplay) -> bool:
-        """Fetch the results of the previous ``job`` in a line's directory. Return whether they are in its way."""
+        """Fetch the results of the previous ``job`` in a line's directory. Return whether they conflict."""
         line = self.lines[number]
         is_rerun = job.info.sweep is not None and job.info.sweep.id == self.id
         # A rerun may change what all lines have in common, for example to add the script's --resume.

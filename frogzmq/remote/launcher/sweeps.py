@@ -9,6 +9,7 @@ from typing import NamedTuple, TypeAlias
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.listing import Job, Sweep
 from frogzmq.remote.names import quote
+from frogzmq.text import list_some
 from frogzmq.wire.launch import JobState
 
 NUMBER = "{n}"
