@@ -77,6 +77,7 @@ def test_the_keeper_is_another_machine_with_space_even_if_it_is_busy_or_paused()
     answers = {here: worker(), A: worker(no_space="It is full."), B: busy, C: OFFLINE}
     placement = place_in_queue(answers, Demand(False, False, (4, 4)), "laptop", jobs=1)
     assert (placement.keeper, set(placement.addressed)) == (B, {here, A, B, C})
+    assert "0-first (this machine) may take jobs too" in placement.notes[-1]
     assert place_in_queue({here: worker(), C: OFFLINE}, Demand(False, False), "laptop", jobs=1).keeper == here
     with pytest.raises(ConfigError, match="needs a worker that stores it"):
         place_in_queue({C: OFFLINE}, Demand(False, True), "laptop", jobs=1)

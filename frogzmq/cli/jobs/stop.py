@@ -63,15 +63,15 @@ def stop(
         me = cluster.calls.me.peer
         survey = Survey(cluster, cluster.machines)
         find = partial(_find_on_workers, name, me, History(state_dir(cluster.calls.directory)).runs())
-        answers = survey.of_connected(WORKER_SURVEY_S, wait_for_links=False)
-        job = find(answers)
+        find_reported = partial(_find_on_workers, name, me, [])  # a team comes before the history
+        job = find_reported(survey.of_connected(WORKER_SURVEY_S, wait_for_links=False))
         if job is None or not job.is_active:
             try:
                 if force:
                     raise _TeamNotFound("--force applies only to jobs that were started with --on.")
                 with closing(Client(directory)) as client:
-                    stopper = TeamStopper(client, _find_team(client, name, lambda: find(survey.answers())))
-                    return 0 if stopper.run(timeout_s) else EXIT_CHECK_FAILED
+                    team = _find_team(client, name, lambda: find_reported(survey.answers()))
+                    return 0 if TeamStopper(client, team).run(timeout_s) else EXIT_CHECK_FAILED
             except ConfigError as error:
                 answers = survey.of_connected()
                 job = find(answers)
@@ -81,8 +81,10 @@ def stop(
                     raise ConfigError(_explain_not_found(name, answers, error, force=force)) from None
         job = find(survey.of_connected()) or job
         if not job.is_active and not _may_run_offline(job):
-            ended = f"{job} All its lines have" if isinstance(job, Sweep) else f"Job {job.full_name} has"
-            _print(f"{ended} already ended{'' if isinstance(job, Sweep) else f' ({job.label})'}.")
+            if isinstance(job, Sweep):
+                _print(f"{job} All its lines have already ended.")
+            else:
+                _print(f"Job {job.full_name} has already ended ({job.label}).")
             return 0
         from frogzmq.cli.jobs.manage import confirm_owner, stop_job, stop_queued
 

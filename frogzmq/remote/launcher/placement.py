@@ -145,6 +145,11 @@ def place_in_queue(
         f"{machine} {'can take jobs later' if machine in offline else 'does not take part'}: {reason}"
         for machine, reason in reasons.items()
     ]
+    notes += [
+        f"{machine} may take jobs too. If it will go offline, pause its worker first."
+        for machine, status in workers.items()
+        if machine.is_local and machine != keeper and machine not in too_small and not status.unavailable
+    ]
     return QueuePlacement(
         keeper, [each for each in addressed if each not in too_small][: limits.JOB_WORKERS], notes
     )
