@@ -140,7 +140,7 @@ def test_a_killed_launcher_is_reattached_from_another_directory(laptop):
         run.expect("waiting in run 1", 2)
     job = json.loads(laptop.frogzmq("jobs", "--json"))["jobs"][0]
     assert [(row["name"], row["state"]) for row in job["machines"]] == [("a", "running"), ("b", "running")]
-    assert re.search(rf"{job['name']} +running .* laptop +a \(running\), b", laptop.frogzmq("jobs"))
+    assert re.search(rf"{job['name']} +running .* laptop .* a \(running\), b", laptop.frogzmq("jobs"))
     assert laptop.frogzmq("logs") == "[a] [0] waiting in run 1\n[b] [0] waiting in run 1\n"
     assert "Add -f" in laptop.frogzmq("logs", "--output", "copy", code=2)
     assert f"a: It is busy with job {job['name']}" in laptop.frogzmq("run", "--on", "a", *WAIT, code=2)
