@@ -69,33 +69,23 @@ class CheckoutCache:
     def lock(self, digest: str, on_wait: Callable[[], None] = lambda: None) -> Iterator[None]:
         """Keep other jobs from creating, copying or moving the checkouts of ``digest``.
 
-        Do not download inside this block, because a job that has ended needs the lock to return its data.
+        Do not download lent data inside this block, because a job that has ended needs the lock to return it.
         """
         with self._key_locks.hold(_key(digest), on_wait):
             yield
 
     def get(self, digest: str, name: str, downloader: Downloader, *, read_only: bool = True) -> Path:
         """Return an intact checkout that jobs can share, fetching it if necessary. Call it in ``reserve``."""
-
-        def attempt() -> Path:
-            with self.lock(digest, partial(downloader.wait_for_other_job, name)):
-                return self.find_or_create(digest, name, downloader, read_only=read_only)
-
-        return downloader.use([digest], name, attempt)
+        write = partial(downloader.fetch_and_checkout, digest, name, writable=not read_only)
+        with self.lock(digest, lambda: downloader.wait_for_other_job(name)):
+            return self.find_or_create(digest, write, read_only=read_only)
 
     def find_or_create(
-        self,
-        digest: str,
-        name: str,
-        downloader: Downloader,
-        *,
-        read_only: bool,
-        entries: Sequence[FileEntry] = (),
+        self, digest: str, write: Callable[..., None], *, read_only: bool, entries: Sequence[FileEntry] = ()
     ) -> Path:
         """Return an intact checkout that is not borrowed. Call this inside ``reserve`` and ``lock``.
 
-        Raises:
-            MissingChunks: If the content has to be fetched first.
+        If there is none, ``write(path, make_space=...)`` creates it.
         """
         outdated = []
         for entry in self.directory.glob(f"{_key(digest)}*"):
@@ -104,7 +94,7 @@ class CheckoutCache:
                     break
                 outdated.append(entry)
         else:
-            entry = self._create(digest, name, downloader, read_only)
+            entry = self._create(digest, write)
         os.utime(entry)
         with self._lock:
             if not read_only or self._users[_key(digest)] <= 1:  # other jobs read a model where it is
@@ -112,14 +102,11 @@ class CheckoutCache:
                     files.remove_tree(each)
         return entry / CONTENT
 
-    def _create(self, digest: str, name: str, downloader: Downloader, read_only: bool) -> Path:
-        self._store.check(digest)
-        size = downloader.require(digest).size
+    def _create(self, digest: str, write: Callable[..., None]) -> Path:
         entry = self.directory / f"{_key(digest)}-{secrets.token_hex(3)}"
         entry.mkdir(parents=True)
         try:
-            self._evict(size)
-            downloader.write(digest, name, entry / CONTENT, is_cached=True, read_only=read_only)
+            write(entry / CONTENT, make_space=self._evict)
         except BaseException:
             with self._lock:
                 files.remove_tree(entry)

@@ -92,6 +92,24 @@ class Downloader:
                     cancel=self.cancel,
                 )
 
+    def fetch_and_checkout(
+        self, digest: str, name: str, dest: Path, *, writable: bool, make_space: Callable[[int], None]
+    ) -> None:
+        """Like ``checkout``, but fetch the content if necessary."""
+        self.use(
+            [digest],
+            name,
+            lambda: self.checkout(digest, name, dest, writable=writable, make_space=make_space),
+        )
+
+    def checkout(
+        self, digest: str, name: str, dest: Path, *, writable: bool, make_space: Callable[[int], None]
+    ) -> None:
+        """Write content into a cache, or raise ``MissingChunks``. ``make_space`` is given its size first."""
+        self.store.check(digest)
+        make_space(self.require(digest).size)
+        self.write(digest, name, dest, is_cached=True, read_only=not writable)
+
     def write(self, digest: str, name: str, dest: Path, *, is_cached: bool, read_only: bool = False) -> None:
         """Write content that is in the store. The store refers to a cached checkout, instead of a copy."""
 

@@ -88,8 +88,9 @@ class Loan:
         files.remove_tree(path)  # an unfinished copy
         snapshot = self._snapshot
         self._tree = self._tree or Tree.read(self._store, snapshot)  # a long listing is parsed only once
+        write = partial(downloader.checkout, snapshot.content, self._name, writable=True)
         content = self._cache.find_or_create(
-            snapshot.content, self._name, downloader, read_only=False, entries=self._tree.entries
+            snapshot.content, write, read_only=False, entries=self._tree.entries
         )
         if failed := self._cache.restore(content, snapshot, self._tree):
             note(f"Warning: This system cannot create these links in {self._name}: {join_names(failed)}.")
