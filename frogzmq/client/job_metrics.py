@@ -48,9 +48,9 @@ class MetricsFile:
         self._step, self._has_new_step = step, True
 
     def record_metrics(self, step: int, values: Mapping[str, float]) -> None:
-        for given, value in values.items():
-            name = printable(given)[: limits.METRIC_NAME_CHARS]
-            if self._has_room_for(name):
+        for logged_name, value in values.items():
+            name = printable(logged_name)[: limits.METRIC_NAME_CHARS]
+            if self._can_track(name):
                 self._unsaved.add(name)
                 self._latest[name] = encode_value(float(value))
                 self._curves.setdefault(name, _new_curve(name)).add_value(step, float(value))
@@ -68,7 +68,7 @@ class MetricsFile:
             finally:
                 os.close(lock)
 
-    def _has_room_for(self, name: str) -> bool:
+    def _can_track(self, name: str) -> bool:
         return name in self._curves or len(self._curves) < MAX_METRICS
 
     def _merge(self, stored: JobMetrics) -> None:
@@ -81,7 +81,7 @@ class MetricsFile:
             self._step = max(stored.step or 0, self._step or 0) if self._has_new_step else stored.step
         for name, value in stored.latest.items():
             points = stored.curves.get(name)
-            if not points or points == seen.curves.get(name) or not self._has_room_for(name):
+            if not points or points == seen.curves.get(name) or not self._can_track(name):
                 continue
             if name not in self._unsaved or points[-1][0] > self._curves[name].points[-1][0]:
                 self._latest[name] = value

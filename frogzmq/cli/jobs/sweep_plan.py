@@ -122,10 +122,10 @@ class SweepPlan:
 
     def _warn(self, display: JobDisplay) -> None:
         number, line = next(iter(self.lines.items()))
-        given = [*self._command.arguments, *self._command.env, *self._text[number]]
+        patterns = [*self._command.arguments, *self._command.env, *self._text[number]]
         if not line.output:
             display.say("The sweep has no --output, so only its logs and metrics come back.")
-        elif not any(sweeps.NUMBER in each or line.output in each for each in given):
+        elif not any(sweeps.NUMBER in each or line.output in each for each in patterns):
             display.say(
                 f"warning: No argument has {sweeps.NUMBER}, so the script cannot know that line {number} has "
                 f"to write to {line.output}. Pass the value of --output to the script too."

@@ -70,11 +70,11 @@ class Watch:
         self._stop = StopOrder(id=info.id)
         self._delivered: set[tuple[str, str, frozenset[str]]] = set()  # stops, by job, machine and workers
         self._due_at = -math.inf
-        self._said = ""
+        self._shown_reason = ""
 
     def rounds(self, pause_per_job_s: float = 0.0) -> Iterator[list[Job]]:
         """Yield the jobs after each poll. This ends if no machine has reported an active one for too long."""
-        heard_at = time.monotonic()
+        last_seen_at = time.monotonic()
         while True:
             while time.monotonic() < self._due_at and not self.interrupts:
                 time.sleep(TICK_S)
@@ -87,16 +87,16 @@ class Watch:
             yield self.jobs
             remaining = [job for job in self.jobs if not job.has_ended]
             if not all(map(_is_out_of_reach, remaining)):
-                heard_at = time.monotonic()
+                last_seen_at = time.monotonic()
             may_return = not self.is_stopping and any(map(_may_return, remaining))
-            if time.monotonic() > heard_at + (ABSENCE_TIMEOUT_S if may_return else ABSENCE_GRACE_S):
+            if time.monotonic() > last_seen_at + (ABSENCE_TIMEOUT_S if may_return else ABSENCE_GRACE_S):
                 return
 
     def explain(self, reason: str) -> None:
         """Print why nothing runs, if that has changed."""
-        if reason and reason != self._said:
+        if reason and reason != self._shown_reason:
             self.display.say(reason)
-        self._said = reason
+        self._shown_reason = reason
 
     def stop(self, *, force: bool, reason: str = "") -> None:
         self.is_stopping = True

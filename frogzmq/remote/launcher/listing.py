@@ -155,7 +155,7 @@ class Job:
         if self.statuses or not (keeper := self.absent_keeper):
             return f"To end it, run `frogzmq stop {quote_job(self.full_name)}`."
         name = keeper[0].name
-        forget = f"If that machine is gone for good, run `frogzmq forget {quote(name)}`."
+        forget = f"If that machine is permanently gone, run `frogzmq forget {quote(name)}`."
         return f"It can be stopped once {name} is back. {forget}"
 
     @property

@@ -134,7 +134,9 @@ def place_in_queue(
         problem = f"--nnodes asks for {needed} machines, but only {count}" if count else "No worker"
         raise ConfigError(f"{problem} can run the job.{_lines(unable)}")
     full = {
-        machine: text for machine, each in workers.items() if (text := each.no_space or _no_room(each, jobs))
+        machine: text
+        for machine, each in workers.items()
+        if (text := each.no_space or _queue_full(each, jobs))
     }
     keepers = [machine for machine in workers if machine not in full and machine not in too_small]
     if not keepers:
@@ -155,7 +157,7 @@ def place_in_queue(
     )
 
 
-def _no_room(keeper: WorkerStatus, jobs: int) -> str:
+def _queue_full(keeper: WorkerStatus, jobs: int) -> str:
     waiting = sum(entry.state is JobState.QUEUED for entry in keeper.queue)
     is_full = waiting + jobs > limits.QUEUED_JOBS
     return f"Its queue has {waiting:,} jobs, and the limit is {limits.QUEUED_JOBS:,}." * is_full
