@@ -78,7 +78,7 @@ team = frogzmq.Team(model, optimizer, checkpoint="out")
 for x, y in team.batches(data, 4, steps=10**9):
     update(team, x, y)
     saw(team.step + 1, loss=team.loss)
-    time.sleep(0.05)
+    time.sleep(team.step / 100)  # The test would time out before step 256, where points are merged.
 """
 FRAMEWORKS = {
     "transformers": """
