@@ -153,6 +153,9 @@ def train_with_a_shared_scaler(enabled):
 
 
 def test_a_shared_scaler_that_one_member_has_disabled_is_refused_with_advice(scripted):
-    first, second = scripted.run(*(partial(train_with_a_shared_scaler, each) for each in (True, False)))
+    (first,) = scripted.start(partial(train_with_a_shared_scaler, True))
+    scripted.run_to(1)  # a team that has finished refuses nobody
+    second = scripted.join(partial(train_with_a_shared_scaler, False))
+    scripted.finish()
     assert first.error is None
     assert "(to use a GradScaler on only some members, do not pass it to Team)" in second.error
