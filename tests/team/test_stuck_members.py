@@ -74,8 +74,10 @@ def check_drop_and_rejoin(scripted, script, stuck_in, reason, after_s):
     assert reason in healthy.log
     assert steps_of(healthy)[-1].size == 1
     stuck.release()
-    scripted.run_until(lambda: f"{stuck} joined" in healthy.log.partition(reason)[2])
+    stuck.set_limit(12)  # it may first have to finish the step in which it was stuck
+    scripted.catch_up(stuck)
     scripted.finish()
+    assert f"{stuck} joined" in healthy.log.partition(reason)[2]
     result = check_finished(healthy, stuck)
     if script.keywords.get("exchange", "exact") == "exact":
         check_equals_single_process(result, global_batches(healthy))
