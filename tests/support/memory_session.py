@@ -162,11 +162,15 @@ class MemorySession(TeamSession):
         self._on_heartbeat(message)
         self.heartbeats[message.beat.pid] = message.beat
 
+    @property
+    def has_seen_the_others(self) -> bool:
+        """Whether it has a heartbeat from every member that it reaches and that is not suspended."""
+        others = self._network.reached_by(self)
+        return all(each.pid in self.heartbeats or not each.running.is_set() for each in others)
+
     def receive(self, timeout_s: float) -> None:
-        if not (self._discovery_s or self._expects_more()):
-            others = self._network.reached_by(self)
-            if all(each.pid in self.heartbeats or not each.running.is_set() for each in others):
-                self._discovery_s = TIMEOUTS.discovery_s
+        if not (self._discovery_s or self._expects_more()) and self.has_seen_the_others:
+            self._discovery_s = TIMEOUTS.discovery_s
         messages = []
         with suppress(queue.Empty):
             messages.append(self._inbox.get(timeout=timeout_s))

@@ -183,6 +183,16 @@ class ScriptedMember:
     def has_connected(self) -> bool:
         return any(session.is_open for session in self.sessions)
 
+    @property
+    def is_starting(self) -> bool:
+        """Whether it is running, but has yet to connect or to see the other members."""
+        if self.has_exited or self.is_held:
+            return False
+        if not self.has_connected:
+            return True
+        session = self.sessions[-1]
+        return session.running.is_set() and not (session.departure or session.has_seen_the_others)
+
     def _exit_if_killed(self) -> None:
         if self.was_killed:
             raise Killed
@@ -321,7 +331,8 @@ class ScriptedTeam:
     ) -> None:
         """Advance the clock until ``condition`` holds, while ``running`` run up to the step ``limit``.
 
-        All members notice each second that passes.
+        All members notice each second that passes. The clock waits for members that are starting, because
+        their discovery would otherwise end before they had seen each other.
         """
         for member in running:
             member.set_limit(limit)
@@ -329,6 +340,8 @@ class ScriptedTeam:
         def advance_unless_met() -> bool:
             if condition():
                 return True
+            if any(member.is_starting for member in self.all):
+                return False
             self.network.advanced_s += CLOCK_STEP_S
             for _ in range(3):  # the members notice the time, send heartbeats, and handle those of the others
                 self._deliver(lambda session: None)
