@@ -41,6 +41,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         help="repeat timing-dependent tests many times to find rare failures",
     )
     parser.addoption("--cold-start", action="store_true", help="start a new interpreter for every process")
+    parser.addoption("--stall", metavar="MACHINES", help="pause these scripted members at random, such as bc")
 
 
 def pytest_configure(config: pytest.Config) -> None:

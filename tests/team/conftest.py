@@ -14,6 +14,7 @@ from support.fleet import Fleet, PeerProcess
 from support.members import Members
 from support.memory_session import TIMEOUTS, MemoryNetwork, MemorySession
 from support.scripted import ScriptedTeam, scripted_team
+from support.stalls import stall_members
 
 from frogzmq.team.context import TeamContext, use_context
 from frogzmq.team.data import inspection
@@ -31,7 +32,9 @@ def no_peer(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Monkey
 
 
 @pytest.fixture
-def scripted(no_peer: None) -> Iterator[ScriptedTeam]:
+def scripted(no_peer, pytestconfig, monkeypatch) -> Iterator[ScriptedTeam]:
+    if machines := pytestconfig.getoption("--stall"):
+        stall_members(machines, monkeypatch)
     with scripted_team() as team:
         yield team
 
