@@ -56,7 +56,7 @@ def line(number, state, attempt=1, **fields):
         ({A: worker(), B: worker()}, {}, "unknown", "no longer have it"),
     ],
 )
-def test_the_reports_and_the_history_give_one_state(answers, remembered, label, reason):
+def test_the_reports_and_the_history_combine_into_one_state(answers, remembered, label, reason):
     [job] = list_jobs(answers, [Run(queued(QUEUED), remembered)])
     assert job.label == label
     assert reason in job.reason

@@ -25,7 +25,7 @@ from frogzmq.wire.launch import JobSpec, JobState, JobStatus
 FIRST_JOB_S, LAST_JOB_S, LAST_FAULT_S, DEADLINE_S = 3.0, 50.0, 80.0, 1000.0
 RENDEZVOUS_S = 60.0
 START_S = 10.0  # from the moment at which a job's workers are free
-NOTICE_S = 6.0  # for all workers to hear of a new job or machine
+NOTICE_S = 6.0  # for all workers to discover a new job or machine
 MAX_ROUNDS = 40  # of one worker in 10 s
 
 
@@ -207,7 +207,7 @@ class Observer(QueueWorld):
         for job in sorted(self.jobs.values(), key=lambda job: job.number):
             if not job.number or job.is_stopped or job.has_formed or not self._is_possible(job):
                 continue
-            free = [each for each in job.able if each not in taken and _has_room(each, job.spec.gpus)]
+            free = [each for each in job.able if each not in taken and _has_capacity(each, job.spec.gpus)]
             can_start = job.assigned is not None or len(free) >= job.spec.min_nodes
             job.could_start_at = min(job.could_start_at, now) if can_start else math.inf
             self.slowest_start_s = max(self.slowest_start_s, now - job.could_start_at + 1)
@@ -238,7 +238,7 @@ class Observer(QueueWorld):
         self.seen["queued for several machines, with faults"] += spec.min_nodes > 1 and not self.is_calm
 
 
-def _has_room(machine: Machine, gpus: int) -> bool:
+def _has_capacity(machine: Machine, gpus: int) -> bool:
     used = [each.record.spec.gpus for each in machine.worker.active]
     return not used or (all([gpus, *used]) and sum(used) + gpus <= len(machine.devices))
 

@@ -301,7 +301,7 @@ class QueueWorld(World):
 
     # ----------------------------------------------------------------------------------- the observers
     def on_poll(self, keeper: Machine, asker: Machine, request: Any, reply: OrdersReply) -> None:
-        """Called with every reply to a worker, even one that is lost or that it gives to itself."""
+        """Called with every reply to a worker, even one that is lost or that it sends to itself."""
 
     def on_handled(self, machine: Machine, request: Any, reply: Any) -> None:
         """Called with every request that arrives, and its reply or error."""

@@ -154,7 +154,7 @@ def train_with_a_shared_scaler(enabled):
 
 def test_a_shared_scaler_that_one_member_has_disabled_is_refused_with_advice(scripted):
     (first,) = scripted.start(partial(train_with_a_shared_scaler, True))
-    scripted.run_to(1)  # a team that has finished refuses nobody
+    scripted.run_to(1)  # a new member is not compared with a team that has finished
     second = scripted.join(partial(train_with_a_shared_scaler, False))
     scripted.finish()
     assert first.error is None

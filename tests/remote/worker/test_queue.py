@@ -188,7 +188,7 @@ def test_an_elastic_job_survives_a_pause_that_follows_the_claim(world):
     assert (a.status(spec).state, b.status(spec).state) == (JobState.RUNNING, JobState.PAUSED)
 
 
-def test_an_elastic_job_gives_up_on_a_worker_that_has_taken_another_job(world):
+def test_an_elastic_job_times_out_if_its_worker_has_taken_another_job(world):
     a, b, _ = world.workers
     spec = enqueue(world, a, [a, b], min_nodes=2, max_nodes=2)
     poll(b, a, rounds=2)
@@ -263,7 +263,7 @@ def test_a_job_on_the_keeper_cannot_damage_the_data_of_later_jobs(world, was_cac
         finish(a)
 
 
-def test_a_full_queue_refuses_a_whole_request_and_makes_room_by_forgetting_ended_jobs(world, monkeypatch):
+def test_a_full_queue_refuses_a_whole_request_and_frees_capacity_by_dropping_ended_jobs(world, monkeypatch):
     monkeypatch.setattr(limits, "QUEUED_JOBS", 3)
     a, _, _ = world.workers
     first, second = enqueue(world, a), enqueue(world, a)
