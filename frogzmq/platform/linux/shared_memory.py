@@ -41,5 +41,9 @@ def available_memory() -> int:
     with suppress(OSError, ValueError):  # cgroup v2. The file contains "max" if there is no limit.
         cgroup = Path("/sys/fs/cgroup")
         limit = int((cgroup / "memory.max").read_text("ascii"))
-        limits.append(max(0, limit - int((cgroup / "memory.current").read_text("ascii"))))
+        used = int((cgroup / "memory.current").read_text("ascii"))
+        # Like MemAvailable, this counts the page cache as available. A download can fill the limit with it.
+        counters = dict(line.split() for line in (cgroup / "memory.stat").read_text("ascii").splitlines())
+        cached = int(counters.get("active_file", 0)) + int(counters.get("inactive_file", 0))
+        limits.append(max(0, limit - used + cached))
     return min(limits)
