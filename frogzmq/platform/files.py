@@ -8,6 +8,7 @@ user, the system and administrators. All functions raise ``OSError`` on failure.
 from __future__ import annotations
 
 import errno
+import io
 import os
 import re
 import shutil
@@ -32,9 +33,11 @@ LOCK_POLL_INTERVAL_S = 0.005
 BUSY_TIMEOUT_S = 5.0  # how long to wait for readers and virus scanners to close a file on Windows
 BUSY_POLL_INTERVAL_S = 0.01
 MAX_SINGLE_SYNCS = 256  # flushing more files one by one is slower than flushing their whole file system
+DIRECT_READ_ALIGNMENT = 4096  # of the offset, the size and the buffer, after ``bypass_cache``
 MAX_PATH_CHARS = 259  # on Windows, unless long paths are enabled
 MAX_DIRECTORY_CHARS = 247
 
+_MAX_READ_BYTES = 1 << 30  # macOS and Windows refuse 2 GiB
 _ERROR_FILENAME_EXCED_RANGE = 206
 _HAS_RESERVED_NAMES = sys.platform == "win32"
 _RESERVED_NAME = re.compile(
@@ -102,6 +105,28 @@ def read_at(fd: int, size: int, offset: int) -> bytes:
     """Read up to ``size`` bytes at ``offset``. This moves the file position."""
     os.lseek(fd, offset, os.SEEK_SET)
     return os.read(fd, size)
+
+
+def read_into(fd: int, buffer: memoryview, offset: int) -> int:
+    """Read at ``offset`` without a copy, and return the number of bytes. It may not fill the buffer."""
+    buffer = buffer[:_MAX_READ_BYTES]
+    if sys.platform != "win32":
+        return os.preadv(fd, [buffer], offset)
+    else:
+        os.lseek(fd, offset, os.SEEK_SET)
+        with io.FileIO(fd, closefd=False) as file:
+            return file.readinto(buffer) or 0
+
+
+def bypass_cache(fd: int) -> None:
+    """Make further reads go directly from the disk to their buffers, if the system supports that.
+
+    That is faster for a file that is larger than the page cache, and leaves the cache to other programs.
+    """
+    if sys.platform == "linux" and not PORTABLE:
+        from frogzmq.platform.linux.files import enable_direct_io
+
+        enable_direct_io(fd, DIRECT_READ_ALIGNMENT)
 
 
 def write_at(fd: int, data: bytes | memoryview, offset: int) -> None:

@@ -89,6 +89,20 @@ class Accelerator:
             return False
         return True
 
+    @property
+    def shares_host_memory(self) -> bool:
+        """Whether the device's tensors are in the machine's RAM, as on Apple silicon."""
+        return self.device.type == "mps"
+
+    def free_memory(self) -> int | None:
+        """Return the bytes that this process could still allocate, or None if the device does not say."""
+        module: Any = torch.get_device_module(self.device)
+        try:
+            cached = module.memory_reserved(self.device) - module.memory_allocated(self.device)
+            return int(module.mem_get_info(self.device)[0] + cached)
+        except (AttributeError, RuntimeError):
+            return None
+
     def select(self) -> AbstractContextManager[object]:
         """Make this the current device for the duration of a block.
 

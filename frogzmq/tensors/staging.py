@@ -8,6 +8,8 @@ Host tensors are always allocated with ``device="cpu"``, because the script may 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
 from torch import Tensor
 
@@ -104,6 +106,37 @@ class HostTransfer:
         if self._done is not None:
             self._done.synchronize()
         return self._staged
+
+
+class DeviceTransfer:
+    """A copy of host tensors to new tensors on an asynchronous accelerator, which another thread carries out.
+
+    Create it in the thread that will use the tensors. They then belong to that thread's stream, so the
+    allocator does not reuse their memory while its kernels read them.
+    """
+
+    def __init__(self, layouts: Sequence[tuple[torch.Size, torch.dtype]], device: torch.device) -> None:
+        self._device = device
+        with torch.inference_mode(False):
+            self._targets = [torch.empty(shape, dtype=dtype, device=device) for shape, dtype in layouts]
+        self._is_free = accelerator_of(device).record_event()
+
+    def wait_for_memory(self) -> None:
+        """Wait for the kernels that may still use the new tensors' memory. ``run`` does not require this."""
+        self._is_free.synchronize()
+
+    def run(self, sources: Sequence[Tensor]) -> list[Tensor]:
+        """Copy the tensors and wait, so that any stream may use the results."""
+        staged = []  # each must live until its copy is done
+        done = None
+        try:
+            for target, source in zip(self._targets, sources, strict=True):
+                staged.append(_empty_on_host(target).copy_(source))
+                done = _start_copy(target, staged[-1], self._device, self._is_free)
+        finally:
+            if done is not None:
+                done.synchronize()
+        return self._targets
 
 
 class OutputStaging:
