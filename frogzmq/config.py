@@ -104,6 +104,12 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "integration then resumes from its checkpoint.",
         "off",
     ),
+    "FROGZMQ_MAX_MEMORY": (
+        "The memory that `load_model` may use for weights on this machine: one size for the training device, "
+        "such as `8GiB`, or sizes by GPU index and `cpu`, such as `0=8GiB,cpu=24GiB`. If the script also "
+        "passes `max_memory`, the lower limit applies.",
+        "a part of the free memory",
+    ),
     "FROGZMQ_PLATFORM": (
         "Set to `portable` to use the implementation for macOS and Windows on Linux too. It is slower, and "
         "exists on Linux for testing. The peer and its ranks must use the same value.",
@@ -120,6 +126,7 @@ QUEUED_JOB_VARIABLE = "FROGZMQ_QUEUED_JOB"
 SWEEP_LINE_VARIABLE = "FROGZMQ_SWEEP_LINE"
 JOB_OUTPUT_VARIABLE = "FROGZMQ_JOB_OUTPUT"
 RESTARTED_VARIABLE = "FROGZMQ_RESTARTED"
+MAX_MEMORY_VARIABLE = "FROGZMQ_MAX_MEMORY"
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 Encryption = Literal["full", "control", "off"]

@@ -1,0 +1,97 @@
+"""The memory that a model's weights may use: what the user allows, or a part of what is free."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeAlias
+
+import torch
+
+from frogzmq.config import MAX_MEMORY_VARIABLE, as_bytes, environment
+from frogzmq.errors import ConfigError
+from frogzmq.platform.shared_memory import available_memory
+from frogzmq.streaming.placement import Budgets
+from frogzmq.tensors.accelerator import accelerator_of
+
+# Fractions of the free memory. The rest is left for activations, the adapter and the optimizer. A model that
+# has to be streamed is large, so it needs more for those, and gains little from each resident block.
+WHOLE_FRACTION = 0.7
+STREAMED_FRACTION = 0.5
+RAM_FRACTION = 0.7
+
+MaxMemory: TypeAlias = Mapping[int | str, int | str] | int | str | None
+"""Sizes by GPU index or ``"cpu"``, the same as text (``"0=10GiB,cpu=24GiB"``), or one size for the device."""
+
+_TRAINING_DEVICE = ""
+_DEVICE_TYPES = ("cpu", "disk", "mps")  # the names that Transformers accepts besides indices
+
+
+def _size(value: object, source: str) -> int:
+    try:
+        size = as_bytes(value)
+    except ValueError:
+        size = None
+    if isinstance(size, bool) or not isinstance(size, int | float) or not 0 <= size < 1 << 63:
+        raise ConfigError(
+            f"{source}: {value!r} is not a size. Use a number of bytes, or a size like '10GiB'."
+        )
+    return int(size)
+
+
+def _parse(limits: MaxMemory, source: str) -> dict[str, int]:
+    """Return sizes by ``"cpu"``, by index, or by ``_TRAINING_DEVICE``."""
+    if limits is None or limits == "":
+        return {}
+    if isinstance(limits, Mapping):
+        pairs = [(str(key), value) for key, value in limits.items()]
+    elif isinstance(limits, str) and "=" in limits:
+        pairs = [(key, value) for key, _, value in (each.partition("=") for each in limits.split(","))]
+    else:
+        return {_TRAINING_DEVICE: _size(limits, source)}
+    sizes = {}
+    for key, value in pairs:
+        name = key.strip().lower()
+        if name not in _DEVICE_TYPES and not (name := name.rpartition(":")[2]).isdecimal():
+            raise ConfigError(
+                f"{source}: {key!r} is not a device. Use a GPU's index, 'mps' or 'cpu', as in "
+                f"{ {0: '10GiB', 'cpu': '24GiB'} if isinstance(limits, Mapping) else '0=10GiB,cpu=24GiB' }."
+            )
+        sizes[name] = _size(value, source)
+    return sizes
+
+
+def choose_budgets(device: torch.device, max_memory: MaxMemory = None, processes: int = 1) -> Budgets:
+    """Return the budgets for training on ``device``. If several limits apply to it, the lowest one does.
+
+    Args:
+        device: The training device, with an index unless it is the CPU.
+        max_memory: The script's limits. ``FROGZMQ_MAX_MEMORY`` adds the machine's.
+        processes: The number of processes that divide this machine's free RAM.
+
+    Raises:
+        ConfigError: If a limit is invalid, or if there is none for a device whose free memory is unknown.
+    """
+    limits = [
+        *_parse(max_memory, "max_memory").items(),
+        *_parse(environment().get(MAX_MEMORY_VARIABLE, "").strip(), MAX_MEMORY_VARIABLE).items(),
+    ]
+
+    def lowest(*names: str) -> int | None:
+        return min((size for name, size in limits if name in names), default=None)
+
+    free_ram = available_memory() // processes
+    is_cpu = device.type == "cpu"
+    ram = None
+    if not is_cpu and not accelerator_of(device).shares_host_memory:
+        ram = lowest("cpu")
+        ram = int(RAM_FRACTION * free_ram) if ram is None else ram
+    limit = lowest(_TRAINING_DEVICE, device.type, "cpu" if ram is None else str(device.index))
+    if limit is not None:
+        return Budgets(limit, limit, ram)
+    free = free_ram if ram is None else accelerator_of(device).free_memory()
+    if free is None:
+        raise ConfigError(
+            f"The free memory of {device} is unknown. Pass max_memory={{{device.index}: '10GiB'}} with the "
+            f"size that its weights may use, or set {MAX_MEMORY_VARIABLE}=10GiB."
+        )
+    return Budgets(int(WHOLE_FRACTION * free), int(STREAMED_FRACTION * free), ram, free)
