@@ -20,6 +20,7 @@ _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "GROUP_RANK", "NODE_RANK", "WORLD_SIZE"
 DEVICE_COUNT_TIMEOUT_S = 120.0
 
 _selected: torch.device | None = None
+_local_processes = 1
 
 
 def hide_launcher() -> None:
@@ -31,8 +32,10 @@ def hide_launcher() -> None:
     Raises:
         ConfigError: If the GPUs cannot be counted.
     """
+    global _local_processes
     env = mutable_environment()
     if "LOCAL_RANK" in env and int(env.get("LOCAL_WORLD_SIZE", "1")) > 1:
+        _local_processes = int(env["LOCAL_WORLD_SIZE"])
         _use_one_device(env, int(env["LOCAL_RANK"]))
     for name in _RANK_VARIABLES:
         env.pop(name, None)
@@ -41,6 +44,11 @@ def hide_launcher() -> None:
 def selected_device() -> torch.device | None:
     """Return this member's GPU, if those of the other local members could not be hidden from it."""
     return _selected
+
+
+def local_process_count() -> int:
+    """Return the number of processes that the launcher has started on this machine, or 1 without one."""
+    return _local_processes
 
 
 def _use_one_device(env: MutableMapping[str, str], local_rank: int) -> None:

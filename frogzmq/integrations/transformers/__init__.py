@@ -14,13 +14,51 @@ from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.transformers.devices import limit_arguments_to_one_gpu
 from frogzmq.integrations.versions import require_version
 
-__all__ = ["prepare_trainer"]
+__all__ = ["load_model", "prepare_trainer"]
 
 require_version("transformers", (5, 10), "transformers")
 hide_launcher()
 limit_arguments_to_one_gpu()
 
 TrainerType = TypeVar("TrainerType")
+
+
+def load_model(model_class: Any, pretrained_model_name_or_path: Any, *args: Any, **kwargs: Any) -> Any:
+    """Load a model like `from_pretrained`, even if it does not fit in memory, to train an adapter on it.
+
+    The model is loaded onto this process's GPU, or onto the CPU if there is none. If it fits, it has ordinary
+    tensors. Otherwise some of its blocks stay in RAM or on disk, and are read while the previous block
+    computes. The results are the same, but those weights are read-only. No team is needed.
+
+    Args:
+        model_class: A class with `from_pretrained`, such as `AutoModelForCausalLM`.
+        pretrained_model_name_or_path: A name on the Hugging Face Hub, or a directory.
+        *args: The positional arguments of `from_pretrained`.
+        **kwargs: The keyword arguments of `from_pretrained`. Three have a narrower meaning. `max_memory`,
+            such as `{0: "8GiB", "cpu": "24GiB"}` or one size for the training device, replaces the budgets
+            that follow from the free memory. `device_map` must name a single device. `offload_folder` is the
+            directory for converted weights that stay on disk, and defaults to `HF_HOME`.
+
+    Returns:
+        What `from_pretrained` returns.
+
+    Raises:
+        ConfigError: If an argument is invalid, if not even the embeddings and two blocks fit, or if the
+            model does not fit and has a quantization other than bitsandbytes' 4 bits.
+        StoreFull: If the disk has no room for the converted weights.
+
+    Example:
+        ```python
+        from frogzmq.integrations.transformers import load_model, prepare_trainer
+
+        four_bits = BitsAndBytesConfig(load_in_4bit=True)
+        model = load_model(AutoModelForCausalLM, name, quantization_config=four_bits)
+        trainer = prepare_trainer(SFTTrainer(model, config, train_dataset=dataset, peft_config=LoraConfig()))
+        ```
+    """
+    from frogzmq.integrations.transformers import loading
+
+    return loading.load_model(model_class, pretrained_model_name_or_path, *args, **kwargs)
 
 
 def prepare_trainer(trainer: TrainerType, **options: Any) -> TrainerType:
