@@ -19,6 +19,7 @@ from frogzmq.config import as_range, environment
 from frogzmq.errors import ConfigError
 from frogzmq.hooks import QuantizedState, Report
 from frogzmq.store.checkpoints import CheckpointFiles
+from frogzmq.streaming.collector import is_streamable
 from frogzmq.team.batches import Batches
 from frogzmq.team.context import current_context
 from frogzmq.team.data.batching import Batcher
@@ -115,7 +116,8 @@ class Team:
             With `"share"`, they are saved in checkpoints, and a joining member's are replaced by the team's.
             With `"verify"`, they are only compared by digest, and a member or checkpoint with different
             ones is refused. Adapters, newly initialized layers of a Transformers model, and parameters that
-            are frozen, unfrozen or modified later are always shared.
+            are frozen, unfrozen or modified later are always shared. The default is `"verify"` for a model
+            from `load_model`, and `"share"` for any other.
         **named: Like `more`, with the keyword as the checkpoint key.
 
     Attributes:
@@ -149,7 +151,7 @@ class Team:
         exchange: QuantizedState | OuterExchange | None = None,
         config: Any = None,
         resume_settings: Literal["checkpoint", "script"] = "checkpoint",
-        frozen: Literal["share", "verify"] = "share",
+        frozen: Literal["share", "verify"] | None = None,
         **named: Any,
     ) -> None:
         _check_options(alone, timeout, checkpoint, exchange)
@@ -159,7 +161,9 @@ class Team:
         if _has_state(resume_settings):
             named["resume_settings"], resume_settings = resume_settings, "checkpoint"
         if _has_state(frozen):
-            named["frozen"], frozen = frozen, "share"
+            named["frozen"], frozen = frozen, None
+        if frozen is None:
+            frozen = "verify" if isinstance(model, nn.Module) and is_streamable(model) else "share"
         _check_choice("resume_settings", resume_settings, "checkpoint", "script")
         _check_choice("frozen", frozen, "share", "verify")
         if isinstance(exchange, OuterExchange) and (more or named):

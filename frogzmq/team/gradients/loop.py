@@ -17,6 +17,7 @@ from typing import Any, cast
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError, Mismatch
+from frogzmq.streaming.tensor import streams_of
 from frogzmq.team import schedule
 from frogzmq.team.accumulation import Accumulator, scale_gradients
 from frogzmq.team.backward_hooks import BackwardHooks
@@ -65,6 +66,8 @@ class GradientLoop(TrainingLoop):
         self._skipped_samples = 0
         self._step_metrics: dict[str, float] = {}
         self._cleanup = ExitStack()
+        self._streams = streams_of(self._model)
+        self._placeholder_weights = ExitStack()
 
     @property
     def step(self) -> int:
@@ -118,6 +121,7 @@ class GradientLoop(TrainingLoop):
 
     def _leave(self, clean: bool, reason: str) -> None:
         self._cleanup.close()
+        self._placeholder_weights.close()
         if self.member.is_stable:  # the loop ended in a step that has no result
             self._restore_buffers()
         self._exchange = None
@@ -204,6 +208,9 @@ class GradientLoop(TrainingLoop):
             self.shares = {}
         self._seed("replay", position.step, step.attempt, self.member.id)
         batch = self._selector.for_replay(position, cast(Content, step.result), step.attempt)
+        if step.attempt == 0:  # the loop may have skipped the earlier attempt because of its loss
+            for stream in self._streams:
+                self._placeholder_weights.enter_context(stream.placeholders())
         return self._start_batch(batch, self._selector.forecast_replays(self.member.results_to_replay), 1.0)
 
     # ---------------------------------------------------------------------------------- in the backward
@@ -271,6 +278,7 @@ class GradientLoop(TrainingLoop):
     # --------------------------------------------------------------------------------------- the result
     def _obtain_result(self, skipped: bool) -> StepResult | None:
         """Exchange or fetch the result of the current step, and apply it if this iteration can."""
+        self._placeholder_weights.close()
 
         def exchange(view: View, group: GroupHandle) -> Content | None:
             steps = self._view_steps

@@ -25,6 +25,7 @@ from frogzmq.algorithms.quantized_layers import (
     stop_repacking,
 )
 from frogzmq.errors import ConfigError
+from frogzmq.streaming.tensor import StreamedTensor, digest_of
 from frogzmq.team.protocol.setups import FROZEN_MODE, MeanScale, frozen_fields
 from frogzmq.team.setup.settings import plain_name
 from frogzmq.tensors.digests import sample_values, tensor_digest
@@ -167,8 +168,10 @@ class FrozenBase:
         """Return a tensor's digest. It is hashed again only if it shows signs of having been modified.
 
         In-place operations raise the tensor's version. Those on ``tensor.data`` do not, so a few values are
-        watched as well.
+        watched as well. A streamed weight is read-only, and was hashed when it was loaded.
         """
+        if isinstance(tensor, StreamedTensor):
+            return tensor.digest()
         version = 0 if tensor.is_inference() else tensor._version
         watched = "" if key in self._unwatched else tensor_digest(sample_values(tensor, WATCHED_VALUES))
         fingerprint = version, watched
@@ -252,7 +255,7 @@ class FrozenBase:
         for name, keys in self._frozen_keys().items():
             if keys[0] not in theirs or not ours.keys() >= set(keys):
                 continue
-            same = [key in theirs and tensor_digest(theirs[key]) == tensor_digest(ours[key]) for key in keys]
+            same = [key in theirs and digest_of(theirs[key]) == digest_of(ours[key]) for key in keys]
             if all(same):
                 equal.update(keys)
             elif not (same[0] and self._has_scale(theirs, keys, self._mean_scale(ours, keys))):

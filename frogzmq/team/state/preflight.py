@@ -10,6 +10,8 @@ import torch
 from torch import nn
 
 from frogzmq.errors import ConfigError
+from frogzmq.streaming.parameters import untrainable_error
+from frogzmq.streaming.tensor import StreamedTensor
 from frogzmq.team.setup.settings import plain_name
 from frogzmq.team.state.content import decode, encode
 from frogzmq.text import list_some
@@ -67,9 +69,23 @@ def reject_offloaded(name: str, part: Any) -> None:
             f"Team: The tensor {list_some(names, 1)} is on the meta device, so it has no values that members "
             'could compare, send or save. device_map="auto", which is TRL\'s default, offloads layers like '
             'this if the model does not fit on the GPU. Load the whole model with device_map={"": 0} or '
-            'device_map="cpu" (in TRL, through model_init_kwargs). If it is too large, load it in bfloat16 '
-            "or in 4 bits on all members."
+            'device_map="cpu" (in TRL, through model_init_kwargs). If it is too large, load it with '
+            "frogzmq.integrations.transformers.load_model(), which streams what does not fit."
         )
+
+
+def check_streamed(model: nn.Module, verify_frozen: bool) -> None:
+    """Raise ``ConfigError`` if the state would include streamed weights. No member could load them."""
+    for parameter in model.parameters():
+        if not isinstance(parameter, StreamedTensor):
+            continue
+        if parameter.requires_grad:
+            raise untrainable_error(parameter.weight_name)
+        if not verify_frozen:
+            raise ConfigError(
+                f'Team: frozen="share" would copy {parameter.weight_name} into every checkpoint and state '
+                'transfer, but that weight is streamed. Remove the argument, or pass frozen="verify".'
+            )
 
 
 def warn_about_unsaved_parameters(model: nn.Module) -> None:

@@ -22,7 +22,12 @@ from frogzmq.team.state.groups import RepeatedGroupGuard, function_sources, load
 from frogzmq.team.state.model_state import fit_model_state, load_model_state
 from frogzmq.team.state.overrides import OptimizerSetup
 from frogzmq.team.state.placement import with_own_devices
-from frogzmq.team.state.preflight import check_round_trip, reject_offloaded, warn_about_unsaved_parameters
+from frogzmq.team.state.preflight import (
+    check_round_trip,
+    check_streamed,
+    reject_offloaded,
+    warn_about_unsaved_parameters,
+)
 from frogzmq.wire.team import METADATA_KEY
 
 __all__ = ["METADATA_KEY", "REQUIRES_GRAD_KEY", "SharedState", "config_settings", "optimizer_settings"]
@@ -69,6 +74,7 @@ class SharedState:
             raise ConfigError(
                 "Team: The model has no parameters that require gradients, so there is nothing to train."
             )
+        check_streamed(self.model, verify_frozen)
         self.base = FrozenBase(self.model, verify_frozen)
         warn_about_unsaved_parameters(self.model)
         for key, part in self.parts.items():
