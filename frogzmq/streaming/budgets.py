@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import TypeAlias
 
@@ -31,7 +32,7 @@ def _size(value: object, source: str) -> int:
         size = as_bytes(value)
     except ValueError:
         size = None
-    if isinstance(size, bool) or not isinstance(size, int | float) or not 0 <= size < 1 << 63:
+    if isinstance(size, bool) or not isinstance(size, int | float) or not (size == 0 or 1 <= size < math.inf):
         raise ConfigError(
             f"{source}: {value!r} is not a size. Use a number of bytes, or a size like '10GiB'."
         )

@@ -90,7 +90,6 @@ class Collector:
             scales = vars(parameter)["quant_state"]
             scales.absmax = StreamedTensor(self._adopt(f"{name}.absmax", block, scales.absmax))
             scales.to(self._stream.device)
-            vars(module)["support_avx512bf16_for_cpu"] = False  # an evaluation would repack the weight
         return streamed
 
     def _adopt(self, name: str, index: int, tensor: Tensor) -> Recipe:

@@ -9,8 +9,9 @@ from typing import Any, NoReturn, cast
 import torch
 from torch import Tensor, nn
 
+from frogzmq.compat import Self
 from frogzmq.errors import ConfigError
-from frogzmq.streaming.tensor import Recipe, StreamedTensor
+from frogzmq.streaming.tensor import Recipe, StreamedTensor, write_error
 
 
 def is_four_bit(parameter: Tensor) -> bool:
@@ -35,6 +36,11 @@ class StreamedParameter(StreamedTensor):
 
     original_class: Any
     quant_state: Any  # only if it has 4 bits
+
+    def __new__(cls, recipe: object, *args: Any, **kwargs: Any) -> Self:
+        if not isinstance(recipe, Recipe):  # as in `type(weight)(new_values)`
+            raise write_error("a weight of this model")
+        return super().__new__(cls, recipe)
 
     def _attributes(self) -> dict[str, Any]:
         return {name: value for name, value in vars(self).items() if name != "_recipe"}

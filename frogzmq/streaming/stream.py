@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import logging
-import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
+from time import monotonic, perf_counter
 from typing import Any
 
 import torch
@@ -144,7 +144,7 @@ class WeightStream:
             raise
         self._position = index, is_backward
         self.waited_s += waited_s
-        now = time.perf_counter()
+        now = perf_counter()
         if previous is not None and previous[1] == is_backward:
             is_in_order = previous[0] == index + (1 if is_backward else -1)
             if is_in_order and (is_backward or self._forward_needs_gradients):
@@ -161,17 +161,17 @@ class WeightStream:
 
     def _wait(self, future: Future[Values], block: Block) -> tuple[Values, float]:
         """Return a block's values, and for how long the device was idle until they arrived."""
-        deadline = time.monotonic() + READ_TIMEOUT_S
+        deadline = monotonic() + READ_TIMEOUT_S
         computing = None if future.done() else self._mark_queued_work()
-        while computing and not (future.done() or computing.query()) and time.monotonic() < deadline:
+        while computing and not (future.done() or computing.query()) and monotonic() < deadline:
             wait([future], DEVICE_POLL_INTERVAL_S)
-        idle_since = time.perf_counter()
-        if not wait([future], max(deadline - time.monotonic(), 0)).done:
+        idle_since = perf_counter()
+        if not wait([future], max(deadline - monotonic(), 0)).done:
             raise DeadlineExceeded(
                 f"The weights of {block.name} have not arrived after {READ_TIMEOUT_S:g} s. Check the disk "
                 "that holds the model, and copy the model to a local disk if it is on a network drive."
             )
-        return future.result(), time.perf_counter() - idle_since
+        return future.result(), perf_counter() - idle_since
 
     def _mark_queued_work(self) -> Event | None:
         return accelerator_of(self.device).record_event() if self._prefetcher.uploads else None
@@ -179,13 +179,14 @@ class WeightStream:
 
 @untraced
 class _Hook:
-    """A module's hook that a copy of the module shares, instead of copying the stream behind it."""
+    """A module's hook that does nothing in a copy of the module, because a stream cannot be copied."""
 
-    def __init__(self, function: Any) -> None:
+    def __init__(self, function: Callable[..., None] | None = None) -> None:
         self._function = function
 
     def __call__(self, *args: Any) -> None:
-        self._function(*args)
+        if self._function is not None:
+            self._function(*args)
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> _Hook:
-        return self
+    def __reduce__(self) -> tuple[type[_Hook], tuple[()]]:
+        return _Hook, ()

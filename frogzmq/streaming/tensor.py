@@ -7,12 +7,14 @@ is wrapped, so parameter names and whatever bypasses a block's arguments stay as
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import enable_reentrant_dispatch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from frogzmq.backend.errors import untraced
@@ -28,6 +30,14 @@ _ALIASES = (aten.detach.default, aten.alias.default)
 _ASSIGNMENTS = (aten.copy_.default, aten.set_.source_Tensor)
 _MORE_MEMORY = "raise max_memory until the model fits"
 _MERGE = "To merge an adapter into a full model, save the adapter and run `frogzmq model merge`."
+
+
+def write_error(name: str) -> ConfigError:
+    return ConfigError(
+        f"Cannot modify {name}, because it is streamed and therefore read-only. PiSSA, OLoRA and LoftQ "
+        f"modify the base model, so use the default init_lora_weights instead. {_MERGE} For any other "
+        f"change, load a checkpoint that has it, or {_MORE_MEMORY}."
+    )
 
 
 class Step(NamedTuple):
@@ -128,9 +138,10 @@ class StreamedTensor(Tensor):
                 return result
         for target in _written_tensors(function, args, kwargs):
             if isinstance(target, StreamedTensor):
-                target._reject_write()
+                raise write_error(target.weight_name)
         args, kwargs = tree_map_only(StreamedTensor, lambda each: each._recipe.compute(), (args, kwargs))
-        return function(*args, **kwargs)
+        with nullcontext() if function.namespace == "aten" else _callers_autocast():
+            return function(*args, **kwargs)
 
     def _defer(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Record a view or a conversion. Return ``NotImplemented`` for any other operation."""
@@ -180,19 +191,12 @@ class StreamedTensor(Tensor):
         elif value.dtype == self.dtype:
             self._check_unchanged_by(value)
         else:
-            self._reject_write()
+            raise write_error(self.weight_name)
 
     def _check_unchanged_by(self, value: Tensor) -> None:
         """Allow an assignment of the values that the weight has, as in ``load_state_dict``."""
         if value.is_meta or digest_of(value.to(self.dtype)) != self.digest():
-            self._reject_write()
-
-    def _reject_write(self) -> NoReturn:
-        raise ConfigError(
-            f"Cannot modify {self.weight_name}, because it is streamed and therefore read-only. PiSSA, OLoRA "
-            "and LoftQ modify the base model, so use the default init_lora_weights instead. "
-            f"{_MERGE} For any other change, load a checkpoint that has it, or {_MORE_MEMORY}."
-        )
+            raise write_error(self.weight_name)
 
     # ----------------------------------------------------------------- access that bypasses operations
     def tolist(self) -> Any:
@@ -203,12 +207,15 @@ class StreamedTensor(Tensor):
         array.flags.writeable = False  # a write would not reach the weight
         return array
 
-    def data_ptr(self) -> NoReturn:
+    def _reject_memory_access(self, *args: Any, **kwargs: Any) -> NoReturn:
         raise ConfigError(
             f"{self.weight_name} is streamed, so it has no memory that could be saved or passed to a custom "
             f"kernel. Save only the adapter, with the PEFT model's save_pretrained(). {_MERGE} Turn off "
-            f"kernels that read weights directly, such as Liger's, or {_MORE_MEMORY}."
+            "kernels that read weights directly, such as Liger's, and pass use_kernels=False, or "
+            f"{_MORE_MEMORY}."
         )
+
+    data_ptr = untyped_storage = __dlpack__ = _reject_memory_access
 
     def __reduce_ex__(self, protocol: Any) -> NoReturn:
         raise ConfigError(
@@ -230,6 +237,21 @@ class StreamedTensor(Tensor):
 
     def _ordinary(self) -> Tensor:
         return self.materialize()
+
+
+@contextmanager
+def _callers_autocast() -> Iterator[None]:
+    """Apply autocast to the operations within a custom one. torch turns it off in ``__torch_dispatch__``.
+
+    Their casts must not be cached: they are not differentiable, so later uses would lose their gradients.
+    """
+    was_caching = torch.is_autocast_cache_enabled()
+    with enable_reentrant_dispatch(), torch._C._AutoDispatchBelowADInplaceOrView():
+        torch.set_autocast_cache_enabled(False)
+        try:
+            yield
+        finally:
+            torch.set_autocast_cache_enabled(was_caching)
 
 
 @cache

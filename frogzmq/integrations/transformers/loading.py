@@ -18,6 +18,7 @@ import torch
 from huggingface_hub import constants
 from transformers import PreTrainedModel
 
+from frogzmq.algorithms.quantized_layers import stop_repacking
 from frogzmq.config import MAX_MEMORY_VARIABLE, mutable_environment
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.launchers import local_process_count, selected_device
@@ -99,18 +100,22 @@ class _Loader:
         self._thread = threading.current_thread()
         self.has_run = False
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+    def __call__(self, model: Any, *args: Any, **kwargs: Any) -> Any:
         if self.has_run or threading.current_thread() is not self._thread:  # an adapter, or another model
-            return self._stock(*args, **kwargs)
+            return self._stock(model, *args, **kwargs)
         self.has_run = True
-        return self._load(*args, **kwargs)
+        result = self._load(model, *args, **kwargs)
+        mark_streamable(model)
+        stop_repacking(
+            model
+        )  # a streamed weight cannot be repacked, and results must not depend on the budget
+        return result
 
     def _load(self, model: Any, state_dict: Any, checkpoint_files: list[str] | None, load_config: Any) -> Any:
         placement = place(measure(model, load_config.hf_quantizer), self._budgets)
         if problem := find_problem(placement, self._device, load_config.hf_quantizer):
             raise ConfigError(f"{CALLER}: Cannot load {self._name}. {problem}")
         logger.warning("%s: %s", self._name, placement.describe(str(self._device)))
-        mark_streamable(model)
         if not placement.is_streamed:
             return self._stock(model, state_dict, checkpoint_files, load_config)
         paths = (checkpoint_files or []) if state_dict is None else []
