@@ -84,6 +84,8 @@ _PACKAGE = f"{Path(frogzmq.__file__).parent}{os.sep}"
 _TRANSPARENT = (__file__, f"{Path(torch.__file__).parent}{os.sep}")
 # These are not part of a step, or wait once for each call by the script.
 _UNCOUNTED_FILES = ("backend/", "team/state/", "team/evaluation.py", "algorithms/replica_sync.py")
+# These wait in their own thread, or for the blocking copies of a device without streams.
+_UNCOUNTED_FILES += ("streaming/",)
 _UNCOUNTED_FUNCTIONS = ("idle_until",)
 
 
@@ -279,6 +281,8 @@ class DeviceTensor(Tensor):
 
     @classmethod
     def __torch_dispatch__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if any(kind is not cls for kind in types):  # with a real device, another subclass would come first
+            return NotImplemented
         with _lock, torch._C.DisableTorchFunction():
             return _dispatch(function, args, dict(kwargs or {}))
 
