@@ -4,8 +4,8 @@
     python examples/finetune_lora.py LICENSE
 
 Run the same command, with the same file, on each paired machine, or start it on all of them with ``frogzmq
-run --on all``. Machines can join, leave or fail at any time. Apart from the import and the call of
-``prepare_trainer``, this is an ordinary TRL script. See docs/guides/fine-tuning.md.
+run --on all``. Machines can join, leave or fail at any time. Apart from the import and the calls of
+``load_model`` and ``prepare_trainer``, this is an ordinary TRL script. See docs/guides/fine-tuning.md.
 """
 
 # A worker installs these if it lacks them.
@@ -23,6 +23,7 @@ import frogzmq.integrations.transformers  # first, so that each process can get 
 import torch
 from datasets import Dataset
 from peft import LoraConfig
+from transformers import AutoModelForCausalLM
 from trl import SFTConfig, SFTTrainer
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
@@ -32,6 +33,9 @@ parser.add_argument(
 )
 parser.add_argument("--steps", type=int, default=30, help="the number of training steps")
 parser.add_argument("--learning-rate", type=float, default=1e-3, help="the initial learning rate")
+parser.add_argument(
+    "--max-memory", help="the memory for weights, such as 256MiB (default: follows the free memory)"
+)
 parser.add_argument("--output", default="lora-run", help="the directory for checkpoints and the adapter")
 parser.add_argument("--resume", action="store_true", help="continue from the checkpoint in --output")
 args = parser.parse_args()
@@ -65,8 +69,12 @@ config = SFTConfig(
     activation_checkpointing=torch.cuda.is_available(),
     dataloader_pin_memory=torch.cuda.is_available(),
 )
+# In place of from_pretrained. It streams the weights that do not fit.
+model = frogzmq.integrations.transformers.load_model(
+    AutoModelForCausalLM, args.model, dtype=torch.float32, max_memory=args.max_memory
+)
 trainer = SFTTrainer(
-    args.model,
+    model,
     config,
     train_dataset=data["train"],
     eval_dataset=data["test"],
