@@ -1,0 +1,168 @@
+"""Predicts what ``load_model`` would do on this machine, before the weights are downloaded."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple, NoReturn
+from unittest.mock import patch
+
+import torch
+from huggingface_hub import constants
+from transformers import BitsAndBytesConfig, PreTrainedModel
+from transformers.core_model_loading import WeightConverter, WeightRenaming, rename_source_key
+
+from frogzmq.errors import ConfigError
+from frogzmq.files import disk_of
+from frogzmq.integrations.launchers import local_process_count
+from frogzmq.integrations.transformers.loading import default_offload_folder, find_problem, training_device
+from frogzmq.integrations.transformers.repositories import (
+    explaining_errors,
+    list_shards,
+    read_config,
+    saved_class,
+)
+from frogzmq.integrations.transformers.sizes import _loaded_bytes, measure, streamable_weights
+from frogzmq.platform.shared_memory import is_memory_backed
+from frogzmq.streaming.budgets import MaxMemory, choose_budgets
+from frogzmq.streaming.parameters import is_four_bit
+from frogzmq.streaming.placement import Placement, Tier, place
+from frogzmq.text import format_bytes
+
+_OTHER_DISK = "set HF_HOME to a directory on another disk"
+
+
+class Space(NamedTuple):
+    """The bytes that loading writes into a directory, and the free bytes of its disk."""
+
+    directory: Path
+    needed: int
+    disk: Path
+    free: int
+
+
+@dataclass(frozen=True)
+class Fit:
+    """Where a model's weights would go.
+
+    Attributes:
+        download: The weights that are not in the Hub cache yet.
+        converted: The weights on disk that cannot be read from the checkpoint as they are.
+        problems: Why loading would fail, each with its remedy.
+    """
+
+    model_class: str
+    dtype: str
+    device: str
+    placement: Placement
+    download: Space
+    converted: Space
+    problems: list[str]
+
+
+def predict_fit(
+    name: str,
+    *,
+    dtype: str = "auto",
+    four_bit: bool = False,
+    max_memory: MaxMemory = None,
+    revision: str | None = None,
+) -> Fit:
+    """Return the outcome of ``load_model`` with the class that has saved the checkpoint.
+
+    Raises:
+        ConfigError: If the model cannot be found or built, or if ``max_memory`` is invalid.
+    """
+    device = training_device()
+    with explaining_errors(f"Cannot examine {name}"):
+        config = read_config(name, revision=revision)
+        shards = list_shards(name, revision)
+        stored = {key: each for shard in shards for key, each in shard.dtypes.items()}
+        options: dict[str, Any] = {"dtype": dtype, "device_map": {"": device}}
+        if four_bit:
+            options["quantization_config"] = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
+        model, load_config = _build_empty(config, stored, options)
+    quantizer = load_config.hf_quantizer
+    placement = place(measure(model, quantizer), choose_budgets(device, max_memory, local_process_count()))
+    download = _space(Path(constants.HF_HUB_CACHE), sum(each.missing_bytes for each in shards))
+    converted = _space(default_offload_folder(), _converted_bytes(model, load_config, placement, stored))
+    problems = [find_problem(placement, device, quantizer), *_disk_problems(download, converted)]
+    return Fit(
+        type(model).__name__,
+        str(load_config.dtype).removeprefix("torch."),
+        str(device),
+        placement,
+        download,
+        converted,
+        list(filter(None, problems)),
+    )
+
+
+class _Built(Exception):
+    """Ends ``from_pretrained`` before it reads a weight. Its arguments are the model and the load options."""
+
+
+def _build_empty(config: Any, stored: Mapping[str, torch.dtype], options: dict[str, Any]) -> tuple[Any, ...]:
+    """Run ``from_pretrained`` up to the point at which ``load_model`` chooses the placement."""
+
+    def stop(model: Any, _state_dict: Any, _files: Any, load_config: Any) -> NoReturn:
+        raise _Built(model, load_config)
+
+    empty = {key: torch.empty(0, dtype=dtype, device="meta") for key, dtype in stored.items()}
+    try:
+        with patch.object(PreTrainedModel, "_load_pretrained_model", staticmethod(stop)):
+            saved_class(config).from_pretrained(None, config=config, state_dict=empty, **options)
+    except _Built as built:
+        return built.args
+    raise ConfigError("This model has its own loading code, so load_model() cannot stream its weights.")
+
+
+def _converted_bytes(
+    model: Any, load_config: Any, placement: Placement, stored: Mapping[str, torch.dtype]
+) -> int:
+    """Return the size of the weights on disk that the loader would cast, quantize or fuse."""
+    renamings = [each for each in load_config.weight_mapping if isinstance(each, WeightRenaming)]
+    converters = [each for each in load_config.weight_mapping if isinstance(each, WeightConverter)]
+    parameters = dict(model.named_parameters())
+    unconverted = {}
+    for key, dtype in stored.items():
+        name, converter = rename_source_key(key, renamings, converters, model.base_model_prefix, parameters)
+        if converter is None:
+            unconverted[name] = dtype
+    quantizer = load_config.hf_quantizer
+
+    def size(name: str) -> int:
+        parameter = parameters[name]
+        if is_four_bit(parameter):
+            is_in_place = quantizer.pre_quantized and bool(stored)
+            return 0 if is_in_place else _loaded_bytes(model, name, parameter, quantizer)
+        exceptions = (each for pattern, each in load_config.dtype_plan.items() if re.search(pattern, name))
+        dtype = next(exceptions, parameter.dtype)  # some layers stay in float32
+        return 0 if unconverted.get(name) == dtype else int(parameter.numel() * dtype.itemsize)
+
+    weights = streamable_weights(model)
+    return sum(size(name) for block in placement.blocks_in(Tier.DISK) for name in weights[block])
+
+
+def _space(directory: Path, needed: int) -> Space:
+    disk = disk_of(directory)
+    return Space(directory, needed, disk.mount, disk.free)
+
+
+def _disk_problems(download: Space, converted: Space) -> list[str]:
+    problems = []
+    for disk, free in {each.disk: each.free for each in (download, converted)}.items():
+        needed = sum(each.needed for each in (download, converted) if each.disk == disk)
+        if needed > free:
+            problems.append(
+                f"It needs {format_bytes(needed)} on the disk {disk}, but only {format_bytes(free)} is free. "
+                f"Free up space, {_OTHER_DISK}, or use a checkpoint that is stored in 4 bits."
+            )
+    if converted.needed and is_memory_backed(converted.disk):
+        problems.append(
+            f"Its converted weights cannot be kept in {converted.directory}, because that directory is "
+            f"itself in RAM. Pass offload_folder= to load_model(), or {_OTHER_DISK}."
+        )
+    return problems
