@@ -7,14 +7,18 @@ also makes the `TrainingArguments` use one GPU, so that the Trainer does not use
 
 from __future__ import annotations
 
+import os
+from importlib.util import find_spec
+from pathlib import Path
 from typing import Any, TypeVar, cast
 
+from frogzmq.errors import ConfigError
 from frogzmq.integrations.launchers import hide_launcher
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.transformers.devices import limit_arguments_to_one_gpu
 from frogzmq.integrations.versions import require_version
 
-__all__ = ["load_model", "prepare_trainer"]
+__all__ = ["load_model", "merge_adapter", "prepare_trainer"]
 
 require_version("transformers", (5, 10), "transformers")
 hide_launcher()
@@ -59,6 +63,57 @@ def load_model(model_class: Any, pretrained_model_name_or_path: Any, *args: Any,
     from frogzmq.integrations.transformers import loading
 
     return loading.load_model(model_class, pretrained_model_name_or_path, *args, **kwargs)
+
+
+def merge_adapter(
+    adapter: str | os.PathLike[str],
+    output: str | os.PathLike[str],
+    *,
+    base: str | os.PathLike[str] | None = None,
+    model_class: Any = None,
+    **from_pretrained_kwargs: Any,
+) -> Path:
+    """Merge a saved PEFT adapter into its base model, even if that does not fit in memory.
+
+    The result is what PEFT's `merge_and_unload` gives, saved with the tokenizer and the generation config.
+    It is computed on the CPU, which holds only the embeddings, the head, the adapter and a few blocks at a
+    time. `frogzmq model merge` does the same.
+
+    Args:
+        adapter: The adapter's directory, or its name on the Hugging Face Hub.
+        output: A new or empty directory. It gets its files only when all of them are complete.
+        base: The base model's name or directory. The default is the one that the adapter names. A base
+            that is stored in 4 bits gives a result in 4 bits, so prefer the unquantized model.
+        model_class: A class with `from_pretrained`. The default follows from the adapter's task type, or
+            else from the class that was trained.
+        **from_pretrained_kwargs: The options for loading the base, such as `dtype`. `offload_folder` is as
+            in `load_model`, and `device_map` is ignored. The number of labels and the size of the vocabulary
+            follow from the adapter.
+
+    Returns:
+        The directory `output`.
+
+    Raises:
+        ConfigError: If `output` is not empty, if the adapter or the base cannot be read, if they do not
+            match, or if this kind of adapter or quantization cannot be merged block by block.
+        StoreFull: If the disk has no room for the result.
+
+    Example:
+        ```python
+        from frogzmq.integrations.transformers import merge_adapter
+
+        trainer.save_model("adapter")
+        merge_adapter("adapter", "merged")
+        model = AutoModelForCausalLM.from_pretrained("merged")
+        ```
+    """
+    if find_spec("peft") is None:
+        raise ConfigError("merge_adapter() needs peft. Run `pip install peft`.")
+    from frogzmq.integrations.transformers import merge
+
+    base_name = None if base is None else os.fspath(base)
+    merge.merge_adapter(os.fspath(adapter), Path(output), base_name, model_class, **from_pretrained_kwargs)
+    return Path(output)
 
 
 def prepare_trainer(trainer: TrainerType, **options: Any) -> TrainerType:
