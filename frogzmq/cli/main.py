@@ -615,6 +615,14 @@ def checkpoint(ctx: typer.Context) -> None:
     command(args=ctx.args, prog_name="frogzmq checkpoint")
 
 
+@app.command("model", context_settings=DELEGATED_COMMAND)
+def model_commands(ctx: typer.Context) -> None:
+    """Check whether a Hugging Face model fits on this machine, or merge an adapter into one."""
+    from frogzmq.cli.model import app as command
+
+    command(args=ctx.args, prog_name="frogzmq model")
+
+
 @app.command(context_settings=DELEGATED_COMMAND)
 def service(ctx: typer.Context) -> None:
     """Install or uninstall the systemd user service that keeps this machine's peer running."""

@@ -15,7 +15,7 @@ from frogzmq.cli.main import app
 from frogzmq.commands import console
 from frogzmq.local_launcher import launcher
 
-COMMAND_GROUPS = ("bench", "campaign", "checkpoint", "lab", "service")
+COMMAND_GROUPS = ("bench", "campaign", "checkpoint", "lab", "model", "service")
 """Commands that have their own options or subcommands."""
 
 

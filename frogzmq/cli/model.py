@@ -1,0 +1,163 @@
+"""``frogzmq model``. The docstrings of the commands are the ``--help`` output, in plain text."""
+
+from __future__ import annotations
+
+import json
+from enum import Enum
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from frogzmq.commands import EXIT_CHECK_FAILED, new_app
+from frogzmq.errors import ConfigError
+from frogzmq.text import format_bytes, printable_lines
+
+if TYPE_CHECKING:
+    from frogzmq.integrations.transformers.fit import Fit, Space
+
+app = new_app("Check whether a Hugging Face model fits on this machine, or merge an adapter into one.")
+
+
+class Dtype(str, Enum):
+    AUTO = "auto"
+    BFLOAT16 = "bfloat16"
+    FLOAT16 = "float16"
+    FLOAT32 = "float32"
+
+
+DtypeOption = Annotated[
+    Dtype, typer.Option(help="The dtype in which the model is loaded. With auto, it is the checkpoint's.")
+]
+
+
+@app.command()
+def fit(
+    name: Annotated[
+        str, typer.Argument(metavar="NAME", help="A model's name on the Hugging Face Hub, or its directory.")
+    ],
+    *,
+    dtype: DtypeOption = Dtype.AUTO,
+    four_bit: Annotated[
+        bool, typer.Option("--4bit", help="Quantize the model to bitsandbytes' NF4 while it is loaded.")
+    ] = False,
+    max_memory: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SIZE",
+            help="The memory that the weights may use, such as 10GiB or 0=10GiB,cpu=24GiB. Default: "
+            "FROGZMQ_MAX_MEMORY if set, else a part of the free memory.",
+        ),
+    ] = None,
+    revision: Annotated[
+        str | None, typer.Option(metavar="REV", help="A branch, tag or commit on the Hub. Default: main.")
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, with sizes in bytes.")] = False,
+) -> None:
+    """Say whether a model fits on this machine, where its weights would go, and how much disk it needs.
+
+    The answer is what load_model() would do now, to train an adapter: load the model whole, stream some of
+    its blocks from RAM or disk, or refuse it. No weights are downloaded.
+
+    The exit code is 1 if the model does not fit in memory even when it is streamed, or not on the disk.
+    """
+    _require_packages("fit", "transformers", "accelerate", *["bitsandbytes"] * four_bit)
+    from frogzmq.integrations.transformers.fit import predict_fit
+
+    result = predict_fit(name, dtype=dtype.value, four_bit=four_bit, max_memory=max_memory, revision=revision)
+    print(json.dumps(_as_json(name, result)) if as_json else printable_lines(_as_text(name, result)))
+    raise typer.Exit(EXIT_CHECK_FAILED if result.problems else 0)
+
+
+@app.command()
+def merge(
+    adapter: Annotated[
+        str, typer.Argument(metavar="ADAPTER", help="A PEFT adapter's directory, or its name on the Hub.")
+    ],
+    output: Annotated[
+        Path, typer.Argument(metavar="OUTPUT", help="A new or empty directory for the merged model.")
+    ],
+    base: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="The base model's name on the Hub, or its directory. Default: the one that the adapter "
+            "names. If that is stored in 4 bits, name the unquantized model to avoid rounding errors.",
+        ),
+    ] = None,
+    dtype: DtypeOption = Dtype.AUTO,
+) -> None:
+    """Merge a PEFT adapter into its base model, even if that does not fit in memory.
+
+    The result is an ordinary checkpoint with the tokenizer, which from_pretrained() loads without PEFT. It is
+    computed on the CPU, one block at a time. OUTPUT appears only when it is complete.
+
+    Weights that are converted while they load, because of --dtype or in a mixture of experts, need temporary
+    space in HF_HOME.
+    """
+    _require_packages("merge", "transformers", "accelerate", "peft")
+    from frogzmq.integrations.transformers import merge_adapter
+
+    merge_adapter(adapter, output, base=base, dtype=dtype.value)
+    size = sum(each.stat().st_size for each in output.iterdir())
+    print(printable_lines(f"Wrote the merged model ({format_bytes(size)}) to {output}."))
+
+
+def _require_packages(command: str, *packages: str) -> None:
+    if missing := [each for each in ("torch", *packages) if find_spec(each) is None]:
+        raise ConfigError(
+            f"`frogzmq model {command}` needs {', '.join(missing)}. Run `pip install {' '.join(missing)}`."
+        )
+
+
+def _verdict(result: Fit) -> str:
+    if result.problems:
+        return "no"
+    return "streamed" if result.placement.is_streamed else "whole"
+
+
+def _as_text(name: str, result: Fit) -> str:
+    def describe(space: Space) -> str:
+        if not space.needed:
+            return "none"
+        return f"{format_bytes(space.needed)} in {space.directory} ({format_bytes(space.free)} free)"
+
+    headlines = {
+        "whole": "fits on this machine without streaming",
+        "streamed": "fits on this machine if it is streamed",
+        "no": "does not fit on this machine",
+    }
+    rows = {
+        "Model": f"{result.model_class}, {result.dtype}",
+        "Placement": result.placement.describe(result.device),
+        "Download": describe(result.download),
+        "Converted weights": describe(result.converted),
+    }
+    headline = " ".join([f"{name} {headlines[_verdict(result)]}.", *result.problems])
+    return "\n".join([headline, *(f"  {label + ':':<19}{text}" for label, text in rows.items())])
+
+
+def _as_json(name: str, result: Fit) -> dict[str, Any]:
+    from frogzmq.streaming.placement import Tier
+
+    def describe(space: Space) -> dict[str, Any]:
+        return {"bytes": space.needed, "directory": str(space.directory), "free_bytes": space.free}
+
+    placement = result.placement
+    return {
+        "name": name,
+        "fits": _verdict(result),
+        "problems": result.problems,
+        "class": result.model_class,
+        "dtype": result.dtype,
+        "device": result.device,
+        "total_bytes": placement.size.total,
+        "minimum_device_bytes": placement.size.minimum,
+        "placement": {
+            tier.name.lower(): {"bytes": placement.bytes_in(tier), "blocks": len(placement.blocks_in(tier))}
+            for tier in Tier
+        },
+        "download": describe(result.download),
+        "converted": describe(result.converted),
+    }
