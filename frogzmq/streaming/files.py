@@ -23,8 +23,6 @@ from frogzmq.tensors.digests import tensor_digest
 Version = tuple[int, int, int]  # a file's size, and the times of its last modification and status change
 Allocator = Callable[[int], Bytes]
 
-_OTHER_FOLDER = "pass offload_folder= with a directory on another disk"
-
 
 def _round_up(size: int) -> int:
     return -(-size // DIRECT_READ_ALIGNMENT) * DIRECT_READ_ALIGNMENT
@@ -113,10 +111,14 @@ class Region:
 
 
 class OffloadFile:
-    """Holds the weights that the loader has converted. The system deletes it when the process ends."""
+    """Holds the weights that the loader has converted. The system deletes it when the process ends.
 
-    def __init__(self, directory: Path) -> None:
+    ``remedy`` is a sentence that tells the user how to choose another directory.
+    """
+
+    def __init__(self, directory: Path, remedy: str) -> None:
         self.directory = directory
+        self._remedy = remedy
         self.size = 0
         self._file: WeightFile | None = None
 
@@ -146,7 +148,7 @@ class OffloadFile:
         if is_memory_backed(self.directory):
             raise ConfigError(
                 f"The converted weights that exceed the budget cannot be kept in {self.directory}, because "
-                "that directory is itself in RAM. Pass offload_folder= with a directory on a disk."
+                f"that directory is itself in RAM. {self._remedy}"
             )
         with tempfile.TemporaryFile(dir=self.directory, prefix="frogzmq-weights-") as file:
             return WeightFile(os.dup(file.fileno()), f"of converted weights in {self.directory}")
@@ -159,6 +161,6 @@ class OffloadFile:
             kind = StoreFull if error.errno in DISK_FULL_ERRNOS else ConfigError
             raise kind(
                 f"Cannot write the converted weights to {self.directory}: "
-                f"{describe_os_error(error, self.directory)}. You can also {_OTHER_FOLDER}, or load a "
-                "checkpoint that already has this dtype and quantization, which is read in place."
+                f"{describe_os_error(error, self.directory)}. {self._remedy} A checkpoint that already "
+                "has this dtype and quantization is read in place."
             ) from None

@@ -2,29 +2,32 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
-from unittest.mock import patch
 
 import torch
 from huggingface_hub import constants
-from transformers import BitsAndBytesConfig, PreTrainedModel
+from transformers import BitsAndBytesConfig
 from transformers.core_model_loading import WeightConverter, WeightRenaming, rename_source_key
 
 from frogzmq.errors import ConfigError
 from frogzmq.files import disk_of
 from frogzmq.integrations.launchers import local_process_count
-from frogzmq.integrations.transformers.loading import default_offload_folder, find_problem, training_device
+from frogzmq.integrations.transformers.loading import (
+    default_offload_folder,
+    find_problem,
+    replacing_weight_loader,
+    training_device,
+)
 from frogzmq.integrations.transformers.repositories import (
     explaining_errors,
     list_shards,
     read_config,
     saved_class,
 )
-from frogzmq.integrations.transformers.sizes import _loaded_bytes, measure, streamable_weights
+from frogzmq.integrations.transformers.sizes import loaded_bytes, loaded_dtype, measure, streamable_weights
 from frogzmq.platform.shared_memory import is_memory_backed
 from frogzmq.streaming.budgets import MaxMemory, choose_budgets
 from frogzmq.streaming.parameters import is_four_bit
@@ -85,7 +88,7 @@ def predict_fit(
             options["quantization_config"] = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
         model, load_config = _build_empty(config, stored, options)
     quantizer = load_config.hf_quantizer
-    placement = place(measure(model, quantizer), choose_budgets(device, max_memory, local_process_count()))
+    placement = place(measure(model, load_config), choose_budgets(device, max_memory, local_process_count()))
     download = _space(Path(constants.HF_HUB_CACHE), sum(each.missing_bytes for each in shards))
     converted = _space(default_offload_folder(), _converted_bytes(model, load_config, placement, stored))
     problems = [find_problem(placement, device, quantizer), *_disk_problems(download, converted)]
@@ -107,12 +110,12 @@ class _Built(Exception):
 def _build_empty(config: Any, stored: Mapping[str, torch.dtype], options: dict[str, Any]) -> tuple[Any, ...]:
     """Run ``from_pretrained`` up to the point at which ``load_model`` chooses the placement."""
 
-    def stop(model: Any, _state_dict: Any, _files: Any, load_config: Any) -> NoReturn:
+    def stop(_stock: Any, model: Any, _state_dict: Any, _files: Any, load_config: Any) -> NoReturn:
         raise _Built(model, load_config)
 
     empty = {key: torch.empty(0, dtype=dtype, device="meta") for key, dtype in stored.items()}
     try:
-        with patch.object(PreTrainedModel, "_load_pretrained_model", staticmethod(stop)):
+        with replacing_weight_loader(stop):
             saved_class(config).from_pretrained(None, config=config, state_dict=empty, **options)
     except _Built as built:
         return built.args
@@ -137,10 +140,9 @@ def _converted_bytes(
         parameter = parameters[name]
         if is_four_bit(parameter):
             is_in_place = quantizer.pre_quantized and bool(stored)
-            return 0 if is_in_place else _loaded_bytes(model, name, parameter, quantizer)
-        exceptions = (each for pattern, each in load_config.dtype_plan.items() if re.search(pattern, name))
-        dtype = next(exceptions, parameter.dtype)  # some layers stay in float32
-        return 0 if unconverted.get(name) == dtype else int(parameter.numel() * dtype.itemsize)
+        else:
+            is_in_place = unconverted.get(name) == loaded_dtype(name, parameter, load_config)
+        return 0 if is_in_place else loaded_bytes(model, name, load_config)
 
     weights = streamable_weights(model)
     return sum(size(name) for block in placement.blocks_in(Tier.DISK) for name in weights[block])

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +38,7 @@ logger = logging.getLogger("frogzmq")
 CALLER = "load_model()"
 _AUTOMATIC_DEVICE_MAPS = ("auto", "balanced", "balanced_low_0", "sequential")
 _SERIAL_LOADING_VARIABLE = "HF_DEACTIVATE_ASYNC_LOAD"  # the loader's threads would read all weights at once
+_OTHER_FOLDER = "To use another disk, pass offload_folder= or set HF_HOME."
 
 _lock = threading.RLock()  # held while the method is replaced
 
@@ -88,65 +90,86 @@ def find_problem(placement: Placement, device: torch.device, quantizer: Any) -> 
     return ""
 
 
-class _Loader:
-    """Takes the place of ``_load_pretrained_model`` for the first model that this thread loads."""
+@contextmanager
+def replacing_weight_loader(replacement: Callable[..., Any]) -> Iterator[None]:
+    """Call ``replacement`` to load the weights of the first model that this thread loads during the block.
 
-    def __init__(self, name: object, device: torch.device, budgets: Budgets, offload_folder: Path) -> None:
+    It gets the stock function, and that function's arguments.
+    """
+    require_attributes(CALLER, "transformers", PreTrainedModel, ["_load_pretrained_model"])
+    pending = {threading.current_thread(): replacement}
+
+    def load_weights(*args: Any, **kwargs: Any) -> Any:
+        function = pending.pop(threading.current_thread(), None)
+        return stock(*args, **kwargs) if function is None else function(stock, *args, **kwargs)
+
+    with _lock:
+        stock = PreTrainedModel._load_pretrained_model
+        PreTrainedModel._load_pretrained_model = staticmethod(load_weights)
+        try:
+            yield
+        finally:
+            PreTrainedModel._load_pretrained_model = staticmethod(stock)
+
+
+@dataclass
+class Loader:
+    """Loads one model for ``device``, and streams what exceeds ``budgets``. ``log`` gets the placement."""
+
+    device: torch.device
+    budgets: Budgets
+    log: Callable[[str], None]
+
+    def load(self, model_class: Any, name: Any, *args: Any, **kwargs: Any) -> Any:
+        """Return the result of ``model_class.from_pretrained``."""
         self._name = name
-        self._device = device
-        self._budgets = budgets
-        self._offload = OffloadFile(offload_folder)
-        self._stock = PreTrainedModel._load_pretrained_model
-        self._thread = threading.current_thread()
-        self.has_run = False
-
-    def __call__(self, model: Any, *args: Any, **kwargs: Any) -> Any:
-        if self.has_run or threading.current_thread() is not self._thread:  # an adapter, or another model
-            return self._stock(model, *args, **kwargs)
-        self.has_run = True
-        result = self._load(model, *args, **kwargs)
-        mark_streamable(model)
-        stop_repacking(
-            model
-        )  # a streamed weight cannot be repacked, and results must not depend on the budget
+        self._has_run = False
+        folder = kwargs.pop("offload_folder", None) or default_offload_folder()
+        self._offload = OffloadFile(Path(folder).expanduser(), _OTHER_FOLDER)
+        with replacing_weight_loader(self._load_weights), torch.inference_mode(False):
+            result = model_class.from_pretrained(name, *args, device_map={"": self.device}, **kwargs)
+        if not self._has_run:
+            self.log(f"{model_class.__name__} has its own loading code, so no weights are streamed.")
+        if size := self._offload.size:
+            self.log(f"The converted weights use {format_bytes(size)} in {folder} until this process ends.")
         return result
 
-    def _load(self, model: Any, state_dict: Any, checkpoint_files: list[str] | None, load_config: Any) -> Any:
-        placement = place(measure(model, load_config.hf_quantizer), self._budgets)
-        if problem := find_problem(placement, self._device, load_config.hf_quantizer):
+    def _load_weights(self, stock: Any, model: Any, state_dict: Any, paths: Any, load_config: Any) -> Any:
+        self._has_run = True
+        placement = place(measure(model, load_config), self.budgets)
+        if problem := find_problem(placement, self.device, load_config.hf_quantizer):
             raise ConfigError(f"{CALLER}: Cannot load {self._name}. {problem}")
-        logger.warning("%s: %s", self._name, placement.describe(str(self._device)))
-        if not placement.is_streamed:
-            return self._stock(model, state_dict, checkpoint_files, load_config)
-        paths = (checkpoint_files or []) if state_dict is None else []
-        checkpoint = SafetensorsCheckpoint(paths if paths and paths[0].endswith(".safetensors") else [])
+        self.log(placement.describe(str(self.device)))
+        if placement.is_streamed:
+            stock = partial(self._stream_weights, stock, placement)
+        result = stock(model, state_dict, paths, load_config)
+        mark_streamable(model)
+        # A streamed weight cannot be repacked, and the results must not depend on the budget.
+        stop_repacking(model)
+        return result
+
+    def _stream_weights(
+        self, stock: Any, placement: Placement, model: Any, state_dict: Any, paths: Any, load_config: Any
+    ) -> Any:
+        is_safetensors = state_dict is None and paths and paths[0].endswith(".safetensors")
+        checkpoint = SafetensorsCheckpoint(paths if is_safetensors else [])
         collector = Collector(
-            model, streamable_weights(model), placement, self._device, checkpoint, self._offload
+            model, streamable_weights(model), placement, self.device, checkpoint, self._offload
         )
-        # The loader reserves device memory for these keys.
+        # The stock loader reserves device memory for these keys.
         resident = sorted(model.state_dict().keys() - collector.names)
         load_config = self._keep_on_host(model, collector.names, load_config)
         with _loading_serially(), collector.collecting():
-            result = self._stock(
-                model, checkpoint.tensors or state_dict, checkpoint_files, load_config, resident
-            )
-        if self._offload.size:
-            logger.warning(
-                "%s: The converted weights use %s in %s until this process ends.",
-                self._name,
-                format_bytes(self._offload.size),
-                self._offload.directory,
-            )
-        return result
+            return stock(model, checkpoint.tensors or state_dict, paths, load_config, resident)
 
     def _keep_on_host(self, model: Any, names: list[str], load_config: Any) -> Any:
         """Load streamed weights into host memory, unless the device has to quantize them."""
-        if self._device.type == "cpu":
+        if self.device.type == "cpu":
             return load_config
         quantizer = load_config.hf_quantizer
         if quantizer is not None and not quantizer.pre_quantized:
             names = [name for name in names if not quantizer.param_needs_quantization(model, name)]
-        return replace(load_config, device_map={"": self._device} | dict.fromkeys(names, "cpu"))
+        return replace(load_config, device_map={"": self.device} | dict.fromkeys(names, "cpu"))
 
 
 @contextmanager
@@ -162,26 +185,6 @@ def _loading_serially() -> Iterator[None]:
             env[_SERIAL_LOADING_VARIABLE] = previous
 
 
-def load_within(
-    budgets: Budgets, device: torch.device, model_class: Any, name: Any, *args: Any, **kwargs: Any
-) -> Any:
-    """Call ``model_class.from_pretrained`` for ``device``, and stream what exceeds ``budgets``."""
-    require_attributes(CALLER, "transformers", PreTrainedModel, ["_load_pretrained_model"])
-    offload_folder = Path(kwargs.pop("offload_folder", None) or default_offload_folder()).expanduser()
-    with _lock, torch.inference_mode(False):
-        stock = vars(PreTrainedModel)["_load_pretrained_model"]
-        loader = PreTrainedModel._load_pretrained_model = _Loader(name, device, budgets, offload_folder)
-        try:
-            model = model_class.from_pretrained(name, *args, device_map={"": device}, **kwargs)
-        finally:
-            PreTrainedModel._load_pretrained_model = stock
-    if not loader.has_run:
-        logger.warning(
-            "%s: %s has its own loading code, so no weights are streamed.", name, model_class.__name__
-        )
-    return model
-
-
 def load_model(model_class: Any, name: Any, *args: Any, **kwargs: Any) -> Any:
     """Implement ``frogzmq.integrations.transformers.load_model``."""
     if not isinstance(model_class, type) or not hasattr(model_class, "from_pretrained"):
@@ -191,4 +194,5 @@ def load_model(model_class: Any, name: Any, *args: Any, **kwargs: Any) -> Any:
         )
     device = training_device(kwargs.pop("device_map", None))
     budgets = choose_budgets(device, kwargs.pop("max_memory", None), local_process_count())
-    return load_within(budgets, device, model_class, name, *args, **kwargs)
+    log = partial(logger.warning, "%s: %s", name)
+    return Loader(device, budgets, log).load(model_class, name, *args, **kwargs)

@@ -7,7 +7,6 @@ postponed until their block is read. Each block then becomes one shard of the ch
 from __future__ import annotations
 
 import json
-import logging
 import os
 import re
 import shutil
@@ -31,7 +30,7 @@ from transformers.utils import logging as progress
 
 from frogzmq.errors import ConfigError, StoreFull
 from frogzmq.files import DISK_FULL_ERRNOS, check_parent_dir, describe_os_error, disk_of
-from frogzmq.integrations.transformers.loading import load_within
+from frogzmq.integrations.transformers.loading import Loader
 from frogzmq.integrations.transformers.repositories import (
     explaining_errors,
     find_file,
@@ -45,8 +44,6 @@ from frogzmq.streaming.parameters import make_resident
 from frogzmq.streaming.placement import Budgets
 from frogzmq.streaming.tensor import streams_of
 from frogzmq.text import format_bytes, list_some
-
-logger = logging.getLogger("frogzmq")
 
 Merges: TypeAlias = dict[nn.Module, list[Callable[[], None]]]  # postponed calls, by the layer they change
 
@@ -148,16 +145,8 @@ def _load_base(
     if labels not in (None, config.num_labels):
         options = {"num_labels": labels, "ignore_mismatched_sizes": True} | options
     options.pop("device_map", None)
-
-    def is_useful(record: logging.LogRecord) -> bool:
-        return record.module != "loading"  # it would report a budget of 0 bytes
-
-    logger.addFilter(is_useful)
-    try:
-        model_class = model_class or _choose_class(adapter_config, config)
-        return load_within(Budgets(0, 0), torch.device("cpu"), model_class, base, **options)
-    finally:
-        logger.removeFilter(is_useful)
+    loader = Loader(torch.device("cpu"), Budgets(0, 0), log=lambda _: None)
+    return loader.load(model_class or _choose_class(adapter_config, config), base, **options)
 
 
 def _resize_embeddings(model: Any, shapes: Mapping[str, torch.Size]) -> None:

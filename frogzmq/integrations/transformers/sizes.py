@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+import re
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from frogzmq.streaming.blocks import find_blocks
@@ -21,7 +23,16 @@ def streamable_weights(model: Any) -> dict[str, list[str]]:
     return find_blocks(model, {*tied, *tied.values()})
 
 
-def _loaded_bytes(model: Any, name: str, parameter: Tensor, quantizer: Any) -> int:
+def loaded_dtype(name: str, parameter: Tensor, load_config: Any) -> torch.dtype:
+    """Return the dtype that an unquantized parameter will have. Some layers stay in float32."""
+    plan = load_config.dtype_plan or {}
+    exceptions = (each for glob, each in plan.items() if re.search(glob.replace("*", ".*"), name))
+    return next(exceptions, parameter.dtype)
+
+
+def loaded_bytes(model: Any, name: str, load_config: Any) -> int:
+    """Return the size that a parameter will have, including its scales if it has 4 bits."""
+    parameter, quantizer = model.get_parameter(name), load_config.hf_quantizer
     if is_four_bit(parameter):
         layer = model.get_submodule(name.rpartition(".")[0])
         options = vars(parameter)
@@ -30,16 +41,16 @@ def _loaded_bytes(model: Any, name: str, parameter: Tensor, quantizer: Any) -> i
         )
         size: float = layer.in_features * layer.out_features * (0.5 + scale_bytes / options["blocksize"])
         return math.ceil(size)
-    if quantizer is None:
-        return parameter.nbytes
-    return math.ceil(parameter.numel() * float(quantizer.param_element_size(model, name, parameter)))
+    if quantizer is None or not quantizer.param_needs_quantization(model, name):
+        return int(parameter.numel() * loaded_dtype(name, parameter, load_config).itemsize)
+    return math.ceil(float(parameter.numel() * quantizer.param_element_size(model, name, parameter)))
 
 
-def measure(model: Any, quantizer: Any = None) -> ModelSize:
-    """Return the size that a model on the meta device will have. ``quantizer`` has replaced its layers."""
+def measure(model: Any, load_config: Any) -> ModelSize:
+    """Return the size that a model on the meta device will have once it is loaded with ``load_config``."""
     sizes = {
-        name: _loaded_bytes(model, name, each, quantizer)
-        for name, each in model.named_parameters()
+        name: loaded_bytes(model, name, load_config)
+        for name, _ in model.named_parameters()
         if name not in model.all_tied_weights_keys
     }
     blocks = {block: sum(map(sizes.pop, names)) for block, names in streamable_weights(model).items()}
