@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from blake3 import blake3
 
@@ -19,6 +19,38 @@ Spans: TypeAlias = list[tuple[int, int]]
 REBALANCE_GAIN = 1.03
 # An unmeasured member is assumed to have this fraction of the lowest speed. It may be a laptop among GPUs.
 UNMEASURED_SPEED_FACTOR = 0.25
+
+
+class Pace(NamedTuple):
+    """Predicts how long a member needs for its part of a step.
+
+    Attributes:
+        speed: The cost that it computes per second, or 0 if that is unknown. An average sample costs 1.
+        fixed_s: The least time of a micro-batch. A member that streams weights reads them for each one, while
+            it computes.
+    """
+
+    speed: float
+    fixed_s: float = 0.0
+    micro_batch_size: int = 1
+
+    def seconds(self, cost: float, samples: int) -> float:
+        """Return the time for this many samples, which together have this cost."""
+        if not (self.fixed_s and samples):
+            return cost / self.speed
+        size, sample_s = self.micro_batch_size, cost / samples / self.speed
+        earlier = (samples - 1) // size  # the micro-batches before the last one, which are full
+        last_s = max((samples - earlier * size) * sample_s, self.fixed_s)
+        return earlier * max(size * sample_s, self.fixed_s) + last_s
+
+    @property
+    def top_speed(self) -> float:
+        """The samples per second with full micro-batches."""
+        return min(self.speed, self.micro_batch_size / self.fixed_s) if self.fixed_s else self.speed
+
+
+Speeds: TypeAlias = Sequence[Pace | float]
+"""The pace of each rank. A number is the speed of a member without a fixed cost."""
 
 
 def name_of(*parts: object) -> str:
@@ -80,13 +112,54 @@ def split(spans: Spans, size: int) -> list[Spans]:
     return parts
 
 
-def assumed_speeds(speeds: Sequence[float]) -> list[float]:
+def as_paces(speeds: Speeds) -> list[Pace]:
+    return [each if isinstance(each, Pace) else Pace(each) for each in speeds]
+
+
+def assumed_paces(speeds: Speeds) -> list[Pace]:
     """Replace the speeds that are 0, which means unknown, with a cautious guess."""
-    guess = UNMEASURED_SPEED_FACTOR * min((speed for speed in speeds if speed), default=1.0)
-    return [speed or guess for speed in speeds]
+    paces = as_paces(speeds)
+    guess = UNMEASURED_SPEED_FACTOR * min((pace.top_speed for pace in paces if pace.speed), default=1.0)
+    return [pace if pace.speed else Pace(guess) for pace in paces]
 
 
-def shares(total: int, speeds: Sequence[float], min_share: int) -> list[int]:
+class Workload:
+    """The work that has been given to each member so far.
+
+    Attributes:
+        seconds: The time until the last member has finished it.
+    """
+
+    def __init__(self, paces: list[Pace]) -> None:
+        self._paces = paces
+        self._costs = [0.0] * len(paces)
+        self.samples = [0] * len(paces)
+        self.seconds = 0.0
+
+    def add(self, member: int, cost: float, samples: int) -> None:
+        self._costs[member] += cost
+        self.samples[member] += samples
+        member_s = self._paces[member].seconds(self._costs[member], self.samples[member])
+        self.seconds = max(self.seconds, member_s)
+
+    def best_member(self, cost: float, samples: int) -> int:
+        """Return the member with which more work would delay the step least.
+
+        With fixed costs, several may have time to spare. Then it is the one that would compute the shortest.
+        """
+        best, best_end_s, best_compute_s = 0, math.inf, math.inf
+        for member, pace in enumerate(self._paces):
+            total = self._costs[member] + cost
+            compute_s = total / pace.speed
+            end_s = pace.seconds(total, self.samples[member] + samples) if pace.fixed_s else compute_s
+            if end_s <= best_end_s:
+                end_s = max(end_s, self.seconds)
+                if end_s < best_end_s or compute_s < best_compute_s:
+                    best, best_end_s, best_compute_s = member, end_s, compute_s
+        return best
+
+
+def shares(total: int, speeds: Speeds, min_share: int) -> list[int]:
     """Divide ``total`` samples so that the last member finishes as early as possible.
 
     A speed of 0 means unknown. Every member gets at least ``min_share`` samples. If there are too few samples
@@ -96,31 +169,41 @@ def shares(total: int, speeds: Sequence[float], min_share: int) -> list[int]:
 
 
 @lru_cache(maxsize=16)  # most steps use the speeds of the previous one
-def _shares(total: int, speeds: tuple[float, ...], min_share: int) -> tuple[int, ...]:
-    rates = assumed_speeds(speeds)
-    workers = sorted(range(len(rates)), key=lambda rank: -rates[rank])[: max(1, total // (min_share or 1))]
-    total_rate = 0.0
-    for rank in workers:  # sum() rounds differently from Python 3.12 on, and members' versions may differ
-        total_rate += rates[rank]
-    sizes = [0] * len(rates)
-    spare = max(0, total - min_share * len(workers))
-    for rank in workers:
-        sizes[rank] = max(min(min_share, total), int(spare * rates[rank] / total_rate))
-    for _ in range(total - sum(sizes)):
-        sizes[min(workers, key=lambda rank: (sizes[rank] + 1) / rates[rank])] += 1
-    return tuple(sizes)
+def _shares(total: int, speeds: tuple[Pace | float, ...], min_share: int) -> tuple[int, ...]:
+    paces = assumed_paces(speeds)
+    least = min_share or 1
+    ranks = sorted(
+        range(len(paces)), key=lambda rank: (paces[rank].seconds(least, least), -paces[rank].speed)
+    )
+    workers = {rank: paces[rank] for rank in ranks[: max(1, total // least)]}
+    total_speed = 0.0  # sum() rounds differently from Python 3.12 on, and members' versions may differ
+    for pace in workers.values():
+        total_speed += pace.speed
+    # Without fixed costs, most samples can be divided at once, in proportion to the speeds.
+    is_linear = not any(pace.fixed_s for pace in workers.values())
+    spare = max(0, total - min_share * len(workers)) if is_linear else 0
+    workload = Workload(list(workers.values()))
+    for worker, pace in enumerate(workers.values()):
+        size = max(min(min_share, total), int(spare * pace.speed / total_speed))
+        workload.add(worker, size, size)
+    for _ in range(total - sum(workload.samples)):
+        workload.add(workload.best_member(1, 1), 1, 1)
+    sizes = dict(zip(workers, workload.samples, strict=True))
+    return tuple(sizes.get(rank, 0) for rank in range(len(paces)))
 
 
-def rebalance(batch_size: int, current: list[float], measured: list[float], min_share: int) -> list[float]:
+def rebalance(batch_size: int, current: Speeds, measured: Speeds, min_share: int) -> Speeds:
     """Return the speeds by which to divide the next batches: ``measured`` if that helps, else ``current``."""
+    paces = as_paces(measured)
 
-    def step_time(speeds: list[float]) -> float:
-        pairs = zip(shares(batch_size, speeds, min_share), measured, strict=True)
-        return max((share / speed for share, speed in pairs if speed), default=0.0)
+    def step_time(speeds: Speeds) -> float:
+        pairs = zip(shares(batch_size, speeds, min_share), paces, strict=True)
+        return max((pace.seconds(share, share) for share, pace in pairs if pace.speed), default=0.0)
 
     # No division is faster than one in exact proportion to the speeds, whose time is cheap to compute.
     current_time = step_time(current)
-    if all(measured) and current_time <= REBALANCE_GAIN * batch_size / math.fsum(measured):
+    top_speeds = [pace.top_speed for pace in paces]
+    if all(top_speeds) and current_time <= REBALANCE_GAIN * batch_size / math.fsum(top_speeds):
         return current
     return measured if current_time > REBALANCE_GAIN * step_time(measured) else current
 
@@ -131,28 +214,26 @@ def step_size(pool: Spans, batch_size: int, min_share: int) -> int:
     return count(pool) - min_share if 0 < count(pool) - size < min_share < size else size
 
 
-def distribute(costs: Sequence[float], speeds: Sequence[float], forced: Sequence[int] = ()) -> list[int]:
+def distribute(costs: Sequence[float], size: int, speeds: Speeds, forced: Sequence[int] = ()) -> list[int]:
     """Return a rank for each piece of work: the one that would finish it first, from the costliest down.
 
-    The ranks in ``forced`` each get one of the cheapest pieces, however slow they are.
+    A piece has ``size`` samples. The ranks in ``forced`` each get one of the cheapest, however slow they are.
     """
-    rates = assumed_speeds(speeds)
-    loads = [0.0] * len(rates)
+    workload = Workload(assumed_paces(speeds))
     owners = [0] * len(costs)
     order = sorted(range(len(costs)), key=lambda piece: -costs[piece])
     for rank in forced[: len(costs)]:
         cheapest = order.pop()
         owners[cheapest] = rank
-        loads[rank] = costs[cheapest]
+        workload.add(rank, costs[cheapest], size)
     for piece in order:
-        finish_times = [(load + costs[piece]) / rate for load, rate in zip(loads, rates, strict=True)]
-        owners[piece] = rank = finish_times.index(min(finish_times))
-        loads[rank] += costs[piece]
+        owners[piece] = rank = workload.best_member(costs[piece], size)
+        workload.add(rank, costs[piece], size)
     return owners
 
 
 def assign(
-    pool: Spans, batch_size: int, speeds: Sequence[float], min_share: int, held: Sequence[Spans] = ()
+    pool: Spans, batch_size: int, speeds: Speeds, min_share: int, held: Sequence[Spans] = ()
 ) -> list[Spans]:
     """Return each member's samples for the next step. ``pool`` must end where the data ends.
 

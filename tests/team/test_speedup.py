@@ -27,6 +27,9 @@ class Samples:
     def next_pieces(self, epoch, pool):
         return schedule.split(schedule.first(pool, self.size), 1)
 
+    def typical_sizes(self):
+        return [1] * self.size
+
     def cost(self, epoch, spans):
         return sum(self.costs[each] if self.costs else 1 for each in schedule.positions(spans))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from frogzmq.team.schedule import Speeds, as_paces
 from frogzmq.wire.team import StepReport
 
 WARM_UP_STEPS = 3  # in a new view, members are measured and their shares still change
@@ -68,11 +69,13 @@ class SpeedupMeter:
         return self._steps >= WARM_UP_STEPS
 
 
-def slow_member(speeds: Sequence[float], batch_size: int, smallest_share: int) -> tuple[int, float] | None:
+def slow_member(speeds: Speeds, batch_size: int, smallest_share: int) -> tuple[int, float] | None:
     """Return a rank whose smallest share makes the steps much longer than without it, and by what factor."""
-    if len(speeds) == 1 or not all(speeds):
+    paces = as_paces(speeds)
+    if len(paces) == 1 or not all(pace.speed for pace in paces):
         return None
-    slowest = speeds.index(min(speeds))
-    without_s = max(batch_size / (sum(speeds) - speeds[slowest]), smallest_share / max(speeds))
-    factor = smallest_share / speeds[slowest] / without_s
+    least_s = [pace.seconds(smallest_share, smallest_share) for pace in paces]
+    slowest = least_s.index(max(least_s))
+    others_speed = sum(pace.top_speed for rank, pace in enumerate(paces) if rank != slowest)
+    factor = least_s[slowest] / max(batch_size / others_speed, min(least_s))
     return (slowest, factor) if factor >= SLOW_MEMBER_FACTOR else None

@@ -10,7 +10,7 @@ from typing import Protocol
 
 from frogzmq.team import schedule
 from frogzmq.team.protocol.events import View
-from frogzmq.team.schedule import Spans
+from frogzmq.team.schedule import Spans, Speeds
 
 # An idle member gets work now and then, so that its speed is measured again. Together, these steps may delay
 # the team by this fraction of its time.
@@ -28,17 +28,17 @@ class Planner(Protocol):
     def forecast(self, epoch: int, pool: Spans) -> list[Spans]:
         """Return each member's samples for a later step, assuming that the speeds stay the same."""
 
-    def complete_step(self, measured_speeds: list[float]) -> None: ...
+    def complete_step(self, measured_speeds: Speeds) -> None: ...
 
     def shares(self) -> list[int]:
         """Return each member's number of samples in a typical step."""
 
 
 class SharePlanner(Planner):
-    """Gives every member a run of consecutive samples, whose length is in proportion to its speed."""
+    """Gives every member a run of consecutive samples, so that all finish as early as possible."""
 
     def __init__(self, view: View, batch_size: int, min_share: int) -> None:
-        self._speeds = [member.beat.performance.speed for member in view.members]
+        self._speeds: Speeds = [member.beat.performance.speed for member in view.members]
         self._held = [member.status.held for member in view.members]
         self._batch_size = batch_size
         self._min_share = min_share
@@ -49,7 +49,7 @@ class SharePlanner(Planner):
     def forecast(self, epoch: int, pool: Spans) -> list[Spans]:
         return schedule.assign(pool, self._batch_size, self._speeds, self._min_share)
 
-    def complete_step(self, measured_speeds: list[float]) -> None:
+    def complete_step(self, measured_speeds: Speeds) -> None:
         self._speeds = schedule.rebalance(self._batch_size, self._speeds, measured_speeds, self._min_share)
         self._held = []
 
@@ -75,8 +75,10 @@ class PiecePlanner(Planner):
 
     def __init__(self, view: View, pieces: Pieces) -> None:
         self._pieces = pieces
-        self._speeds = [member.beat.performance.speed for member in view.members]
-        self._measured = self._speeds  # the plans follow these only if that helps
+        # Fixed costs count all pieces as this large, because a smaller whole micro-batch has the same one.
+        self._size = pieces.typical_sizes()[0]
+        self._speeds: Speeds = [member.beat.performance.speed for member in view.members]
+        self._measured: Speeds = self._speeds  # the plans follow these only if that helps
         self._held = [member.status.held for member in view.members]
         self._ranks = range(len(view.members))
         self._missing_measurements = [0 if speed else FIRST_MEASUREMENTS for speed in self._speeds]
@@ -88,9 +90,9 @@ class PiecePlanner(Planner):
     def assign(self, epoch: int, pool: Spans) -> list[Spans]:
         pieces = self._pieces.next_pieces(epoch, pool)
         self._costs = [self._pieces.cost(epoch, piece) for piece in pieces]
-        owners = schedule.distribute(self._costs, self._speeds)
+        owners = schedule.distribute(self._costs, self._size, self._speeds)
         if ranks := self._ranks_to_measure(owners):
-            owners = schedule.distribute(self._costs, self._speeds, ranks)
+            owners = schedule.distribute(self._costs, self._size, self._speeds, ranks)
         is_resumed = any(self._held)
         self._assigned = self._resume(pool, pieces, owners) if is_resumed else self._by_rank(pieces, owners)
         return self._assigned
@@ -98,7 +100,7 @@ class PiecePlanner(Planner):
     def forecast(self, epoch: int, pool: Spans) -> list[Spans]:
         pieces = self._pieces.next_pieces(epoch, pool)
         costs = [self._pieces.cost(epoch, piece) for piece in pieces]
-        return self._by_rank(pieces, schedule.distribute(costs, self._speeds))
+        return self._by_rank(pieces, schedule.distribute(costs, self._size, self._speeds))
 
     def _by_rank(self, pieces: list[Spans], owners: list[int]) -> list[Spans]:
         assigned: list[Spans] = [[] for _ in self._ranks]
@@ -123,33 +125,33 @@ class PiecePlanner(Planner):
 
     def _step_time(self, owners: Sequence[int]) -> float:
         """Return how long the current step would take if its pieces had these owners."""
-        loads = [0.0] * len(self._ranks)
+        workload = schedule.Workload(schedule.assumed_paces(self._measured))
         for cost, owner in zip(self._costs, owners, strict=True):
-            loads[owner] += cost
-        speeds = schedule.assumed_speeds(self._measured)
-        return max(load / speed for load, speed in zip(loads, speeds, strict=True))
+            workload.add(owner, cost, self._size)
+        return workload.seconds
 
     def _ranks_to_measure(self, owners: list[int]) -> list[int]:
         """Return the members that would be idle, but get a piece so that their speeds are measured."""
         idle = sorted(set(self._ranks) - set(owners), key=lambda rank: (-self._idle_steps[rank], rank))
         if not idle:
             return []
-        speeds = schedule.assumed_speeds(self._measured)
+        paces = schedule.assumed_paces(self._measured)
         step_s = self._step_time(owners)
 
         def is_due(rank: int) -> bool:
-            delay_s = min(self._costs) / speeds[rank] - step_s
+            delay_s = paces[rank].seconds(min(self._costs), self._size) - step_s
             is_affordable = delay_s * len(idle) <= REMEASURE_TIME_FRACTION * self._idle_s[rank]
             return is_affordable and self._idle_steps[rank] >= REMEASURE_MIN_STEPS
 
         return [rank for rank in idle if self._missing_measurements[rank] or is_due(rank)]
 
-    def complete_step(self, measured_speeds: list[float]) -> None:
+    def complete_step(self, measured_speeds: Speeds) -> None:
         self._measured = measured_speeds
         self._held = [[] for _ in self._ranks]
-        planned_s = self._step_time(schedule.distribute(self._costs, self._speeds))
-        best_s = self._step_time(schedule.distribute(self._costs, measured_speeds))
-        if planned_s > schedule.REBALANCE_GAIN * best_s or not all(self._speeds):
+        planned_s = self._step_time(schedule.distribute(self._costs, self._size, self._speeds))
+        best_s = self._step_time(schedule.distribute(self._costs, self._size, measured_speeds))
+        has_guesses = not all(pace.speed for pace in schedule.as_paces(self._speeds))
+        if planned_s > schedule.REBALANCE_GAIN * best_s or has_guesses:
             self._speeds = measured_speeds
         for rank, spans in enumerate(self._assigned):
             self._idle_steps[rank] = 0 if spans else self._idle_steps[rank] + 1
@@ -159,7 +161,7 @@ class PiecePlanner(Planner):
 
     def shares(self) -> list[int]:
         sizes = self._pieces.typical_sizes()
-        owners = schedule.distribute(sizes, self._speeds)
+        owners = schedule.distribute(sizes, self._size, self._speeds)
         return [
             sum(n for n, owner in zip(sizes, owners, strict=True) if owner == rank) for rank in self._ranks
         ]
