@@ -110,6 +110,7 @@ class ProcessReport(ReportModel):
     total_steps: U63 = 0
     metrics: Annotated[list[MetricReport], Field(max_length=MAX_METRICS)] = []
     checkpoint_error: PrintableText = ""
+    advice: PrintableText = ""
 
 
 class RankReport(ReportModel):

@@ -15,7 +15,17 @@ from pydantic import ConfigDict, Field, model_validator
 from frogzmq.compat import Self
 from frogzmq.types import DTYPES
 from frogzmq.wire import limits
-from frogzmq.wire.messages.base import U63, Count, HexDigest, HexGroup, MaybeRound, Name, PerSecond, WireModel
+from frogzmq.wire.messages.base import (
+    U63,
+    Count,
+    HexDigest,
+    HexGroup,
+    MaybeRound,
+    Name,
+    PerSecond,
+    Seconds,
+    WireModel,
+)
 from frogzmq.wire.messages.heartbeats import BadSamples, SampleSpans, StopRequest
 
 STATE_CHUNK_BYTES = 512 << 10
@@ -152,11 +162,20 @@ class LoggedMetrics(MetricsModel):
     totals: MetricTotals
 
 
+class StreamingPace(WireModel):
+    """The timing of a member that streams weights. It reads them for each micro-batch, while it computes."""
+
+    speed: PerSecond  #: Samples per second if it never waited for weights.
+    fixed_s: Seconds  #: The time of the reads, which is the least time of a micro-batch.
+    micro_batch_size: Annotated[int, Field(ge=1, lt=1 << 63)]  #: The most samples that it computes at once.
+
+
 class StepReport(MetricsModel):
     """What each member sends to all other members in every step, besides its gradient."""
 
     check: U63  #: Digest of the position after the step and of the sampler's order. It must be equal on all.
     speed: PerSecond  #: Samples per second; 0 if unknown.
+    pace: StreamingPace | None = None  #: If it is set, the plans follow it instead of ``speed``.
     step_s: float = 0.0  #: The duration of its previous step; 0 if there is none.
     waited_s: float = 0.0  #: The part of ``step_s`` that it spent in the exchange.
     weight: float = 0.0  #: The weight of the member's gradient, such as its number of samples or tokens.

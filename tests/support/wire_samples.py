@@ -284,6 +284,7 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
             monitoring.MetricUpdate(name="val/acc", step=7, value="NaN", points=[(7, 0.0, 0)]),
         ],
         checkpoint_error="The disk is full.",
+        advice="Each micro-batch waits 2.00 s for weights.",
     ),
     heartbeats.SendHeartbeat(beat=HEARTBEAT),
     heartbeats.LoadingSamples(ranges=[(2, 64, 96)], testing=17),
