@@ -114,6 +114,7 @@ class TrainingProgress:
         self._samples: deque[tuple[float, int, float, float]] = deque(maxlen=RATE_WINDOW_SAMPLES)
         self._metrics: dict[str, _Metric] = {}
         self._checkpoint_error = ""
+        self._advice = ""
 
     def start_run(self, job: str) -> None:
         """Start a training run. This discards the steps, metrics and checkpoint error of the previous one."""
@@ -137,6 +138,7 @@ class TrainingProgress:
         *,
         epoch: int | None = None,
         total_steps: int = 0,
+        advice: str = "",
     ) -> None:
         """Record a training step, and report the progress to the peer at most once a second.
 
@@ -147,6 +149,7 @@ class TrainingProgress:
             fraction_done: The completed fraction of the training run. If 0, it follows from ``total_steps``.
             epoch: The current epoch, counted from 0, or None if it is unknown.
             total_steps: The number of steps in the whole run, or 0 if it is unknown.
+            advice: How to make the steps faster. Monitors show it until a step has none.
         """
         now = time.monotonic()
         if total_steps > MAX_TOTAL_STEPS:  # the script means "until it is stopped"
@@ -167,6 +170,7 @@ class TrainingProgress:
                 self._file.record_step(self._steps)
         self._epoch = epoch
         self._total_steps = total_steps
+        self._advice = advice
         if not self._samples or now >= self._samples[-1][0] + REPORT_INTERVAL_S:
             self._samples.append((now, self._steps, self._fraction_done, self.waited_s))
             self.flush()
@@ -232,6 +236,7 @@ class TrainingProgress:
             total_steps=self._total_steps,
             metrics=[metric.take_update(name, now) for name, metric in self._metrics.items()],
             checkpoint_error=self._checkpoint_error,
+            advice=printable(limits.clip(self._advice)),
             **self._rates(now),
         )
         client.say(report)

@@ -230,10 +230,16 @@ class TeamMember:
         self._session.send(samples)
 
     def record_step(
-        self, step: int, fraction_done: float = 0.0, *, epoch: int | None = None, total_steps: int = 0
+        self,
+        step: int,
+        fraction_done: float = 0.0,
+        *,
+        epoch: int | None = None,
+        total_steps: int = 0,
+        advice: str = "",
     ) -> None:
         """Report the progress for monitoring. See ``TrainingProgress.record_step``."""
-        self._session.record_step(step, fraction_done, epoch, total_steps)
+        self._session.record_step(step, fraction_done, epoch, total_steps, advice)
 
     # --------------------------------------------------------------------------------------- requests
     def next_step(self) -> events.RunStep | events.ReplayStep | None:

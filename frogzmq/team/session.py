@@ -150,8 +150,12 @@ class TeamSession:
         with above_progress_bars():
             logger.warning("%s: %s", self.job, text)
 
-    def record_step(self, step: int, fraction_done: float, epoch: int | None, total_steps: int) -> None:
-        progress.record_step(self._steps, self.job, step, fraction_done, epoch=epoch, total_steps=total_steps)
+    def record_step(
+        self, step: int, fraction_done: float, epoch: int | None, total_steps: int, advice: str
+    ) -> None:
+        progress.record_step(
+            self._steps, self.job, step, fraction_done, epoch=epoch, total_steps=total_steps, advice=advice
+        )
 
     def report_checkpoint_error(self, text: str) -> None:
         progress.report_checkpoint_error(self._control, self.job, text)

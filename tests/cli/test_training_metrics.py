@@ -126,6 +126,29 @@ def test_checkpoint_error_needs_no_step_and_can_be_cleared(team: Team) -> None:
     team.job_row(lambda job: not job["checkpoint_errors"])
 
 
+def test_advice_is_shown_in_every_view_until_the_waiting_stops(team: Team) -> None:
+    advice = (
+        "Each micro-batch waits 2.00 s for weights, which is 50% of its time in the model's blocks. "
+        "Micro-batches of 8 samples instead of 4 would hide that."
+    )
+    progress, client = team.progress[1], team.members[1].client
+    progress.record_step(client, JOB, 2001, advice=advice)
+    job = team.job_row(lambda job: job["warnings"])
+    assert {row["machine"]: row["advice"] for row in job["processes"]} == {"alpha": "", "beta": advice}
+    (warning,) = job["warnings"]
+    assert re.fullmatch(rf"beta \(pid \d+\): {advice}", warning)
+    wait_until(lambda: warning in " ".join(frogzmq(team.monitor, "peek", "--once").split()))
+    with closing(Terminal(team.monitor)) as terminal:
+        terminal.wait_for(r"\s+".join(map(re.escape, warning.split())))
+    with web_dashboard(team.monitor) as address, browser_page() as page:
+        page.goto(address)
+        expect(page.locator("#jobs")).to_contain_text(warning)
+        progress.record_step(client, JOB, 2002)
+        progress.flush()
+        team.job_row(lambda job: not job["warnings"])
+        expect(page.locator("#jobs")).not_to_contain_text(warning)
+
+
 def test_prometheus_gets_one_series_per_job_and_metric(team: Team) -> None:
     team.progress[0].report_checkpoint_error(team.members[0].client, JOB, "The disk is full.")
 

@@ -116,6 +116,15 @@ def test_new_connection_keeps_the_metrics_and_the_checkpoint_error() -> None:
     assert (new.latest(), new.reports[-1].checkpoint_error[:3]) == ({"val/acc": 0.5}, "xxx")
 
 
+def test_advice_is_reported_until_a_step_has_none(clock: SimpleNamespace) -> None:
+    progress, client = TrainingProgress(), RecordingClient()
+    for advice in ("Use larger\nmicro-batches.", ""):
+        clock.now += 5
+        progress.record_step(client, "job", advice=advice)
+        progress.flush()
+    assert [report.advice for report in client.reports] == ["Use larger micro-batches."] * 2 + [""] * 2
+
+
 def test_overtaken_report_is_ignored() -> None:
     progress, client = TrainingProgress(), RecordingClient()
     progress.record_step(client, "job")

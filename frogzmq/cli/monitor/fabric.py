@@ -312,6 +312,7 @@ def _training_fields(processes: list[Row]) -> Row:
         for row in processes
         if row["member"] and row["reason"]
     ]
+    warnings += [f"{_process_name(row)}: {row['advice']}" for row in processes if row["advice"]]
     if not math.isfinite(float(latest.get(LOSS, 0.0))):
         warnings.insert(0, f"The loss is {latest[LOSS]}.")
     return {
