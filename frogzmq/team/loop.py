@@ -15,6 +15,7 @@ from torch import Tensor
 
 from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError
+from frogzmq.streaming.tensor import streams_of
 from frogzmq.team import schedule
 from frogzmq.team.accumulation import Accumulator
 from frogzmq.team.batches import MicroBatches
@@ -96,6 +97,7 @@ class TrainingLoop(ABC):
         self.plan = plan
         self.source = plan.batcher.source
         self._model = model = plan.state.model
+        self._streams = streams_of(model)
         self._devices = {each.device for each in model.parameters() if not each.is_cpu}
         self._loss_scaling = LossScaling(
             plan.state.parts.values(), min(self._devices, key=str, default=torch.device("cpu"))
@@ -389,6 +391,11 @@ class TrainingLoop(ABC):
             self._add_metrics(totals)
         else:
             progress.record_metrics(self.step, means([totals]))
+
+    @property
+    def _advice(self) -> str:
+        """What to do about this member's waits for streamed weights, or "" if it hardly waits."""
+        return next((stream.advice for stream in self._streams if stream.advice), "")
 
     def _metric_weight(self) -> int:
         """Return the number of samples that a value logged now stands for."""

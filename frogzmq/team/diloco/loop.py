@@ -215,7 +215,7 @@ class DiLoCoLoop(TrainingLoop):
     def _report_progress(self) -> None:
         step = self.step
         epoch = min(self.epoch, self.plan.epochs - 1)
-        self.member.record_step(step, epoch=epoch, total_steps=self.plan.total_steps)
+        self.member.record_step(step, epoch=epoch, total_steps=self.plan.total_steps, advice=self._advice)
         now = time.monotonic()
         if self._metrics.pending and now >= self._metrics_due_at:
             self._metrics_due_at = now + self.plan.context.timeouts.heartbeat_interval_s

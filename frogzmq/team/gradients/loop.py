@@ -17,7 +17,6 @@ from typing import Any, cast
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError, Mismatch
-from frogzmq.streaming.tensor import streams_of
 from frogzmq.team import schedule
 from frogzmq.team.accumulation import Accumulator, scale_gradients
 from frogzmq.team.backward_hooks import BackwardHooks
@@ -62,11 +61,10 @@ class GradientLoop(TrainingLoop):
         self._has_placeholder = False
         self._step_without_idle: int | None = None
         self._diverged = False
-        self._timer = StepTimer(plan.context)
+        self._timer = StepTimer(plan.context, self._streams, plan.batcher.micro_batch_size)
         self._skipped_samples = 0
         self._step_metrics: dict[str, float] = {}
         self._cleanup = ExitStack()
-        self._streams = streams_of(self._model)
         self._placeholder_weights = ExitStack()
 
     @property
@@ -185,7 +183,7 @@ class GradientLoop(TrainingLoop):
     def _exchange_while_idle(self) -> None:
         """Run the exchange without contributing a gradient. The step is then replayed, or started again."""
         self._held = []
-        self._timer.end_work(0)
+        self._timer.end_work(0, 0)
         self._accumulator = Accumulator(self._model, 0, 1.0)
         self._obtain_result(skipped=True)
 
@@ -255,7 +253,12 @@ class GradientLoop(TrainingLoop):
             if self._exchange is not None:
                 self._exchange.send_copied_buckets()  # the device may still be computing the later ones
             self._replica.synchronize()  # to time the device's work
-            self._timer.end_work(self.feed.batcher.cost(self.epoch, self.loaded))
+            batcher = self.feed.batcher
+            # As in the plans, a whole micro-batch counts as a full one. A batch sampler's vary in size.
+            samples = (
+                len(self.feed.parts) * batcher.micro_batch_size if batcher.is_whole else count(self.loaded)
+            )
+            self._timer.end_work(batcher.cost(self.epoch, self.loaded), samples)
         result = self._obtain_result(skipped=False)
         if result is None:  # the state will be replaced, so this iteration has no effect
             self.loss = self._accumulator.mean_loss()
@@ -359,6 +362,7 @@ class GradientLoop(TrainingLoop):
         fields = {
             "check": check,
             "speed": self._timer.speed,
+            "pace": self._timer.pace,
             "weight": float(self._accumulator.weight) if contributed else 0.0,
             "loss": self._accumulator.loss_sum() if contributed else None,
             "skipped": schedule.without(steps.assigned[steps.view.rank], contributed),
@@ -404,7 +408,9 @@ class GradientLoop(TrainingLoop):
         epochs = position.epoch + min(position.pool[-1][0] / length, 1.0) if length else 0.0
         fraction_done = max(epochs / plan.epochs, position.step / plan.steps if plan.steps else 0.0)
         total_steps = max(plan.total_steps, position.step) if plan.total_steps else 0  # failures add steps
-        self.member.record_step(position.step, fraction_done, epoch=self.epoch, total_steps=total_steps)
+        self.member.record_step(
+            position.step, fraction_done, epoch=self.epoch, total_steps=total_steps, advice=self._advice
+        )
         has_loss = result["loss"] is not None and bool(result["gradients"])
         metrics = result["metrics"] | ({"loss": result["loss"] or 0.0} if has_loss else {})
         self._step_metrics = metrics

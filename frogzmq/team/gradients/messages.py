@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from frogzmq.team.division import Division
 from frogzmq.team.gradients.speedup import Speedup, slow_member
+from frogzmq.team.gradients.timing import reported_paces
 from frogzmq.team.gradients.view import ViewSteps
 from frogzmq.team.loop import format_indices
 from frogzmq.team.schedule import Spans
@@ -81,9 +82,9 @@ class StepLogger:
 
     def log_speed(self, steps: ViewSteps, reports: list[StepReport]) -> None:
         batcher = steps.batcher
-        speeds = [report.speed for report in reports]
+        paces = reported_paces(reports)
         must_compute = steps.speedup.is_warm and not batcher.allows_idle
-        if must_compute and (slow := slow_member(speeds, batcher.batch_size, batcher.smallest_share)):
+        if must_compute and (slow := slow_member(paces, batcher.batch_size, batcher.smallest_share)):
             name = steps.names[slow[0]]
             self._log_once(
                 name,

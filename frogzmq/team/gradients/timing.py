@@ -4,15 +4,26 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from statistics import median_high
+from collections.abc import Sequence
+from statistics import median_high, median_low
 
+from frogzmq.streaming.stream import WeightStream
 from frogzmq.team.context import TeamContext
+from frogzmq.team.schedule import Pace
+from frogzmq.wire.team import StepReport, StreamingPace
 
 TIMED_STEPS = 3  # the speed is the median of this many steps, so a single slow step changes no share
 
 
+def reported_paces(reports: Sequence[StepReport]) -> list[Pace]:
+    return [
+        Pace(pace.speed, pace.fixed_s, pace.micro_batch_size) if (pace := report.pace) else Pace(report.speed)
+        for report in reports
+    ]
+
+
 class StepTimer:
-    """Times one member's steps.
+    """Times one member's steps. ``streams`` are those of its model's weights.
 
     Attributes:
         measurements: The number of steps in which its speed was measured.
@@ -20,8 +31,12 @@ class StepTimer:
         waited_s: The duration of the last one.
     """
 
-    def __init__(self, context: TeamContext) -> None:
+    def __init__(self, context: TeamContext, streams: Sequence[WeightStream], micro_batch_size: int) -> None:
         self._context = context
+        self._streams = streams
+        self._micro_batch_size = micro_batch_size
+        self._paces: deque[Pace] = deque(maxlen=TIMED_STEPS)  # only if there are streams
+        self._stream_times_at_start = 0.0, 0.0
         self._speeds: deque[float] = deque(maxlen=TIMED_STEPS)
         self._was_idle = False  # since the last measurement
         self._started_at = 0.0  # by `perf_counter`, because `monotonic` can have 15 ms steps on Windows
@@ -36,17 +51,48 @@ class StepTimer:
         """The average samples per second, or 0 if that is unknown."""
         return median_high(self._speeds) if self._speeds else 0.0
 
+    @property
+    def pace(self) -> StreamingPace | None:
+        """The timing of a member that streams weights, once it has been measured."""
+        if not self._paces:
+            return None
+        return StreamingPace(
+            speed=median_high(pace.speed for pace in self._paces),
+            fixed_s=median_low(pace.fixed_s for pace in self._paces),
+            micro_batch_size=self._micro_batch_size,
+        )
+
     def start_step(self) -> None:
         self._started_at = time.perf_counter()
+        self._stream_times_at_start = self._stream_times()
 
-    def end_work(self, cost: float) -> None:
+    def _stream_times(self) -> tuple[float, float]:
+        """Return the total time of the waits for weights, and that of their reads."""
+        return sum(each.waited_s for each in self._streams), sum(each.busy_s for each in self._streams)
+
+    def end_work(self, cost: float, samples: int) -> None:
         """Record that the step's gradient is complete. An idle member has a ``cost`` of 0."""
         if cost:
             if self._was_idle:  # the earlier measurements are old
                 self._speeds.clear()
-            self._speeds.append(self._context.speed(cost, time.perf_counter() - self._started_at))
+                self._paces.clear()
+            elapsed_s = time.perf_counter() - self._started_at
+            self._speeds.append(self._context.speed(cost, elapsed_s))
+            if self._streams:
+                self._paces.append(self._measure_pace(cost, samples, elapsed_s))
             self.measurements += 1
         self._was_idle = not cost
+
+    def _measure_pace(self, cost: float, samples: int, elapsed_s: float) -> Pace:
+        # Every duration passes through the context, so given speeds lead to the same plans in every run.
+        speed_of, size = self._context.speed, self._micro_batch_size
+        times = zip(self._stream_times(), self._stream_times_at_start, strict=True)
+        waited_s, busy_s = (now - before for now, before in times)
+        micro_batches = -(-samples // size)
+        ideal = Pace(speed_of(cost, elapsed_s - waited_s), 1 / speed_of(micro_batches, busy_s), size)
+        # Reads and computation never overlap fully, so both are stretched until they explain the step's time.
+        stretch = cost / speed_of(cost, elapsed_s) / ideal.seconds(cost, samples)
+        return Pace(ideal.speed / stretch, ideal.fixed_s * stretch, size)
 
     def start_exchange(self) -> None:
         self._exchange_started_at = self._context.clock()

@@ -13,6 +13,7 @@ from frogzmq.team.data.batching import Batcher
 from frogzmq.team.gather import ReportGatherer
 from frogzmq.team.gradients.exchange import Exchanged
 from frogzmq.team.gradients.speedup import SpeedupMeter
+from frogzmq.team.gradients.timing import reported_paces
 from frogzmq.team.metrics import means
 from frogzmq.team.protocol.events import View
 from frogzmq.team.schedule import Spans
@@ -79,7 +80,7 @@ class ViewSteps:
             loss = sum(each or 0.0 for each in losses) / exchanged.weight if exchanged.weight else math.nan
         if exchanged.weight:
             self.weight_per_sample = exchanged.weight / sum(map(schedule.count, counted.values()))
-        self.planner.complete_step([report.speed for report in reports])
+        self.planner.complete_step(reported_paces(reports))
         self.speedup.record([self.batcher.cost(epoch, spans) for spans in self.assigned], reports)
         result = StepResult(
             gradients=exchanged.gradients,
