@@ -59,7 +59,7 @@ def test_the_loss_and_logged_values_are_means_over_the_global_batch(scripted, ex
 
 
 def log_until_the_end(exchange, flags):
-    trainer = Trainer(exchange)
+    trainer = Trainer(exchange, job=exchange)
     for batch in trainer.team.batches(ROWS, BATCH, FOREVER):
         trainer.team.backward(trainer.loss(batch) * 0 + 0.5)
         trainer.update()
@@ -76,10 +76,12 @@ def log_until_the_end(exchange, flags):
 @pytest.mark.parametrize("exchange", ["exact", "diloco"])
 def test_peek_and_prometheus_show_the_training(members, tmp_path, exchange):
     flags = Flags(tmp_path)
+    name = f"team {exchange}"  # the peer's cached report may still list the previous test's job
     team = members.start(*[partial(log_until_the_end, exchange, flags)] * 2)
 
     def training_jobs():
         jobs = json.loads(commands.frogzmq(members.runtime, "peek", "--once", "--json"))["overview"]["jobs"]
+        jobs = [job for job in jobs if job["name"] == name]
         return [job for job in jobs if job["members"] == 2 and job["left_s"] and job["epoch"]]
 
     members.collect_until(training_jobs)
@@ -93,7 +95,7 @@ def test_peek_and_prometheus_show_the_training(members, tmp_path, exchange):
         sample.labels.get("name") or sample.name.removeprefix("frogzmq_training_"): sample.value
         for family in families
         for sample in family.samples
-        if sample.labels.get("training") == "team train.py"
+        if sample.labels.get("training") == name
     }
     assert values.items() >= {"loss": 0.5, "accuracy": 0.75, "planned_steps": 4 * FOREVER}.items()
     assert min(values["epoch"], values["steps_total"], values["remaining_seconds"]) > 0
