@@ -24,6 +24,7 @@ from frogzmq.integrations.lightning.packages import (
     require_lightning,
 )
 from frogzmq.integrations.options import TeamOptions
+from frogzmq.streaming.omitted import omit_streamed, restore_streamed
 from frogzmq.team.team import Team
 
 _REPLACED_METHODS = (
@@ -32,6 +33,8 @@ _REPLACED_METHODS = (
     "setup",
     "training_step",
     "backward",
+    "lightning_module_state_dict",
+    "load_model_state_dict",
     "remove_checkpoint",
 )
 
@@ -157,6 +160,15 @@ class TeamStrategy:
     def backward(self, closure_loss: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
         assert self._loop is not None
         return self._loop.runner.backward(closure_loss)
+
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        state: dict[str, Any] = self._base.lightning_module_state_dict()
+        omit_streamed(state)
+        return state
+
+    def load_model_state_dict(self, checkpoint: Any, *args: Any, **kwargs: Any) -> None:
+        restore_streamed(checkpoint["state_dict"], self.lightning_module.state_dict())
+        self._base.load_model_state_dict(checkpoint, *args, **kwargs)
 
     def remove_checkpoint(self, filepath: Any) -> None:
         with suppress(FileNotFoundError):  # another member on this machine may be removing it too
