@@ -30,6 +30,7 @@ from frogzmq.integrations.launchers import reject_process_group
 from frogzmq.integrations.loaders import take_apart
 from frogzmq.integrations.options import TEAM_OPTIONS, TeamOptions
 from frogzmq.integrations.versions import require_attributes
+from frogzmq.streaming.omitted import omit_streamed, omitting_streamed
 from frogzmq.team.team import Team
 from frogzmq.wire.team import UNBOUNDED_END
 
@@ -40,6 +41,11 @@ _RESUME_ADVICE = (
     'Pass checkpoint="DIRECTORY" to TeamAccelerator instead, and start the epoch loop at 0. The team then '
     "resumes by itself, without a shared disk."
 )
+
+
+def _omit_streamed_weights(models: list[Any], states: list[dict[str, Any]], directory: str) -> None:
+    for state in states:
+        omit_streamed(state)
 
 
 class TeamAccelerator(Accelerator):
@@ -108,6 +114,7 @@ class TeamAccelerator(Accelerator):
                 "is a single process. Start the script with python, frogzmq run or torchrun."
             )
         checks.warn_about_settings(self)
+        self.register_save_state_pre_hook(_omit_streamed_weights)
 
     # ------------------------------------------------------------------------------------- the team
     @property
@@ -382,11 +389,12 @@ class TeamAccelerator(Accelerator):
         if self.is_main_process:
             super().save(*args, **kwargs)
 
-    def save_model(self, *args: Any, **kwargs: Any) -> None:
+    def save_model(self, model: Any, *args: Any, **kwargs: Any) -> None:
         """Save a model on the leader only."""
         self.wait_for_everyone()
         if self.is_main_process:
-            super().save_model(*args, **kwargs)
+            checks.reject_streamed_export(model)
+            super().save_model(model, *args, **kwargs)
 
     def save_state(self, *args: Any, **kwargs: Any) -> Any:
         """Save Accelerate's checkpoint on the leader, and return its directory. Others return None."""
@@ -408,7 +416,8 @@ class TeamAccelerator(Accelerator):
                 "TeamAccelerator: load_state() works only after end_training(), and cannot resume a team. "
                 f"{_RESUME_ADVICE}"
             )
-        super().load_state(*args, **kwargs)
+        with omitting_streamed(*self._prepared.models):
+            super().load_state(*args, **kwargs)
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
         if isinstance(dataloader, TeamLoader):

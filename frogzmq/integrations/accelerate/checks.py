@@ -9,6 +9,7 @@ from torch import nn
 
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.options import TeamOptions
+from frogzmq.streaming.tensor import streams_of
 
 logger = logging.getLogger("frogzmq")
 
@@ -38,6 +39,15 @@ def check_arguments(arguments: dict[str, Any], limits: dict[str, int | None], us
         raise ConfigError(
             "TeamAccelerator: DiLoCo assigns batches in advance, so it must know where the run ends. Pass "
             "epochs=N, with the number of epochs in the script's loop, or steps=N."
+        )
+
+
+def reject_streamed_export(model: nn.Module) -> None:
+    if streams_of(model):
+        raise ConfigError(
+            "TeamAccelerator: save_model() writes the whole model, but this one streams its weights. Save "
+            "only the adapter, with the PEFT model's save_pretrained(). To merge it into a full model, run "
+            "`frogzmq model merge`."
         )
 
 
