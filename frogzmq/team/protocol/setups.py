@@ -159,7 +159,7 @@ def _frozen_differences(ours: Setup, theirs: Setup) -> list[str]:
         advice = _QUANTIZED_ADVICE if "*" in there[names[0]] else _RANDOM_ADVICE
         return [
             f"the base models differ in the frozen parameter {list_some(names, 1)} (load the same weights on "
-            f'all members, or pass frozen="share" on all of them; {advice})'
+            f'all members, or pass frozen="share" on all of them if none streams weights; {advice})'
         ]
     if our_total and their_total and not _same_digest(our_total, their_total):
         return [f"{_FROZEN_TOTAL} is {our_total} here, but {their_total} there"]
