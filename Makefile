@@ -44,7 +44,8 @@ PORTABLE_TESTS ?= tests/platform tests/keys tests/test_files.py tests/memory/tes
 	tests/client/test_client.py tests/backend/collectives/test_bitwise_results.py tests/backend/collectives/test_p2p.py \
 	tests/cli/test_doctor.py tests/cli/test_run.py tests/team/test_real_processes.py \
 	tests/wire/test_published.py tests/daemon/process/test_finding_the_peer.py \
-	tests/store/test_disk.py tests/store/test_checkout.py tests/remote/worker tests/remote/test_snapshots.py
+	tests/store/test_disk.py tests/store/test_checkout.py tests/remote/worker tests/remote/test_snapshots.py \
+	tests/streaming/test_files.py tests/streaming/test_stream.py
 
 portable: $(STAMP)
 	@rm -f $(FLAKY)

@@ -24,7 +24,7 @@ CROSS_PYTHON = "3.11"  # for arm64 and Windows; the version that constraints.txt
 ARM64_TORCH = "torch==2.9.1"  # later wheels for arm64 need CUDA's libraries
 # pip evaluates markers for the host, so it would add CUDA's libraries if it resolved these itself.
 TORCH_DEPENDENCIES = ("filelock", "typing-extensions", "sympy", "networkx", "jinja2", "fsspec")
-TEST_TOOLS = ("pytest", "pytest-timeout", "hypothesis", "playwright", "pyte", "scikit-learn")
+TEST_TOOLS = ("pytest", "pytest-timeout", "hypothesis", "playwright", "pyte", "safetensors", "scikit-learn")
 Recipe = list[list[Word]]
 
 

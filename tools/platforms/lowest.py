@@ -19,11 +19,15 @@ TESTS = (
     "tests/cli/test_monitor.py",
     "tests/daemon/transport/test_aes_port.py",
     "tests/platforms/test_torch_names.py",
+    "tests/streaming",
     "tests/test_config.py",
     "tests/test_files.py",
 )
 TRANSFORMERS_TESTS = (
+    "tests/ecosystem/test_load_model.py",
+    "tests/ecosystem/test_model_commands.py",
     "tests/ecosystem/test_stock_results.py",
+    "tests/ecosystem/test_streaming_teams.py",
     "tests/ecosystem/test_trainer_features.py",
     "tests/ecosystem/test_transformers.py",
 )
