@@ -62,6 +62,7 @@ nav:
   - tutorial.md
   - Trainers:
       - guides/fine-tuning.md
+      - guides/large-models.md
       - guides/accelerate.md
       - guides/lightning.md
   - Guides:
@@ -84,6 +85,7 @@ nav:
       - reference/configuration.md
       - reference/remote-jobs.md
       - reference/queue.md
+      - reference/streaming.md
       - reference/dependencies.md
       - reference/torch-compatibility.md
       - reference/reproducibility.md

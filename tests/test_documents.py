@@ -18,6 +18,7 @@ from typer.main import get_command
 
 import frogzmq
 from frogzmq.cli.main import app
+from frogzmq.cli.model import app as model
 from frogzmq.cli.service.commands import app as service
 from frogzmq.cli.worker import app as worker
 from frogzmq.config import VARIABLES
@@ -161,6 +162,7 @@ def command_tree() -> dict[str, Any]:
         "bench": get_command(bench),
         "lab": get_command(lab),
         "campaign": get_command(campaign),
+        "model": get_command(model),
         "service": get_command(service),
         "worker": get_command(worker),
     }

@@ -29,8 +29,9 @@ RELEASED = {
     "frogzmq.integrations": "",
     "frogzmq.integrations.accelerate": "TeamAccelerator",
     "frogzmq.integrations.lightning": "TeamStrategy",
-    "frogzmq.integrations.transformers": "prepare_trainer",
+    "frogzmq.integrations.transformers": "load_model merge_adapter prepare_trainer",
     "frogzmq.store": "get put",
+    "frogzmq.streaming.omitted": "omit_streamed omitting_streamed restore_streamed",
     "frogzmq.wire.messages": "GroupOptions Identity JoinGroup Member",
 }
 

@@ -18,6 +18,8 @@ from frogzmq.errors import ConfigError
 from frogzmq.streaming.tensor import StreamedTensor, digest_of
 from frogzmq.text import list_some
 
+__all__ = ["omit_streamed", "omitting_streamed", "restore_streamed"]
+
 _PREFIX = b"frogzmq omitted the streamed weight with the digest "
 
 
