@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import TypeAlias
@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from frogzmq.platform import forks
+from frogzmq.streaming.background import BackgroundThread
 from frogzmq.streaming.buffers import BufferPool
 from frogzmq.streaming.files import Region
 from frogzmq.streaming.placement import DEVICE_BUFFER_BLOCKS, Tier
@@ -69,8 +70,8 @@ class Prefetcher:
         self.uploads = device.type != "cpu" and accelerator_of(device).allows_threads
         self.pid = forks.current_pid()
         self._pool = BufferPool()
-        self._reader = ThreadPoolExecutor(1, "frogzmq-read")
-        self._uploader = ThreadPoolExecutor(1, "frogzmq-upload")
+        self._reader = BackgroundThread("frogzmq-read")
+        self._uploader = BackgroundThread("frogzmq-upload") if self.uploads else None
         self._window: dict[Block, Future[Values]] = {}
         self._read_ahead: dict[Block, Future[Values]] = {}  # in host memory, beyond the window
         self.bytes_read = 0
@@ -105,7 +106,7 @@ class Prefetcher:
             on_host.set_result(
                 {each: each.source for each in block.weights if isinstance(each.source, Tensor)}
             )
-        if not self.uploads:
+        if self._uploader is None:
             return on_host
         transfer = DeviceTransfer([(each.shape, each.dtype) for each in block.weights], self._device)
         return self._uploader.submit(self._upload, transfer, on_host)
