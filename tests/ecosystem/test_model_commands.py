@@ -396,6 +396,7 @@ def test_merge_refuses_what_it_cannot_do(tmp_path, adapted):
     refuses("does not exist. Create it first", output=tmp_path / "missing" / "merged")
     refuses("has no adapter_config.json", adapter=tmp_path / "base")
     refuses("does not match .*layers.2", base=save_model(tmp_path / "shallow", num_hidden_layers=2))
+    refuses("neither that model nor the adapter has model.layers.6", num_hidden_layers=7)
     refuses("size mismatch", base=save_model(tmp_path / "narrow", intermediate_size=64))
     PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2).save_pretrained(tmp_path / "prompt")
     refuses("changes no weights", adapter=tmp_path / "prompt")

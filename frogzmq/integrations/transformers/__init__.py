@@ -88,7 +88,7 @@ def merge_adapter(
             else from the class that was trained.
         **from_pretrained_kwargs: The options for loading the base, such as `dtype`. `offload_folder` is as
             in `load_model`, and `device_map` is ignored. The number of labels and the size of the vocabulary
-            follow from the adapter.
+            usually follow from the adapter. Repeat any other changes to the config, such as `id2label`.
 
     Returns:
         The directory `output`.

@@ -54,8 +54,8 @@ def training_device(device_map: Any = None) -> torch.device:
     else:
         names = list(device_map.values()) if isinstance(device_map, Mapping) else [device_map]
         try:
-            (device,) = set(map(torch.device, names))
-        except (RuntimeError, TypeError, ValueError):
+            (device,) = {torch.empty(0, device=each).device for each in names}
+        except (AssertionError, RuntimeError, TypeError, ValueError):  # torch asserts that it has CUDA
             device = torch.device("meta")
     if device.type == "meta":
         raise ConfigError(

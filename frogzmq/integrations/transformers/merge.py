@@ -59,7 +59,11 @@ _AUTO_CLASSES = {
     "TOKEN_CLS": "AutoModelForTokenClassification",
 }
 _INITIALIZATIONS_THAT_WRITE = ("pissa", "olora", "corda", "loftq")  # PEFT repeats them when it loads
-_CLASSIFIER = re.compile(r"base_model\.model\.(score|classifier|class\w+\.out_proj)\.weight")
+_CLASSIFIER = re.compile(r"base_model\.model\.(score|classifier(\.\d+)?|class\w+\.out_proj)\.weight")
+_OTHER_BASE = (
+    "If the training script changed the model's shape, pass the same options to merge_adapter(), or a base "
+    "with that shape to --base."
+)
 _COPY = re.compile(r"\.(original_module|modules_to_save)\.")
 # Each group is copied from the adapter if that has any of its files, and otherwise from the base.
 _COMPANION_FILES = (
@@ -85,7 +89,9 @@ def merge_adapter(adapter: str, output: Path, base: str | None, model_class: Any
         with explaining_errors(f"Cannot load the base model {base} (pass --base or base= for another)"):
             base_directory = _fetch_companions(base, CONFIG_NAME, _select(options, _BASE_OPTIONS))
             model = _load_base(base, model_class, config, shapes, options)
-        with explaining_errors(f"Cannot merge {adapter} into {base} as a {type(model).__name__}"):
+        with explaining_errors(
+            f"Cannot merge {adapter} into {base} as a {type(model).__name__}", _OTHER_BASE
+        ):
             _resize_embeddings(model, shapes)
             merges = _unload(_load_adapter(model, adapter, config, access))
             with _explaining_write_errors(output):
@@ -146,7 +152,16 @@ def _load_base(
         options = {"num_labels": labels, "ignore_mismatched_sizes": True} | options
     options.pop("device_map", None)
     loader = Loader(torch.device("cpu"), Budgets(0, 0), log=lambda _: None)
-    return loader.load(model_class or _choose_class(adapter_config, config), base, **options)
+    model_class = model_class or _choose_class(adapter_config, config)
+    model, report = loader.load(model_class, base, **options | {"output_loading_info": True})
+    new = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
+    if lost := sorted(name for name in new if f"base_model.model.{name}" not in shapes):
+        raise ConfigError(
+            f"Cannot merge into {base} as a {type(model).__name__}, because neither that model nor the "
+            f"adapter has {list_some(lost, 2)}, which would get random values. Train with these layers in "
+            "the adapter's modules_to_save, or pass a base that has them with --base, or as base=."
+        )
+    return model
 
 
 def _resize_embeddings(model: Any, shapes: Mapping[str, torch.Size]) -> None:

@@ -42,7 +42,7 @@ _HUB_PROBLEMS = {  # subclasses come first
 
 
 @contextmanager
-def explaining_errors(failure: str) -> Iterator[None]:
+def explaining_errors(failure: str, remedy: str = "") -> Iterator[None]:
     """Turn the errors of the Hugging Face libraries into a ``ConfigError`` that starts with ``failure``."""
     try:
         with translate_disk_full_errors(Path(constants.HF_HUB_CACHE)):
@@ -50,7 +50,7 @@ def explaining_errors(failure: str) -> Iterator[None]:
     except FrogError:
         raise
     except Exception as error:  # they have no common base class, and some depend on the HTTP library
-        raise ConfigError(f"{failure}. {_describe(error)}") from error
+        raise ConfigError(f"{failure}. {_describe(error)}\n{remedy}".rstrip()) from error
 
 
 def _describe(error: BaseException) -> str:
@@ -68,7 +68,7 @@ def find_file(name: str, file: str, **hub_options: Any) -> Path:
     if os.path.isdir(name) or Path(name).is_file():
         path = Path(name, hub_options.get("subfolder") or "", file)
         if not path.is_file():
-            raise ConfigError(f"{name} has no {file}. Name the directory that save_pretrained() has written.")
+            raise ConfigError(f"{name} has no {file}. Name a directory that has this file.")
         return path
     try:
         return Path(hf_hub_download(name, file, **hub_options))
