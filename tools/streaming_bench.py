@@ -4,7 +4,7 @@
     python tools/streaming_bench.py speed     # step times with throttled reads
     python tools/streaming_bench.py team      # two streaming members against two separate jobs
 
-It needs Linux, two cores, the packages of the extra [finetune], and 7 GB in --directory for `memory`. Each
+It needs Linux, two cores, the packages of the extra [ecosystem], and 12 GB in --directory for `memory`. Each
 measurement runs in a new process with one compute thread. The exit code is 1 if a target is missed.
 """
 
@@ -40,20 +40,29 @@ def create(path, sizes):
     return sum(each.nbytes for each in model.parameters())
 
 
-def load(path, budget):
+def load(path, budget, variant=""):
     """Return the model with an adapter. Without a budget, the ordinary loader is used."""
     import torch
     from peft import LoraConfig, get_peft_model
-    from transformers import LlamaForCausalLM
+    from transformers import BitsAndBytesConfig, LlamaForCausalLM
 
     from frogzmq.integrations.transformers import load_model
 
     if budget is None:
         model = LlamaForCausalLM.from_pretrained(path)
     else:
-        model = load_model(LlamaForCausalLM, path, max_memory={"cpu": budget})
+        quantization = (
+            BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4") if "NF4" in variant else None
+        )
+        model = load_model(
+            LlamaForCausalLM,
+            path,
+            max_memory={"cpu": budget},
+            quantization_config=quantization,
+            offload_folder=Path(path).parent,
+        )
     torch.manual_seed(0)
-    return get_peft_model(model, LoraConfig(task_type="CAUSAL_LM")).train()
+    return get_peft_model(model, LoraConfig(task_type="CAUSAL_LM", use_dora="DoRA" in variant)).train()
 
 
 def train_steps(model, samples, steps):
@@ -75,7 +84,7 @@ def resident_bytes(field):
     return int(re.search(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text("ascii"))[1]) << 10
 
 
-def train_and_merge(path, budget, output):
+def train_and_merge(path, budget, output, variant):
     """Return by how much the peak memory has grown after each phase."""
     import peft  # noqa: F401  the libraries' own memory is not part of the growth
     import transformers.models.llama.modeling_llama  # noqa: F401
@@ -83,7 +92,7 @@ def train_and_merge(path, budget, output):
     from frogzmq.integrations.transformers import merge_adapter
 
     before = resident_bytes("VmRSS")
-    model = load(path, budget)
+    model = load(path, budget, variant)
     growth = {"load": resident_bytes("VmHWM") - before}
     model.gradient_checkpointing_enable()
     list(train_steps(model, 1, 3))
@@ -207,14 +216,19 @@ def measure_memory(directory, _steps):
         "that."
     )
     peaks = {}
-    for name, budget in {"streamed": size // 10, "ordinary": None}.items():
-        growth = start(directory, train_and_merge, path, budget, directory / name)()
+    for name, budget in (
+        dict.fromkeys(["LoRA", "NF4-LoRA", "NF4-DoRA"], size // 10) | {"ordinary": None}
+    ).items():
+        growth = start(directory, train_and_merge, path, budget, directory / name, name)()
         phases = ", ".join(f"{phase} {value / 1e6:.0f} MB" for phase, value in growth.items())
         peaks[name] = max(growth.values()) / size
         print(f"{name}: the peak has grown by {peaks[name]:.1%} of the model ({phases})", flush=True)
-    difference = start(directory, largest_difference, directory / "streamed", directory / "ordinary")()
+    difference = start(directory, largest_difference, directory / "LoRA", directory / "ordinary")()
     return [
-        report("Growth of at most 25% with streaming only", peaks["streamed"] <= 0.25 < peaks["ordinary"]),
+        report(
+            "Growth of at most 25% with LoRA, and only with streaming",
+            max(peaks["LoRA"], peaks["NF4-LoRA"]) <= 0.25 < peaks["ordinary"],
+        ),
         report(
             f"The merged weights differ by at most {difference:.1g}; the limit is 1e-6", difference <= 1e-6
         ),

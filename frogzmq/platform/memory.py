@@ -11,3 +11,8 @@ def total_memory() -> int | None:
         return int(psutil.virtual_memory().total) or None
     except (psutil.Error, OSError):
         return None
+
+
+def resident_memory() -> int:
+    """Return the bytes of RAM that this process occupies."""
+    return int(psutil.Process().memory_info().rss)

@@ -41,18 +41,20 @@ def _size(value: object, source: str) -> int:
 
 def _parse(limits: MaxMemory, source: str) -> dict[str, int]:
     """Return sizes by ``"cpu"``, by index, or by ``_TRAINING_DEVICE``."""
-    if limits is None or limits == "":
-        return {}
+    pairs: list[tuple[str, object]]
     if isinstance(limits, Mapping):
         pairs = [(str(key), value) for key, value in limits.items()]
-    elif isinstance(limits, str) and "=" in limits:
-        pairs = [(key, value) for key, _, value in (each.partition("=") for each in limits.split(","))]
+    elif isinstance(limits, str):
+        pairs = [each.rpartition("=")[::2] for each in limits.split(",") if each.strip()]
     else:
-        return {_TRAINING_DEVICE: _size(limits, source)}
+        pairs = [] if limits is None else [(_TRAINING_DEVICE, limits)]
     sizes = {}
     for key, value in pairs:
         name = key.strip().lower()
-        if name not in _DEVICE_TYPES and not (name := name.rpartition(":")[2]).isdecimal():
+        if (
+            name not in (_TRAINING_DEVICE, *_DEVICE_TYPES)
+            and not (name := name.rpartition(":")[2]).isdecimal()
+        ):
             raise ConfigError(
                 f"{source}: {key!r} is not a device. Use a GPU's index, 'mps' or 'cpu', as in "
                 f"{ {0: '10GiB', 'cpu': '24GiB'} if isinstance(limits, Mapping) else '0=10GiB,cpu=24GiB' }."
@@ -74,7 +76,7 @@ def choose_budgets(device: torch.device, max_memory: MaxMemory = None, processes
     """
     limits = [
         *_parse(max_memory, "max_memory").items(),
-        *_parse(environment().get(MAX_MEMORY_VARIABLE, "").strip(), MAX_MEMORY_VARIABLE).items(),
+        *_parse(environment().get(MAX_MEMORY_VARIABLE, ""), MAX_MEMORY_VARIABLE).items(),
     ]
 
     def lowest(*names: str) -> int | None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import mmap
 import weakref
-from collections import deque
 
 import numpy as np
 
@@ -28,15 +27,15 @@ class BufferPool:
     """
 
     def __init__(self) -> None:
-        self._free: deque[mmap.mmap] = deque()  # any thread may append
+        self._mappings: dict[mmap.mmap, weakref.ref[Bytes]] = {}  # with the buffer that uses each
 
     def take(self, size: int) -> Bytes:
-        memory = next((each for each in self._free.copy() if len(each) == size), None)
+        free = [memory for memory, user in self._mappings.items() if user() is None]
+        memory = next((each for each in free if len(each) == size), None)
         if memory is None:
-            self._free.clear()  # blocks of different shapes must not each keep their buffers
+            while free:  # blocks of different shapes must not each keep their buffers
+                del self._mappings[free.pop()]
             memory = mmap.mmap(-1, size)
-        else:
-            self._free.remove(memory)
         buffer: Bytes = np.frombuffer(memory, np.uint8)
-        weakref.finalize(buffer, self._free.append, memory)
+        self._mappings[memory] = weakref.ref(buffer)
         return buffer

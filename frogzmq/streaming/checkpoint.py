@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import EllipsisType
+from typing import TypeAlias
 
 import torch
 from torch import Tensor
@@ -41,11 +42,14 @@ _DTYPES = {
     "C64": torch.complex64,
 }
 
+_Origins: TypeAlias = dict[int, tuple["weakref.ref[torch.UntypedStorage]", Region]]
+"""The storage and the place of each tensor that has been read, by its address."""
+
 
 class StoredTensor:
     """A tensor that has not been read. A loader can use it in place of a safetensors slice."""
 
-    def __init__(self, region: Region, shape: list[int], dtype: str, origins: dict[int, Region]) -> None:
+    def __init__(self, region: Region, shape: list[int], dtype: str, origins: _Origins) -> None:
         self._region = region
         self._shape = torch.Size(shape)
         self._dtype = dtype
@@ -64,8 +68,7 @@ class StoredTensor:
         if region.version is not None and region.file.version()[:2] != region.version[:2]:
             raise region.file.error("was modified")
         storage = tensor.untyped_storage()
-        self._origins[storage.data_ptr()] = region
-        weakref.finalize(storage, self._origins.pop, storage.data_ptr(), None)
+        self._origins[storage.data_ptr()] = weakref.ref(storage), region
         return tensor[index]
 
 
@@ -80,7 +83,7 @@ class SafetensorsCheckpoint:
     """
 
     def __init__(self, paths: Iterable[str]) -> None:
-        self._origins: dict[int, Region] = {}  # by the address of a tensor that has been read
+        self._origins: _Origins = {}
         self.tensors: dict[str, StoredTensor] = {}
         for path in paths:
             try:
@@ -112,8 +115,9 @@ class SafetensorsCheckpoint:
         """Return the place of a tensor in the files, or None if the loader has converted it."""
         if not tensor.is_cpu or not tensor.is_contiguous() or tensor._version:
             return None
-        address = tensor.untyped_storage().data_ptr()
-        origin = self._origins.get(address)
-        if origin is None:
+        storage = tensor.untyped_storage()
+        known = self._origins.get(storage.data_ptr())
+        if known is None or known[0]() is not storage:  # the address may have been reused
             return None
-        return Region(origin.file, origin.offset + tensor.data_ptr() - address, origin.version)
+        origin = known[1]
+        return Region(origin.file, origin.offset + tensor.data_ptr() - storage.data_ptr(), origin.version)

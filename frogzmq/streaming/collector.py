@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
+from frogzmq.platform.processes import trim_heap
 from frogzmq.streaming.blocks import find_callers
 from frogzmq.streaming.checkpoint import SafetensorsCheckpoint
 from frogzmq.streaming.files import OffloadFile, Region
@@ -82,6 +83,7 @@ class Collector:
         self._stream.reset()
 
     def _replace(self, module: nn.Module, attribute: str, parameter: nn.Parameter | None) -> Tensor | None:
+        trim_heap()  # glibc would keep the temporary tensors of every conversion
         if parameter is None or parameter.is_meta or (module, attribute) not in self._slots:
             return None
         name, block = self._slots.pop((module, attribute))

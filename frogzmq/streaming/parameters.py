@@ -23,7 +23,7 @@ def untrainable_error(name: str) -> ConfigError:
     return ConfigError(
         f"Cannot train {name}, because it is streamed and therefore read-only. Only an adapter can be "
         "trained on a model that does not fit in memory. Add one with peft.get_peft_model(model, "
-        "LoraConfig()) or a trainer's peft_config=, or freeze the blocks with requires_grad_(False)."
+        "LoraConfig()) or a trainer's peft_config=, and list layers to train fully in its modules_to_save."
     )
 
 

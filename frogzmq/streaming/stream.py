@@ -8,6 +8,7 @@ from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from time import monotonic, perf_counter
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
@@ -15,6 +16,7 @@ from torch import Tensor, nn
 from frogzmq.backend.errors import untraced
 from frogzmq.errors import DeadlineExceeded
 from frogzmq.platform import forks
+from frogzmq.streaming.heap import HeapTrimmer
 from frogzmq.streaming.prefetch import Block, Prefetcher, Values, Weight
 from frogzmq.streaming.waits import WaitMeter
 from frogzmq.tensors.accelerator import Event, accelerator_of
@@ -45,6 +47,7 @@ class WeightStream:
         self.waited_s = 0.0
         self._lock = forks.lock()
         self._prefetcher = Prefetcher(device)
+        self._heap = HeapTrimmer()
         self._meter = WaitMeter()
         self._has_logged_advice = False
         self._position: tuple[int, bool] | None = None  # the current block, and whether the pass is backward
@@ -52,7 +55,9 @@ class WeightStream:
         self._resumed_at = 0.0  # when they arrived
         self._forward_needs_gradients = False  # false outside a forward pass
         self._samples = 0  # in the latest forward pass that needed gradients
-        self._allows_placeholders = False
+        self._callers: WeakSet[nn.Module] = WeakSet()
+        self._usual_modes: dict[nn.Module, bool] = {}  # of the callers, while placeholders are allowed
+        self._wants_placeholders = False  # in the current forward pass
         self._has_used_placeholders = False
 
     @property
@@ -77,29 +82,34 @@ class WeightStream:
         Only there is it known whether a pass needs gradients. Within a block, custom autograd functions and
         reentrant checkpointing turn the grad mode off.
         """
+        self._callers.add(caller)
         caller.register_forward_pre_hook(_Hook(self._start_forward), with_kwargs=True)
         caller.register_forward_hook(_Hook(self._end_forward), always_call=True)
 
-    def _start_forward(self, _: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _start_forward(self, caller: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._forward_needs_gradients = torch.is_grad_enabled()
         if self._forward_needs_gradients:
+            is_evaluation = self._usual_modes.get(caller) and not caller.training
+            self._wants_placeholders = caller in self._usual_modes and not is_evaluation
             inputs = (each for each in (*args, *kwargs.values()) if torch.is_tensor(each) and each.ndim >= 2)
             self._samples = next((len(each) for each in inputs), 0)
 
     def _end_forward(self, *_: object) -> None:
-        self._forward_needs_gradients = False
+        self._forward_needs_gradients = self._wants_placeholders = False
 
     @contextmanager
     def placeholders(self) -> Iterator[None]:
         """Use constants instead of reading weights, in passes whose gradients will be discarded.
 
-        A forward pass without gradients, such as an evaluation, still gets the real weights.
+        An evaluation still gets the real weights: a forward pass without gradients, or one for which the
+        model has been switched to evaluation mode.
         """
-        self._allows_placeholders = True
+        self._usual_modes = {each: each.training for each in self._callers}
         try:
             yield
         finally:
-            self._allows_placeholders = self._has_used_placeholders = False
+            self._usual_modes = {}
+            self._wants_placeholders = self._has_used_placeholders = False
 
     # -------------------------------------------------------------------------------------------- values
     def values(self, weight: Weight) -> Tensor:
@@ -112,6 +122,7 @@ class WeightStream:
         is_backward = torch._C._current_graph_task_id() != -1
         if self._has_used_placeholders if is_backward else self._wants_placeholders:
             self._has_used_placeholders = True
+            self._heap.check()
             value = PLACEHOLDER_FLOAT if weight.dtype.is_floating_point else PLACEHOLDER_INTEGER
             return torch.full(weight.shape, value, dtype=weight.dtype, device=self.device)
         with self._lock:
@@ -121,10 +132,6 @@ class WeightStream:
                 self._move_to(weight.block, is_backward)
             return self._values[weight]
 
-    @property
-    def _wants_placeholders(self) -> bool:
-        return self._allows_placeholders and self._forward_needs_gradients
-
     def reset(self) -> None:
         """Release the blocks that have been read."""
         with self._lock:
@@ -133,6 +140,7 @@ class WeightStream:
 
     def _move_to(self, index: int, is_backward: bool) -> None:
         previous, self._position, self._values = self._position, None, {}
+        self._heap.check()
         # At the end of a pass, the next one most likely returns through the same blocks.
         later, earlier = self.blocks[index + 1 :], self.blocks[:index][::-1]
         upcoming = [self.blocks[index], *(earlier if is_backward else later)]
@@ -157,7 +165,7 @@ class WeightStream:
         self._meter.end_micro_batch(self._samples)
         if self.advice and not self._has_logged_advice:
             self._has_logged_advice = True
-            logger.warning("%s Accumulate fewer of them to keep the global batch.", self.advice)
+            logger.warning("%s A larger max_memory or a faster disk would also help.", self.advice)
 
     def _wait(self, future: Future[Values], block: Block) -> tuple[Values, float]:
         """Return a block's values, and for how long the device was idle until they arrived."""

@@ -7,6 +7,7 @@ from collections import deque
 from dataclasses import dataclass
 
 ADVISED_WAIT_FRACTION = 0.15  # of the time in the blocks
+ADVISED_WAIT_S = 0.05  # per micro-batch
 MICRO_BATCHES = 2  # so many in a row must have waited, so that a single slow read causes no advice
 
 
@@ -41,7 +42,7 @@ class WaitMeter:
         self._forward, self._backward = _Times(), _Times()
         waited_s = sum(each.waited_s for each in passes)
         total_s = waited_s + sum(each.computed_s for each in passes)
-        self._has_waited.append(waited_s > ADVISED_WAIT_FRACTION * total_s)
+        self._has_waited.append(waited_s > max(ADVISED_WAIT_FRACTION * total_s, ADVISED_WAIT_S))
         if not all(self._has_waited):
             self.advice = ""
             return

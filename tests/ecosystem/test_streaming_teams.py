@@ -279,6 +279,8 @@ def test_a_team_refuses_to_train_or_share_streamed_weights(script):
     model = with_budget(script, NOTHING).load_with_adapter()
     with pytest.raises(ConfigError, match=r'frozen="share" would copy.*Remove the argument'):
         Team(model, make_optimizer(model), frozen="share")
+    with pytest.raises(ConfigError, match=r"teacher\.model\.layers\.0.* is streamed.* do not pass it"):
+        Team(model, make_optimizer(model), teacher=with_budget(script, NOTHING).load())
 
 
 @pytest.mark.parametrize("budgets", [(WHOLE, NOTHING), soak((NOTHING, WHOLE))])

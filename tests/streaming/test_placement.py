@@ -6,9 +6,11 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from torch import nn
 
 from frogzmq.errors import ConfigError
 from frogzmq.streaming import budgets
+from frogzmq.streaming.blocks import find_blocks
 from frogzmq.streaming.budgets import choose_budgets
 from frogzmq.streaming.placement import RAM_BUFFER_BLOCKS, Budgets, ModelSize, Tier, place
 from frogzmq.tensors.accelerator import Accelerator
@@ -75,6 +77,23 @@ def test_only_a_lack_of_free_memory_makes_a_placement_impossible():
     assert not place(SIZE, Budgets(20, 14, free=29)).is_possible
 
 
+def test_only_repeated_blocks_are_streamed():
+    def block():
+        return nn.Sequential(nn.Linear(2, 2), nn.Embedding(2, 2), nn.Linear(2, 2))
+
+    model = nn.ModuleDict(
+        {
+            "layers": nn.ModuleList([block(), block()]),
+            "only": nn.ModuleList([block()]),
+            "head": nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)),
+        }
+    )
+    assert find_blocks(model, shared=["layers.1.2.weight"]) == {
+        "layers.0": ["layers.0.0.weight", "layers.0.2.weight"],
+        "layers.1": ["layers.1.0.weight"],
+    }
+
+
 @pytest.fixture
 def machine(monkeypatch):
     """A machine with 20 GB of free RAM, and 10 GB on its GPU."""
@@ -98,6 +117,7 @@ def machine(monkeypatch):
         (MPS, {0: "1GB", "cpu": "4GB"}, "", Budgets(4 * GB, 4 * GB)),
         (CPU, "1.5GB", "", Budgets(1_500_000_000, 1_500_000_000)),
         (GPU, None, "4GB", Budgets(4 * GB, 4 * GB, 14 * GB)),
+        (GPU, None, "4GB,cpu=6GB,", Budgets(4 * GB, 4 * GB, 6 * GB)),
         (GPU, None, " 1=4GB, CPU = 6 GB ", Budgets(4 * GB, 4 * GB, 6 * GB)),
         (GPU, {1: "3GB", "cpu": "9GB"}, "1=4GB,cpu=6GB", Budgets(3 * GB, 3 * GB, 6 * GB)),
     ],

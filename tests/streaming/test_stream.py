@@ -3,16 +3,21 @@
 import gc
 import logging
 import os
+import subprocess
+import sys
 import threading
 import weakref
+from pathlib import Path
 
 import psutil
 import pytest
 import torch
 from support.streamed import BLOCK_BYTES, BLOCKS, backward_pass, load_streamed, make_input, make_model
+from support.waiting import wait_until
 
 from frogzmq.errors import DeadlineExceeded
 from frogzmq.platform import files
+from frogzmq.streaming import heap
 from frogzmq.streaming import stream as stream_module
 from frogzmq.streaming.buffers import BufferPool
 from frogzmq.streaming.placement import Tier
@@ -78,6 +83,21 @@ def test_buffer_is_reused_only_when_nothing_refers_to_it():
     assert (held[10], pool.take(4096)[10]) == (1, 7)
 
 
+@pytest.mark.parametrize(("reused", "leaked", "trims"), [(500, 0, 1), (0, 1, 3), (500, 100, 50)])
+def test_heap_is_trimmed_only_if_the_process_keeps_growing(monkeypatch, reused, leaked, trims):
+    """Each block needs ``reused`` MiB of temporary tensors, and wastes ``leaked`` MiB of the heap."""
+    waste, trimmed = 0, []
+    monkeypatch.setattr(heap, "resident_memory", lambda: (1000 + reused + waste) << 20)
+    monkeypatch.setattr(heap, "trim_heap", lambda: trimmed.append(waste))
+    trimmer = heap.HeapTrimmer()
+    for _ in range(100):
+        waste, count = waste + leaked, len(trimmed)
+        trimmer.check()
+        waste = 0 if len(trimmed) > count else waste
+    assert len(trimmed) == trims
+    assert max(trimmed) <= 2 * leaked + 32
+
+
 def test_placeholders_read_nothing_but_evaluations_get_the_weights(path):
     model, ordinary = load_streamed(path), make_model()
     model.reentrant = True
@@ -91,6 +111,16 @@ def test_placeholders_read_nothing_but_evaluations_get_the_weights(path):
             assert torch.allclose(model(make_input()), ordinary(make_input()))
     model.zero_grad()
     torch.testing.assert_close(backward_pass(model), backward_pass(ordinary))
+
+
+@pytest.mark.parametrize(
+    ("usual", "during_pass"), [(True, True), (True, False), (False, True), (False, False)]
+)
+def test_switching_to_evaluation_mode_gets_the_weights_even_with_gradients(path, usual, during_pass):
+    model = load_streamed(path).train(usual)
+    with streams_of(model)[0].placeholders():
+        output = model.train(during_pass)(make_input())
+    assert torch.allclose(output, make_model()(make_input())) == (usual and not during_pass)
 
 
 def test_read_that_never_ends_raises_an_error(path, monkeypatch):
@@ -110,6 +140,29 @@ def test_read_that_never_ends_raises_an_error(path, monkeypatch):
     torch.testing.assert_close(backward_pass(model), backward_pass(make_model()))
 
 
+STUCK_DISK = """
+import sys, threading, torch
+from pathlib import Path
+from support.streamed import load_streamed, make_input
+from frogzmq.platform import files
+from frogzmq.streaming import background, stream
+
+model = load_streamed(Path(sys.argv[1]))
+stream.READ_TIMEOUT_S = background.EXIT_TIMEOUT_S = 0.01
+files.read_into = lambda *args: threading.Event().wait()
+model(make_input())
+"""
+
+
+@pytest.mark.integration
+def test_process_exits_although_its_disk_never_responds(path):
+    env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "OMP_NUM_THREADS": "1"}
+    command = [sys.executable, "-c", STUCK_DISK, str(path)]
+    result = subprocess.run(command, env=env, capture_output=True, text=True, timeout=100, check=False)
+    assert result.returncode == 1
+    assert "DeadlineExceeded" in result.stderr
+
+
 def test_deleting_the_model_closes_its_file(path):
     def is_open():
         return any(os.path.samefile(each.path, path) for each in psutil.Process().open_files())
@@ -119,8 +172,12 @@ def test_deleting_the_model_closes_its_file(path):
     settled_bytes(streams_of(model)[0])
     assert is_open()
     del model
-    gc.collect()
-    assert not is_open()
+
+    def is_closed():
+        gc.collect()  # the reading thread may hold its last task a moment longer
+        return not is_open()
+
+    wait_until(is_closed)
 
 
 @pytest.mark.integration

@@ -165,7 +165,8 @@ def test_differences_are_named_in_a_large_model() -> None:
     (text,) = differences(setup(2000), setup(2000, name))  # too many to list
     assert text.startswith("the frozen base is 18000 parameters with the digest")
     modes = [make_setup(started(make_model(), verify).base.start(), {}, 0) for verify in (True, False)]
-    assert differences(*modes) == ["the option frozen is verify here, but share there"]
+    (difference,) = differences(*modes)
+    assert difference.startswith("the option frozen is verify here, but share there (pass the same value")
 
 
 def test_digests_ignore_strides_and_copy_only_pieces(monkeypatch) -> None:

@@ -206,7 +206,9 @@ class GradientLoop(TrainingLoop):
             self.shares = {}
         self._seed("replay", position.step, step.attempt, self.member.id)
         batch = self._selector.for_replay(position, cast(Content, step.result), step.attempt)
-        if step.attempt == 0:  # the loop may have skipped the earlier attempt because of its loss
+        # A later attempt reads the weights, because the loop may have skipped the batch for its loss.
+        if self._streams and batch.spans and step.attempt == 0:
+            self._logger.log_placeholder_weights()
             for stream in self._streams:
                 self._placeholder_weights.enter_context(stream.placeholders())
         return self._start_batch(batch, self._selector.forecast_replays(self.member.results_to_replay), 1.0)

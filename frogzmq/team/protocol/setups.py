@@ -39,6 +39,7 @@ _SCALED_DIGESTS_PER_FIELD = 8
 _RANDOM_ADVICE = "random weights need the same seed and the same kind of CPU and system"
 _QUANTIZED_ADVICE = "if their devices quantize differently, load a model that was saved after quantization"
 _ADVICE = {  # by the last part of a field's name
+    FROZEN_MODE: " (pass the same value on all members; load_model() changes its default to verify)",
     PRECISION: " (give all members the same bf16= and fp16=, or the same mixed_precision= or precision=)",
     "enabled": " (to use a GradScaler on only some members, do not pass it to Team)",
 }

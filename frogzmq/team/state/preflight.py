@@ -54,17 +54,29 @@ def check_round_trip(name: str, part: Any, load: Callable[[Any], object] | None,
             current.update(saved)
 
 
-def _meta_tensors(value: Any, name: str) -> Iterator[str]:
+def _named_tensors(value: Any, name: str) -> Iterator[tuple[str, torch.Tensor]]:
     if isinstance(value, Mapping):
         for key, each in value.items():
-            yield from _meta_tensors(each, f"{name}.{key}")
-    elif torch.is_tensor(value) and value.is_meta:
-        yield name
+            yield from _named_tensors(each, f"{name}.{key}")
+    elif torch.is_tensor(value):
+        yield name, value
 
 
 def reject_offloaded(name: str, part: Any) -> None:
-    """Raise ``ConfigError`` if a part's state has tensors without values."""
-    if names := list(_meta_tensors(part.state_dict(), name)):
+    """Raise ``ConfigError`` if a part's state has tensors whose values are not in memory.
+
+    Only the model may have streamed weights, because the state omits its frozen base.
+    """
+    tensors = dict(_named_tensors(part.state_dict(), name))
+    if name != "model" and (
+        names := [key for key, each in tensors.items() if isinstance(each, StreamedTensor)]
+    ):
+        raise ConfigError(
+            f"Team: The tensor {list_some(names, 1)} is streamed, so it cannot be sent or saved. If {name} "
+            "never changes, do not pass it to the team. Otherwise pass an object whose state_dict() has only "
+            "its adapter."
+        )
+    if names := [key for key, each in tensors.items() if each.is_meta]:
         raise ConfigError(
             f"Team: The tensor {list_some(names, 1)} is on the meta device, so it has no values that members "
             'could compare, send or save. device_map="auto", which is TRL\'s default, offloads layers like '
