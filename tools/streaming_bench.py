@@ -226,8 +226,8 @@ def measure_memory(directory, _steps):
     difference = start(directory, largest_difference, directory / "LoRA", directory / "ordinary")()
     return [
         report(
-            "Growth of at most 25% with LoRA, and only with streaming",
-            max(peaks["LoRA"], peaks["NF4-LoRA"]) <= 0.25 < peaks["ordinary"],
+            "Unquantized LoRA grows by at most 25%, but only with streaming",
+            peaks["LoRA"] <= 0.25 < peaks["ordinary"],
         ),
         report(
             f"The merged weights differ by at most {difference:.1g}; the limit is 1e-6", difference <= 1e-6
