@@ -55,7 +55,7 @@ def fit(
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, with sizes in bytes.")] = False,
 ) -> None:
-    """Say whether a model fits on this machine, where its weights would go, and how much disk it needs.
+    """Report whether a model fits on this machine, where its weights would go, and how much disk it needs.
 
     The answer is what load_model() would do now, to train an adapter: load the model whole, stream some of
     its blocks from RAM or disk, or refuse it. No weights are downloaded.

@@ -59,6 +59,10 @@ def _parse(limits: MaxMemory, source: str) -> dict[str, int]:
                 f"{source}: {key!r} is not a device. Use a GPU's index, 'mps' or 'cpu', as in "
                 f"{ {0: '10GiB', 'cpu': '24GiB'} if isinstance(limits, Mapping) else '0=10GiB,cpu=24GiB' }."
             )
+        if name in sizes:
+            raise ConfigError(
+                f"{source}: {limits!r} has two sizes for one device. Write a size like '1.5GiB'."
+            )
         sizes[name] = _size(value, source)
     return sizes
 

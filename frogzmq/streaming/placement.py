@@ -77,7 +77,7 @@ class Placement:
 
     @property
     def is_possible(self) -> bool:
-        """Whether the device has room for the weights that must be on it. A user's budget is trusted."""
+        """Whether the device has enough memory for the weights that must be on it. A user's budget is trusted."""
         return self.budgets.free is None or self.size.minimum <= self.budgets.free
 
     def blocks_in(self, tier: Tier) -> list[str]:
@@ -89,7 +89,7 @@ class Placement:
         return blocks + (self.size.fixed if tier is Tier.DEVICE else 0)
 
     def describe(self, device: str) -> str:
-        """Say in one or two sentences where the weights are. ``device`` is a name such as ``cuda:0``."""
+        """Describe where the weights are. ``device`` is a name such as ``cuda:0``."""
         on_device = "in RAM" if device == "cpu" else f"on {device}"
         total = format_bytes(self.size.total)
         if not self.is_streamed:

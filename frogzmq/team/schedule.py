@@ -124,7 +124,7 @@ def assumed_paces(speeds: Speeds) -> list[Pace]:
 
 
 class Workload:
-    """The work that has been given to each member so far.
+    """The work that has been assigned to each member so far.
 
     Attributes:
         seconds: The time until the last member has finished it.

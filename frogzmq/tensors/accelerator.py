@@ -95,7 +95,7 @@ class Accelerator:
         return self.device.type == "mps"
 
     def free_memory(self) -> int | None:
-        """Return the bytes that this process could still allocate, or None if the device does not say."""
+        """Return the bytes that this process could still allocate, or None if that is unknown."""
         module: Any = torch.get_device_module(self.device)
         try:
             cached = module.memory_reserved(self.device) - module.memory_allocated(self.device)

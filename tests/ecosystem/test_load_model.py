@@ -1,4 +1,4 @@
-"""``load_model`` gives the results of ``from_pretrained``, or raises an error that names the remedy."""
+"""``load_model`` produces the results of ``from_pretrained``, or raises an error that names the remedy."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ VARIANTS = {
 
 @pytest.fixture(scope="module")
 def saved(tmp_path_factory):
-    """Return a function that gives the directory of an architecture's checkpoint."""
+    """Return a function that returns the directory of an architecture's checkpoint."""
     root = tmp_path_factory.mktemp("models")
     return lambda name="llama": root / name if (root / name).exists() else save_model(root / name, name)
 

@@ -143,6 +143,7 @@ def test_processes_of_one_machine_divide_its_ram():
         ({"cpu": -1}, "", "max_memory: -1 is not a size"),
         ({"cpu": None}, "", "max_memory: None is not a size"),
         (0.5, "", "max_memory: 0.5 is not a size"),
+        (None, "1,5GB", "FROGZMQ_MAX_MEMORY: '1,5GB' has two sizes"),
         (None, "lots", "FROGZMQ_MAX_MEMORY: 'lots' is not a size"),
         (None, "cpu=8 gigs", "FROGZMQ_MAX_MEMORY: '8 gigs' is not a size"),
         (None, "ram=8GB", "FROGZMQ_MAX_MEMORY: 'ram' is not a device.* 0=10GiB,cpu=24GiB"),

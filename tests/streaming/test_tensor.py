@@ -1,4 +1,4 @@
-"""A streamed weight gives the results of an ordinary one, or raises an error that names the remedy."""
+"""A streamed weight produces the results of an ordinary one, or raises an error that names the remedy."""
 
 import copy
 import io

@@ -49,7 +49,7 @@ def load_model(model_class: Any, pretrained_model_name_or_path: Any, *args: Any,
     Raises:
         ConfigError: If an argument is invalid, if not even the embeddings and two blocks fit, or if the
             model does not fit and has a quantization other than bitsandbytes' 4 bits.
-        StoreFull: If the disk has no room for the converted weights.
+        StoreFull: If the disk has too little space for the converted weights.
 
     Example:
         ```python
@@ -75,7 +75,7 @@ def merge_adapter(
 ) -> Path:
     """Merge a saved PEFT adapter into its base model, even if that does not fit in memory.
 
-    The result is what PEFT's `merge_and_unload` gives, saved with the tokenizer and the generation config.
+    The result equals that of PEFT's `merge_and_unload`, and is saved with the tokenizer and the generation config.
     It is computed on the CPU, which holds only the embeddings, the head, the adapter and a few blocks at a
     time. `frogzmq model merge` does the same.
 
@@ -83,7 +83,7 @@ def merge_adapter(
         adapter: The adapter's directory, or its name on the Hugging Face Hub.
         output: A new or empty directory. It gets its files only when all of them are complete.
         base: The base model's name or directory. The default is the one that the adapter names. A base
-            that is stored in 4 bits gives a result in 4 bits, so prefer the unquantized model.
+            that is stored in 4 bits produces a 4-bit result, so prefer the unquantized model.
         model_class: A class with `from_pretrained`. The default follows from the adapter's task type, or
             else from the class that was trained.
         **from_pretrained_kwargs: The options for loading the base, such as `dtype`. `offload_folder` is as
@@ -96,7 +96,7 @@ def merge_adapter(
     Raises:
         ConfigError: If `output` is not empty, if the adapter or the base cannot be read, if they do not
             match, or if this kind of adapter or quantization cannot be merged block by block.
-        StoreFull: If the disk has no room for the result.
+        StoreFull: If the disk has too little space for the result.
 
     Example:
         ```python

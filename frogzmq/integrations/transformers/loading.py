@@ -66,7 +66,7 @@ def training_device(device_map: Any = None) -> torch.device:
 
 
 def default_offload_folder() -> Path:
-    """Return the directory for converted weights. Users keep ``HF_HOME`` on a disk with room for models."""
+    """Return the directory for converted weights. Users keep ``HF_HOME`` on a disk with space for models."""
     return Path(constants.HF_HOME)
 
 

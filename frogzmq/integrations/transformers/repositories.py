@@ -1,4 +1,4 @@
-"""Reads what a model's directory or Hub repository says about it, without downloading its weights."""
+"""Reads the metadata of a model's directory or Hub repository, without downloading its weights."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def find_file(name: str, file: str, **hub_options: Any) -> Path:
 
 
 def read_config(name: str, *, trust_remote_code: bool = False, **hub_options: Any) -> Any:
-    """Return a model's configuration. Transformers' own error would not say that the file is missing."""
+    """Return a model's configuration. Transformers' own error would not mention that the file is missing."""
     find_file(name, utils.CONFIG_NAME, **hub_options)
     return transformers.AutoConfig.from_pretrained(name, trust_remote_code=trust_remote_code, **hub_options)
 

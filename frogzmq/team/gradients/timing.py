@@ -84,7 +84,7 @@ class StepTimer:
         self._was_idle = not cost
 
     def _measure_pace(self, cost: float, samples: int, elapsed_s: float) -> Pace:
-        # Every duration passes through the context, so given speeds lead to the same plans in every run.
+        # Every duration passes through the context, so scripted speeds lead to the same plans in every run.
         speed_of, size = self._context.speed, self._micro_batch_size
         times = zip(self._stream_times(), self._stream_times_at_start, strict=True)
         waited_s, busy_s = (now - before for now, before in times)
