@@ -77,7 +77,7 @@ class Placement:
 
     @property
     def is_possible(self) -> bool:
-        """Whether the device has enough memory for the weights that must be on it. A user's budget is trusted."""
+        """Whether the weights that must be on the device fit there. A user's budget is trusted."""
         return self.budgets.free is None or self.size.minimum <= self.budgets.free
 
     def blocks_in(self, tier: Tier) -> list[str]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import logging
 import shutil
-from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -87,7 +86,8 @@ def results(model, architecture="llama", autocast=False, where="cpu"):
     passes = []
     for seed in range(2):
         torch.manual_seed(seed)
-        with torch.autocast("cpu") if autocast else nullcontext():
+        # In torch 2.8, the cache can cost the ordinary 4-bit model a part of its gradients.
+        with torch.autocast("cpu", enabled=autocast, cache_enabled=False):
             loss = model.train()(**make_batch(architecture, seed, where)).loss
         loss.backward()
         passes.append(gradients(model))

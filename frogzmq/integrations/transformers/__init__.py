@@ -75,9 +75,9 @@ def merge_adapter(
 ) -> Path:
     """Merge a saved PEFT adapter into its base model, even if that does not fit in memory.
 
-    The result equals that of PEFT's `merge_and_unload`, and is saved with the tokenizer and the generation config.
-    It is computed on the CPU, which holds only the embeddings, the head, the adapter and a few blocks at a
-    time. `frogzmq model merge` does the same.
+    The result equals that of PEFT's `merge_and_unload`, and is saved with the tokenizer and the generation
+    config. It is computed on the CPU, which holds only the embeddings, the head, the adapter and a few blocks
+    at a time. `frogzmq model merge` does the same.
 
     Args:
         adapter: The adapter's directory, or its name on the Hugging Face Hub.

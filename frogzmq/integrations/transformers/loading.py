@@ -11,12 +11,13 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 import torch
 from huggingface_hub import constants
+from packaging.version import Version
 from transformers import PreTrainedModel
 
 from frogzmq.algorithms.quantized_layers import stop_repacking
@@ -30,6 +31,7 @@ from frogzmq.streaming.checkpoint import SafetensorsCheckpoint
 from frogzmq.streaming.collector import Collector, mark_streamable
 from frogzmq.streaming.files import OffloadFile
 from frogzmq.streaming.placement import Budgets, Placement, place
+from frogzmq.streaming.tensor import StreamedTensor
 from frogzmq.tensors.accelerator import available_accelerator
 from frogzmq.text import format_bytes
 
@@ -151,6 +153,7 @@ class Loader:
     def _stream_weights(
         self, stock: Any, placement: Placement, model: Any, state_dict: Any, paths: Any, load_config: Any
     ) -> Any:
+        _avoid_alignment_check()
         is_safetensors = state_dict is None and paths and paths[0].endswith(".safetensors")
         checkpoint = SafetensorsCheckpoint(paths if is_safetensors else [])
         collector = Collector(
@@ -170,6 +173,25 @@ class Loader:
         if quantizer is not None and not quantizer.pre_quantized:
             names = [name for name in names if not quantizer.param_needs_quantization(model, name)]
         return replace(load_config, device_map={"": self.device} | dict.fromkeys(names, "cpu"))
+
+
+@cache
+def _avoid_alignment_check() -> None:
+    """Make streamed experts use the fallback that Transformers has for unaligned ones.
+
+    On a CPU with torch 2.10 or earlier, it would check the alignment of a weight that has no address.
+    """
+    if Version(torch.__version__).release >= (2, 11):
+        return
+    from transformers.integrations import moe
+
+    require_attributes(CALLER, "transformers", moe, ["_can_use_grouped_mm"])
+    stock = moe._can_use_grouped_mm
+
+    def can_use_grouped_mm(tokens: torch.Tensor, weight: torch.Tensor, *args: Any) -> bool:
+        return not (isinstance(weight, StreamedTensor) and weight.is_cpu) and stock(tokens, weight, *args)
+
+    moe._can_use_grouped_mm = can_use_grouped_mm
 
 
 @contextmanager
