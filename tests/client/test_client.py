@@ -356,6 +356,7 @@ def test_peek_reassembles_a_fragmented_reply(runtime_dir: Path, peer: FakePeer) 
 
 @pytest.mark.integration
 def test_close_stops_all_threads_and_disconnects_cleanly(runtime_dir: Path, peer: FakePeer) -> None:
+    earlier = set(threading.enumerate())  # such as those of a streamed model that has not been collected
     groups = join_all(runtime_dir, 1)
     op, _ = post_all_reduce(groups[0], 10, 1.0)
     op.add_done_callback(lambda _: None)
@@ -364,7 +365,7 @@ def test_close_stops_all_threads_and_disconnects_cleanly(runtime_dir: Path, peer
     with pytest.raises(GroupBroken, match="destroyed"):
         post_all_reduce(groups[0], 10, 1.0)
     groups[0].client.close()
-    threads = {t.name for t in threading.enumerate() if t.name.startswith("frogzmq")}
+    threads = {t.name for t in set(threading.enumerate()) - earlier if t.name.startswith("frogzmq")}
     assert not threads - {"frogzmq-accept"}  # that one belongs to the fake peer
     assert peer.received(Leave)[0].clean
     assert peer.received(LocalBye)[0].clean

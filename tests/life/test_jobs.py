@@ -135,6 +135,7 @@ def post_and_exit(me: LightRank) -> None:
 
 def test_many_short_jobs_leave_memory_and_descriptors_flat(job: LightJob, peers: list[PeerProcess]) -> None:
     usage = []
+    earlier_threads = threading.active_count()
     for _ in range(3):
         ranks = job.start(post_and_exit, 2, peers, processes={0})
         for rank in ranks:
@@ -145,6 +146,6 @@ def test_many_short_jobs_leave_memory_and_descriptors_flat(job: LightJob, peers:
         ranks[1].close()
         processes = [peer.wait_for(is_idle)["process"] for peer in peers]
         usage.append([(process["descriptors"], process["threads"]) for process in processes])
-        assert threading.active_count() < 20
+        assert threading.active_count() < earlier_threads + 10
     # The first job may open connections between the peers, which then stay open.
     assert usage[1] == usage[2], usage
