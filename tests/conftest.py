@@ -178,3 +178,14 @@ def own_pool() -> Iterator[Pool]:
     pool = Pool()
     yield pool
     pool.close()
+
+
+@pytest.fixture
+def one_thread():
+    """Limit torch to one thread, as in a rank. On a busy machine, further threads make small tensors slow."""
+    import torch
+
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(threads)

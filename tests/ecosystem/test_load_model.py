@@ -29,6 +29,7 @@ from frogzmq.streaming import budgets
 from frogzmq.streaming.tensor import StreamedTensor, streams_of
 
 pytestmark = [
+    pytest.mark.usefixtures("one_thread"),
     pytest.mark.integration,
     pytest.mark.ecosystem,
     pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad"),
@@ -49,15 +50,6 @@ def saved(tmp_path_factory):
     """Return a function that returns the directory of an architecture's checkpoint."""
     root = tmp_path_factory.mktemp("models")
     return lambda name="llama": root / name if (root / name).exists() else save_model(root / name, name)
-
-
-@pytest.fixture(autouse=True)
-def one_thread():
-    """Several threads make tiny models very slow on a busy machine."""
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)
-    yield
-    torch.set_num_threads(threads)
 
 
 @pytest.fixture(autouse=True)
@@ -178,7 +170,7 @@ def train_dpo(model, directory):
     return {name: each.detach() for name, each in trainer.model.named_parameters() if each.requires_grad}
 
 
-def test_dpo_trainer_gives_the_ordinary_adapter_and_plain_peft_loads_it(saved, tmp_path):
+def test_dpo_trainer_trains_the_ordinary_adapter_and_plain_peft_loads_it(saved, tmp_path):
     from peft import PeftModel
 
     streamed = train_dpo(load_streamed(saved()), tmp_path / "streamed")

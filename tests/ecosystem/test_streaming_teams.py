@@ -38,6 +38,7 @@ from frogzmq import Checkpoint, ConfigError, Team
 from frogzmq.streaming.omitted import omit_streamed, omitting_streamed, restore_streamed
 
 pytestmark = [
+    pytest.mark.usefixtures("one_thread"),
     pytest.mark.integration,
     pytest.mark.torch,
     pytest.mark.ecosystem,
@@ -87,15 +88,6 @@ def separate_accelerate_states(monkeypatch):
     for singleton in (state.PartialState, state.AcceleratorState, state.GradientState):
         monkeypatch.setattr(singleton, "_shared_state", _PerThread())
     monkeypatch.setattr(threading, "_register_atexit", lambda function: None)
-
-
-@pytest.fixture(autouse=True)
-def one_thread():
-    """Compute the oracle as the members do. With tensors this small, further threads only cost time."""
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)
-    yield
-    torch.set_num_threads(threads)
 
 
 class _PerThread(threading.local):

@@ -10,16 +10,8 @@ from frogzmq.reduce.kernels import NARROW_DTYPES, reduce_into
 from frogzmq.types import DType, ReduceOp, dtype_of
 
 torch = pytest.importorskip("torch")
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.torch]
 NUMEL = 4099
-
-
-@pytest.fixture(autouse=True)
-def one_thread():
-    before = torch.get_num_threads()
-    torch.set_num_threads(1)
-    yield
-    torch.set_num_threads(before)
 
 
 def to_tensor(raw: np.ndarray, dtype: DType, op: ReduceOp):

@@ -62,7 +62,7 @@ def weight(path):
 
 @pytest.mark.parametrize("mode", [torch.enable_grad, torch.inference_mode])
 @pytest.mark.parametrize("name", [*DEFERRED, *COMPUTED])
-def test_operation_gives_the_ordinary_result(weight, name, mode):
+def test_operation_returns_the_ordinary_result(weight, name, mode):
     operation = (DEFERRED | COMPUTED)[name]
     original = make_model().blocks[2].down.weight
     with mode():
@@ -89,7 +89,7 @@ def test_write_is_refused(weight, name):
 @pytest.mark.parametrize("tiers", [[Tier.DISK], [Tier.DISK, Tier.DEVICE, Tier.RAM]])
 @pytest.mark.parametrize("reentrant", [None, False, True])
 @pytest.mark.parametrize("autocast", [False, True])
-def test_consecutive_backward_passes_give_the_ordinary_gradients(path, tiers, reentrant, autocast):
+def test_consecutive_backward_passes_produce_the_ordinary_gradients(path, tiers, reentrant, autocast):
     streamed, ordinary = load_streamed(path, tiers), make_model()
     streamed.reentrant = ordinary.reentrant = reentrant
     for seed in range(3):

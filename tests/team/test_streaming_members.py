@@ -1,4 +1,4 @@
-"""What a member that streams weights measures and reports. The streams are stand-ins with given times."""
+"""What a member that streams weights measures and reports. The streams are stand-ins with scripted times."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_a_member_without_streams_reports_no_pace():
     assert timer.pace is None
 
 
-def test_a_given_speed_replaces_all_measurements(monkeypatch):
+def test_a_scripted_speed_replaces_all_measurements(monkeypatch):
     member = TimedMember(monkeypatch, speed=lambda *_: 4.0)
     assert member.step(9, 7.0, 5.0, 6.5) == Pace(4.0, 0.25, MICRO)
 
@@ -135,7 +135,7 @@ def train(exchange="exact", **options):
 
 @pytest.mark.usefixtures("stream")
 @pytest.mark.parametrize("whole_batches", [False, True])
-def test_given_speeds_decide_the_shares_of_a_member_that_streams(scripted, whole_batches):
+def test_scripted_speeds_decide_the_shares_of_a_member_that_streams(scripted, whole_batches):
     a, b = scripted.run(*[partial(train, whole_batches=whole_batches)] * 2, speeds=[20, 10])
     check_finished(a, b)
     assert [len(step.loaded) for step in a.notes[-4:]] == [8] * 4
