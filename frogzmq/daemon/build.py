@@ -25,7 +25,7 @@ from frogzmq.daemon.claim import PeerClaim
 from frogzmq.daemon.discovery.known_hosts import KnownHostsSync
 from frogzmq.daemon.discovery.lan import AddressWatcher, LanDiscovery
 from frogzmq.daemon.discovery.names import MachineNames
-from frogzmq.daemon.driver import Driver, WorkerThreads
+from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.loop import Loop, PeriodicTask
 from frogzmq.daemon.monitoring.event_log import EventFile, EventLog
 from frogzmq.daemon.monitoring.publisher import Publisher
@@ -42,6 +42,7 @@ from frogzmq.daemon.transport.link import Credentials
 from frogzmq.daemon.transport.network import PeerNetwork
 from frogzmq.daemon.transport.settings import TransportSettings
 from frogzmq.daemon.transport.transport import Transport
+from frogzmq.daemon.workers import WorkerThreads
 from frogzmq.keys.keys import KEY_FILE, KeyPair, load_or_create, peer_id_of, read_key
 from frogzmq.keys.known_hosts import MAX_ADDRESSES, KnownHost, KnownHosts
 from frogzmq.memory.arena import Arena, arena_directories

@@ -12,7 +12,7 @@ from support.fabrics import ZmqFabric
 from support.fleet import Fleet
 from support.waiting import DEADLINE_S
 
-from frogzmq.daemon.driver import (
+from frogzmq.daemon.workers import (
     FEW_CORES_OFFLOAD_THRESHOLD_BYTES,
     MAX_OUTCOMES_PER_POLL,
     OFFLOAD_THRESHOLD_BYTES,

@@ -12,10 +12,10 @@ from support.waiting import wait_until
 from frogzmq.addresses import tcp_endpoint
 from frogzmq.core.events import Event, LinkReceived, LinkUp, Received
 from frogzmq.core.settings import Counters
-from frogzmq.daemon.driver import WorkerThreads
 from frogzmq.daemon.transport.link import Credentials
 from frogzmq.daemon.transport.settings import TransportSettings
 from frogzmq.daemon.transport.transport import Transport
+from frogzmq.daemon.workers import WorkerThreads
 from frogzmq.keys.keys import peer_id_of
 from frogzmq.platform import polling
 from frogzmq.types import PeerId

@@ -27,8 +27,9 @@ from frogzmq.addresses import (
 from frogzmq.core.connections.contact import address_of, host_of
 from frogzmq.core.connections.routes import Route
 from frogzmq.daemon.discovery.known_hosts import KnownHostsSync
-from frogzmq.daemon.driver import Driver, WorkerThreads
+from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.transport.transport import Transport
+from frogzmq.daemon.workers import WorkerThreads
 from frogzmq.types import PeerId
 from frogzmq.wire.messages.base import Identity
 

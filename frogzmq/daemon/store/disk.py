@@ -9,7 +9,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from frogzmq.core import events
-from frogzmq.daemon.driver import Driver, WorkerThreads
+from frogzmq.daemon.driver import Driver
+from frogzmq.daemon.workers import WorkerThreads
 from frogzmq.errors import ContentNotFound, FrogError, InternalError
 from frogzmq.store.settings import StoreSettings
 from frogzmq.wire import limits

@@ -17,8 +17,8 @@ from itertools import chain, zip_longest
 from frogzmq.addresses import tcp_endpoint
 from frogzmq.core.connections.contact import address_of, host_of
 from frogzmq.core.events import LinkFailure, LinkFault
-from frogzmq.daemon.driver import WorkerThreads
 from frogzmq.daemon.transport.reactor import Sockets
+from frogzmq.daemon.workers import WorkerThreads
 from frogzmq.platform import polling, tcp
 
 # At this size the set of dead addresses is cleared. They are then dialed without a probe, which only costs

@@ -20,8 +20,9 @@ from frogzmq.daemon.bandwidth.compression import (
     is_slow_link,
 )
 from frogzmq.daemon.bandwidth.measurement import MIN_PROGRESS_BYTES, SATURATED_DELAY_S
-from frogzmq.daemon.driver import Driver, WorkerThreads
+from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.transport.transport import Transport
+from frogzmq.daemon.workers import WorkerThreads
 from frogzmq.digests import NO_DIGEST, digest_chunk
 from frogzmq.platform.processes import idle_cpu_s
 from frogzmq.types import GroupId, PeerId

@@ -16,7 +16,6 @@ from frogzmq.core.connections.flow_control import cost_of
 from frogzmq.core.events import AUTH_FAULTS, LinkDown, LinkFailure, LinkFault, LinkReceived, LinkUp, Received
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.bandwidth.scheduler import BACKGROUND_SEQ, FrameBuilder, SendScheduler
-from frogzmq.daemon.driver import WorkerThreads
 from frogzmq.daemon.transport.acks import AckRequester
 from frogzmq.daemon.transport.aes_port import AesPort, AesSender
 from frogzmq.daemon.transport.connect import ConnectProbe, Resolver, host_name
@@ -26,6 +25,7 @@ from frogzmq.daemon.transport.reactor import Sockets
 from frogzmq.daemon.transport.relay import Relay
 from frogzmq.daemon.transport.settings import TransportSettings
 from frogzmq.daemon.transport.sockets import ZmqSocket
+from frogzmq.daemon.workers import WorkerThreads
 from frogzmq.platform import polling, tcp
 from frogzmq.platform.processes import trim_heap
 from frogzmq.types import PeerId, Role

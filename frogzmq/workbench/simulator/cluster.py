@@ -25,7 +25,8 @@ from frogzmq.core import effects, events
 from frogzmq.core.connections.contact import address_of
 from frogzmq.core.peer import PeerCore
 from frogzmq.core.settings import CoreSettings
-from frogzmq.daemon.driver import Driver, Outcome
+from frogzmq.daemon.driver import Driver
+from frogzmq.daemon.workers import Outcome
 from frogzmq.digests import tensor_root
 from frogzmq.errors import FrogError, from_code
 from frogzmq.memory.op_buffers import DataPlane
