@@ -52,6 +52,9 @@ CONFIRM_TIMEOUT_S = 3.0
 CONFIRM_BACKOFF_S = (0.002, 0.1)  # initial and maximum polling interval during that wait
 # Added to an op's deadline when waiting, so that the peer's explanation of the timeout can arrive first.
 _GRACE_S = EXPLAIN_TIMEOUT_S + 2.0
+MAX_OPS_AHEAD = 3 * limits.OPS_IN_FLIGHT
+"""How far later ops may overtake the oldest unfinished one. Another rank can be one more window ahead, and a
+peer declines the chunks of ops beyond that (``MAX_WINDOWS_AHEAD``). They would need slow retransmissions."""
 
 
 class GroupHandle:
@@ -394,7 +397,11 @@ class GroupHandle:
             return None
         if op is None or (not include_held and (op.held or self._at_segment_limit(op))):
             return None
-        return None if self._submitted and (op.fence or len(self._submitted) >= limits.OPS_IN_FLIGHT) else op
+        return None if self._submitted and (op.fence or self._exceeds_window(op)) else op
+
+    def _exceeds_window(self, op: OpHandle) -> bool:
+        oldest = min(self._submitted, default=op.seq)
+        return len(self._submitted) >= limits.OPS_IN_FLIGHT or op.seq - oldest >= MAX_OPS_AHEAD
 
     def _at_segment_limit(self, op: OpHandle) -> bool:
         return bool(self._segments.in_flight) and self._segments.must_wait(op, self.max_segments_in_flight)

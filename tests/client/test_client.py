@@ -25,6 +25,8 @@ from frogzmq.client import Client, GroupHandle, segments
 from frogzmq.client.connection import PeerConnection
 from frogzmq.client.group import COPY_STEP_BYTES
 from frogzmq.client.options import Options, options_from
+from frogzmq.core.collectives.group import MAX_WINDOWS_AHEAD
+from frogzmq.core.settings import CoreSettings
 from frogzmq.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -132,6 +134,23 @@ def test_ops_beyond_the_window_queue_and_complete(runtime_dir: Path, peer: FakeP
         op.wait(DEADLINE_S)
         assert out[0] == i
     assert [m.seq for m in peer.received(Post)] == list(range(1, 3 * OPS_IN_FLIGHT + 1))
+    close_all(groups)
+
+
+@pytest.mark.integration
+def test_later_ops_overtake_a_slow_one_only_as_far_as_peers_accept_their_chunks(runtime_dir, peer) -> None:
+    accepted_ops = MAX_WINDOWS_AHEAD * CoreSettings().window
+    last = accepted_ops - OPS_IN_FLIGHT  # Another rank can be this many ops further.
+    peer.hold_seqs = {1}
+    groups = join_all(runtime_dir, 1)
+    ops = [post_all_reduce(groups[0], 10, float(i)) for i in range(accepted_ops)]
+    for op, _ in ops[1:last]:
+        op.wait(DEADLINE_S)
+    assert (len(peer.received(Post)), groups[0].in_flight) == (last, 1)
+    peer.release()
+    for i, (op, out) in enumerate(ops):
+        op.wait(DEADLINE_S)
+        assert out[0] == i
     close_all(groups)
 
 

@@ -78,6 +78,7 @@ class FakePeer:
         self.groups: dict[str, dict[int, tuple[local_socket.Connection, int]]] = {}
         self.joins: dict[tuple[local_socket.Connection, int], LocalJoin] = {}
         self.ops: dict[tuple[str, int], _Op] = {}
+        self.hold_seqs: set[int] = set()  # operations whose results are withheld even without ``hold``
         self.held: list[tuple[str, int]] = []
         self.selector = selectors.DefaultSelector()
         self.selector.register(self.sock, selectors.EVENT_READ)
@@ -224,7 +225,7 @@ class FakePeer:
         complete = len(op.posts) == join.size
         if not complete or any(op.ready[r] < post.nbytes for r, post in op.posts.items()):
             return
-        if self.hold:
+        if self.hold or seq in self.hold_seqs:
             self.held.append((join.gid, seq))
         else:
             self._finish(join.gid, seq)
