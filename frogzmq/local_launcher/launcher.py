@@ -42,6 +42,7 @@ from frogzmq.local_launcher.queries import peer_snapshot
 from frogzmq.local_launcher.stragglers import Straggler, describe_stragglers, local_wait_shares
 from frogzmq.platform import signals, terminal
 from frogzmq.platform.network import free_port
+from frogzmq.platform.processes import usable_cpu_count
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import VALUE_BYTES
 from frogzmq.wire.messages.jobs import JobFormed, JobJoin, ParticipantGone
@@ -91,7 +92,7 @@ def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
 
 
 def _rank_environment(spec: LaunchSpec, runtime: Path | None) -> dict[str, str]:
-    threads = max(1, (os.cpu_count() or 1) // spec.nproc)
+    threads = max(1, usable_cpu_count() // spec.nproc)
     env = {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": str(threads), **terminal.UTF8_ENVIRONMENT}
     env |= environment()
     env |= {"LOCAL_WORLD_SIZE": str(spec.nproc), "TORCHELASTIC_RUN_ID": spec.job}

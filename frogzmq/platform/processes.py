@@ -5,6 +5,7 @@ Functions that take a pid never raise if the process has exited or belongs to an
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shlex
@@ -178,8 +179,11 @@ def _peak_rss_bytes() -> int:
 
 
 def usable_cpu_count() -> int:
-    """Return the number of CPUs that this process may run on."""
-    return len(_implementation.usable_cpus())
+    """Return the number of CPUs that this process can keep busy, within its affinity and its CPU quota.
+
+    A quota, such as that of ``docker run --cpus`` or systemd's ``CPUQuota=``, is rounded up.
+    """
+    return math.ceil(min(len(_implementation.usable_cpus()), _implementation.cpu_quota()))
 
 
 def idle_cpu_s() -> float:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import ctypes
+import math
 import os
 import time
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+CGROUP_ROOT = Path("/sys/fs/cgroup")
 
 # from malloc.h of glibc
 M_TRIM_THRESHOLD = -1
@@ -77,6 +80,28 @@ def start_ticks(pid: int) -> int:
 
 def usable_cpus() -> set[int]:
     return os.sched_getaffinity(0)
+
+
+def cpu_quota() -> float:
+    """Return the lowest quota, in CPUs, of this process's cgroup and its ancestors, or infinity."""
+    quotas = [math.inf]
+    for line in control_groups_of(os.getpid()):
+        _, controllers, path = line.split(":", 2)
+        if not controllers:
+            root, names = CGROUP_ROOT, ["cpu.max"]
+        elif "cpu" in controllers.split(","):  # cgroup v1
+            root, names = CGROUP_ROOT / "cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
+        else:
+            continue
+        # A container may see the host's path of its cgroup, although that cgroup is mounted as the root.
+        group = Path(path.lstrip("/"))
+        for directory in (group, *group.parents):
+            with suppress(OSError, ValueError):  # Without a limit, the quota is "max" or -1.
+                text = " ".join((root / directory / name).read_text("ascii") for name in names)
+                quota, period = map(int, text.split())
+                if quota > 0:
+                    quotas.append(quota / period)
+    return min(quotas)
 
 
 def keep_freed_buffers() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 import socket
 import sys
@@ -65,6 +66,10 @@ def usable_cpus() -> set[int]:
         return set(psutil.Process().cpu_affinity())
     except (AttributeError, psutil.Error, OSError):  # macOS has no affinity
         return set(range(os.cpu_count() or 1))
+
+
+def cpu_quota() -> float:
+    return math.inf
 
 
 def keep_freed_buffers() -> None:
