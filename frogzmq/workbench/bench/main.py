@@ -171,10 +171,28 @@ def bench(  # noqa: PLR0913 (one parameter per option)
         str | None,
         typer.Option(
             metavar="RATE",
-            help="Emulate two machines with one core each, on a link of this rate, such as 1Gbit. "
+            help="Emulate two machines with their own cores, on a link of this rate, such as 1Gbit. "
             "Needs Linux with iproute2, two cores, and root or user namespaces. Sizes default to 4,8M,64M. "
             "With --ddp, it times full training steps of DDP and of a Team, by default with 12.5 and 128 MiB "
             "of gradients. Runs three rounds, or one short round with --quick.",
+        ),
+    ] = None,
+    cores: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            metavar="N",
+            help="With --lan, the cores of each machine. Defaults to half of the physical cores, up to 8.",
+        ),
+    ] = None,
+    workers: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=256,
+            metavar="N",
+            help="With --lan, the size of each peer's thread pool. This turns the pool on even with one or "
+            "two cores, to show which thread would be the limit with more.",
         ),
     ] = None,
 ) -> None:
@@ -186,6 +204,8 @@ def bench(  # noqa: PLR0913 (one parameter per option)
     if collectives and ddp:
         raise typer.BadParameter("It cannot be combined with --collectives.", param_hint="--ddp")
     spec = make_spec(sizes, 1.0 if quick else seconds, backends, collectives, ddp)
+    if lan is None and (cores or workers):
+        raise typer.BadParameter("--cores and --workers can be used only with --lan, such as --lan 10Gbit.")
     if lan is None:
         single_layout = collectives or ddp
         layouts = make_layouts(
@@ -198,7 +218,9 @@ def bench(  # noqa: PLR0913 (one parameter per option)
             "--ranks, --peers, --collectives, --seconds and --backends cannot be used with --lan."
         )
     else:
-        measure = partial(_measure_lan, make_lan_spec(lan, spec.sizes if sizes else (), ddp, quick))
+        lan_spec = make_lan_spec(lan, spec.sizes if sizes else (), ddp, quick)
+        machines = {"cores": cores or 0, "workers": workers or 0}
+        measure = partial(_measure_lan, lan_spec.model_copy(update=machines))
     for signum in (signal.SIGINT, signal.SIGTERM):  # The parent process may have set SIGINT to be ignored.
         signal.signal(signum, signal.default_int_handler)
     if json_file is not None:

@@ -10,11 +10,14 @@ from frogzmq.keys import keys
 from frogzmq.keys.known_hosts import KnownHosts
 
 
-def pair_machines(runtime_dirs: Sequence[Path], addresses: Sequence[str]) -> None:
-    """Create each machine's runtime directory and key, and pair them all. A directory names its machine."""
+def pair_machines(runtime_dirs: Sequence[Path], addresses: Sequence[str], settings: str = "") -> None:
+    """Create each machine's runtime directory and key, and pair them all. A directory names its machine.
+
+    ``settings`` is added to each machine's ``peer.toml``.
+    """
     for runtime_dir in runtime_dirs:
         runtime_dir.mkdir(mode=0o700)
-        (runtime_dir / "peer.toml").write_text(f'name = "{runtime_dir.name}"\n')
+        (runtime_dir / "peer.toml").write_text(f'name = "{runtime_dir.name}"\n{settings}')
     public_keys = [keys.load_or_create(runtime_dir).public for runtime_dir in runtime_dirs]
     for runtime_dir in runtime_dirs:
         with KnownHosts(runtime_dir).edit() as known:

@@ -47,6 +47,8 @@ def test_layouts_with_more_peers_than_ranks_are_omitted() -> None:
         (["--lan", ""], "use --lan 1Gbit"),
         (["--lan", "1kbit"], "between 10Mbit and 100Gbit"),
         (["--lan", "1Gbit", "--ranks", "4"], "cannot be used with --lan"),
+        (["--workers", "4"], "only with --lan"),
+        (["--lan", "1Gbit", "--cores", "0"], "greater than or equal to 1"),
     ],
 )
 def test_invalid_option_is_rejected_with_the_reason(arguments: list[str], message: str) -> None:

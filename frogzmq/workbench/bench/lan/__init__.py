@@ -1,1 +1,1 @@
-"""``frogzmq bench --lan``: two machines with one core each, on a link that the kernel rate-limits."""
+"""``frogzmq bench --lan``: two machines with their own cores, on a link that the kernel rate-limits."""

@@ -5,7 +5,6 @@ The argument is the ``LanSpec`` as JSON. Each line of the output is a ``RoundRes
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 import sys
@@ -15,6 +14,7 @@ from itertools import product
 from pathlib import Path
 
 from frogzmq.config import environment
+from frogzmq.workbench.bench.lan import cpus
 from frogzmq.workbench.bench.lan.spec import LanSpec, Measurement, RoundResult
 from frogzmq.workbench.bench.spec import RESULT_PREFIX
 from frogzmq.workbench.lab import namespaces
@@ -45,17 +45,6 @@ def create_link(rate_bps: float) -> None:
         namespaces.run_command(*f"tc -n {name} qdisc add dev {INTERFACE_NAME} root {limit}".split())
 
 
-def choose_cores() -> tuple[int, int]:
-    """Return two usable CPUs, if possible on different physical cores."""
-    first, *others = sorted(os.sched_getaffinity(0))
-    return first, next((cpu for cpu in others if _siblings(cpu) != _siblings(first)), others[0])
-
-
-def _siblings(cpu: int) -> str:
-    path = Path(f"/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list")
-    return path.read_text() if path.exists() else ""
-
-
 def _start_rank(spec: LanSpec, system: str, rank: int, runtime_dir: Path) -> subprocess.Popen[bytes]:
     # The user's settings describe the real machine, and may name its identity and addresses.
     env = {name: value for name, value in environment().items() if not name.startswith("FROGZMQ_")}
@@ -69,7 +58,8 @@ def _start_rank(spec: LanSpec, system: str, rank: int, runtime_dir: Path) -> sub
             "MASTER_PORT": str(MASTER_PORT),
             "GLOO_SOCKET_IFNAME": INTERFACE_NAME,
         }
-    machine = namespaces.command_in(NAMES[rank], ["taskset", "-c", str(choose_cores()[rank])])
+    own_cpus = cpus.divide_cpus(cpus.physical_cores(), spec.cores)[rank]
+    machine = namespaces.command_in(NAMES[rank], ["taskset", "-c", ",".join(map(str, own_cpus))])
     worker = [sys.executable, "-m", "frogzmq.workbench.bench.lan.worker", spec.model_dump_json(), system]
     with (runtime_dir / "rank.log").open("wb") as log:
         return subprocess.Popen([*machine, *worker], env=env, stdout=log, stderr=log)
@@ -93,7 +83,7 @@ def run_job(spec: LanSpec, system: str, directory: Path) -> list[RoundResult]:
     timeout_s = STARTUP_TIMEOUT_S + total_bytes * (3 * 8 / spec.rate_bps + MAX_COMPUTE_S_PER_BYTE)
     deadline = time.monotonic() + timeout_s
     runtime_dirs = [directory / name for name in NAMES]
-    pair_machines(runtime_dirs, ADDRESSES)
+    pair_machines(runtime_dirs, ADDRESSES, f"workers = {spec.workers}\n")
     ranks = [_start_rank(spec, system, rank, runtime_dir) for rank, runtime_dir in enumerate(runtime_dirs)]
     while (codes := [process.poll() for process in ranks]) != [0, 0]:
         for rank, code in enumerate(codes):

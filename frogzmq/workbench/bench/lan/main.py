@@ -15,6 +15,7 @@ from frogzmq.config import environment
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.platform import IS_LINUX
 from frogzmq.platform.processes import usable_cpu_count
+from frogzmq.workbench.bench.lan import cpus
 from frogzmq.workbench.bench.lan.spec import MIN_BULK_BYTES, LanSpec, RoundResult, summarize
 from frogzmq.workbench.bench.report import new_table
 from frogzmq.workbench.bench.spec import RESULT_PREFIX, format_size
@@ -27,8 +28,15 @@ NOTE = (
     "row is faster. sent: Bytes that one machine sends per iteration. "
 )
 ALL_REDUCE_NOTE = (
-    "CPU s/GB: Busy time of both cores per 1e9 bytes of tensor, including other programs. The kernel counts "
-    "it in steps of 10 ms, so it is rough for short runs. The last two columns are blank below 1 MiB."
+    "CPU s/GB: Busy time of both machines' cores per 1e9 bytes of tensor, including other programs. The "
+    "kernel counts it in steps of 10 ms, so it is rough for short runs. The last two columns are blank below "
+    "1 MiB."
+)
+THREADS_NOTE = (
+    "busiest, all threads: CPU seconds per 1e9 bytes of tensor, for the busiest thread and for all threads "
+    "of one machine. bound: The throughput at which the busiest thread would need a whole core. It is "
+    "calculated from CPU time, not measured. More cores or a faster link cannot exceed it, and other limits "
+    "may be lower."
 )
 TRAINING_NOTE = "memory: A rank's peak resident memory, including shared memory but not the peer."
 
@@ -41,6 +49,17 @@ def _check_machine() -> None:
     for command, package in PACKAGES.items():
         if shutil.which(command, path=environment().get("PATH", "") + ":/usr/sbin:/sbin") is None:
             raise ConfigError(f"--lan needs the `{command}` command. Install the package {package}.")
+
+
+def _choose_cores(spec: LanSpec) -> LanSpec:
+    usable = usable_cpu_count()
+    if spec.cores > usable // 2:
+        raise ConfigError(
+            f"--cores {spec.cores} needs {2 * spec.cores} CPUs for the two machines, but only {usable} are "
+            f"available. Use --cores {usable // 2}, and add --workers 4 to turn on the peers' thread pools."
+        )
+    cores = spec.cores or cpus.default_cores_per_machine(cpus.physical_cores(), usable)
+    return spec.model_copy(update={"cores": cores})
 
 
 def _measure(console: Console, spec: LanSpec) -> list[RoundResult]:
@@ -101,12 +120,36 @@ def _results_table(spec: LanSpec, rows: list[dict[str, Any]]) -> Table:
     return table
 
 
+def _threads_table(rows: list[dict[str, Any]]) -> Table:
+    table = new_table("CPU time by thread")
+    for name in ("size", "system", "busiest thread"):
+        table.add_column(name, no_wrap=True)
+    for name in ("busiest", "all threads", "bound"):
+        table.add_column(name, justify="right", no_wrap=True)
+    for row in rows:
+        table.add_row(
+            format_size(row["bytes"]) if row["system"] == "gloo" else "",
+            row["system"],
+            row["busiest_thread"],
+            f"{row['busiest_thread_s'] / row['bytes'] * 1e9:.2f}",
+            f"{row['all_threads_s'] / row['bytes'] * 1e9:.2f}",
+            f"{row['bound_bps'] / 1e9:.1f} Gbit/s",
+        )
+    return table
+
+
 def run(console: Console, spec: LanSpec) -> dict[str, Any]:
     """Run the benchmark, print its table, and return the results for ``--json``."""
     _check_machine()
-    console.print("Starting two machines with one core each. Other busy programs will distort the results.")
+    spec = _choose_cores(spec)
+    cores = "one core" if spec.cores == 1 else f"{spec.cores} cores"
+    console.print(f"Starting two machines with {cores} each. Other busy programs will distort the results.")
     rows = summarize(_measure(console, spec))
     console.print()
     console.print(_results_table(spec, rows))
     console.print(NOTE + (TRAINING_NOTE if spec.training else ALL_REDUCE_NOTE), style="dim", highlight=False)
+    if bulk_rows := [row for row in rows if "bound_bps" in row and row["bytes"] >= MIN_BULK_BYTES]:
+        console.print()
+        console.print(_threads_table(bulk_rows))
+        console.print(THREADS_NOTE, style="dim", highlight=False)
     return {"version": __version__, "lan": spec.model_dump(), "results": rows}

@@ -20,6 +20,8 @@ class LanSpec(BaseModel):
     sizes: tuple[int, ...]  # of the tensors, or of the models if ``training``
     training: bool
     quick: bool
+    cores: int = 0  # per machine; 0 until the default has been chosen
+    workers: int = 0  # the peers' setting of that name
 
     @property
     def rounds(self) -> int:
@@ -42,9 +44,11 @@ class Measurement(BaseModel):
     system: str
     nbytes: int
     seconds: float  # the median iteration
-    cpu_s: float  # busy time of the machine's core, per iteration
+    cpu_s: float  # busy time of the machine's cores, per iteration
     sent_bytes: float  # per iteration
     peak_memory_bytes: int  # of the rank
+    # (description, CPU seconds per iteration) for the threads of the rank and its peer; empty for training
+    threads: list[tuple[str, float]] = []
 
 
 class RoundResult(BaseModel):
@@ -77,5 +81,23 @@ def summarize(results: Iterable[RoundResult]) -> list[dict[str, Any]]:
                 "sent_bytes": median(max(a.sent_bytes, b.sent_bytes) for a, b in pairs),
                 "peak_memory_bytes": median(max(a.peak_memory_bytes, b.peak_memory_bytes) for a, b in pairs),
             }
-            rows.append(row)
+            rows.append(row | _summarize_threads(nbytes, pairs))
     return rows
+
+
+def _summarize_threads(nbytes: int, pairs: list[tuple[Measurement, Measurement]]) -> dict[str, Any]:
+    """Return the busiest thread of the median round, and the throughput at which it needs a whole core."""
+    busiest = [
+        max(((cpu_s, name) for machine in pair for name, cpu_s in machine.threads), default=(0.0, ""))
+        for pair in pairs
+    ]
+    cpu_s, name = statistics.median_high(busiest)
+    if not cpu_s:
+        return {}
+    totals = [sum(cpu_s for machine in pair for _, cpu_s in machine.threads) / 2 for pair in pairs]
+    return {
+        "busiest_thread": name,
+        "busiest_thread_s": cpu_s,
+        "all_threads_s": statistics.median(totals),
+        "bound_bps": 8 * nbytes / cpu_s,
+    }

@@ -16,6 +16,7 @@ import torch.distributed as dist
 
 import frogzmq
 from frogzmq.platform.processes import _peak_rss_bytes
+from frogzmq.workbench.bench.lan import cpus
 from frogzmq.workbench.bench.lan.spec import LAYERS, LanSpec, Measurement, layer_width
 from frogzmq.workbench.bench.spec import RESULT_PREFIX
 from frogzmq.workbench.lab.lab import INTERFACE_NAME
@@ -24,33 +25,27 @@ GLOBAL_BATCH = 512
 
 
 class Usage(NamedTuple):
-    """This machine's cumulative counters."""
+    """This machine's counters, or their growth."""
 
     cpu_s: float
     sent_bytes: int
 
 
-def _busy_s() -> float:
-    """Return the busy time of this machine's core, which includes the peer and the network stack."""
-    (core,) = os.sched_getaffinity(0)
-    with open("/proc/stat") as file:
-        line = next(line for line in file if line.startswith(f"cpu{core} "))
-    user, nice, system, _, _, irq, softirq = map(int, line.split()[1:8])
-    return (user + nice + system + irq + softirq) / os.sysconf("SC_CLK_TCK")
-
-
 def _usage() -> Usage:
-    return Usage(_busy_s(), psutil.net_io_counters(pernic=True)[INTERFACE_NAME].bytes_sent)
+    return Usage(cpus.busy_s(), psutil.net_io_counters(pernic=True)[INTERFACE_NAME].bytes_sent)
 
 
-def _report(system: str, nbytes: int, durations: list[float], cpu_s: float, sent_bytes: int) -> None:
+def _report(
+    system: str, nbytes: int, durations: list[float], usage: Usage, threads: Iterable[tuple[str, float]] = ()
+) -> None:
     measurement = Measurement(
         system=system,
         nbytes=nbytes,
         seconds=statistics.median(durations),
-        cpu_s=cpu_s / len(durations),
-        sent_bytes=sent_bytes / len(durations),
+        cpu_s=usage.cpu_s / len(durations),
+        sent_bytes=usage.sent_bytes / len(durations),
         peak_memory_bytes=_peak_rss_bytes(),
+        threads=[(name, cpu_s / len(durations)) for name, cpu_s in threads],
     )
     print(RESULT_PREFIX + measurement.model_dump_json(), flush=True)
 
@@ -60,20 +55,25 @@ def measure_all_reduce(spec: LanSpec, system: str, nbytes: int) -> None:
     tensor = torch.empty_like(inputs[0])
     for count in spec.iterations(nbytes):  # The second pass replaces the results of the warm-up.
         durations = []
-        cpu_s = 0.0
+        cpu_s = main_thread_s = 0.0
         before = _usage()
+        threads_before = cpus.other_threads_s()
         for _ in range(count):
             tensor.copy_(inputs[dist.get_rank()])
             dist.barrier()
-            busy_s = _busy_s()
+            busy_s = cpus.busy_s()
+            thread_s = time.thread_time()
             start = time.perf_counter()
             dist.all_reduce(tensor)
             durations.append(time.perf_counter() - start)
-            cpu_s += _busy_s() - busy_s
+            main_thread_s += time.thread_time() - thread_s
+            cpu_s += cpus.busy_s() - busy_s
         dist.barrier()
+        threads = [(key[0], s - threads_before.get(key, 0.0)) for key, s in cpus.other_threads_s().items()]
     if not torch.equal(tensor, inputs[0] + inputs[1]):
         sys.exit(f"{system} returned a wrong result for an all_reduce of {nbytes} bytes.")
-    _report(system, nbytes, durations, cpu_s, _usage().sent_bytes - before.sent_bytes)
+    usage = Usage(cpu_s, _usage().sent_bytes - before.sent_bytes)
+    _report(system, nbytes, durations, usage, [("rank: main thread", main_thread_s), *threads])
 
 
 def measure_training(spec: LanSpec, system: str, nbytes: int) -> None:
@@ -100,7 +100,9 @@ def measure_training(spec: LanSpec, system: str, nbytes: int) -> None:
     durations = [end - start for start, end in pairwise(ends[warmup - 1 :])]
     before = usages[warmup - 1]
     after = usages[-1]
-    _report(system, nbytes, durations, after.cpu_s - before.cpu_s, after.sent_bytes - before.sent_bytes)
+    _report(
+        system, nbytes, durations, Usage(after.cpu_s - before.cpu_s, after.sent_bytes - before.sent_bytes)
+    )
 
 
 def main(spec: LanSpec, system: str) -> None:
