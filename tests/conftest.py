@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 from support import forked, portable
+from support.fleet import Fleet
 from support.pool import Pool
 
 pytest_plugins = ["pytester", "support.retry", "support.tiers"]
@@ -42,6 +43,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     parser.addoption("--cold-start", action="store_true", help="start a new interpreter for every process")
     parser.addoption("--stall", metavar="MACHINES", help="pause these scripted members at random, such as bc")
+    parser.addoption(
+        "--shuffle-workers",
+        action="store_true",
+        help="turn on the thread pool of real peers, and make its tasks finish out of order",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -51,6 +57,7 @@ def pytest_configure(config: pytest.Config) -> None:
     sources again.
     """
     settings.load_profile("frogzmq" if config.getoption("--exhaustive") else "frogzmq-seeded")
+    Fleet.shuffles_workers = config.getoption("--shuffle-workers")
     sys.dont_write_bytecode = False  # pytest then caches the test modules with their rewritten assertions
     if hasattr(config, "workerinput"):
         config.stash[FORK_SERVERS] = Path(config.workerinput["fork_servers"])

@@ -40,7 +40,7 @@ from frogzmq.daemon.store.disk import StoreDisk
 from frogzmq.daemon.store.transfers import StoreTransfers
 from frogzmq.daemon.transport.link import Credentials
 from frogzmq.daemon.transport.network import PeerNetwork
-from frogzmq.daemon.transport.settings import TransportSettings
+from frogzmq.daemon.transport.settings import FOUR_IO_THREADS, ONE_IO_THREAD, TransportSettings
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.daemon.workers import WorkerThreads
 from frogzmq.keys.keys import KEY_FILE, KeyPair, load_or_create, peer_id_of, read_key
@@ -49,6 +49,7 @@ from frogzmq.memory.arena import Arena, arena_directories
 from frogzmq.platform import polling
 from frogzmq.platform.files import current_user
 from frogzmq.platform.network import has_aes_instructions, netns_id
+from frogzmq.platform.processes import usable_cpu_count
 from frogzmq.runtime import directories, last_failure
 from frogzmq.store.settings import StoreSettings
 from frogzmq.types import PeerId
@@ -94,10 +95,11 @@ class Peer:
         credentials = Credentials(
             peer_id_of(keys.public), instance, keys.public.encode(), keys.secret.encode()
         )
-        workers = WorkerThreads.for_machine(os.cpu_count() or 1, config.workers)
+        workers = WorkerThreads.for_machine(usable_cpu_count(), config.workers)
         self._cleanups.append(workers.close)
         stats = Counters()
-        transport = Transport(credentials, _transport_settings(config), stats, poller, runtime_dir, workers)
+        settings = _transport_settings(config, workers)
+        transport = Transport(credentials, settings, stats, poller, runtime_dir, workers)
         self._cleanups += [partial(transport.close, _LINGER_MS), transport.relay.stop]
         me = _build_identity(config, keys, credentials, transport)
         core = PeerCore(me, CoreSettings(), random.Random(instance), stats)
@@ -109,7 +111,7 @@ class Peer:
         network.uplink.tunes_congestion_control = config.congestion == "auto"
         # Plaintext chunks could be modified in transit, and would have to be decompressed before their digest
         # can be verified. Compression is therefore off if only control messages are encrypted.
-        network.compressor.enabled = config.compression and config.encryption != "control"
+        network.sender.compressor.enabled = config.compression and config.encryption != "control"
         ranks = self._build_rank_server(runtime_dir, arena, poller, ephemeral)
 
         configured_hosts, seeds = _configured_peers(config)
@@ -282,7 +284,7 @@ def _configured_peers(config: PeerConfig) -> tuple[list[KnownHost], list[str]]:
     return list(hosts.values()), seeds
 
 
-def _transport_settings(config: PeerConfig) -> TransportSettings:
+def _transport_settings(config: PeerConfig, workers: WorkerThreads) -> TransportSettings:
     return TransportSettings(
         config.bind,
         config.port,
@@ -294,6 +296,7 @@ def _transport_settings(config: PeerConfig) -> TransportSettings:
         config.encryption == "control",
         config.bulk_port,
         config.tcp_mss,
+        FOUR_IO_THREADS if workers.processes_chunks else ONE_IO_THREAD,
     )
 
 

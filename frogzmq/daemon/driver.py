@@ -2,7 +2,7 @@
 
 The daemon and the simulator use the same driver. It is single-threaded, and its dependencies are injected: a
 clock, workers for slow tasks, the network and this machine's ranks. The network and the ranks register
-handlers for their own effects in ``Driver.effects``, and report events through ``feed`` and ``on_chunk``.
+handlers for their own effects in ``Driver.effects``, and report events through ``feed``.
 
 An effect can produce an event immediately, for example if a small reduction runs inline. Such events are
 queued, so the core is never re-entered. A problem with the data of one operation or message (no buffer space,
@@ -24,7 +24,7 @@ from frogzmq.core import effects, events
 from frogzmq.core.collectives.group import Group
 from frogzmq.core.peer import PeerCore
 from frogzmq.daemon.workers import BACKGROUND_PRIORITY, Workers
-from frogzmq.digests import NO_DIGEST, digest_chunk, matches
+from frogzmq.digests import NO_DIGEST
 from frogzmq.errors import FrogError, StoreFull, WireError
 from frogzmq.memory.arena import Arena
 from frogzmq.types import Digest, GroupId, PeerId, Role
@@ -93,7 +93,6 @@ class Driver:
 
     network: DriverNetwork
     ranks: DriverRanks
-    on_store_chunk: Callable[[PeerId, ChunkHeader, memoryview], None]
 
     def __init__(
         self, core: PeerCore, workers: Workers, clock: Callable[[], float], arena: Arena | None
@@ -128,7 +127,7 @@ class Driver:
         # ``deadline_dirty``.
         self.dirty_groups: dict[GroupId, Group] = {}
         self._pending: deque[events.Event] = deque()
-        self._handling = False
+        self.is_handling = False  # whether ``feed`` would queue an event instead of handling it
         # source location -> number of internal errors raised there
         self._internal_error_counts: dict[str, int] = {}
         self._trace = log.isEnabledFor(logging.DEBUG)
@@ -163,9 +162,9 @@ class Driver:
     def feed(self, event: events.Event) -> None:
         """Pass an event to the core. If another event is being handled, this one is queued behind it."""
         self._pending.append(event)
-        if self._handling:
+        if self.is_handling:
             return
-        self._handling = True
+        self.is_handling = True
         try:
             while self._pending:
                 event = self._pending.popleft()
@@ -174,7 +173,7 @@ class Driver:
                 except Exception as error:
                     self.handle_internal_error(event, error)
         finally:
-            self._handling = False
+            self.is_handling = False
             self._pending.clear()
 
     def _handle(self, event: events.Event) -> None:
@@ -272,88 +271,6 @@ class Driver:
                 self._handle_error(subject, failure)
 
     # -------------------------------------------------------------------- chunks
-    def on_chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
-        """Verify a received chunk against its digest, store it and report it to the core."""
-        try:
-            if header.role == Role.STORE:
-                self.on_store_chunk(peer, header, payload)
-                return
-            if not self.core.accepts(peer, header):
-                self.feed(events.ChunkReceived(peer, header))
-                return
-            if header.role != Role.MESSAGE and header.size <= self.workers.offload_threshold_bytes:
-                digest_ok = matches(payload, header.digest)
-                self._on_chunk_checked((peer, header, payload, False), digest_ok, accepted=not self._handling)
-                return
-            target = self.messages.begin_write(header) if header.role == Role.MESSAGE else None
-
-            def check() -> bool:
-                digest_ok = matches(payload, header.digest)
-                if digest_ok and target is not None:  # Copy the payload while it is still in the CPU cache.
-                    self.messages.write(target, payload)
-                return digest_ok
-
-            subject = peer, header, payload, target is not None
-            self._run_task(header.size, header.seq, check, self._on_chunk_checked, subject)
-        except Exception as error:
-            self.handle_internal_error(header, error)
-
-    def on_authenticated_chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
-        """Like ``on_chunk``, for a chunk whose AES-GCM tag was verified. It may have ``NO_DIGEST``."""
-        if header.digest != NO_DIGEST or header.role not in (Role.PART, Role.RESULT):
-            self.on_chunk(peer, header, payload)
-            return
-        try:
-            if self.records_digests and header.role == Role.PART:
-                header = header._replace(digest=digest_chunk(payload))
-            if self.core.accepts(peer, header):
-                self._on_chunk_checked((peer, header, payload, False), True, accepted=not self._handling)
-            else:
-                self.feed(events.ChunkReceived(peer, header))
-        except Exception as error:
-            self.handle_internal_error(header, error)
-
-    def _on_chunk_checked(
-        self, chunk: tuple[PeerId, ChunkHeader, memoryview, bool], digest_ok: bool, accepted: bool = False
-    ) -> None:
-        """Finish receiving a chunk after its digest has been checked.
-
-        ``chunk`` is (sender, header, payload, whether the check also wrote the payload to its destination).
-        ``accepted`` is True if the core has accepted the chunk and handled no event since. Otherwise the core
-        is asked again, because a duplicate may have arrived in the meantime.
-        """
-        peer, header, payload, written = chunk
-        if written:
-            self.messages.end_write(header)
-        if not digest_ok:
-            log.warning("Dropped a chunk from %s because it does not match its digest.", peer)
-            self.feed(events.ChunkRejected(peer, header))
-        elif written or not (accepted or self.core.accepts(peer, header)):
-            self.feed(events.ChunkReceived(peer, header))
-        elif self._buffer_chunk(peer, header, payload):
-            self.feed(events.ChunkReceived(peer, header, accepted))
-        else:  # The operation treats the chunk as never received, but flow control must still count it.
-            self.core.stats.drops += 1
-            to_execute: list[effects.Effect] = []
-            self.core.flow_control.on_chunk_received(peer, header, to_execute)
-            self.execute(to_execute)
-
-    def _buffer_chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> bool:
-        """Store a chunk in its buffer. Return False if there is no space or its position is invalid."""
-        if header.role == Role.MESSAGE:
-            self.messages.put_chunk(header, payload)
-            return True
-        op = self.ops.get((header.gid, header.seq))
-        if op is not None and op.tag != header.descriptor:
-            return True  # The descriptors differ. The core must see the mismatch, but the data is not needed.
-        try:
-            return self.plane.put_chunk(
-                header.gid, header.seq, header.role, header.part, header.index, payload
-            )
-        except WireError as error:
-            self.network.rejected(peer, error)
-            return False
-
     def _send_chunk(self, effect: effects.SendChunk) -> None:
         header = effect.header
         op = self.ops.get((header.gid, header.seq))

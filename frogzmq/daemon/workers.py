@@ -7,15 +7,20 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import count
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from frogzmq.platform import polling
+from frogzmq.types import Role
+from frogzmq.wire import limits
+from frogzmq.wire.frames import ChunkHeader, split_seq
+
+T = TypeVar("T")
 
 # Handling one finished task can take the event loop milliseconds, during which all other events wait.
 MAX_OUTCOMES_PER_POLL = 16
-OFFLOAD_THRESHOLD_BYTES = 1 << 20
-"""Work on at most this many operand bytes runs inline. Reducing or hashing them takes less time (0.2 ms) than
-the handoff to a worker thread and back."""
+OFFLOAD_THRESHOLD_BYTES = 256 << 10
+"""Work on at most this many operand bytes runs inline. Encrypting, hashing or reducing them takes no longer
+than the handoff to a worker thread and back."""
 # The threshold on machines with at most ``FEW_CORES`` cores. It is higher because the ranks and the event
 # loop already keep those cores busy.
 FEW_CORES_OFFLOAD_THRESHOLD_BYTES = 8 << 20
@@ -24,6 +29,10 @@ MAX_THREADS = 8
 # Added to the priority of receipt hashing that nothing is waiting for, so that it runs only when the workers
 # are idle.
 BACKGROUND_PRIORITY = 1 << 62
+STORE_PRIORITY = 1 << 40  # after the work of collectives and messages
+# In each direction, the limit on chunks that the workers have not finished. Flow control keeps up to eight
+# other machines below it.
+MAX_PENDING_CHUNK_BYTES = 256 << 20
 
 
 class Outcome(NamedTuple):
@@ -47,10 +56,10 @@ class Workers(Protocol):
 class WorkerThreads:
     """A thread pool with a priority queue. ``fd`` becomes readable when ``finished`` has outcomes to return.
 
-    The threads run only numpy and BLAKE3, which both release the GIL. Work for a lower operation number runs
-    first, so that later operations do not delay the one that the ranks are waiting for. The queue needs no
-    size limit: local work is bounded by the number of operations in flight per group, and received chunks are
-    bounded by their senders' flow-control credits.
+    The tasks spend their time in numpy, BLAKE3, AES-GCM and Zstandard, which release the GIL. Work for a
+    lower operation number runs first, so that later operations do not delay the one that the ranks are
+    waiting for. The queue itself has no size limit. Reductions are bounded by the number of operations in
+    flight per group, and chunks by ``ChunkTasks``.
     """
 
     def __init__(self, threads: int, offload_threshold_bytes: int = OFFLOAD_THRESHOLD_BYTES) -> None:
@@ -74,13 +83,18 @@ class WorkerThreads:
 
     @classmethod
     def for_machine(cls, cores: int, threads: int) -> WorkerThreads:
-        """Create a pool for a machine with ``cores`` cores. A nonzero ``threads`` sets the pool size."""
+        """Create a pool for ``cores`` usable cores. A nonzero ``threads`` sets the pool size."""
         if threads:
             return cls(threads)
         return cls(
             min(MAX_THREADS, cores),
             OFFLOAD_THRESHOLD_BYTES if cores > FEW_CORES else FEW_CORES_OFFLOAD_THRESHOLD_BYTES,
         )
+
+    @property
+    def processes_chunks(self) -> bool:
+        """Whether large chunks are encrypted and compressed here. If not, the event loop does that."""
+        return self.offload_threshold_bytes < limits.CHUNK_BYTES
 
     @property
     def num_queued(self) -> int:
@@ -136,3 +150,43 @@ class WorkerThreads:
             self._outcomes.append(outcome)
             self._wakeup.set()
             del task, outcome  # Do not keep a chunk's buffer alive until the next task arrives.
+
+
+class ChunkTasks:
+    """Runs the work on chunks in one direction, and bounds the memory of those that wait for a worker.
+
+    At the limit, the event loop does the work itself. It then reads and produces no further chunks until it
+    has finished, which is backpressure without a second queue.
+    """
+
+    def __init__(self, workers: Workers) -> None:
+        self._workers = workers
+        self.pending_bytes = 0
+
+    def run(self, header: ChunkHeader, task: Callable[[], T], callback: Callable[[T], None]) -> None:
+        """Run ``task``, and then pass its result to ``callback`` in the event loop. Both may run at once."""
+        size = header.size
+        if size <= self._workers.offload_threshold_bytes or self.pending_bytes >= MAX_PENDING_CHUNK_BYTES:
+            callback(task())
+            return
+
+        def attempt() -> T | Exception:
+            try:
+                return task()
+            except Exception as error:
+                return error
+
+        def finish(_: ChunkHeader, result: T | Exception) -> None:
+            self.pending_bytes -= size
+            if isinstance(result, Exception):
+                raise result
+            callback(result)
+
+        self.pending_bytes += size
+        self._workers.submit(_priority_of(header), (finish, header), attempt)
+
+
+def _priority_of(header: ChunkHeader) -> int:
+    if header.role == Role.STORE:
+        return STORE_PRIORITY
+    return split_seq(header.seq)[1] if header.role == Role.MESSAGE else header.seq

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeAlias
 
@@ -349,8 +350,9 @@ class DataPlane:
 
     The core sees only digests and sizes. The driver executes the core's effects on the actual bytes here.
 
-    ``reduce_part``, ``reduce`` and ``hash_result`` may run in any number of threads, because distinct spans
-    never overlap and ``close`` waits for running calls. All other methods must be called from one thread.
+    ``reduce_part``, ``reduce``, ``write_result`` and ``hash_result`` may run in any number of threads,
+    because distinct spans never overlap and ``close`` waits for running calls. All other methods must be
+    called from one thread.
 
     Args:
         arena: Holds the results that ranks read. If None, as in the simulator, results are on the heap.
@@ -446,6 +448,21 @@ class DataPlane:
         self._early_bytes += len(data)
         self._early_chunks += 1
         return True
+
+    def write_result(self, gid: GroupId, seq: int, piece: int, buf: Buffer) -> None:
+        """Copy a verified result chunk into an open op, so that ``put_chunk`` has nothing left to copy.
+
+        May be called from any thread. Two threads may write copies of one piece, because their bytes are
+        equal. An invalid chunk is ignored here, and ``put_chunk`` reports it.
+        """
+        op = self._begin_call(gid, seq)
+        if op is None or op.local is None:
+            return
+        try:
+            with suppress(WireError):
+                op.put_chunk(op.local, Role.RESULT, 0, piece, as_bytes(buf))
+        finally:
+            self._end_call(op)
 
     def close(self, gid: GroupId, seq: int) -> list[int]:
         """Free the op's buffers and return the local ranks whose arena contributions are no longer in use.

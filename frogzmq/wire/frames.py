@@ -185,20 +185,39 @@ def _decode_chunk(frames: Sequence[Buffer]) -> ChunkFrame:
                 f"A single-frame chunk has {len(head)} bytes; expected a header and at most "
                 f"{limits.SINGLE_FRAME_BYTES} bytes of payload."
             )
-    (_, _, _, gid, seq, role, width, part, index, size, done, descriptor, digest) = _CHUNK.unpack_from(head)
-    if size > limits.CHUNK_BYTES or (len(payload) >= size if width else len(payload) != size):
+    header = _unpack_header(head)
+    size, width = header.size, head[_WIDTH_AT]
+    if len(payload) >= size if width else len(payload) != size:
         raise WireError(
             f"The chunk header declares {size} bytes and the payload has {len(payload)}. "
-            f"The sizes must be consistent and at most {limits.CHUNK_BYTES}."
+            "The sizes must be consistent."
         )
+    if width:
+        payload = decompress_floats(payload, width, size)
+    return _new(ChunkFrame, (header, payload))
+
+
+def _unpack_header(head: Buffer) -> ChunkHeader:
+    (_, _, _, gid, seq, role, _, part, index, size, done, descriptor, digest) = _CHUNK.unpack_from(head)
+    if size > limits.CHUNK_BYTES:
+        raise WireError(f"The chunk header declares {size} bytes; the limit is {limits.CHUNK_BYTES}.")
     if role > 3:
         raise WireError(f"The chunk has role {role}; expected 0 to 3.")
     if seq >= _SEQ_END or done >= _SEQ_END:
         raise WireError(f"The chunk has operation number {max(seq, done)}, which does not fit in 63 bits.")
-    if width:
-        payload = decompress_floats(payload, width, size)
-    fields = (gid, seq, _ROLES[role], part, index, size, digest, descriptor, done)
-    return _new(ChunkFrame, (_new(ChunkHeader, fields), payload))
+    return _new(ChunkHeader, (gid, seq, _ROLES[role], part, index, size, digest, descriptor, done))
+
+
+def decode_chunk_header(head: bytes) -> ChunkHeader:
+    """Decode the first of a chunk's two frames. Raises ``WireError`` if it is not one of this protocol."""
+    if len(head) != CHUNK_HEADER_BYTES or not head.startswith(CHUNK_HEAD):
+        raise WireError(f"The frame of {len(head)} bytes is not a chunk header.")
+    return _unpack_header(head)
+
+
+def decode_payload(head: bytes, payload: Buffer) -> memoryview:
+    """Return the uncompressed payload of the chunk with these frames. Raises ``WireError`` if invalid."""
+    return memoryview(_decode_chunk((head, payload)).payload)
 
 
 def parse_json(model: type[BaseModel], body: bytes) -> BaseModel:

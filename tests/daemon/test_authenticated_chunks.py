@@ -8,8 +8,9 @@ import numpy as np
 import pytest
 
 from frogzmq.core.settings import CoreSettings
+from frogzmq.daemon.chunk_receiver import EncodedChunk
 from frogzmq.digests import NO_DIGEST, digest_chunk
-from frogzmq.errors import IntegrityError
+from frogzmq.errors import IntegrityError, WireError
 from frogzmq.types import Descriptor, Mode, OpKind, ReduceOp, Role
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 from frogzmq.workbench.simulator.network import LinkModel
@@ -36,8 +37,13 @@ def unhashed(monkeypatch: pytest.MonkeyPatch) -> set[Role]:
         data = memoryview(bytes(payload))
 
         def arrive(corrupted):
-            if not corrupted:
-                other.run_action(lambda: other.driver.on_authenticated_chunk(self.id, header, data))
+            def decrypt():
+                if corrupted:
+                    raise WireError("The tag does not match.")
+                return data
+
+            chunk = EncodedChunk(header, decrypt, True, lambda error: None)
+            other.run_action(lambda: other.receiver.on_encoded_chunk(self.id, chunk))
 
         return self.network.send(self.name, other.name, header.size, arrive, lossy=True)
 
@@ -88,3 +94,45 @@ def test_chunk_with_neither_a_digest_nor_a_tag_is_rejected(monkeypatch: pytest.M
     cluster.join()
     cluster.run(cluster.post_all(ALL_REDUCE, [bytes(4 * COUNT)] * 2))
     assert [type(error) for error in cluster.errors.values()] == [IntegrityError] * 2
+
+
+@pytest.mark.parametrize("has_tag", [True, False])
+def test_result_chunk_is_written_and_credited_only_after_it_has_been_verified(monkeypatch, has_tag) -> None:
+    results = []
+    send = SimPeer.send_chunk
+
+    def withhold_results(self, peer, header, payload, dtype):
+        if self.name == "A" and header.role == Role.RESULT:
+            results.append((header, bytes(payload)))
+        else:
+            send(self, peer, header, payload, dtype)
+
+    monkeypatch.setattr(SimPeer, "send_chunk", withhold_results)
+    cluster = Cluster([1, 1], settings=SETTINGS, mode=Mode.SHARD)
+    cluster.join()
+    seq = cluster.post_all(ALL_REDUCE, [np.ones(COUNT, np.float32).tobytes()] * 2)
+    cluster.world.advance(0.1)
+    sender, receiver = cluster.peers.values()
+    buffer = receiver.plane.result_bytes(cluster.gid, seq)
+    before = buffer.tobytes()
+    header, genuine = results[0]
+    errors = []
+
+    def deliver(payload):
+        def decode():
+            if has_tag and payload != genuine:
+                raise WireError("The tag does not match.")
+            return memoryview(payload)
+
+        digest = NO_DIGEST if has_tag else header.digest
+        chunk = EncodedChunk(header._replace(digest=digest), decode, has_tag, errors.append)
+        num_received = receiver.core.stats.chunks_received
+        receiver.receiver.on_encoded_chunk(sender.id, chunk)
+        assert receiver.core.stats.chunks_received == num_received
+        cluster.world.advance(0.001)
+
+    deliver(bytes(len(genuine)))
+    assert buffer.tobytes() == before
+    assert (len(errors), receiver.core.stats.rejected_chunks) == (has_tag, not has_tag)
+    deliver(genuine)
+    assert np.count_nonzero(buffer.view(np.float32) != np.frombuffer(before, np.float32)) == header.size // 4

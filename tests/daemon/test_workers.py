@@ -10,12 +10,16 @@ import numpy as np
 import pytest
 from support.fabrics import ZmqFabric
 from support.fleet import Fleet
+from support.held_workers import HeldWorkers
 from support.waiting import DEADLINE_S
+from support.wire_samples import CHUNK
 
 from frogzmq.daemon.workers import (
     FEW_CORES_OFFLOAD_THRESHOLD_BYTES,
     MAX_OUTCOMES_PER_POLL,
+    MAX_PENDING_CHUNK_BYTES,
     OFFLOAD_THRESHOLD_BYTES,
+    ChunkTasks,
     Outcome,
     WorkerThreads,
 )
@@ -116,7 +120,31 @@ def test_machines_with_few_cores_offload_only_large_tasks(
 ) -> None:
     workers = WorkerThreads.for_machine(cores, configured)
     assert (workers.size, workers.offload_threshold_bytes) == (threads, threshold_bytes)
+    assert workers.processes_chunks == (cores > 2 or configured > 0)
     assert workers.close()
+
+
+def test_event_loop_does_the_work_while_too_many_chunks_wait_for_workers() -> None:
+    workers = HeldWorkers()
+    tasks = ChunkTasks(workers)
+    header = CHUNK._replace(size=MAX_PENDING_CHUNK_BYTES // 16)
+    results = []
+    for number in range(18):
+        tasks.run(header, lambda number=number: 16 // number, results.append)
+    assert (len(workers.held), results) == (16, [1, 0])
+    with pytest.raises(ZeroDivisionError):  # A task that fails releases its share of the limit too.
+        workers.finish()
+    tasks.run(header, lambda: "last", results.append)
+    assert len(workers.held) == 16
+    workers.finish_in_reverse()
+    assert (results[2], len(results), tasks.pending_bytes) == ("last", 18, 0)
+
+
+@pytest.mark.integration
+def test_pool_has_one_thread_for_each_core_that_the_peer_may_use(fleet: Fleet) -> None:
+    fleet.shuffles_workers = False
+    peer = fleet.start(before="import psutil; me = psutil.Process(); me.cpu_affinity(me.cpu_affinity()[:1])")
+    assert peer.peek()["workers"]["threads"] == 1
 
 
 @pytest.mark.integration

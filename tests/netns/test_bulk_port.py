@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from support.commands import frogzmq
 from support.fabrics import ZmqFabric
-from support.fleet import Fleet, PeerProcess
+from support.fleet import SHUFFLE_WORKERS, Fleet, PeerProcess
 from support.machines import check_all_reduce, start_peers
 from support.nets import Net, lan_of_three
 from support.waiting import wait_until
@@ -25,7 +25,9 @@ pytestmark = [pytest.mark.integration, pytest.mark.netns]
 PORT = 29649
 ENCRYPT_CONTROL_ONLY = 'encryption = "control"'
 encrypted_and_plaintext = pytest.mark.parametrize(
-    "config", ["", ENCRYPT_CONTROL_ONLY], ids=["encrypted", "plaintext"]
+    ("config", "before"),
+    [("", ""), ("", SHUFFLE_WORKERS), (ENCRYPT_CONTROL_ONLY, "")],
+    ids=["encrypted", "encrypted by workers", "plaintext"],
 )
 
 FLIP_BIT = """
@@ -110,12 +112,12 @@ def test_tensors_are_sent_in_plaintext_only_if_both_machines_opt_in(net: Net, tm
 
 @encrypted_and_plaintext
 def test_results_are_correct_if_the_bulk_port_is_blocked_or_reset(
-    net: Net, tmp_path: Path, config: str
+    net: Net, tmp_path: Path, config: str, before: str
 ) -> None:
     firewall = "add table inet w; add chain inet w in { type filter hook input priority 0; }; "
     net.nft("c", f"{firewall} add rule inet w in tcp dport {PORT} drop")
     with Fleet(tmp_path) as fleet:
-        a, b, c = start_peers(fleet, net, {"a": config, "b": config, "c": config})
+        a, b, c = start_peers(fleet, net, {"a": config, "b": config, "c": config}, before)
         all_reduce_until([a, b, c], lambda: fallback_reasons(a)["b"] == "")
         assert fallback_reasons(a)["c"] != ""
         output = frogzmq(a.runtime_dir, "doctor", on=partial(net.command, "a"))
@@ -128,10 +130,10 @@ def test_results_are_correct_if_the_bulk_port_is_blocked_or_reset(
 
 
 @encrypted_and_plaintext
-def test_chunks_modified_in_transit_are_rejected(net: Net, tmp_path: Path, config: str) -> None:
+def test_chunks_modified_in_transit_are_rejected(net: Net, tmp_path: Path, config: str, before: str) -> None:
     with Fleet(tmp_path) as fleet:
-        a = start_peers(fleet, net, {"a": config}, FLIP_BIT)[0]
-        b = start_peers(fleet, net, {"b": config})[0]
+        a = start_peers(fleet, net, {"a": config}, FLIP_BIT + before)[0]
+        b = start_peers(fleet, net, {"b": config}, before)[0]
         # Wait until machine a falls back to its other connections.
         all_reduce_until([a, b], lambda: "lost or corrupted" in fallback_reasons(a)["b"])
         if config:
@@ -158,13 +160,13 @@ def test_message_with_too_many_frames_counts_as_one_invalid_message(net: Net, tm
 
 
 LOG_UNHASHED = """
-from frogzmq.daemon import driver
-original = driver.Driver.on_authenticated_chunk
-def on_authenticated_chunk(self, peer, header, payload):
-    if not any(header.digest):
-        driver.log.warning("unhashed chunk")
-    original(self, peer, header, payload)
-driver.Driver.on_authenticated_chunk = on_authenticated_chunk
+from frogzmq.daemon import chunk_receiver
+original = chunk_receiver.ChunkReceiver.on_encoded_chunk
+def on_encoded_chunk(self, peer, chunk):
+    if not any(chunk.header.digest):
+        chunk_receiver.log.warning("unhashed chunk")
+    original(self, peer, chunk)
+chunk_receiver.ChunkReceiver.on_encoded_chunk = on_encoded_chunk
 """
 
 

@@ -12,6 +12,7 @@ from support.waiting import wait_until
 from frogzmq.addresses import tcp_endpoint
 from frogzmq.core.events import Event, LinkReceived, LinkUp, Received
 from frogzmq.core.settings import Counters
+from frogzmq.daemon.chunk_receiver import EncodedChunk
 from frogzmq.daemon.transport.link import Credentials
 from frogzmq.daemon.transport.settings import TransportSettings
 from frogzmq.daemon.transport.transport import Transport
@@ -30,10 +31,10 @@ class Node:
     Incoming messages are collected in ``received``, and incoming chunks in ``chunks``.
     """
 
-    def __init__(self, directory: Path, host: str = "127.0.0.1", port: int = 0) -> None:
+    def __init__(self, directory: Path, host: str = "127.0.0.1", port: int = 0, *, aes: bool = False) -> None:
         public, secret = zmq.curve_keypair()
         peer = peer_id_of(public.decode())
-        settings = TransportSettings(host, port, pub_port=free_port(), aes_chunks=False)
+        settings = TransportSettings(host, port, pub_port=free_port(), aes_chunks=aes)
         self.poller = polling.create_poller()
         self.workers = WorkerThreads(1)
         directory.mkdir(exist_ok=True)
@@ -41,6 +42,7 @@ class Node:
         self.transport = Transport(credentials, settings, Counters(), self.poller, directory, self.workers)
         self.transport.frames.sink = self._on_event
         self.transport.frames.on_chunk = self._on_chunk
+        self.transport.frames.on_encoded_chunk = self.transport.aes_port.deliver = self._on_encoded_chunk
         self.endpoint = tcp_endpoint(host, self.transport.listener.port)
         pub = tcp_endpoint(host, self.transport.listener.pub_port)
         self.who = Identity(
@@ -50,6 +52,8 @@ class Node:
             endpoints=[self.endpoint],
             pub_endpoints=[pub],
             key=public.decode(),
+            bulk_port=self.transport.aes_port.port,
+            sealed=aes,
         )
         self.events: list[Event] = []
         self.received: list[Message] = []
@@ -66,6 +70,9 @@ class Node:
 
     def _on_chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
         self.chunks.append((header, bytes(payload)))
+
+    def _on_encoded_chunk(self, peer: PeerId, chunk: EncodedChunk) -> None:
+        self._on_chunk(peer, chunk.header, chunk.decode())
 
     def poll(self, timeout: float = 0.01) -> None:
         """Process pending socket events and finished worker tasks."""

@@ -23,6 +23,8 @@ from frogzmq.platform import local_socket
 ROOT = Path(__file__).resolve().parents[2]
 INTERNAL_ERROR_TEXT = "An internal error occurred ("
 """Start of the message that a peer logs when it recovers from a bug."""
+SHUFFLE_WORKERS = "\n" + Path(__file__).with_name("shuffled_workers.py").read_text()
+"""For ``Fleet.start(before=...)``. It turns on the peer's thread pool, whose tasks then finish out of order."""
 
 
 @dataclass
@@ -119,6 +121,8 @@ class Fleet:
     As a context manager, it stops all peers on exit and checks that they leave nothing behind.
     """
 
+    shuffles_workers = False  # set by --shuffle-workers
+
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.peers: list[PeerProcess] = []
@@ -145,6 +149,7 @@ class Fleet:
                 before other modules import from it.
             has_injected_bugs: Whether the peer is expected to log internal errors.
         """
+        before += SHUFFLE_WORKERS * (self.shuffles_workers and SHUFFLE_WORKERS not in before)
         number = len(self.peers)
         directory = runtime_dir or self.directory / f"m{number}"
         directory.mkdir(mode=0o700, exist_ok=True)

@@ -347,7 +347,7 @@ def test_declared_chunk_size_causes_no_allocation(size: int) -> None:
     head = header_with("size", size)
     tracemalloc.start()
     try:
-        with pytest.raises(WireError, match="sizes must be consistent"):
+        with pytest.raises(WireError, match=f"header declares {size} bytes"):
             frames.decode([head, PAYLOAD])
         assert tracemalloc.get_traced_memory()[1] < 64 << 10
     finally:
@@ -356,7 +356,7 @@ def test_declared_chunk_size_causes_no_allocation(size: int) -> None:
 
 def test_well_formed_chunk_over_the_size_limit_is_rejected() -> None:
     size = limits.CHUNK_BYTES + 1
-    with pytest.raises(WireError, match="at most 4194304"):
+    with pytest.raises(WireError, match="the limit is 4194304"):
         frames.decode([header_with("size", size), bytes(size)])
     assert frames.decode([header_with("size", size - 1), bytes(size - 1)])
 

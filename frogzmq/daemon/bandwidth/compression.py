@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import math
+import threading
+from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 from frogzmq.core.connections.contact import AMPLE_BPS
@@ -14,7 +17,7 @@ from frogzmq.wire.frames import ChunkHeader, dtype_hash
 CPU_S_PER_BYTE = 1e-9  # typical cost of compressing one outgoing byte and decompressing one incoming byte
 # Below this rate, that is under 5% of a core, so chunks are compressed even if the CPU is busy.
 SLOW_LINK_BPS = 400e6
-MAX_LINK_BPS = 3e9  # The event loop could not keep a faster link busy while compressing.
+MAX_LINK_BPS = 3e9  # On a faster link, compressing a chunk takes longer than sending the bytes that it saves.
 # On a fast link, compression stops if less than this remains idle. Even a job that is limited by its CPUs has
 # some idle time, because the machines wait for each other.
 MIN_IDLE_CORES = 0.15
@@ -48,7 +51,7 @@ class CpuClocks(NamedTuple):
 
     wall_s: float
     idle_s: float  # of all cores that the peer may use
-    loop_s: float  # CPU time of the event loop's thread
+    loop_s: float  # CPU time of the event loop's thread if it compresses, and 0 if the workers do
 
 
 class FastLinkPolicy:
@@ -79,7 +82,7 @@ class FastLinkPolicy:
         elapsed_s = clocks.wall_s - previous.wall_s
         if sent_bytes < MIN_SAMPLE_BYTES or elapsed_s <= 0:
             return
-        # Compression runs in the event loop, so other idle cores do not help if that thread is busy.
+        # If compression runs in the event loop, other idle cores do not help while that thread is busy.
         idle_s = min(clocks.idle_s - previous.idle_s, elapsed_s - (clocks.loop_s - previous.loop_s))
         decay = math.exp(-sent_bytes / HISTORY_BYTES)
         self._bytes = self._bytes * decay + sent_bytes
@@ -105,45 +108,66 @@ _WIDTH = {name: _width(name) for name in DTYPES}
 _WIDTH_BY_DTYPE_TAG = {dtype_hash(name): width for name, width in _WIDTH.items()}
 
 
+class Compression:
+    """The compression of one chunk. It runs once, however many receivers and threads need the result."""
+
+    def __init__(self, width: int, size: int, on_incompressible: Callable[[], None]) -> None:
+        self.size = size  # of the uncompressed chunk
+        self._width = width
+        self._on_incompressible = on_incompressible
+        self._lock = threading.Lock()
+        self._is_done = False
+        self._compressed: memoryview | None = None
+
+    def run(self, payload: Any) -> tuple[Any, int]:
+        """Return (data to send, element width in bytes). The width is 0 if the data did not shrink."""
+        with self._lock:
+            if not self._is_done:
+                self._compressed = compress_floats(memoryview(payload), self._width)
+                self._is_done = True
+                if self._compressed is None:
+                    self._on_incompressible()
+        return (payload, 0) if self._compressed is None else (self._compressed, self._width)
+
+
 class Compressor:
-    """Losslessly compresses floating-point chunks (see ``wire.floats``), and caches recent results."""
+    """Selects the chunks that are losslessly compressed (see ``wire.floats``), and caches recent results."""
 
     def __init__(self) -> None:
         self.enabled = True
-        self._cache: dict[tuple[Any, ...], memoryview] = {}
+        self._cache: dict[tuple[Any, ...], Compression] = {}
         # element width -> number of chunks still to be sent uncompressed
         self._skip_counts: dict[int, int] = {}
 
-    def compress(
-        self, header: ChunkHeader, payload: Any, dtype: str | None, *, cache: bool = True
-    ) -> tuple[Any, int]:
-        """Return (data to send, element width in bytes). The width is 0 if the data is not compressed.
+    def prepare(self, header: ChunkHeader, dtype: str | None, *, cache: bool = True) -> Compression | None:
+        """Return the compression of a chunk, which any thread may run, or None if it is not worthwhile.
 
         ``dtype`` is None for point-to-point messages, whose header encodes the dtype. Pass ``cache=False``
         if the chunk has only one receiver.
         """
         width = _WIDTH_BY_DTYPE_TAG.get(header.descriptor[4:], 0) if dtype is None else _WIDTH[dtype]
         if not width or header.size < MIN_COMPRESS_BYTES or not self.enabled:
-            return payload, 0
+            return None
         # ``header[:5]`` is the chunk's position, without its size and digests.
-        compressed = self._cache.get(header[:5])
-        if compressed is None:
-            to_skip = self._skip_counts.get(width, 0)
-            if to_skip:
-                self._skip_counts[width] = to_skip - 1
-                return payload, 0
-            compressed = compress_floats(memoryview(payload), width)
-            if compressed is None:
-                self._skip_counts[width] = SKIP_AFTER_INCOMPRESSIBLE
-                return payload, 0
-            if cache:
-                self._add_to_cache(header[:5], compressed)
-        return compressed, width
+        if header[:5] in self._cache:
+            return self._cache[header[:5]]
+        to_skip = self._skip_counts.get(width, 0)
+        if to_skip:
+            self._skip_counts[width] = to_skip - 1
+            return None
+        compression = Compression(width, header.size, partial(self._skip, width))
+        if cache:
+            self._add_to_cache(header[:5], compression)
+        return compression
 
-    def _add_to_cache(self, position: tuple[Any, ...], compressed: memoryview) -> None:
-        self._cache[position] = compressed
-        while len(self._cache) > MAX_CACHED_CHUNKS or sum(map(len, self._cache.values())) > MAX_CACHED_BYTES:
-            del self._cache[next(iter(self._cache))]
+    def _skip(self, width: int) -> None:
+        self._skip_counts[width] = SKIP_AFTER_INCOMPRESSIBLE
+
+    def _add_to_cache(self, position: tuple[Any, ...], compression: Compression) -> None:
+        cache = self._cache
+        cache[position] = compression
+        while len(cache) > MAX_CACHED_CHUNKS or sum(each.size for each in cache.values()) > MAX_CACHED_BYTES:
+            del cache[next(iter(cache))]
 
     def clear_cache(self) -> None:
         self._cache.clear()

@@ -14,6 +14,7 @@ from frogzmq.daemon.bandwidth.scheduler import BACKGROUND_SEQ
 from frogzmq.daemon.ranks.server import RankConnection, RankServer
 from frogzmq.daemon.store.disk import StoreDisk
 from frogzmq.daemon.transport.network import PeerNetwork
+from frogzmq.daemon.workers import STORE_PRIORITY
 from frogzmq.digests import matches
 from frogzmq.errors import FrogError, WireError
 from frogzmq.types import DTYPES, ConnId, Digest, GroupId, PeerId, Role
@@ -38,7 +39,6 @@ from frogzmq.wire.messages.store import (
 log = logging.getLogger("frogzmq.peer")
 
 INLINE_HASH_BYTES = 64 << 10  # hashing this much takes less time than the handoff to a worker thread
-HASH_PRIORITY = 1 << 40  # after the work of collectives
 MAX_UNVERIFIED = 1024  # chunks; more than the windows of all sources allow
 MAX_QUEUED_BYTES = 64 << 20  # a machine with a longer send queue is not reading
 
@@ -69,7 +69,7 @@ class StoreTransfers:
         self._transfers: dict[ConnId, _Transfer] = {}
         self._serials = count(1)
         self._unverified = 0
-        driver.on_store_chunk = self._on_remote_chunk
+        network.receiver.on_store_chunk = self._on_remote_chunk
         ranks.on_disconnect.append(self._on_disconnect)
         requests: dict[type, Callable[[RankConnection, Any], None]] = {
             RefreshStore: lambda conn, _: disk.refresh(lambda: ranks.send_json(conn, StoreRefreshed())),
@@ -241,7 +241,7 @@ class StoreTransfers:
         if len(payload) <= INLINE_HASH_BYTES:
             self._on_verified(event, check())
         else:
-            self._driver.workers.submit(HASH_PRIORITY, (self._on_verified, event), check)
+            self._driver.workers.submit(STORE_PRIORITY, (self._on_verified, event), check)
 
     def _on_verified(self, event: events.StoreChunkReceived, is_intact: bool) -> None:
         self._unverified -= 1

@@ -40,14 +40,21 @@ class AckRequester:
         self._send = send
         self._mark_dirty = mark_dirty
 
-    def observe(self, link: Link | ReturnLink, nbytes: int) -> bool:
-        """Register the link on which a chunk is about to be sent. Return whether the chunk needs marks."""
+    def register(self, link: Link | ReturnLink) -> bool:
+        """Make a link's connections known to the meter. Return False if they do not leave this machine."""
         host = link.lane_set.host
-        if nbytes < MIN_PROGRESS_BYTES or not host or _is_within_machine(link):
+        if not host or _is_within_machine(link):
             return False
         self.meter.open_stream(link.endpoint, host, is_control=True)
         for lane in link.lane_set.lanes:
             self.meter.open_stream(lane.tag, host, is_control=False)
+        return True
+
+    def observe(self, link: Link | ReturnLink, nbytes: int) -> bool:
+        """Register the link on which a chunk is about to be sent. Return whether the chunk needs marks."""
+        if nbytes < MIN_PROGRESS_BYTES or not self.register(link):
+            return False
+        host = link.lane_set.host
         if self.meter.bypasses_uplink(host):
             self.meter.on_unmarked(host, nbytes)
             return False

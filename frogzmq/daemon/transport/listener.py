@@ -16,6 +16,7 @@ from frogzmq.addresses import DEFAULT_PORT
 from frogzmq.core.connections.contact import DENIED_REMOTELY_TEXT, INBOUND_SCHEME
 from frogzmq.core.events import Event, LinkReceived, Received
 from frogzmq.core.settings import Counters
+from frogzmq.daemon.chunk_receiver import EncodedChunk
 from frogzmq.daemon.transport.aes_port import AES_DOMAIN, AesPort
 from frogzmq.daemon.transport.link import AUTH_FAILED, Credentials, ReturnLink
 from frogzmq.daemon.transport.reactor import Sockets
@@ -199,13 +200,9 @@ class InboundFrames:
         self._aes_port = aes_port
         self.sink: Callable[[Event], None] = lambda event: None  # receives events for the core
         self.on_chunk: ChunkCallback = lambda peer, header, payload: None  # the digest is not verified yet
-        self.on_authenticated_chunk: ChunkCallback = lambda peer, header, payload: None
+        self.on_encoded_chunk: Callable[[PeerId, EncodedChunk], None] = lambda peer, chunk: None
         self.on_mismatch: Callable[[str, int], None] = lambda source, version: None
         self.on_relay_message: Callable[[str, bytes, bytes], None] = lambda peer, head, payload: None
-        aes_port.deliver = self._deliver
-
-    def _deliver(self, peer: PeerId, header: ChunkHeader, payload: memoryview, authenticated: bool) -> None:
-        (self.on_authenticated_chunk if authenticated else self.on_chunk)(peer, header, payload)
 
     def handle_data(self, peer: str, frames: list[zmq.Frame]) -> bool:
         """Handle a chunk, a chunk announcement for the AES port, or a relay message.
@@ -229,9 +226,13 @@ class InboundFrames:
         return True
 
     def _handle_chunk(self, peer: str, frames: list[zmq.Frame]) -> None:
+        head = frames[0].bytes
+        if len(frames) == 2 and codec.is_compressed(head) and head.startswith(codec.CHUNK_HEAD):
+            self._handle_compressed_chunk(peer, head, frames[1].buffer)
+            return
         payload = [part.buffer for part in frames[1:]] if len(frames) > 1 else ()
         try:
-            chunk = codec.decode([frames[0].bytes, *payload])
+            chunk = codec.decode([head, *payload])
             assert isinstance(chunk, codec.ChunkFrame)
         except VersionMismatch as error:
             self.on_mismatch(peer, error.theirs)
@@ -239,6 +240,16 @@ class InboundFrames:
             self.rejected(peer, error)
         else:
             self.on_chunk(PeerId(peer), chunk.header, memoryview(chunk.payload))
+
+    def _handle_compressed_chunk(self, peer: str, head: bytes, payload: memoryview) -> None:
+        reject = partial(self.rejected, peer)
+        try:
+            header = codec.decode_chunk_header(head)
+        except WireError as error:
+            reject(error)
+        else:
+            decode = partial(codec.decode_payload, head, payload)
+            self.on_encoded_chunk(PeerId(peer), EncodedChunk(header, decode, False, reject))
 
     def decode(
         self,

@@ -6,7 +6,6 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterable
-from functools import partial
 from typing import Any
 
 from frogzmq.core import effects, events
@@ -14,19 +13,18 @@ from frogzmq.core.connections.contact import AMPLE_BPS, address_of
 from frogzmq.core.events import LinkReceived
 from frogzmq.daemon.bandwidth.compression import (
     MIN_FAST_LINK_CHUNK_BYTES,
-    Compressor,
     CpuClocks,
     FastLinkPolicy,
     is_slow_link,
 )
 from frogzmq.daemon.bandwidth.measurement import MIN_PROGRESS_BYTES, SATURATED_DELAY_S
+from frogzmq.daemon.chunk_receiver import ChunkReceiver
 from frogzmq.daemon.driver import Driver
+from frogzmq.daemon.transport.chunk_sender import ChunkSender
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.daemon.workers import WorkerThreads
-from frogzmq.digests import NO_DIGEST, digest_chunk
 from frogzmq.platform.processes import idle_cpu_s
 from frogzmq.types import GroupId, PeerId
-from frogzmq.wire import frames as codec
 from frogzmq.wire import limits
 from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.messages import PROTOCOL
@@ -36,12 +34,8 @@ from frogzmq.wire.messages.connections import Pong
 log = logging.getLogger("frogzmq.peer")
 
 
-def _read_cpu_clocks() -> CpuClocks:
-    return CpuClocks(time.monotonic(), idle_cpu_s(), time.thread_time())
-
-
 class PeerNetwork:
-    """The daemon's ``DriverNetwork``: the transport, chunk compression and uplink measurement.
+    """The daemon's ``DriverNetwork``: the transport, the paths of chunks, and uplink measurement.
 
     ``on_up`` is called with the identity and the endpoint of each peer to which a link comes up.
     """
@@ -52,7 +46,8 @@ class PeerNetwork:
         self.transport = transport
         self.workers = workers
         self.uplink = transport.scheduler.uplink
-        self.compressor = Compressor()
+        self.sender = ChunkSender(driver, transport, self._should_compress)
+        self.receiver = ChunkReceiver(driver)
         self.fast_link = FastLinkPolicy()
         self.on_up: Callable[[Identity, str], None] = lambda identity, endpoint: None
         self.on_link_change: list[Callable[[events.PeerUp | events.PeerDown], None]] = []
@@ -76,8 +71,8 @@ class PeerNetwork:
             events.PeerDown: self._on_peer_down,
         }
         transport.frames.sink = driver.feed if transport.acks is None else self._feed_with_acks
-        transport.frames.on_chunk = driver.on_chunk
-        transport.frames.on_authenticated_chunk = driver.on_authenticated_chunk
+        transport.frames.on_chunk = self.receiver.on_chunk
+        transport.frames.on_encoded_chunk = transport.aes_port.deliver = self.receiver.on_encoded_chunk
         transport.frames.on_mismatch = self._on_version_mismatch
         transport.scheduler.uplink_rate = lambda: self.core.me.uplink or self.core.measured_uplink
         transport.relay.on_use = lambda peer: self.core.peers.on_relay_traffic(PeerId(peer), driver.clock())
@@ -135,24 +130,14 @@ class PeerNetwork:
 
     # -------------------------------------------------------------------- chunks
     def send_chunk(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
-        """Implement ``DriverNetwork.send_chunk``. Floating-point data is compressed if that saves time."""
+        """Implement ``DriverNetwork.send_chunk``."""
         if header.size <= limits.SINGLE_FRAME_BYTES:  # too small to be useful for measuring the uplink
             self.transport.send_chunk(peer, header, payload)
             return
         if self.uplink.deadline == math.inf:
             self.uplink.start_sampling(self.driver.clock())
-            self.fast_link.start(_read_cpu_clocks())
-        compresses = self._should_compress(peer, header)
-        data, width = self._compress(header, payload, dtype) if compresses else (payload, 0)
-        if header.digest == NO_DIGEST:
-            if self.transport.send_authenticated_chunk(peer, header, data, width):
-                return
-            header = header._replace(digest=digest_chunk(payload))
-        # The uplink may turn out to be slow while the chunk is queued, so decide again when it is sent.
-        build_frames = (
-            None if compresses else partial(self._encode_queued_chunk, peer, header, payload, dtype)
-        )
-        self.transport.send_chunk(peer, header, data, width, build_frames)
+            self.fast_link.start(self._read_cpu_clocks())
+        self.sender.send(peer, header, payload, dtype)
 
     def authenticates_chunks(self, peer: PeerId, size: int) -> bool:
         return self.transport.authenticates_chunks(peer, size)
@@ -166,28 +151,12 @@ class PeerNetwork:
         rate = self.core.me.uplink or self.core.measured_uplink
         return is_slow_link(rate, self.uplink.rtt_s.get(host, 0.0), lossy=bool(self.uplink.lossy_hosts))
 
-    def _compress(self, header: ChunkHeader, payload: Any, dtype: str | None) -> tuple[Any, int]:
-        op = self.driver.ops.get((header.gid, header.seq))
-        may_fan_out = op is not None and not op.local_plan.has_one_receiver(header.role)
-        compressed, width = self.compressor.compress(header, payload, dtype, cache=may_fan_out)
-        if width:
-            self.core.stats.bytes_saved += header.size - len(compressed)
-        return compressed, width
-
-    def _encode_queued_chunk(
-        self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None
-    ) -> tuple[bytes, Any]:
-        """Encode a queued chunk as (header frame, payload), compressed if the link has proved slow."""
-        data, width = (
-            self._compress(header, payload, dtype) if self._should_compress(peer, header) else (payload, 0)
-        )
-        return codec.encode_chunk(header, width), data
+    def _read_cpu_clocks(self) -> CpuClocks:
+        loop_s = 0.0 if self.workers.processes_chunks else time.thread_time()
+        return CpuClocks(time.monotonic(), idle_cpu_s(), loop_s)
 
     def drop_chunks(self, gid: GroupId, seq: int | None) -> Iterable[tuple[PeerId, int]]:
-        if seq is None:
-            self.compressor.clear_cache()
-        costs = self.transport.pop_dropped_costs() if self.transport.scheduler.drop_chunks(gid, seq) else ()
-        return [(PeerId(peer), cost) for peer, cost in costs]
+        return self.sender.drop(gid, seq)
 
     # -------------------------------------------------------------------- uplink
     @property
@@ -235,7 +204,7 @@ class PeerNetwork:
         if not rate and self.transport.acks is not None and self.core.measured_uplink < AMPLE_BPS:
             rate = self.core.measured_uplink  # Without TCP statistics, the busy time is unknown.
         busy_s = 8 * sent_bytes / rate if rate else max(self.uplink.busy_s.values(), default=0.0)
-        self.fast_link.sample(_read_cpu_clocks(), sent_bytes, busy_s)
+        self.fast_link.sample(self._read_cpu_clocks(), sent_bytes, busy_s)
 
     def report_uplink_rate(self, rate: float) -> None:
         """Report a measured uplink rate in bits per second. Infinity means it was never the bottleneck."""

@@ -8,6 +8,7 @@ from typing import Any
 import zmq
 
 from frogzmq.core.settings import Counters
+from frogzmq.daemon.transport.settings import ONE_IO_THREAD, IoThreads
 from frogzmq.daemon.transport.sockets import ZmqContext, ZmqSocket, readable, recv_remaining_frames
 from frogzmq.platform import polling
 
@@ -25,7 +26,9 @@ class Sockets:
     A socket is *dirty* if it may have unread messages (see ``drain``).
     """
 
-    def __init__(self, stats: Counters, poller: polling.Poller) -> None:
+    def __init__(
+        self, stats: Counters, poller: polling.Poller, io_threads: IoThreads = ONE_IO_THREAD
+    ) -> None:
         self.stats = stats
         self._poller = poller
         self._callbacks: dict[int, Callable[[], bool]] = {}
@@ -34,7 +37,8 @@ class Sockets:
         self._deferred: set[int] = set()
         # the descriptor that the poller last reported, or -1; a hint for ``watch_messages``
         self._last_reported_fd = -1
-        self.context: ZmqContext = zmq.Context(io_threads=1)
+        self.context: ZmqContext = zmq.Context(io_threads=io_threads.number)
+        self.context.setsockopt(zmq.AFFINITY, io_threads.default)
         socket_limit = self.context.get(zmq.SOCKET_LIMIT)  # lower in builds of libzmq that use select()
         assert isinstance(socket_limit, int)
         self.context.set(zmq.MAX_SOCKETS, min(MAX_SOCKETS, socket_limit))

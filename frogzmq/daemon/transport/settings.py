@@ -3,6 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
+
+
+class IoThreads(NamedTuple):
+    """Assigns connections to ZeroMQ's I/O threads, which make their system calls and run CURVE.
+
+    A connection stays on one thread. ZeroMQ picks the one with the fewest connections, however idle they are,
+    so the busy ones are kept apart with affinity masks. Bit ``i`` of a mask stands for thread ``i``.
+    """
+
+    number: int
+    default: int
+    aes_inbound: int
+    aes_outbound: tuple[int, ...]  # The connections to one machine use these in turn.
+
+
+ONE_IO_THREAD = IoThreads(1, 0b1, 0b1, (0b1,))
+FOUR_IO_THREADS = IoThreads(4, 0b0011, 0b1100, (0b0001, 0b0010))
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,3 +37,4 @@ class TransportSettings:
     plaintext_chunks: bool = False  # large chunks may use the AES port in plaintext
     bulk_port: int | None = 0  # port number of the AES port; None has the same meaning as for ``port``
     tcp_mss: int = 0  # maximum payload bytes per TCP packet; 0 means the system default
+    io_threads: IoThreads = ONE_IO_THREAD

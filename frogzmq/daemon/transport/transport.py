@@ -17,7 +17,9 @@ from frogzmq.core.events import AUTH_FAULTS, LinkDown, LinkFailure, LinkFault, L
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.bandwidth.scheduler import BACKGROUND_SEQ, FrameBuilder, SendScheduler
 from frogzmq.daemon.transport.acks import AckRequester
-from frogzmq.daemon.transport.aes_port import AesPort, AesSender
+from frogzmq.daemon.transport.aes_chunks import AesChunk
+from frogzmq.daemon.transport.aes_port import AesPort
+from frogzmq.daemon.transport.aes_sender import AesSender
 from frogzmq.daemon.transport.connect import ConnectProbe, Resolver, host_name
 from frogzmq.daemon.transport.link import Credentials, Link, ReturnLink
 from frogzmq.daemon.transport.listener import AUTH_GRACE_S, REPLY_TYPES, InboundFrames, Listener, key_owner
@@ -76,7 +78,7 @@ class Transport:
         # Endpoint -> time at which it first rejected our key, or infinity once that has been logged.
         self._auth_failing_since: dict[str, float] = {}
         self._num_closed_links = 0
-        self.sockets = sockets = Sockets(stats, poller)
+        self.sockets = sockets = Sockets(stats, poller, settings.io_threads)
         try:
             self.aes_port = AesPort(time.monotonic, allow_plaintext=settings.plaintext_chunks)
             self.frames = InboundFrames(stats, self.aes_port)
@@ -372,8 +374,7 @@ class Transport:
         element size in bytes if the payload is compressed, and 0 otherwise. If the chunk is queued,
         ``build_frames`` is called to encode it when it is finally sent.
 
-        Chunks that the scheduler paces use the regular lanes and not the AES port, because the CPU is not the
-        bottleneck on a saturated uplink.
+        This method uses the AES port only for plaintext. See ``admit_encrypted`` for encrypted chunks.
         """
         link = self.attached.get(peer)
         if link is None:
@@ -397,7 +398,10 @@ class Transport:
             link.messages_out += 1
             link.bytes_out += len(head) + len(payload)
             return True
-        return self._send_to_aes_port(link, head, payload) or self._send(link, head, payload, bulk=True)
+        is_admitted = self.aes_sender.admit(link.endpoint, head, plaintext=True)
+        if is_admitted and self._send_to_aes_port(link, AesChunk.plaintext(head, payload)):
+            return True
+        return self._send(link, head, payload, bulk=True)
 
     def authenticates_chunks(self, peer: str, size: int) -> bool:
         """Return whether a chunk of ``size`` bytes for ``peer`` would now go to its AES port, encrypted."""
@@ -406,21 +410,35 @@ class Transport:
             return False
         return self.aes_sender.is_encrypting(link.endpoint) and not self.scheduler.paces(link.lane_set)
 
-    def send_authenticated_chunk(self, peer: str, header: ChunkHeader, payload: Any, width: int) -> bool:
-        """Like ``send_chunk``, but send nothing and return False unless the chunk gets an AES-GCM tag."""
-        if not self.authenticates_chunks(peer, header.size):
-            return False
-        link = self.attached[peer]
-        if self.acks is not None:
-            self.acks.observe(link, len(payload))
-        return self._send_to_aes_port(link, codec.encode_chunk(header, width), payload)
+    def admit_encrypted(self, peer: str, header: ChunkHeader) -> bool:
+        """Return whether a chunk is to be encrypted and passed to ``send_encrypted``. Call it once per chunk.
 
-    def _send_to_aes_port(self, link: AnyLink, head: bytes, payload: Any) -> bool:
-        announcement = self.aes_sender.send(link.endpoint, head, payload)
-        if not announcement:
+        Chunks that the scheduler paces use the regular lanes and not the AES port, because the CPU is not the
+        bottleneck on a saturated uplink.
+        """
+        link = self.attached.get(peer)
+        if link is None or header.size <= SMALL_CHUNK_BYTES:
             return False
-        link.bytes_out += len(head) + len(payload)
-        return self._send(link, announcement, defer_read=True)
+        if self.acks is not None:
+            self.acks.register(link)
+        if self.scheduler.paces(link.lane_set):
+            return False
+        return self.aes_sender.admit(link.endpoint, codec.encode_chunk(header), plaintext=False)
+
+    def send_encrypted(self, peer: str, chunk: AesChunk) -> bool:
+        """Send a chunk to the peer's AES port. If the result is False, the caller must use ``send_chunk``."""
+        link = self.attached.get(peer)
+        if link is None or not self._send_to_aes_port(link, chunk):
+            return False
+        if self.acks is not None:
+            self.acks.observe(link, len(chunk.payload))
+        return True
+
+    def _send_to_aes_port(self, link: AnyLink, chunk: AesChunk) -> bool:
+        if not self.aes_sender.send(link.endpoint, chunk):
+            return False
+        link.bytes_out += len(chunk.name) + len(chunk.payload)
+        return self._send(link, chunk.announcement, defer_read=True)
 
     def pop_dropped_costs(self) -> list[tuple[str, int]]:
         """Return (peer, flow-control cost of its dropped chunks) pairs, and reset the costs."""

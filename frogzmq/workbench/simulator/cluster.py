@@ -25,6 +25,7 @@ from frogzmq.core import effects, events
 from frogzmq.core.connections.contact import address_of
 from frogzmq.core.peer import PeerCore
 from frogzmq.core.settings import CoreSettings
+from frogzmq.daemon.chunk_receiver import ChunkReceiver
 from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.workers import Outcome
 from frogzmq.digests import tensor_root
@@ -39,7 +40,7 @@ from frogzmq.workbench.simulator.network import LinkModel, SimNetwork
 from frogzmq.workbench.simulator.world import World
 
 CHUNK_HEADER_BYTES = 128
-WORK_DURATION_S = 2e-5  # The virtual time needed to reduce or hash one chunk.
+WORK_DURATION_S = 2e-5  # The average virtual time needed to reduce or hash one chunk.
 RECONNECT_INTERVAL_S = 0.2  # The delay before a failed connection is dialed again.
 EPOCH_S = 1_700_000_000  # The Unix time at which every simulation starts.
 
@@ -83,9 +84,11 @@ class SimPeer:
             endpoints=[self.endpoint] if endpoints is None else endpoints,
         )
         rng = self.world.rng(f"peer {self.name}.{self.starts}")
+        self._work_rng = self.world.rng(f"work {self.name}.{self.starts}")
         self.core = PeerCore(self.me, self.settings, rng)
         self.driver = Driver(self.core, self, lambda: self.now, None)
         self.driver.network = self.driver.ranks = self
+        self.receiver = ChunkReceiver(self.driver)
         cluster = self.cluster
         messages = self.cluster.messages
         self.driver.effects |= {
@@ -287,7 +290,7 @@ class SimPeer:
             if corrupted and received:
                 received[len(received) // 2] ^= 1
             if other.starts == receiver_starts:
-                other.run_action(lambda: other.driver.on_chunk(self.id, header, memoryview(received)))
+                other.run_action(lambda: other.receiver.on_chunk(self.id, header, memoryview(received)))
 
         self.network.send(self.name, other.name, header.size + CHUNK_HEADER_BYTES, arrive, lossy=True)
 
@@ -305,12 +308,16 @@ class SimPeer:
 
     # ---------------------------------------------------------- the driver's worker interface
     def submit(self, priority: int, tag: tuple[Any, Any], task: Callable[[], Any]) -> None:
-        """Run the task immediately, and report its completion after ``WORK_DURATION_S`` of virtual time."""
-        try:
-            outcome = Outcome(tag, task(), None)
-        except Exception as error:
-            outcome = Outcome(tag, None, error)
-        self.schedule(WORK_DURATION_S, lambda: self._on_work_done(outcome))
+        """Run the task after a random time, and report it after another. Tasks thus finish out of order."""
+
+        def run() -> None:
+            try:
+                outcome = Outcome(tag, task(), None)
+            except Exception as error:
+                outcome = Outcome(tag, None, error)
+            self.schedule(self._work_rng.random() * WORK_DURATION_S, lambda: self._on_work_done(outcome))
+
+        self.schedule(self._work_rng.random() * WORK_DURATION_S, run)
 
     def _on_work_done(self, outcome: Outcome) -> None:
         self._outcomes.append(outcome)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+
 import numpy as np
 import pytest
 from support.wire_samples import CHUNK
@@ -23,27 +25,41 @@ NOISE = np.random.default_rng(1).standard_normal(5000).astype("<f4").view(np.uin
 HEADER = CHUNK._replace(size=len(NOISE))
 
 
+def compress_with(compressor, header, payload, dtype, cache=True):
+    compression = compressor.prepare(header, dtype, cache=cache)
+    return (payload, 0) if compression is None else compression.run(payload)
+
+
+def test_threads_that_need_the_same_chunk_share_one_result() -> None:
+    compressor = Compressor()
+    compressions = [compressor.prepare(HEADER, "float32") for _ in range(8)]
+    with ThreadPoolExecutor(8) as threads:
+        results = list(threads.map(lambda compression: compression.run(NOISE)[0], compressions))
+    assert all(result is results[0] for result in results)
+    assert decompress_floats(results[0], 4, len(NOISE)) == NOISE.tobytes()
+
+
 def test_chunk_is_compressed_once_and_cached_for_all_destinations() -> None:
     compressor = Compressor()
-    compressed, width = compressor.compress(HEADER, NOISE, "float32")
+    compressed, width = compress_with(compressor, HEADER, NOISE, "float32")
     assert width == 4
     assert decompress_floats(compressed, 4, len(NOISE)) == NOISE.tobytes()
-    assert compressor.compress(HEADER, NOISE, "float32")[0] is compressed
+    assert compress_with(compressor, HEADER, NOISE, "float32")[0] is compressed
     compressor.clear_cache()
-    assert compressor.compress(HEADER, NOISE, "float32")[0] is not compressed
+    assert compress_with(compressor, HEADER, NOISE, "float32")[0] is not compressed
 
 
 def test_point_to_point_messages_use_the_dtype_in_their_header() -> None:
     header = HEADER._replace(role=Role.MESSAGE, descriptor=encode_tag_and_dtype(3, "complex64"))
-    assert Compressor().compress(header, NOISE, None)[1] == 4
+    assert compress_with(Compressor(), header, NOISE, None)[1] == 4
     header = HEADER._replace(role=Role.MESSAGE, descriptor=encode_tag_and_dtype(3, "int32"))
-    assert Compressor().compress(header, NOISE, None) == (NOISE, 0)
+    assert compress_with(Compressor(), header, NOISE, None) == (NOISE, 0)
 
 
 @pytest.mark.parametrize(("dtype", "size"), [("int32", 20_000), ("float32", 400)])
 def test_integers_and_small_chunks_are_not_compressed(dtype: str, size: int) -> None:
     original = NOISE[:size]
-    payload, width = Compressor().compress(HEADER._replace(size=size), original, dtype)
+    payload, width = compress_with(Compressor(), HEADER._replace(size=size), original, dtype)
     assert payload is original
     assert width == 0
 
@@ -62,9 +78,9 @@ def test_wan_link_counts_as_slow_until_it_is_measured() -> None:
 def test_compression_is_skipped_for_a_while_after_incompressible_data() -> None:
     compressor = Compressor()
     random = np.frombuffer(np.random.default_rng(1).bytes(len(NOISE)), np.uint8)
-    assert compressor.compress(HEADER, random, "float32")[1] == 0
+    assert compress_with(compressor, HEADER, random, "float32")[1] == 0
     widths = [
-        compressor.compress(HEADER._replace(index=n), NOISE, "float32")[1]
+        compress_with(compressor, HEADER._replace(index=100 + n), NOISE, "float32")[1]
         for n in range(1, SKIP_AFTER_INCOMPRESSIBLE + 2)
     ]
     assert widths == [0] * SKIP_AFTER_INCOMPRESSIBLE + [4]
@@ -75,8 +91,8 @@ def test_cache_holds_few_large_chunks_and_none_with_a_single_receiver() -> None:
     large = np.random.default_rng(1).standard_normal(1 << 19).astype("<f4").view(np.uint8)
 
     def compress(index: int, cache: bool = True) -> memoryview:
-        return compressor.compress(
-            CHUNK._replace(index=index, size=len(large)), large, "float32", cache=cache
+        return compress_with(
+            compressor, CHUNK._replace(index=index, size=len(large)), large, "float32", cache=cache
         )[0]
 
     assert compress(0, cache=False) is not compress(0, cache=False)

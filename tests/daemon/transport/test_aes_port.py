@@ -17,15 +17,11 @@ from support.wire_samples import CHUNK, IDENTITY, PAYLOAD
 from zmq.auth.thread import ThreadAuthenticator
 
 from frogzmq.core.settings import CoreSettings
-from frogzmq.daemon.transport import aes_port
-from frogzmq.daemon.transport.aes_port import (
-    BASE_ALLOWED_RETRANSMITS,
-    RECV_HWM,
-    AesPort,
-    AesSender,
-    decrypt_chunk,
-    encrypt_chunk,
-)
+from frogzmq.daemon.chunk_receiver import EncodedChunk
+from frogzmq.daemon.transport import aes_port, aes_sender
+from frogzmq.daemon.transport.aes_chunks import AesChunk, decrypt_chunk, encrypt_chunk
+from frogzmq.daemon.transport.aes_port import RECV_HWM, AesPort
+from frogzmq.daemon.transport.aes_sender import BASE_ALLOWED_RETRANSMITS, AesSender
 from frogzmq.daemon.transport.settings import TransportSettings
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.platform.linux.tcp import tcp_sockets
@@ -52,11 +48,21 @@ class Receiver:
         self.port = AesPort(lambda: self.now, allow_plaintext=clear)
         self.delivered: list[tuple[str, ChunkHeader, bytes]] = []
         self.authenticated: list[bool] = []
+        self.held = None  # If this is a list, chunks wait in it until the test decodes them.
         self.port.deliver = self._deliver
 
-    def _deliver(self, peer: str, header: ChunkHeader, payload: memoryview, authenticated: bool) -> None:
-        self.delivered.append((peer, header, bytes(payload)))
-        self.authenticated.append(authenticated)
+    def _deliver(self, peer: str, chunk: EncodedChunk) -> None:
+        if self.held is None:
+            self.decode(peer, chunk)
+        else:
+            self.held.append((peer, chunk))
+
+    def decode(self, peer: str, chunk: EncodedChunk) -> None:
+        try:
+            self.delivered.append((peer, chunk.header, bytes(chunk.decode())))
+            self.authenticated.append(chunk.is_authenticated)
+        except WireError as error:
+            chunk.on_invalid(error)
 
     def receive(self, *parts: bytes) -> None:
         self.port.on_message([zmq.Frame(part) for part in parts])
@@ -136,6 +142,20 @@ def test_tampered_encrypted_chunk_is_rejected_and_the_genuine_one_is_delivered(e
         assert receiver.port.snapshot()["vouches"] == 0
 
 
+def test_genuine_chunk_that_arrives_while_a_forged_one_is_being_decrypted_is_delivered_once() -> None:
+    receiver = Receiver(clear=False)
+    receiver.held = []
+    payload, announcement_frame = ENCRYPTED
+    receiver.port.on_announcement(ONE, announcement_frame)
+    for copy in (bytes(len(payload)), payload, payload):
+        receiver.receive(NAME, copy)
+    while receiver.held:
+        assert len(receiver.held) == 1, "an announcement admits one payload at a time"
+        receiver.decode(*receiver.held.pop())
+    assert receiver.delivered == [(ONE, CHUNK, PAYLOAD)]
+    assert receiver.port.snapshot()["garbage"] == 1
+
+
 def test_encrypted_chunk_may_be_compressed() -> None:
     receiver = Receiver(clear=False)
     plain = bytes(400)
@@ -188,6 +208,8 @@ def test_messages_other_than_chunks_are_counted_as_garbage() -> None:
         for wrong in (frame[:-1], frame + b"x", b"XX" + frame[2:], frame[:4], b""):
             with pytest.raises(WireError):
                 receiver.port.on_announcement(ONE, wrong)
+    with pytest.raises(WireError, match="role 7"):
+        receiver.port.on_announcement(ONE, announce(frames.encode_chunk(CHUNK._replace(role=7))))
     with pytest.raises(VersionMismatch):
         receiver.port.on_announcement(ONE, announce(newer_version))
 
@@ -231,9 +253,12 @@ class Sender:
 
     def send(self, index: int, payload: bytes = PAYLOAD) -> bool:
         header = CHUNK._replace(index=index, size=len(payload))
-        announcement_frame = self.lanes.send("link", frames.encode_chunk(header), payload)
-        self.announcements += [announcement_frame] if announcement_frame else []
-        return bool(announcement_frame)
+        head = frames.encode_chunk(header)
+        plaintext = self.lanes.link_status("link")["clear"]
+        chunk = (AesChunk.plaintext if plaintext else AesChunk.encrypted)(head, payload)
+        is_sent = self.lanes.admit("link", head, plaintext=plaintext) and self.lanes.send("link", chunk)
+        self.announcements += [chunk.announcement] * is_sent
+        return is_sent
 
     def poll_until(self, condition: Callable[[], bool]) -> None:
         def drain_all() -> None:
@@ -330,6 +355,7 @@ def test_plaintext_is_used_only_if_both_machines_enable_it(
     sender, port = linked_sender(context, mine, **dict.fromkeys(theirs, True))
     for index in range(5):
         sender.poll_until(lambda index=index: sender.send(index))
+        assert not sender.lanes.admit("link", frames.encode_chunk(CHUNK._replace(index=9)), plaintext=True)
         assert all(PAYLOAD not in frame and HEAD[8:40] not in frame for frame in port.recv_multipart())
     keys = {decode_announcement(announcement_frame).key for announcement_frame in sender.announcements}
     assert len(keys) == 5, "a key must never be reused"
@@ -360,7 +386,7 @@ def test_old_successes_do_not_raise_the_retransmit_limit_indefinitely(context: z
     assert (
         retransmits
         <= BASE_ALLOWED_RETRANSMITS
-        + aes_port.DECAY_AFTER_CHUNKS // aes_port.CHUNKS_PER_ALLOWED_RETRANSMIT
+        + aes_sender.DECAY_AFTER_CHUNKS // aes_sender.CHUNKS_PER_ALLOWED_RETRANSMIT
         + 1
     )
     port.close(0)
@@ -425,7 +451,7 @@ def test_fallback_reason_if_the_port_cannot_be_used(
     sender = Sender(context, "sealed")
     endpoint = "via://relay/peer" if "relayed" in reason else "link"
     sender.lanes.add_link(endpoint, address, IDENTITY.model_copy(update={"bulk_port": port}))
-    assert not sender.lanes.send(endpoint, b"", b"")
+    assert not sender.lanes.admit(endpoint, HEAD, plaintext=False)
     assert reason in sender.lanes.link_status(endpoint)["why"]
     assert sender.lanes.link_status(endpoint)["at"] == ""
     assert not sender.drains, "no socket must be created"

@@ -252,7 +252,8 @@ def test_messages_do_not_consume_collective_sequence_numbers() -> None:
     cluster.post_all(descriptor, [(1).to_bytes(4, "little"), (2).to_bytes(4, "little")])
     cluster.run()
     assert cluster.results[0] == {1: (3).to_bytes(4, "little")}
-    cluster.world.run(lambda: recv in cluster.messages.received)
+    cluster.world.advance(0.01)  # The messages may arrive in any order.
+    assert recv in cluster.messages.received
     snapshot = cluster.peers["B"].core.snapshot(cluster.world.now)["groups"][0]["mail"]
     assert (snapshot["waits"], snapshot["received"]) == (2, 1)
     assert snapshot["waiting"][0] | {"age_s": 0} == {

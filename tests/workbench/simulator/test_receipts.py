@@ -82,7 +82,7 @@ def test_receipts_agree_for_every_collective(
         assert [(row["seq"], row["state"]) for row in log] == [(1, "agreed"), (2, "agreed")]
     assert difference(cluster) is None
     if verify:
-        assert all(cluster.verified[rank] == [1, 2] for rank in range(cluster.size))
+        assert all(sorted(cluster.verified[rank]) == [1, 2] for rank in range(cluster.size))
     assert all(peer.plane.usage()["ops"] == 0 for peer in cluster.peers.values())
 
 

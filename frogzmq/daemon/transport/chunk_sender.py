@@ -1,0 +1,123 @@
+"""Takes an outgoing chunk from its buffer to the transport.
+
+Compressing a chunk, and then encrypting it or computing a missing digest, are one task. Only the event loop
+uses sockets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from frogzmq.core.connections.flow_control import cost_of
+from frogzmq.daemon.bandwidth.compression import Compression, Compressor
+from frogzmq.daemon.driver import Driver
+from frogzmq.daemon.transport.aes_chunks import AesChunk
+from frogzmq.daemon.transport.transport import Transport
+from frogzmq.daemon.workers import ChunkTasks
+from frogzmq.digests import NO_DIGEST, digest_chunk
+from frogzmq.types import GroupId, PeerId, Role
+from frogzmq.wire import frames as codec
+from frogzmq.wire.frames import ChunkHeader
+
+
+@dataclass(slots=True, eq=False)
+class _Departure:
+    """A chunk that is being encoded."""
+
+    peer: PeerId
+    header: ChunkHeader
+    payload: Any
+    dtype: str | None
+    compresses: bool  # whether the link was slow enough for compression
+    compression: Compression | None
+    encrypts: bool  # whether it is meant for the AES port
+    data: Any = None  # the payload after compression
+    width: int = 0  # the element size if ``data`` is compressed
+    encrypted: AesChunk | None = None
+
+    def encode(self) -> _Departure:
+        """Fill in the last three fields. May run in any thread."""
+        compression = self.compression
+        self.data, self.width = (self.payload, 0) if compression is None else compression.run(self.payload)
+        if self.encrypts:
+            self.encrypted = AesChunk.encrypted(codec.encode_chunk(self.header, self.width), self.data)
+        elif self.header.digest == NO_DIGEST:
+            self.header = self.header._replace(digest=digest_chunk(self.payload))
+        return self
+
+
+class ChunkSender:
+    """Encodes and sends chunks. ``should_compress`` decides whether that saves time on the link to a peer.
+
+    A task reads the payload from the operation's buffer, which is reused once the operation has been closed.
+    The tag or digest of such a chunk would be valid for the wrong bytes, so ``drop`` also discards the chunks
+    whose tasks have not been collected yet.
+    """
+
+    def __init__(
+        self, driver: Driver, transport: Transport, should_compress: Callable[[PeerId, ChunkHeader], bool]
+    ) -> None:
+        self._driver = driver
+        self._transport = transport
+        self._should_compress = should_compress
+        self.compressor = Compressor()
+        self.tasks = ChunkTasks(driver.workers)
+        self._encoding: set[_Departure] = set()
+
+    def send(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
+        """See ``DriverNetwork.send_chunk``."""
+        compresses = self._should_compress(peer, header)
+        compression = self._prepare_compression(header, dtype) if compresses else None
+        encrypts = self._transport.admit_encrypted(peer, header)
+        self._start(_Departure(peer, header, payload, dtype, compresses, compression, encrypts))
+
+    def _prepare_compression(self, header: ChunkHeader, dtype: str | None) -> Compression | None:
+        op = self._driver.ops.get((header.gid, header.seq))
+        may_fan_out = op is not None and not op.local_plan.has_one_receiver(header.role)
+        return self.compressor.prepare(header, dtype, cache=may_fan_out)
+
+    def _start(self, chunk: _Departure) -> None:
+        self._encoding.add(chunk)
+        if chunk.encrypts or chunk.compression is not None or chunk.header.digest == NO_DIGEST:
+            self.tasks.run(chunk.header, chunk.encode, self._finish)
+        else:
+            self._finish(chunk.encode())
+
+    def _finish(self, chunk: _Departure) -> None:
+        if chunk not in self._encoding:
+            return
+        self._encoding.remove(chunk)
+        if chunk.encrypted is None:
+            # The uplink may turn out to be slow while the chunk is queued, so decide again when it is sent.
+            build_frames = None if chunk.compresses else partial(self._encode_queued, chunk)
+            self._transport.send_chunk(chunk.peer, chunk.header, chunk.data, chunk.width, build_frames)
+        elif not self._transport.send_encrypted(chunk.peer, chunk.encrypted):
+            chunk.encrypts, chunk.encrypted = False, None
+            self._start(chunk)
+            return
+        self._driver.core.stats.bytes_saved += chunk.header.size - len(chunk.data)
+
+    def _encode_queued(self, chunk: _Departure) -> tuple[bytes, Any]:
+        """Encode a queued chunk as (header frame, payload), compressed if the link has proved slow."""
+        if self._should_compress(chunk.peer, chunk.header):
+            chunk.compression = self._prepare_compression(chunk.header, chunk.dtype)
+            self._driver.core.stats.bytes_saved += chunk.header.size - len(chunk.encode().data)
+        return codec.encode_chunk(chunk.header, chunk.width), chunk.data
+
+    def drop(self, gid: GroupId, seq: int | None) -> list[tuple[PeerId, int]]:
+        """See ``DriverNetwork.drop_chunks``."""
+        if seq is None:
+            self.compressor.clear_cache()
+        costs = []
+        for chunk in tuple(self._encoding):
+            header = chunk.header
+            if header.gid == gid and seq in (None, header.seq):
+                self._encoding.remove(chunk)
+                if header.role != Role.STORE:  # The store has its own windows.
+                    costs.append((chunk.peer, cost_of(header)))
+        if self._transport.scheduler.drop_chunks(gid, seq):
+            costs += [(PeerId(peer), cost) for peer, cost in self._transport.pop_dropped_costs()]
+        return costs
