@@ -24,7 +24,7 @@ ROOT = Path(__file__).resolve().parents[2]
 INTERNAL_ERROR_TEXT = "An internal error occurred ("
 """Start of the message that a peer logs when it recovers from a bug."""
 SHUFFLE_WORKERS = "\n" + Path(__file__).with_name("shuffled_workers.py").read_text()
-"""For ``Fleet.start(before=...)``. It turns on the peer's thread pool, whose tasks then finish out of order."""
+"""For ``Fleet.start(before=...)``. Turns on the peer's thread pool, and shuffles its tasks."""
 
 
 @dataclass
