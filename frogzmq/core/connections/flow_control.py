@@ -121,6 +121,8 @@ class FlowControl:
         """Handle a credit: ``peer`` has received ``acked`` units in total."""
         flow = self._flows[peer]
         flow.acked = min(max(flow.acked, acked), flow.sent)
+        # Chunks that were written off may have arrived after all. They must not open the window twice.
+        flow.written_off = min(flow.written_off, flow.sent - flow.acked)
         if flow.in_flight <= 0:
             flow.in_flight_chunks.clear()
         else:

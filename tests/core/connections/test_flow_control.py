@@ -130,6 +130,16 @@ def test_nothing_is_in_flight_after_a_reconnect() -> None:
     assert is_pending(flow, 2, 0.0)
 
 
+def test_chunks_that_arrive_after_they_were_written_off_do_not_enlarge_the_window() -> None:
+    flow, out = with_chunks(2)
+    flow.on_reconnected(BOB, out)
+    flow.on_credit(BOB, 2 * SIZE, out)
+    out.clear()
+    for index in range(2, 8):
+        flow.send(chunk(index), out)
+    assert sent_chunks(out) == [(1, 2), (1, 3)]
+
+
 @given(st.lists(st.integers(0, 3 * SIZE), max_size=30), st.randoms(use_true_random=False))
 def test_every_chunk_is_sent_once_in_order_and_within_the_window(sizes: list[int], random: object) -> None:
     flow = FlowControl(WINDOW)
