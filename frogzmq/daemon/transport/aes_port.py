@@ -100,6 +100,7 @@ class AesPort:
         self._num_expected = 0  # total number of entries in ``_expected``
         self._early: deque[tuple[float, bytes, memoryview]] = deque()  # (arrival time, first frame, payload)
         self._early_bytes = 0
+        self._to_retry: deque[_Expected] = deque()  # see ``_on_invalid``
         self._partial_message: list[zmq.Frame] = []  # the frames read so far of the current message
 
     def listen(self, sockets: Sockets, settings: TransportSettings) -> None:
@@ -197,7 +198,15 @@ class AesPort:
     def _on_invalid(self, chunk: _Expected, _: WireError) -> None:
         """Expect a chunk again after a payload did not match it. The real one may still arrive."""
         self.num_invalid += 1
-        self._expect(chunk)
+        self._to_retry.append(chunk)
+        if len(self._to_retry) > 1:
+            return  # An outer call is looping. Recursing once per invalid early payload would be too deep.
+        try:
+            while self._to_retry:
+                self._expect(self._to_retry[0])
+                self._to_retry.popleft()
+        finally:
+            self._to_retry.clear()
 
     def _drop_oldest_early(self) -> None:
         self._early_bytes -= len(self._early.popleft()[2])

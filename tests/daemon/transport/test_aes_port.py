@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -154,6 +155,22 @@ def test_genuine_chunk_that_arrives_while_a_forged_one_is_being_decrypted_is_del
         receiver.decode(*receiver.held.pop())
     assert receiver.delivered == [(ONE, CHUNK, PAYLOAD)]
     assert receiver.port.snapshot()["garbage"] == 1
+
+
+def test_genuine_chunk_is_found_behind_a_full_buffer_of_invalid_early_ones() -> None:
+    receiver = Receiver(clear=False)
+    depths = set()
+
+    def decode_and_record_depth(peer, chunk):
+        depths.add(len(inspect.stack(0)))
+        receiver.decode(peer, chunk)
+
+    receiver.port.deliver = decode_and_record_depth
+    for payload in [bytes(32)] * (aes_port.MAX_EARLY_CHUNKS - 1) + [ENCRYPTED[0]]:
+        receiver.receive(NAME, payload)
+    receiver.port.on_announcement(ONE, ENCRYPTED[1])
+    assert receiver.delivered == [(ONE, CHUNK, PAYLOAD)]
+    assert len(depths) <= 2, "the stack must not grow with the number of invalid chunks"
 
 
 def test_encrypted_chunk_may_be_compressed() -> None:
