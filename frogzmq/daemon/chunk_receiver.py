@@ -34,7 +34,7 @@ class EncodedChunk(NamedTuple):
 
 @dataclass(slots=True)
 class _Arrival:
-    """A chunk that is being processed. The task fills in the last three fields."""
+    """A chunk that is being processed. The task fills in the last three fields, and may add a digest."""
 
     peer: PeerId
     header: ChunkHeader

@@ -271,6 +271,13 @@ class Driver:
                 self._handle_error(subject, failure)
 
     # -------------------------------------------------------------------- chunks
+    def has_open_buffer(self, header: ChunkHeader) -> bool:
+        """Return whether the buffer from which an outgoing chunk was taken has not been released."""
+        if header.role == Role.MESSAGE:
+            return self.messages.is_open(header)
+        # A chunk of the store owns its bytes.
+        return header.role == Role.STORE or (header.gid, header.seq) in self.ops
+
     def _send_chunk(self, effect: effects.SendChunk) -> None:
         header = effect.header
         op = self.ops.get((header.gid, header.seq))

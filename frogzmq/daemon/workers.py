@@ -164,7 +164,10 @@ class ChunkTasks:
         self.pending_bytes = 0
 
     def run(self, header: ChunkHeader, task: Callable[[], T], callback: Callable[[T], None]) -> None:
-        """Run ``task``, and then pass its result to ``callback`` in the event loop. Both may run at once."""
+        """Run ``task``, and then pass its result to ``callback`` in the event loop.
+
+        Both may run before this method returns.
+        """
         size = header.size
         if size <= self._workers.offload_threshold_bytes or self.pending_bytes >= MAX_PENDING_CHUNK_BYTES:
             callback(task())

@@ -117,6 +117,10 @@ class MessageBuffers:
         buffer = self._buffers.get(key)
         return None if buffer is None else digest_chunk(buffer.data[start:stop])
 
+    def is_open(self, header: ChunkHeader) -> bool:
+        """Return whether the message that a chunk belongs to still has its buffer."""
+        return key_of(header) in self._buffers
+
     def payload(self, header: ChunkHeader, chunk_bytes: int) -> Bytes:
         """Return a zero-copy view of a chunk to send. Raises ``LookupError`` if the message is closed."""
         start = header.index * chunk_bytes

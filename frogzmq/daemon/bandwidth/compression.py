@@ -51,7 +51,7 @@ class CpuClocks(NamedTuple):
 
     wall_s: float
     idle_s: float  # of all cores that the peer may use
-    loop_s: float  # CPU time of the event loop's thread if it compresses, and 0 if the workers do
+    loop_s: float  # CPU time of the event loop's thread
 
 
 class FastLinkPolicy:
@@ -82,7 +82,7 @@ class FastLinkPolicy:
         elapsed_s = clocks.wall_s - previous.wall_s
         if sent_bytes < MIN_SAMPLE_BYTES or elapsed_s <= 0:
             return
-        # If compression runs in the event loop, other idle cores do not help while that thread is busy.
+        # Compression may run in the event loop, so other idle cores do not help if that thread is busy.
         idle_s = min(clocks.idle_s - previous.idle_s, elapsed_s - (clocks.loop_s - previous.loop_s))
         decay = math.exp(-sent_bytes / HISTORY_BYTES)
         self._bytes = self._bytes * decay + sent_bytes

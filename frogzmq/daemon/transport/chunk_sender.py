@@ -18,12 +18,12 @@ from frogzmq.daemon.transport.aes_chunks import AesChunk
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.daemon.workers import ChunkTasks
 from frogzmq.digests import NO_DIGEST, digest_chunk
-from frogzmq.types import GroupId, PeerId, Role
+from frogzmq.types import PeerId
 from frogzmq.wire import frames as codec
 from frogzmq.wire.frames import ChunkHeader
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True)
 class _Departure:
     """A chunk that is being encoded."""
 
@@ -39,7 +39,7 @@ class _Departure:
     encrypted: AesChunk | None = None
 
     def encode(self) -> _Departure:
-        """Fill in the last three fields. May run in any thread."""
+        """Fill in the last three fields, and the header's digest if it is needed. May run in any thread."""
         compression = self.compression
         self.data, self.width = (self.payload, 0) if compression is None else compression.run(self.payload)
         if self.encrypts:
@@ -52,9 +52,8 @@ class _Departure:
 class ChunkSender:
     """Encodes and sends chunks. ``should_compress`` decides whether that saves time on the link to a peer.
 
-    A task reads the payload from the operation's buffer, which is reused once the operation has been closed.
-    The tag or digest of such a chunk would be valid for the wrong bytes, so ``drop`` also discards the chunks
-    whose tasks have not been collected yet.
+    A task reads the payload from the buffer of its operation or message, which is reused once that has been
+    closed. The tag or digest could then be valid for the wrong bytes, so such a chunk is discarded.
     """
 
     def __init__(
@@ -65,7 +64,6 @@ class ChunkSender:
         self._should_compress = should_compress
         self.compressor = Compressor()
         self.tasks = ChunkTasks(driver.workers)
-        self._encoding: set[_Departure] = set()
 
     def send(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
         """See ``DriverNetwork.send_chunk``."""
@@ -80,16 +78,16 @@ class ChunkSender:
         return self.compressor.prepare(header, dtype, cache=may_fan_out)
 
     def _start(self, chunk: _Departure) -> None:
-        self._encoding.add(chunk)
         if chunk.encrypts or chunk.compression is not None or chunk.header.digest == NO_DIGEST:
             self.tasks.run(chunk.header, chunk.encode, self._finish)
         else:
             self._finish(chunk.encode())
 
     def _finish(self, chunk: _Departure) -> None:
-        if chunk not in self._encoding:
+        driver = self._driver
+        if not driver.has_open_buffer(chunk.header):
+            driver.execute(driver.core.refund_credit(chunk.peer, cost_of(chunk.header)))
             return
-        self._encoding.remove(chunk)
         if chunk.encrypted is None:
             # The uplink may turn out to be slow while the chunk is queued, so decide again when it is sent.
             build_frames = None if chunk.compresses else partial(self._encode_queued, chunk)
@@ -98,7 +96,7 @@ class ChunkSender:
             chunk.encrypts, chunk.encrypted = False, None
             self._start(chunk)
             return
-        self._driver.core.stats.bytes_saved += chunk.header.size - len(chunk.data)
+        driver.core.stats.bytes_saved += chunk.header.size - len(chunk.data)
 
     def _encode_queued(self, chunk: _Departure) -> tuple[bytes, Any]:
         """Encode a queued chunk as (header frame, payload), compressed if the link has proved slow."""
@@ -106,18 +104,3 @@ class ChunkSender:
             chunk.compression = self._prepare_compression(chunk.header, chunk.dtype)
             self._driver.core.stats.bytes_saved += chunk.header.size - len(chunk.encode().data)
         return codec.encode_chunk(chunk.header, chunk.width), chunk.data
-
-    def drop(self, gid: GroupId, seq: int | None) -> list[tuple[PeerId, int]]:
-        """See ``DriverNetwork.drop_chunks``."""
-        if seq is None:
-            self.compressor.clear_cache()
-        costs = []
-        for chunk in tuple(self._encoding):
-            header = chunk.header
-            if header.gid == gid and seq in (None, header.seq):
-                self._encoding.remove(chunk)
-                if header.role != Role.STORE:  # The store has its own windows.
-                    costs.append((chunk.peer, cost_of(header)))
-        if self._transport.scheduler.drop_chunks(gid, seq):
-            costs += [(PeerId(peer), cost) for peer, cost in self._transport.pop_dropped_costs()]
-        return costs

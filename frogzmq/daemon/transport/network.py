@@ -34,6 +34,10 @@ from frogzmq.wire.messages.connections import Pong
 log = logging.getLogger("frogzmq.peer")
 
 
+def _read_cpu_clocks() -> CpuClocks:
+    return CpuClocks(time.monotonic(), idle_cpu_s(), time.thread_time())
+
+
 class PeerNetwork:
     """The daemon's ``DriverNetwork``: the transport, the paths of chunks, and uplink measurement.
 
@@ -136,7 +140,7 @@ class PeerNetwork:
             return
         if self.uplink.deadline == math.inf:
             self.uplink.start_sampling(self.driver.clock())
-            self.fast_link.start(self._read_cpu_clocks())
+            self.fast_link.start(_read_cpu_clocks())
         self.sender.send(peer, header, payload, dtype)
 
     def authenticates_chunks(self, peer: PeerId, size: int) -> bool:
@@ -151,12 +155,11 @@ class PeerNetwork:
         rate = self.core.me.uplink or self.core.measured_uplink
         return is_slow_link(rate, self.uplink.rtt_s.get(host, 0.0), lossy=bool(self.uplink.lossy_hosts))
 
-    def _read_cpu_clocks(self) -> CpuClocks:
-        loop_s = 0.0 if self.workers.processes_chunks else time.thread_time()
-        return CpuClocks(time.monotonic(), idle_cpu_s(), loop_s)
-
     def drop_chunks(self, gid: GroupId, seq: int | None) -> Iterable[tuple[PeerId, int]]:
-        return self.sender.drop(gid, seq)
+        if seq is None:
+            self.sender.compressor.clear_cache()
+        costs = self.transport.pop_dropped_costs() if self.transport.scheduler.drop_chunks(gid, seq) else ()
+        return [(PeerId(peer), cost) for peer, cost in costs]
 
     # -------------------------------------------------------------------- uplink
     @property
@@ -204,7 +207,7 @@ class PeerNetwork:
         if not rate and self.transport.acks is not None and self.core.measured_uplink < AMPLE_BPS:
             rate = self.core.measured_uplink  # Without TCP statistics, the busy time is unknown.
         busy_s = 8 * sent_bytes / rate if rate else max(self.uplink.busy_s.values(), default=0.0)
-        self.fast_link.sample(self._read_cpu_clocks(), sent_bytes, busy_s)
+        self.fast_link.sample(_read_cpu_clocks(), sent_bytes, busy_s)
 
     def report_uplink_rate(self, rate: float) -> None:
         """Report a measured uplink rate in bits per second. Infinity means it was never the bottleneck."""

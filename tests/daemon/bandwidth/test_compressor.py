@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
+from support.waiting import DEADLINE_S
 from support.wire_samples import CHUNK
 
 from frogzmq.core.connections.contact import AMPLE_BPS
+from frogzmq.daemon.bandwidth import compression as compression_module
 from frogzmq.daemon.bandwidth.compression import (
     SKIP_AFTER_INCOMPRESSIBLE,
     SLOW_LINK_BPS,
@@ -30,11 +33,22 @@ def compress_with(compressor, header, payload, dtype, cache=True):
     return (payload, 0) if compression is None else compression.run(payload)
 
 
-def test_threads_that_need_the_same_chunk_share_one_result() -> None:
+def test_threads_that_need_the_same_chunk_share_one_result(monkeypatch) -> None:
+    all_started = threading.Barrier(8)
+    compress_floats = compression_module.compress_floats
+
+    def compress_slowly(data, width):
+        return [compress_floats(data, width) for _ in range(50)][-1]  # releases the GIL many times
+
+    def run(compression):
+        all_started.wait(DEADLINE_S)
+        return compression.run(NOISE)[0]
+
+    monkeypatch.setattr(compression_module, "compress_floats", compress_slowly)
     compressor = Compressor()
     compressions = [compressor.prepare(HEADER, "float32") for _ in range(8)]
     with ThreadPoolExecutor(8) as threads:
-        results = list(threads.map(lambda compression: compression.run(NOISE)[0], compressions))
+        results = list(threads.map(run, compressions))
     assert all(result is results[0] for result in results)
     assert decompress_floats(results[0], 4, len(NOISE)) == NOISE.tobytes()
 

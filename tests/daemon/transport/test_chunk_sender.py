@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from itertools import count
 from types import SimpleNamespace
 
@@ -11,11 +12,15 @@ from support.encrypted import Node, connect_nodes, poll_until
 from support.held_workers import HeldWorkers
 from support.wire_samples import CHUNK
 
-from frogzmq.core.settings import Counters
+from frogzmq.core.events import MessageKey
+from frogzmq.core.peer import PeerCore
+from frogzmq.core.settings import CoreSettings
+from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.transport.chunk_sender import ChunkSender
 from frogzmq.digests import NO_DIGEST, digest_chunk
 from frogzmq.types import Role
-from frogzmq.wire.frames import decode_announcement
+from frogzmq.wire.floats import compress_floats
+from frogzmq.wire.frames import decode_announcement, message_seq
 
 SIZE = 100_000
 
@@ -31,10 +36,14 @@ class Link:
         self.one, self.two = one, two
         self.peer = two.who.peer
         self.workers = HeldWorkers()
-        self.stats = Counters()
         self.compresses = False
-        driver = SimpleNamespace(workers=self.workers, ops={}, core=SimpleNamespace(stats=self.stats))
-        self.sender = ChunkSender(driver, one.transport, lambda peer, header: self.compresses)
+        core = PeerCore(one.who, CoreSettings(), random.Random(1))
+        self.stats = core.stats
+        self.refunds = []
+        core.refund_credit = lambda peer, cost: self.refunds.append((peer, cost)) or []
+        self.driver = Driver(core, self.workers, lambda: 0.0, None)
+        self.open_op(CHUNK.seq)
+        self.sender = ChunkSender(self.driver, one.transport, lambda peer, header: self.compresses)
         connect_nodes(one, two)
         probes = count(1000)
 
@@ -46,9 +55,13 @@ class Link:
         poll_until(uses_aes_port, one, two)
         self.receive(next(probes) - 1000)
 
-    def send(self, index, payload=None, **fields):
+    def open_op(self, seq):
+        local_plan = SimpleNamespace(has_one_receiver=lambda role: True)
+        self.driver.ops[CHUNK.gid, seq] = SimpleNamespace(local_plan=local_plan)
+
+    def send(self, index, **fields):
         header = CHUNK._replace(index=index, size=SIZE, digest=NO_DIGEST, **fields)
-        self.sender.send(self.peer, header, floats(index) if payload is None else payload, "float32")
+        self.sender.send(self.peer, header, floats(index), "float32")
 
     def receive(self, number):
         """Return the next ``number`` chunks as {index: (digest, payload)}."""
@@ -86,20 +99,25 @@ def test_each_chunk_needs_one_task_and_a_new_key_in_any_order(link, compresses, 
     assert (link.stats.bytes_saved > 8 * SIZE // 10) == compresses
 
 
-def test_chunk_of_a_closed_operation_is_not_sent_and_its_credit_is_refunded(link):
-    buffer = bytearray(floats(0))
-    link.send(0, buffer, seq=5)
-    link.send(1, seq=5, role=Role.STORE)  # not covered by flow control
-    link.send(2, seq=6)
-    assert link.sender.drop(CHUNK.gid, 5) == [(link.peer, SIZE)]
-    buffer[:] = bytes(SIZE)  # The next operation reuses the buffer.
+def test_chunk_whose_buffer_was_released_is_not_sent_and_its_credit_is_refunded(link):
+    for seq in (100, 101):
+        link.open_op(seq)
+    for source in (0, 1):
+        link.driver.messages.put(MessageKey(CHUNK.gid, source, 2, 1), b"")
+    link.send(0, seq=100)
+    link.send(1, seq=message_seq(2, 1), role=Role.MESSAGE, part=0)
+    link.send(2, seq=101)
+    link.send(3, seq=message_seq(2, 1), role=Role.MESSAGE, part=1)
+    link.send(4, seq=100, role=Role.STORE)
+    del link.driver.ops[CHUNK.gid, 100]
+    link.driver.messages.close(MessageKey(CHUNK.gid, 0, 2, 1))
     sent_before = link.one.transport.attached[link.peer].bytes_out
     link.workers.finish()
     link.workers.finish()
     assert link.one.transport.attached[link.peer].bytes_out == sent_before
-    link.workers.finish()
-    assert link.receive(1) == {2: (NO_DIGEST, floats(2))}
-    assert link.sender.drop(CHUNK.gid, None) == []
+    link.workers.finish_in_reverse()
+    assert link.receive(3) == {index: (NO_DIGEST, floats(index)) for index in (2, 3, 4)}
+    assert link.refunds == [(link.peer, SIZE)] * 2
 
 
 @pytest.mark.parametrize("compresses", [False, True])
@@ -111,7 +129,7 @@ def test_chunk_takes_a_lane_with_its_digest_if_the_port_fails_during_encryption(
     assert len(link.workers.held) == 1, "a worker computes the digest too"
     link.workers.finish()
     assert link.receive(1) == {0: (digest_chunk(floats(0)), floats(0))}
-    assert link.stats.bytes_saved < SIZE // 5
+    assert link.stats.bytes_saved == compresses * (SIZE - len(compress_floats(floats(0), 4)))
 
 
 def test_retransmission_takes_a_lane_with_its_digest(link):
