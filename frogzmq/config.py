@@ -328,8 +328,9 @@ class PeerConfig(BaseModel):
     idle. This saves about a sixth of the bytes, or a third for bfloat16. It has no effect
     with `encryption = "control"`."""
     workers: Annotated[int, Field(ge=0, le=256)] = 0
-    """Number of threads that encrypt, compress, hash and reduce large chunks. `0` uses one per core that the
-    peer may use, up to eight. With `0` and only one or two cores, they run only the largest reductions."""
+    """Size of the peer's thread pool, which encrypts, compresses, hashes and reduces large chunks. `0`
+    chooses one thread per usable core, up to eight, and leaves most of that work to the event loop if there
+    are fewer than three cores. This setting is unrelated to `frogzmq worker`."""
     arena_bytes: Annotated[Size, Field(ge=1 << 20, le=1 << 48)] = 1 << 33
     """Limit on the shared memory (the arena) for tensors in flight. It is not allocated in advance."""
     arena_dir: str = ""

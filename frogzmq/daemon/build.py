@@ -142,6 +142,7 @@ class Peer:
             driver.execute(core.add_seed(endpoint, clock()))
         recovery.run(clock())
         me = core.me
+        _log_thread_pool(workers)
         log.info(
             "Peer %s (%s) is ready. Endpoints: %s; local endpoint: %s",
             me.name,
@@ -268,6 +269,13 @@ class Peer:
                 cleanup()
             except Exception:
                 log.exception("An error occurred while the peer was shutting down.")
+
+
+def _log_thread_pool(workers: WorkerThreads) -> None:
+    if workers.processes_chunks:
+        log.info("The thread pool is on, with a size of %d.", workers.size)
+    else:
+        log.info("The thread pool is off for most work, because this peer may use fewer than three cores.")
 
 
 def _configured_peers(config: PeerConfig) -> tuple[list[KnownHost], list[str]]:

@@ -24,13 +24,14 @@ COUNT = 1_500_000
 LOG_WORK = """
 import logging, sys, threading
 import frogzmq.daemon.build, frogzmq.memory.message_buffers
+from frogzmq.daemon.transport.aes_chunks import TAG_BYTES
 from frogzmq.daemon.workers import OFFLOAD_THRESHOLD_BYTES
 
 def log_large_calls(name):
     for module in [module for key, module in sys.modules.items() if key.startswith("frogzmq")]:
         if callable(original := vars(module).get(name)):
             def wrapper(data, *rest, original=original):
-                if len(data) > OFFLOAD_THRESHOLD_BYTES:
+                if len(data) > OFFLOAD_THRESHOLD_BYTES + TAG_BYTES:
                     is_loop = threading.current_thread() is threading.main_thread()
                     logging.warning("%s in %s", name, "the event loop" if is_loop else "a worker")
                 return original(data, *rest)
@@ -92,5 +93,6 @@ def test_workers_process_collectives_messages_and_store_transfers_in_any_order(n
         digest = frogzmq(a.runtime_dir, "store", "add", str(tmp_path / "source")).strip()
         frogzmq(c.runtime_dir, "store", "get", digest, str(tmp_path / "copy"))
         assert (tmp_path / "copy").read_bytes() == content
+        assert "The thread pool is on, with a size of 4." in a.text()
         assert "in the event loop" not in fleet.logs()
         assert not any(peer.peek()["counters"]["rejected_chunks"] for peer in peers)

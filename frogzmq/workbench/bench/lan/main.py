@@ -12,6 +12,7 @@ from rich.table import Table
 
 from frogzmq import __version__
 from frogzmq.config import environment
+from frogzmq.daemon.workers import FEW_CORES
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.platform import IS_LINUX
 from frogzmq.platform.processes import usable_cpu_count
@@ -33,10 +34,9 @@ ALL_REDUCE_NOTE = (
     "1 MiB."
 )
 THREADS_NOTE = (
-    "busiest, all threads: CPU seconds per 1e9 bytes of tensor, for the busiest thread and for all threads "
-    "of one machine. bound: The throughput at which the busiest thread would need a whole core. It is "
-    "calculated from CPU time, not measured. More cores or a faster link cannot exceed it, and other limits "
-    "may be lower."
+    "s/GB: CPU seconds per 1e9 bytes of tensor on one machine, for its busiest thread and for all threads of "
+    "its rank and peer. calculated bound: The throughput at which the busiest thread would need a whole "
+    "core. It is not measured. More cores or a faster link cannot exceed it, and other limits may be lower."
 )
 TRAINING_NOTE = "memory: A rank's peak resident memory, including shared memory but not the peer."
 
@@ -124,7 +124,7 @@ def _threads_table(rows: list[dict[str, Any]]) -> Table:
     table = new_table("CPU time by thread")
     for name in ("size", "system", "busiest thread"):
         table.add_column(name, no_wrap=True)
-    for name in ("busiest", "all threads", "bound"):
+    for name in ("its\ns/GB", "all threads\ns/GB", "calculated\nbound"):
         table.add_column(name, justify="right", no_wrap=True)
     for row in rows:
         table.add_row(
@@ -144,6 +144,12 @@ def run(console: Console, spec: LanSpec) -> dict[str, Any]:
     spec = _choose_cores(spec)
     cores = "one core" if spec.cores == 1 else f"{spec.cores} cores"
     console.print(f"Starting two machines with {cores} each. Other busy programs will distort the results.")
+    if spec.workers or spec.cores > FEW_CORES:
+        console.print("The peers' thread pools are on.")
+    else:
+        console.print(
+            "The peers' thread pools are off, because they need three cores. --workers 4 turns them on."
+        )
     rows = summarize(_measure(console, spec))
     console.print()
     console.print(_results_table(spec, rows))
