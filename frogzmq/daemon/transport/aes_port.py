@@ -29,22 +29,12 @@ from frogzmq.daemon.chunk_receiver import EncodedChunk
 from frogzmq.daemon.transport.aes_chunks import TAG_BYTES, decrypt_chunk
 from frogzmq.daemon.transport.reactor import Sockets
 from frogzmq.daemon.transport.settings import TransportSettings
-from frogzmq.daemon.transport.sockets import (
-    ZmqSocket,
-    apply_limits,
-    bind,
-    readable,
-)
+from frogzmq.daemon.transport.sockets import ZmqSocket, apply_limits, bind, readable
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.types import PeerId
 from frogzmq.wire import frames as codec
 from frogzmq.wire import limits
-from frogzmq.wire.frames import (
-    CHUNK_KIND,
-    NAME_BYTES,
-    ChunkAnnouncement,
-    ChunkHeader,
-)
+from frogzmq.wire.frames import CHUNK_KIND, NAME_BYTES, ChunkAnnouncement, ChunkHeader
 
 log = logging.getLogger("frogzmq.fabric")
 
@@ -84,7 +74,7 @@ class AesPort:
     calls ``run`` to enforce the time limit. A dropped chunk is requested again like any other lost chunk.
 
     ``deliver`` gets the chunk before it is decrypted, so that another thread can do that. ``allow_plaintext``
-    says whether unencrypted chunks are accepted.
+    sets whether unencrypted chunks are accepted.
     """
 
     def __init__(self, clock: Callable[[], float], *, allow_plaintext: bool) -> None:
