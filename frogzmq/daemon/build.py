@@ -95,7 +95,7 @@ class Peer:
         credentials = Credentials(
             peer_id_of(keys.public), instance, keys.public.encode(), keys.secret.encode()
         )
-        workers = WorkerThreads.for_machine(usable_cpu_count(), config.workers)
+        workers = _build_thread_pool(config)
         self._cleanups.append(workers.close)
         stats = Counters()
         settings = _transport_settings(config, workers)
@@ -142,7 +142,6 @@ class Peer:
             driver.execute(core.add_seed(endpoint, clock()))
         recovery.run(clock())
         me = core.me
-        _log_thread_pool(workers)
         log.info(
             "Peer %s (%s) is ready. Endpoints: %s; local endpoint: %s",
             me.name,
@@ -271,11 +270,13 @@ class Peer:
                 log.exception("An error occurred while the peer was shutting down.")
 
 
-def _log_thread_pool(workers: WorkerThreads) -> None:
+def _build_thread_pool(config: PeerConfig) -> WorkerThreads:
+    workers = WorkerThreads.for_machine(usable_cpu_count(), config.workers)
     if workers.processes_chunks:
         log.info("The thread pool is on, with a size of %d.", workers.size)
     else:
         log.info("The thread pool is off for most work, because this peer may use fewer than three cores.")
+    return workers
 
 
 def _configured_peers(config: PeerConfig) -> tuple[list[KnownHost], list[str]]:

@@ -19,8 +19,8 @@ T = TypeVar("T")
 # Handling one finished task can take the event loop milliseconds, during which all other events wait.
 MAX_OUTCOMES_PER_POLL = 16
 OFFLOAD_THRESHOLD_BYTES = 512 << 10
-"""Work on at most this many operand bytes runs inline. Encrypting, hashing or reducing them takes no longer
-than the handoff to a worker thread and back."""
+"""Work on at most this many operand bytes runs inline. Encrypting, hashing or reducing them takes about as
+long as the handoff to a worker thread and back."""
 # The threshold on machines with at most ``FEW_CORES`` cores. It is higher because the ranks and the event
 # loop already keep those cores busy.
 FEW_CORES_OFFLOAD_THRESHOLD_BYTES = 8 << 20

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import inspect
 import socket
 import time
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -162,7 +162,7 @@ def test_genuine_chunk_is_found_behind_a_full_buffer_of_invalid_early_ones() -> 
     depths = set()
 
     def decode_and_record_depth(peer, chunk):
-        depths.add(len(inspect.stack(0)))
+        depths.add(len(list(traceback.walk_stack(None))))
         receiver.decode(peer, chunk)
 
     receiver.port.deliver = decode_and_record_depth
