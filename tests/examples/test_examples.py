@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -107,6 +108,32 @@ def test_training_without_a_launcher_explains_how_to_start_it() -> None:
     done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False, env=env)
     assert done.returncode == 2
     assert "RANK and WORLD_SIZE must be set for each rank. Start this script with torchrun." in done.stderr
+
+
+@pytest.mark.integration
+def test_pipeline_losses_equal_those_of_a_single_process() -> None:
+    import torch
+
+    script = str(EXAMPLES / "pipeline.py")
+    layout = RankLayout(3, 1)  # a first, a middle and a last stage
+    lines: list[str] = []
+    with Ranks(layout, [sys.executable, script], on_line=lambda rank, line: lines.append(line)) as ranks:
+        ranks.wait(DEADLINE_S)
+    losses = [float(line.split()[-1]) for line in lines if line.startswith("step ")]
+
+    example = runpy.run_path(script)
+    model = torch.nn.Sequential(*(example["make_stage"](index) for index in range(layout.ranks)))
+    optimizer = torch.optim.Adam(model.parameters(), lr=example["LEARNING_RATE"])
+    expected = []
+    for step in range(1, example["STEPS"] + 1):
+        inputs, targets = example["make_batch"](step)
+        loss = torch.nn.functional.mse_loss(model(inputs), targets)
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        expected.append(loss.item())
+    assert losses == pytest.approx(expected, abs=1e-4)
+    assert losses[-1] < losses[0]
 
 
 def test_allreduce_is_short_enough_to_read() -> None:
