@@ -7,7 +7,7 @@ on stderr gives the reason), and 130 after Ctrl-C.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -58,6 +58,8 @@ def report_unknown_variables() -> None:
 class Commands(TyperGroup):
     """A command group that prints a ``FrogError`` as one line instead of a traceback."""
 
+    sections: Mapping[str, Sequence[str]]
+
     def main(self, *args: Any, **kwargs: Any) -> Any:
         terminal.use_utf8_output()
         return super().main(*args, **kwargs)
@@ -75,17 +77,23 @@ class Commands(TyperGroup):
         return command
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """List the subcommands without truncating their summaries."""
-        rows = [
-            (name, self.get_command(ctx, name).get_short_help_str(1000)) for name in self.list_commands(ctx)
-        ]
-        with formatter.section("Commands"):
-            formatter.write_dl(rows)
+        """List the subcommands by section, without truncating their summaries."""
+        listed = {name for names in self.sections.values() for name in names}
+        others = [name for name in self.list_commands(ctx) if name not in listed]
+        width = max(map(len, self.list_commands(ctx)), default=0)
+        for title, names in {**self.sections, "Commands": others}.items():
+            rows = [
+                (name.ljust(width), self.get_command(ctx, name).get_short_help_str(1000)) for name in names
+            ]
+            if rows:
+                with formatter.section(title):
+                    formatter.write_dl(rows)
 
 
-def new_app(help_text: str) -> typer.Typer:
+def new_app(help_text: str, sections: Mapping[str, Sequence[str]] | None = None) -> typer.Typer:
+    """Create a command group. ``sections`` has the subcommands to list under each title in its help."""
     app = typer.Typer(
-        cls=Commands,
+        cls=type("Commands", (Commands,), {"sections": sections or {}}),
         no_args_is_help=True,
         add_completion=False,
         pretty_exceptions_enable=False,

@@ -40,8 +40,8 @@ def sections(*command: str) -> Iterator[str]:
     result = CliRunner().invoke(app, [*command, "--help"], prog_name="frogzmq", catch_exceptions=False)
     heading = "###" if len(command) > 1 else "##"
     yield f"{heading} {' '.join(['frogzmq', *command])}\n\n```text\n{result.output.strip()}\n```\n"
-    subcommands = result.output.partition("\nCommands:\n")[2]
-    for name in re.findall(r"^  (\w+)  ", subcommands, re.MULTILINE):
+    after_options = result.output.partition("\nOptions:\n")[2]
+    for name in re.findall(r"^  (\w+)  ", after_options, re.MULTILINE):
         yield from sections(*command, name)
 
 

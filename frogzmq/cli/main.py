@@ -22,7 +22,15 @@ from frogzmq.config import as_range, locate_runtime_dir
 from frogzmq.errors import ConfigError
 from frogzmq.text import printable_lines
 
-app = new_app("A fault-tolerant torch.distributed backend for heterogeneous machines and slow links.")
+SECTIONS = {
+    "First steps": ("invite", "join", "worker", "run"),
+    "Follow and stop jobs": ("jobs", "logs", "peek", "stop"),
+    "Models and files": ("checkpoint", "model", "store"),
+    "Find problems": ("doctor", "peers", "events", "plan", "version"),
+    "Manage machines": ("service", "peer", "allow", "deny", "forget", "keygen"),
+    "Benchmarks and development": ("bench", "lab", "campaign", "sim"),
+}
+app = new_app("Train PyTorch models on machines that differ, fail, or sit behind slow links.", SECTIONS)
 # options after the first argument are passed on, not parsed
 PASS_THROUGH_ARGS = {"allow_interspersed_args": False}
 DELEGATED_COMMAND = {

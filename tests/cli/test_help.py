@@ -35,7 +35,7 @@ def output_of(*args: str) -> str:
 
 def commands(*group: str) -> list[list[str]]:
     """Return the subcommands that a group's help lists."""
-    listed = output_of(*group, "--help").partition("Commands:\n")[2]
+    listed = output_of(*group, "--help").partition("\nOptions:\n")[2]
     return [[*group, name] for name in re.findall(r"^  (\w+)  ", listed, re.MULTILINE)]
 
 
@@ -50,6 +50,13 @@ def test_every_command_has_untruncated_plain_text_help(group: tuple[str, ...]) -
         assert "`" not in text
         assert not re.search(r"\w\.\.\.$", text, re.MULTILINE), text
         assert output_of(*command, "--version").startswith(f"frogzmq {frogzmq.__version__} (protocol ")
+
+
+def test_the_help_groups_all_commands_by_task_and_begins_with_the_first_steps() -> None:
+    names = [name for (name,) in commands()]
+    assert names[:4] == ["invite", "join", "worker", "run"]
+    assert sorted(names) == sorted(typer.main.get_command(app).commands)
+    assert "Commands:" not in output_of("--help")  # the section for commands that have none
 
 
 def test_arguments_after_the_script_are_passed_to_the_script(monkeypatch: pytest.MonkeyPatch) -> None:
