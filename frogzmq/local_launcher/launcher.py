@@ -12,7 +12,6 @@ import json
 import math
 import os
 import signal
-import sys
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -68,7 +67,8 @@ class LaunchSpec:
 
     ``node_rank`` is -1 if the machine's position is assigned automatically. ``timeout_s`` bounds the
     rendezvous. ``max_nodes`` is None unless the job is elastic. ``nnodes`` is then the minimum, and
-    each process that crashes is restarted up to ``max_restarts`` times while its team is running.
+    each process that crashes is restarted up to ``max_restarts`` times while its team is running. With
+    ``for_worker``, the output is a worker's log, and the launching machine announces the start and a success.
     """
 
     command: Sequence[str]
@@ -79,6 +79,7 @@ class LaunchSpec:
     timeout_s: float
     max_nodes: int | None = None
     max_restarts: int = 0
+    for_worker: bool = False
 
 
 def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
@@ -87,7 +88,13 @@ def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
         return Launcher(spec, runtime).run()
     env = _rank_environment(spec, runtime) | {"FROGZMQ_NNODES": f"{spec.nnodes}:{spec.max_nodes}"}
     return MemberLauncher(
-        spec.command, env, runtime, job=spec.job, nproc=spec.nproc, max_restarts=spec.max_restarts
+        spec.command,
+        env,
+        runtime,
+        job=spec.job,
+        nproc=spec.nproc,
+        max_restarts=spec.max_restarts,
+        for_worker=spec.for_worker,
     ).run()
 
 
@@ -155,7 +162,7 @@ class Launcher:
         try:
             self._join()
             self._compare_scripts()
-            ranks = RankProcesses(prefix_width=len(str(self._world_size - 1)))
+            ranks = RankProcesses(len(str(self._world_size - 1)), for_worker=self.spec.for_worker)
             try:
                 self._start(ranks)
                 self._watch(ranks)
@@ -193,7 +200,7 @@ class Launcher:
         self._first_rank = sum(machine.num_ranks for machine in machines[: self._formed.node_rank])
         self._world_size = sum(machine.num_ranks for machine in machines)
         self._machine_name = machines[self._formed.node_rank].name
-        if len(machines) > 1:
+        if len(machines) > 1 and not spec.for_worker:
             names = ", ".join(machine.name for machine in machines)
             last = self._first_rank + spec.nproc - 1
             ranks_text = (
@@ -354,13 +361,14 @@ class Launcher:
         if not self._cause:
             self._check_remote_failure()
         status = f"failed ({self._cause})" if self._cause else "finished"
-        print_status(f"Job {self.spec.job!r} {status} after {elapsed_s:.0f} s.")
+        lines = [f"Job {self.spec.job!r} {status} after {elapsed_s:.0f} s."]
         wait_shares = []
         for machine, outcomes in zip(machines, all_outcomes, strict=True):
             for rank, text, share in outcomes:
-                print(f"  rank {rank} on {machine.name}: {text}", file=sys.stderr)
+                lines.append(f"  rank {rank} on {machine.name}: {text}")
                 wait_shares.append(Straggler(rank, machine.name, share))
-        sys.stderr.flush()
+        if self._cause or not self.spec.for_worker:
+            print_status("\n".join(lines))
         if summary := describe_stragglers(wait_shares):
             print_status(summary)
 

@@ -42,6 +42,7 @@ class MemberLauncher:
         job: str,
         nproc: int,
         max_restarts: int,
+        for_worker: bool = False,
     ) -> None:
         self._command = command
         self._env = env
@@ -51,7 +52,8 @@ class MemberLauncher:
         self._leftover_timeout_s = LEFTOVER_TIMEOUT_S if max_restarts else 0.0
         default_team = derive_job_name("team", qualify_job_name(job))
         self._policy = restarts.RestartPolicy(nproc, max_restarts, default_team)
-        self._ranks = RankProcesses(prefix_width=len(str(nproc - 1)))
+        self._ranks = RankProcesses(prefix_width=len(str(nproc - 1)), for_worker=for_worker)
+        self._for_worker = for_worker
         self._watched: dict[int, RankProcess] = {}  # by local rank, until the policy knows of the exit
         self._pids: dict[int, set[int]] = {}  # by local rank
         self._queried_at = time.monotonic()
@@ -79,7 +81,8 @@ class MemberLauncher:
                 shutdown.escalate()
             ranks.drain(1.0)
         for each in ranks.all:
-            print_status(f"{self._name(each)}: {each.describe()}.")
+            if each.process.returncode or not self._for_worker:
+                print_status(f"{self._name(each)}: {each.describe()}.")
         return EXIT_INTERRUPTED if shutdown.was_signaled else signals.exit_status(self._policy.exit_code)
 
     def _name(self, rank_process: RankProcess) -> str:

@@ -2,7 +2,8 @@
 
 On a terminal, each rank writes to a pseudo-terminal, and the progress bars of all ranks are redrawn below the
 finished lines. Otherwise, the ranks write to pipes, and a progress bar is logged only occasionally. On
-Windows, which has no pseudo-terminals, the ranks always write to pipes.
+Windows, which has no pseudo-terminals, the ranks always write to pipes. A worker's log gets the bars as
+``bar_records``, so that the launching machine can redraw them.
 """
 
 from __future__ import annotations
@@ -19,10 +20,15 @@ from dataclasses import dataclass
 from typing import NamedTuple, TextIO
 
 from frogzmq.config import environment
+from frogzmq.local_launcher.bar_records import encode_bars
 from frogzmq.local_launcher.screen import MAX_LIVE_ROWS, RankScreen, Row, visible_width
 from frogzmq.platform import terminal
 
 LOG_INTERVAL_S = 30.0  # between the lines that a log gets for a progress bar
+# A worker's log gets the bars less often as the job ages, so that they do not displace its lines.
+MIN_BAR_INTERVAL_S = 0.5
+MAX_BAR_INTERVAL_S = 10.0
+BAR_INTERVAL_PER_AGE = 0.001
 # The space keeps tmux from copying the screen to its history if the cursor is in the first row.
 _ERASE_BELOW = "\r \x1b[J\r"
 _WRAP_OFF = "\x1b[?7l"
@@ -62,6 +68,24 @@ class Log:
         if time.monotonic() >= self._log_bars_at:
             self._log_bars_at = time.monotonic() + LOG_INTERVAL_S
             self.add([row for row in live_rows if row.redrawn])
+
+
+class BarLog:
+    """Writes the progress bars of all ranks to a worker's log."""
+
+    def __init__(self, target: TextIO) -> None:
+        self._target = target
+        self._bars: list[str] = []
+        self._started_at = self._due_at = time.monotonic()
+
+    def show(self, live_rows: Sequence[Row]) -> None:
+        now = time.monotonic()
+        bars = [f"{row.prefix}{row.text}" for row in live_rows if row.redrawn]
+        if bars != self._bars and (now >= self._due_at or len(bars) < len(self._bars)):
+            interval_s = BAR_INTERVAL_PER_AGE * (now - self._started_at)
+            self._due_at = now + min(max(interval_s, MIN_BAR_INTERVAL_S), MAX_BAR_INTERVAL_S)
+            self._bars = bars
+            _write(self._target, encode_bars(bars))
 
 
 class Terminal:
@@ -178,8 +202,9 @@ class _Stream:
 class RankOutput:
     """Reads the output of all local ranks, and forwards it to the launcher's stdout and stderr."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, for_worker: bool = False) -> None:
         global _active_terminal
+        self._bar_log = BarLog(sys.stdout) if for_worker else None
         self._reader = terminal.create_output_reader()
         self._streams: dict[int, _Stream] = {}  # by file descriptor
         self._stdout = open_display(sys.stdout)
@@ -257,6 +282,9 @@ class RankOutput:
         stream.display.add(stream.screen.take_finished(now, hold_s=0.0))
 
     def _show_live_rows(self) -> None:
+        if self._bar_log is not None:
+            self._bar_log.show([row for stream in self._streams.values() for row in stream.screen.live_rows])
+            return
         for display in dict.fromkeys((self._stdout, self._stderr)):
             screens = [stream.screen for stream in self._streams.values() if stream.display is display]
             display.show([row for screen in screens for row in screen.live_rows])

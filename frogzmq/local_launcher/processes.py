@@ -68,9 +68,9 @@ class RankProcess:
 class RankProcesses:
     """All rank processes on this machine. Their output is forwarded with the rank as a prefix."""
 
-    def __init__(self, prefix_width: int) -> None:
+    def __init__(self, prefix_width: int, *, for_worker: bool = False) -> None:
         self.all: list[RankProcess] = []
-        self.output = RankOutput()
+        self.output = RankOutput(for_worker=for_worker)
         self._prefix_width = prefix_width
 
     def start(self, rank: int, command: Sequence[str], env: Mapping[str, str]) -> None:

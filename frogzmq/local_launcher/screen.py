@@ -27,16 +27,21 @@ _ESCAPE = (
 _TOKEN = re.compile(rf"(\r\n|[\r\n\x08]|{_ESCAPE})")
 _INCOMPLETE_ESCAPE = re.compile(r"\x1b(?:\[[0-?]{0,64}[ -/]?|\][^\x07\x1b\n]{0,2048}\x1b?|[()])?\Z")
 _CURSOR_COMMAND = re.compile(r"\x1b\[(\d*)([ABEFGJK])")
-_TQDM_TIMES = r"\[[\d:]+(?:<[\d:?]+)?, [^\[\]]*\]"  # such as "[00:04<00:03, 1.88s/it]"
-_BAR_ENDING = re.compile(rf"{_TQDM_TIMES} *\Z")
-_BAR_BEFORE_MESSAGE = re.compile(rf"{_TQDM_TIMES}(?=[\w\[{{/])")
+TQDM_TIMES = r"\[[\d:]+(?:<[\d:?]+)?, [^\[\]]*\]"  # such as "[00:04<00:03, 1.88s/it]"
+_BAR_ENDING = re.compile(rf"{TQDM_TIMES} *\Z")
+_BAR_BEFORE_MESSAGE = re.compile(rf"{TQDM_TIMES}(?=[\w\[{{/])")
 _HIDE_CURSOR = "\x1b[?25l"
 _SHOW_CURSOR = "\x1b[?25h"
 
 
+def plain_text(text: str) -> str:
+    """Remove the escape sequences from a row's text, and expand its tabs."""
+    return _TOKEN.sub("", text).expandtabs()
+
+
 def visible_width(text: str) -> int:
     """Return the number of terminal columns that ``text`` occupies."""
-    return cell_len(_TOKEN.sub("", text).expandtabs())
+    return cell_len(plain_text(text))
 
 
 @dataclass(eq=False, slots=True)

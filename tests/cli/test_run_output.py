@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import os
-import pty
 import re
-import select
 import signal
 import subprocess
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
-import pyte
 import pytest
 from support.fleet import ROOT
-from support.screens import set_window_size
-from support.waiting import wait_until
+from support.screens import Window, set_window_size
 
 from frogzmq.local_launcher import output
 from frogzmq.local_launcher.screen import HOLD_S, MAX_ROW_CHARS, RankScreen
@@ -77,34 +73,6 @@ def environment(directory):
     }
 
 
-class Window:
-    """A pseudo-terminal with an emulator that tracks its contents, including the lines that scrolled off."""
-
-    def __init__(self, lines, columns):
-        self.fd, self.child_fd = pty.openpty()
-        self.screen = pyte.HistoryScreen(columns, lines, history=1000)
-        self.stream = pyte.ByteStream(self.screen)
-        set_window_size(self.fd, lines, columns)
-
-    def lines(self):
-        while select.select([self.fd], [], [], 0.05)[0]:
-            self.stream.feed(os.read(self.fd, 1 << 16))
-        columns = range(self.screen.columns)
-        history = ["".join(line[column].data for column in columns) for line in self.screen.history.top]
-        return "\n".join(line.rstrip() for line in [*history, *self.screen.display]).rstrip().split("\n")
-
-    def wait_for(self, *patterns, rank=None):
-        """Wait until each line (of ``rank``, if given) matches its pattern, and return the lines."""
-        lines = []
-
-        def matches():
-            lines[:] = [line for line in self.lines() if rank is None or line.startswith(f"[{rank}]")]
-            return len(lines) == len(patterns) and all(map(re.match, patterns, lines))
-
-        wait_until(matches, lambda: "\n".join([f"{patterns}:", *self.lines()]))
-        return lines
-
-
 @contextmanager
 def launch(directory, script, ranks=1, lines=24, columns=100, **files):
     window = Window(lines, columns)
@@ -117,9 +85,7 @@ def launch(directory, script, ranks=1, lines=24, columns=100, **files):
     finally:
         launcher.kill()
         launcher.wait()
-        for fd in (window.fd, window.child_fd):
-            with suppress(OSError):
-                os.close(fd)
+        window.close()
 
 
 DONE = r"frogzmq run: Process \d+ .* done"

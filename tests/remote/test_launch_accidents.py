@@ -253,7 +253,7 @@ def test_a_launch_on_all_machines_does_without_one_that_another_launch_has_taken
     finally:
         bob.request(a, ReserveRequest(id="3" * 32, cancel=True), Done)
     assert "a does not take part: bob is launching a job on a. To wait for it, pass --queue." in text
-    assert "  b  finished" in text
+    assert " finished on b after " in text
 
 
 CRASHING_TEAM = """

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import select
 import signal
 import subprocess
 from pathlib import Path
@@ -118,7 +119,8 @@ pathlib.Path("out", rank).write_text("first")
         assert f"world 2 {4 << 20} 1 None ['-h']" in output
         assert output.count("x") >= 200_000
         assert all(part in output for part in ("invalid \ufffd", "100 %", "no newline"))
-        assert f"  {name}  finished     exit code 0" in text
+    assert re.search(r"Job train.py-\w+ finished on a, b after \S+s\.\n", text)
+    assert len(re.findall(r"(?i)finished|done|exit code", text)) == 1
     assert {path.name: path.read_text("utf-8") for path in Path("out").iterdir()} == {
         "0": "first",
         "1": "first",
@@ -158,11 +160,12 @@ def test_a_killed_launcher_is_reattached_from_another_directory(laptop):
 
 def test_ctrl_c_stops_the_job_and_the_next_run_resumes(cluster, laptop):
     with Command(laptop, "run", "--on", "a", *ELASTIC, *WAIT, stdout=subprocess.PIPE) as run:
-        wait_until(lambda: "a: Running" in run.text() and "waiting in run 1" in laptop.frogzmq("logs"))
+        wait_until(lambda: select.select([run.process.stdout], [], [], 0)[0])
         assert b"waiting in run 1" in run.process.stdout.readline()
         run.process.stdout.close()  # Ctrl-C also ends `tee`
         run.process.send_signal(signal.SIGINT)
-        assert "laptop ended it, because Ctrl-C was pressed." in run.finish(130)
+        assert " was stopped on a after " in run.finish(130)
+    assert "laptop ended it, because Ctrl-C was pressed." in laptop.frogzmq("logs")
     assert Path("out/runs").read_text("utf-8") == "1"
 
     name = laptop.frogzmq("run", "--on", "b", "--detach", *ELASTIC, *WAIT).strip()

@@ -1,4 +1,4 @@
-"""Runs ``frogzmq peek`` on a pseudo-terminal or as a web server."""
+"""Emulated terminals, and ``frogzmq peek`` on a pseudo-terminal or as a web server."""
 
 from __future__ import annotations
 
@@ -26,6 +26,39 @@ PEEK = [sys.executable, "-m", "frogzmq", "peek", "--runtime-dir"]
 
 def set_window_size(fd: int, lines: int, columns: int) -> None:
     fcntl.ioctl(fd, termios.TIOCSWINSZ, struct.pack("4H", lines, columns, 0, 0))
+
+
+class Window:
+    """A pseudo-terminal with an emulator that tracks its contents, including the lines that scrolled off."""
+
+    def __init__(self, lines, columns):
+        self.fd, self.child_fd = pty.openpty()
+        self.screen = pyte.HistoryScreen(columns, lines, history=1000)
+        self.stream = pyte.ByteStream(self.screen)
+        set_window_size(self.fd, lines, columns)
+
+    def lines(self):
+        while select.select([self.fd], [], [], 0.05)[0]:
+            self.stream.feed(os.read(self.fd, 1 << 16))
+        columns = range(self.screen.columns)
+        history = ["".join(line[column].data for column in columns) for line in self.screen.history.top]
+        return "\n".join(line.rstrip() for line in [*history, *self.screen.display]).rstrip().split("\n")
+
+    def wait_for(self, *patterns, rank=None):
+        """Wait until each line (of ``rank``, if given) matches its pattern, and return the lines."""
+        lines = []
+
+        def matches():
+            lines[:] = [line for line in self.lines() if rank is None or line.startswith(f"[{rank}]")]
+            return len(lines) == len(patterns) and all(map(re.match, patterns, lines))
+
+        wait_until(matches, lambda: "\n".join([f"{patterns}:", *self.lines()]))
+        return lines
+
+    def close(self):
+        for fd in (self.fd, self.child_fd):
+            with suppress(OSError):
+                os.close(fd)
 
 
 class Terminal:

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 import time
 from collections.abc import Iterable, Sequence
 from typing import TextIO
 
+from rich.cells import chop_cells
+
+from frogzmq.cli.jobs.team_output import OutputMerger
 from frogzmq.compat import Self
+from frogzmq.local_launcher.bar_records import BarExtractor
 from frogzmq.local_launcher.output import Log, Terminal, open_display
-from frogzmq.local_launcher.screen import RankScreen, Row
+from frogzmq.local_launcher.screen import RankScreen, Row, plain_text
 from frogzmq.text import format_bytes
 from frogzmq.wire.reports import printable
 
 PROGRESS_INTERVAL_S = 0.1
 LOGGED_PROGRESS_INTERVAL_S = 5.0  # if stderr is not a terminal
-RECENT_OUTPUT_BYTES = 32 << 10
+RECENT_OUTPUT_CHARS = 32 << 10
 
 
 class _Pipe(Log):
@@ -39,17 +44,44 @@ def _open(target: TextIO) -> Terminal | _Pipe:
     return display if isinstance(display, Terminal) else _Pipe(target)
 
 
+class _MachineLog:
+    """Divides a machine's log into lines and progress bars."""
+
+    def __init__(self, prefix: str) -> None:
+        self._extractor = BarExtractor()
+        self._screen = RankScreen(prefix)
+        self.bars: list[Row] = []
+
+    def feed(self, data: bytes) -> list[Row]:
+        """Return the lines that ``data`` completes."""
+        self._screen.feed(self._extractor.feed(data), 0.0)
+        known = {row.text: row for row in self.bars}  # a row remembers whether it has been logged
+        self.bars = [
+            known.get(text) or Row(self._screen.prefix, text, redrawn=True) for text in self._extractor.bars
+        ]
+        return self._screen.take_finished(0.0, hold_s=0.0)
+
+    def close(self) -> list[Row]:
+        """Return the unfinished line, and the bars in their last state."""
+        self._screen.feed(self._extractor.close(), 0.0)
+        self._screen.close(0.0)
+        return [*self._screen.take_finished(0.0, hold_s=0.0), *self.bars]
+
+
 class JobDisplay:
     """Prefixes output with its machine's name, and keeps progress bars below the finished lines.
 
     Use it as a context manager, from one thread.
+
+    Args:
+        merges: Whether a terminal shows the lines that several processes print only once.
     """
 
-    def __init__(self, command: str) -> None:
+    def __init__(self, command: str, *, merges: bool = False) -> None:
         self._command = command
         self._name_width = 0
-        self._screens: dict[str, RankScreen] = {}
-        self._recent: dict[str, bytes] = {}
+        self._logs: dict[str, _MachineLog] = {}
+        self._recent: dict[str, str] = {}
         self._progress: dict[str, Row] = {}
         self._shown_at = 0.0
         self._log_progress_at = 0.0
@@ -58,6 +90,8 @@ class JobDisplay:
         is_terminal = isinstance(self._stderr, Terminal) and sys.stdout.isatty()
         if is_terminal and os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno()):
             self._stdout = self._stderr
+        self._merger = OutputMerger()
+        self._merges = merges and isinstance(self._stdout, Terminal)
 
     def __enter__(self) -> Self:
         return self
@@ -76,36 +110,47 @@ class JobDisplay:
         """Make the prefixes of these machines equally wide."""
         self._name_width = max(map(len, names), default=0)
 
+    def expect(self, machines: Iterable[str]) -> None:
+        """Set the machines that can print now. A line that one of them prints waits for the others."""
+        self._merger.expected = set(map(printable, machines))
+
     def say(self, text: str) -> None:
         """Print a message of the command."""
         self.line(f"frogzmq {self._command}: {text}")
 
     def line(self, text: str) -> None:
+        self._print_merged(math.inf)
         self._stderr.add([Row("", printable(text))])
         self.refresh()
 
     def output(self, machine: str, data: bytes) -> None:
         """Print the next part of a machine's output. It may end anywhere."""
-        self._recent[machine] = (self._recent.get(machine, b"") + data)[-RECENT_OUTPUT_BYTES:]
-        screen = self._screens.get(machine)
-        if screen is None:
-            screen = self._screens[machine] = RankScreen(
-                f"[{printable(machine)}] ".ljust(self._name_width + 3)
-            )
-        screen.feed(data, time.monotonic())
-        if reopened := screen.take_reopened():
-            self._stdout.remove(reopened)
+        log = self._logs.get(machine)
+        if log is None:
+            log = self._logs[machine] = _MachineLog(f"[{printable(machine)}] ".ljust(self._name_width + 3))
+        self._add_lines(machine, log.feed(data))
+
+    def _add_lines(self, machine: str, rows: list[Row]) -> None:
+        text = "".join(f"{row.text}\n" for row in rows)
+        self._recent[machine] = (self._recent.get(machine, "") + text)[-RECENT_OUTPUT_CHARS:]
+        if self._merges:
+            for row in rows:
+                self._merger.add(printable(machine), row.text, time.monotonic())
+        else:
+            self._stdout.add(rows)
         self.refresh()
 
+    def _print_merged(self, now: float) -> None:
+        if lines := self._merger.take(now):
+            self._stdout.add([Row("", text) for text in lines])
+
     def recent_output(self, machine: str) -> str:
-        return self._recent.get(machine, b"").decode(errors="replace")
+        return self._recent.get(machine, "")
 
     def end_output(self, machine: str) -> None:
         """Print a machine's unfinished line."""
-        if screen := self._screens.pop(machine, None):
-            screen.close(time.monotonic())
-            self._stdout.add(screen.take_finished(time.monotonic(), hold_s=0.0))
-            self.refresh()
+        if log := self._logs.pop(machine, None):
+            self._add_lines(machine, log.close())
 
     def progress(self, description: str, done: int, total: int) -> None:
         """Show the progress of this machine's own work, or remove it if it is complete."""
@@ -128,9 +173,8 @@ class JobDisplay:
 
     def refresh(self) -> None:
         self._shown_at = time.monotonic()
-        for screen in self._screens.values():
-            self._stdout.add(screen.take_finished(self._shown_at))
-        output_rows = [row for screen in self._screens.values() for row in screen.live_rows]
+        self._print_merged(self._shown_at)
+        output_rows = self._live_rows()
         if self._stdout is self._stderr:
             self._stdout.show([*output_rows, *self._progress.values()])
             return
@@ -141,9 +185,21 @@ class JobDisplay:
             self._log_progress_at = self._shown_at + LOGGED_PROGRESS_INTERVAL_S
             self._stderr.add(list(self._progress.values()))
 
+    def _live_rows(self) -> list[Row]:
+        """Return the lines that wait for other processes, and below them the progress bars."""
+        if not (self._merges and isinstance(self._stdout, Terminal)):
+            return [row for log in self._logs.values() for row in log.bars]
+        bars = {printable(name): [row.text for row in log.bars] for name, log in self._logs.items()}
+        merged = self._merger.merge_bars(bars)
+        columns, lines = self._stdout.size()
+        space = max(lines - 1 - len(merged) - len(self._progress), 1)
+        held = [part for text in self._merger.held[-space:] for part in chop_cells(plain_text(text), columns)]
+        return [Row("", text) for text in (*held[-space:], *merged)]
+
     def flush(self) -> None:
         """Print all unfinished lines, and remove the progress."""
         self._progress.clear()
-        for machine in list(self._screens):
+        for machine in list(self._logs):
             self.end_output(machine)
+        self._print_merged(math.inf)
         self.refresh()

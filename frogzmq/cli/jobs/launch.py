@@ -68,7 +68,11 @@ def launch(command: CommandLine, options: LaunchOptions) -> int:
 
 def _launch(command: CommandLine, options: LaunchOptions, records: Records) -> int:
     nnodes = options.size
-    with JobDisplay("run") as display, Store.of_peer(options.runtime) as store, ExitStack() as holds:
+    with (
+        JobDisplay("run", merges=True) as display,
+        Store.of_peer(options.runtime) as store,
+        ExitStack() as holds,
+    ):
         awaited_id = catch_up(command, options, records, display)
         here = Surroundings(Path.cwd(), environment(), store, records.result_directories())
         contents = check_contents(command, here, display.say)

@@ -43,7 +43,12 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
         raise ConfigError(
             f"--output {command.output}: {NUMBER} stands for a line's number, so it needs --sweep FILE."
         )
-    with JobDisplay("run") as display, Store.of_peer(options.runtime) as store, ExitStack() as stack:
+    merges = options.sweep is None  # a sweep's lines are separate jobs
+    with (
+        JobDisplay("run", merges=merges) as display,
+        Store.of_peer(options.runtime) as store,
+        ExitStack() as stack,
+    ):
         awaited_id = "" if plan else catch_up(command, options, records, display)
         cluster = stack.enter_context(open_cluster(options.runtime, persistent=True))
         machines = cluster.machines if options.is_all else find_machines(cluster, options.on)

@@ -11,6 +11,7 @@ from frogzmq.cli.jobs import interrupts
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.cli.jobs.fetching import Fetch
 from frogzmq.cli.jobs.interrupts import Interrupts
+from frogzmq.cli.jobs.summary import summarize
 from frogzmq.commands import EXIT_ERROR
 from frogzmq.config import state_dir
 from frogzmq.remote.launcher.cluster import Cluster
@@ -21,7 +22,7 @@ from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.omissions import explain_failure
 from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.remote.launcher.records import Records
-from frogzmq.remote.launcher.supervisor import Notice, Outcome, Participant, Supervisor, describe, detail_of
+from frogzmq.remote.launcher.supervisor import Notice, Outcome, Supervisor
 from frogzmq.store.disk import Store
 from frogzmq.text import format_bytes
 from frogzmq.wire.launch import JobState
@@ -75,6 +76,7 @@ class JobSession:
             self._cluster.require_peer(f"The job continues. Follow it with `frogzmq logs -f {self._name}`.")
             if report is not None:
                 self._show(report)
+            self._display.expect(each.machine.name for each in supervisor.participants if each.can_print)
             self._display.refresh()
 
     def _show(self, report: Report) -> None:
@@ -96,12 +98,11 @@ class JobSession:
             self.supervisor.on_status(report.machine, status, is_complete=report.is_complete)
 
     def summarize(self) -> None:
-        """Print how the job has ended on each machine."""
-        participants = self.supervisor.participants
-        self._display.say(f"Job {self._name} {self.supervisor.outcome.value}.")
-        width = max((len(each.machine.name) for each in participants), default=0)
-        for each in participants:
-            self._display.line(f"  {each.machine.name:<{width}}  {_describe_end(each)}")
+        """Print how the job has ended."""
+        headline, *details = summarize(self._name, self.job, self.supervisor)
+        self._display.say(headline)
+        for line in details:
+            self._display.line(line)
 
     def conclude(self, destinations: Destinations, unseen: Collection[Machine] = ()) -> int:
         """Print the summary, fetch the results and release the job's content. Return the exit code.
@@ -135,17 +136,6 @@ class JobSession:
         if statuses:
             Recorder(self._cluster, self._display.say).record_all([job])
         return supervisor.exit_code or (0 if is_delivered else EXIT_ERROR)
-
-
-def _describe_end(participant: Participant) -> str:
-    status = participant.status
-    if status is None:
-        state = "not started" if participant.has_declined else "unknown"
-        return f"{state:<11}  {participant.absence or ''}".rstrip()
-    if not status.state.is_final:
-        return f"unknown      Its last state was: {describe(status)} {participant.absence or ''}".rstrip()
-    code = "no exit code" if status.exit_code is None else f"exit code {status.exit_code}"
-    return f"{status.state:<11}  {code:<13}  {detail_of(status)}".rstrip()
 
 
 def show_log(display: JobDisplay, machine: str, data: bytes, skipped_bytes: int) -> None:

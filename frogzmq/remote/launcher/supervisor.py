@@ -83,6 +83,10 @@ class Participant:
         return self.has_declined or (self.state is not None and self.state.is_final)
 
     @property
+    def can_print(self) -> bool:
+        return self.absence is None and not self.has_ended and self.state is not JobState.PAUSED
+
+    @property
     def has_failed(self) -> bool:
         return self.has_declined or self.state is JobState.FAILED
 
@@ -162,13 +166,22 @@ class Supervisor:
         elif previous is None and not each.is_expected and not status.state.is_final:
             self._notice(f"{machine.name} has joined the job.")
         known = JobState.PREPARING if each.is_offered and previous is None else each.state
-        if status.state not in (known, JobState.STOPPING):  # every job stops briefly to store its output
+        if status.state is not known and self._is_news(each, status.state):
             self._notice(f"{machine.name}: {describe(status)}")
         each.status = status
         each.is_complete = is_complete
         each.absence = None
         each.absent_since = math.inf
         each.may_have_run |= status.state in (JobState.RUNNING, JobState.STOPPING)
+
+    def _is_news(self, each: Participant, state: JobState) -> bool:
+        """Return whether the user should learn of a machine's new state before the job's summary."""
+        if state is JobState.RUNNING:
+            return not each.is_offered or each.state not in (None, JobState.PREPARING)
+        if state.is_final:
+            others_continue = any(not other.has_ended for other in self.participants if other is not each)
+            return others_continue and state is not JobState.FINISHED and not each.was_stopped
+        return state is not JobState.STOPPING  # every job stops briefly to store its output
 
     def on_absence(self, machine: Machine, absence: Absence, now: float) -> None:
         each = self._all.setdefault(machine, Participant(machine))

@@ -30,7 +30,7 @@ def main(worker_pid: str, fields: str, *arguments: str) -> None:
     try:
         with exit_on_error():
             report_unknown_variables()
-            sys.exit(launch(LaunchSpec([sys.executable, *arguments], **json.loads(fields))))
+            sys.exit(launch(LaunchSpec([sys.executable, *arguments], **json.loads(fields), for_worker=True)))
     finally:
         kill_job_processes(directory)  # the worker may have died, which also breaks the output pipe
 

@@ -48,7 +48,7 @@ class JobLog:
         with self._lock:
             self._unwritten += data
             self.size += len(data)
-            self._is_in_line = not data.endswith(b"\n")
+            self._is_in_line = not data.endswith((b"\n", b"\r"))  # a line, or a bar record
         self.flush()
         self._on_append()
 

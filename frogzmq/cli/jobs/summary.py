@@ -1,0 +1,55 @@
+"""The message with which a command announces the end of a job."""
+
+from __future__ import annotations
+
+from frogzmq.cli.formatting import format_duration
+from frogzmq.remote.launcher.listing import Job
+from frogzmq.remote.launcher.supervisor import Outcome, Participant, Supervisor, describe, detail_of
+from frogzmq.remote.names import join_names
+from frogzmq.wire.launch import JobState, JobStatus
+from frogzmq.wire.metrics import EVALUATION_LOSSES, LOSS
+
+
+def summarize(name: str, job: Job, supervisor: Supervisor) -> list[str]:
+    """Return the outcome, followed by a line for each machine about which there is more to say."""
+    participants = supervisor.participants
+    as_expected = [each for each in participants if _has_ended_as_expected(each, supervisor)]
+    headline = f"Job {name} {supervisor.outcome.value}"
+    if as_expected:
+        headline += f" on {join_names(sorted(each.machine.name for each in as_expected))}"
+    has_progress = job.statuses and supervisor.outcome is not Outcome.UNKNOWN
+    headline += _describe_progress(job.furthest) if has_progress else "."
+    others = [each for each in participants if each not in as_expected]
+    width = max((len(each.machine.name) for each in others), default=0)
+    return [headline, *(f"  {each.machine.name:<{width}}  {_describe_end(each)}" for each in others)]
+
+
+def _has_ended_as_expected(participant: Participant, supervisor: Supervisor) -> bool:
+    if participant.status is None:
+        return False
+    if supervisor.outcome is Outcome.STOPPED:
+        is_stopped = supervisor.was_stop_requested and participant.state is JobState.STOPPED
+        return is_stopped and not participant.status.exit_code
+    is_finished = supervisor.outcome is Outcome.FINISHED and participant.state is JobState.FINISHED
+    return is_finished and not detail_of(participant.status)
+
+
+def _describe_progress(status: JobStatus) -> str:
+    """Return the end of the first sentence, and the sentence about the losses."""
+    text = f" after {format_duration(status.duration_s)}" if status.duration_s else ""
+    text += "." if status.step is None else f", at step {status.step}."
+    labels = {LOSS: "loss"} | dict.fromkeys(EVALUATION_LOSSES, "eval loss")
+    losses = {labels[name]: float(status.metrics[name]) for name in labels if name in status.metrics}
+    listed = ", ".join(f"{label} {value:.4g}" for label, value in losses.items())
+    return f"{text} Last {listed}." if listed else text
+
+
+def _describe_end(participant: Participant) -> str:
+    status = participant.status
+    if status is None:
+        state = "not started" if participant.has_declined else "unknown"
+        return f"{state:<11}  {participant.absence or ''}".rstrip()
+    if not status.state.is_final:
+        return f"unknown      Its last state was: {describe(status)} {participant.absence or ''}".rstrip()
+    code = "no exit code" if status.exit_code is None else f"exit code {status.exit_code}"
+    return f"{status.state:<11}  {code:<13}  {detail_of(status)}".rstrip()
