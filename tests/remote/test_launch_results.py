@@ -1,6 +1,7 @@
 """Merging the machines' output directories into the local one, and the launcher's pins."""
 
 import itertools
+import json
 import os
 import shutil
 import stat
@@ -111,10 +112,69 @@ def test_machines_are_merged_and_other_versions_do_not_pile_up(laptop):
         job, {B: {"model": "b", "same": "x"}}, {A: {"model": "a", "same": "x", "only/a": "1"}}
     )
     assert read(laptop.out) == {"model": "b", "same": "x", "only/a": "1", f"{OTHER_VERSIONS}/a/model": "a"}
-    assert "These files differ between the machines: model. The versions of a" in laptop.messages[-1]
+    assert "The job did not finish on a, whose versions of model are in" in laptop.messages[-1]
     laptop.deliver(laptop.launch(), {A: {"model": "new", "same": "x"}})
     assert read(laptop.out) == {"model": "new", "same": "x"}
     assert sorted(path.name for path in laptop.out.iterdir()) == ["model", "same"]
+
+
+def trainer_results(machine, weights="trained", **others):
+    """Return what a Trainer writes on one member of a healthy team."""
+    targets = ["q_proj", "v_proj"][:: 1 if machine is A else -1]
+    files = {
+        "adapter_model.safetensors": weights,
+        "adapter_config.json": json.dumps({"r": 8, "target_modules": targets}),
+        "trainer_state.json": json.dumps({"log_history": [{"loss": 1.5, "eval_runtime": ord(machine.name)}]}),
+        "training_args.bin": f"the device of {machine.name}",
+        "README.md": f"the versions on {machine.name}",
+        "checkpoint-10/_written_by_team": "",
+        "checkpoint-10/adapter_model.safetensors": f"rounded by {machine.name}",
+    }
+    return files | checkpoint(9, 10) | others
+
+
+def test_a_healthy_team_ends_without_a_warning(laptop):
+    laptop.deliver(laptop.launch(), {A: trainer_results(A), B: trainer_results(B)})
+    assert laptop.messages == [
+        f"Stored the results in {laptop.out}: 9 files new or changed. The weights are identical on a, b."
+    ]
+    assert (laptop.out / OTHER_VERSIONS / "b" / "training_args.bin").exists()
+
+
+@pytest.mark.parametrize(
+    ("path", "first", "second"),
+    [
+        ("adapter_model.safetensors", "trained", "diverged"),
+        ("adapter_config.json", '{"r": 8}', '{"r": 4}'),
+        ("trainer_state.json", '{"loss": 1.5}', '{"loss": 1.6}'),
+        ("labels.json", '["cat", "dog"]', '["dog", "cat"]'),
+        ("flags.json", "[1]", "[true]"),
+        ("broken.json", "{", "["),
+        ("notes/README.md", "a", "b"),
+    ],
+)
+def test_a_difference_that_matters_gets_a_warning(laptop, path, first, second):
+    results = {A: trainer_results(A, **{path: first}), B: trainer_results(B, **{path: second})}
+    laptop.deliver(laptop.launch(), results)
+    stored, warning = laptop.messages
+    assert warning.startswith(f"warning: These files differ between the machines: {path}. The versions of b")
+    assert ("identical" in stored) == (not path.endswith(".safetensors"))
+
+
+@pytest.mark.parametrize(
+    "results",
+    [
+        {A: {"model.pt": "new"}},
+        {A: {"model.pt": "new"}, B: {"log": "1"}},
+        {A: {"model.pt": "new", "shard-0.pt": "0"}, B: {"model.pt": "new", "shard-1.pt": "1"}},
+        {A: {"base.pt": "shipped", "log": "1"}, B: {"base.pt": "shipped"}},
+    ],
+)
+def test_weights_are_called_identical_only_if_several_machines_have_saved_the_same(laptop, results):
+    write(laptop.out, {"base.pt": "shipped"})
+    laptop.deliver(laptop.launch(), results)
+    assert laptop.messages[0].startswith("Stored")
+    assert "identical" not in laptop.messages[0]
 
 
 def test_a_shipped_file_never_hides_another_machines_result(laptop):

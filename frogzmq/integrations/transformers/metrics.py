@@ -8,16 +8,11 @@ from typing import Any
 
 from transformers import TrainerState
 
+from frogzmq.integrations.names import FLOS, INPUT_TOKENS, INTERNAL_METRICS, TRL_TOKENS
 from frogzmq.integrations.transformers.checks import HAS_INITIAL_STEP
 from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.team.batches import MicroBatches
 from frogzmq.team.team import Team
-
-# Totals travel as means per sample, because the team averages what its members log.
-_FLOS = "flos_per_sample"
-_INPUT_TOKENS = "input_tokens_per_sample"
-_TRL_TOKENS = "tokens_per_sample"
-_TOTALS = {_FLOS, _INPUT_TOKENS, _TRL_TOKENS}
 
 
 def trl_metrics(trainer: Any, mode: str) -> dict[str, list[float]] | None:
@@ -60,7 +55,7 @@ class StepMetrics:
         self._samples = step.sizes[index]
         self._tokens_seen = trainer.state.num_input_tokens_seen
         self._weights = {} if step.is_whole else _preference_token_counts(inputs)
-        self._totals = {_FLOS: float(trainer.floating_point_ops(inputs))}
+        self._totals = {FLOS: float(trainer.floating_point_ops(inputs))}
         if trainer.args.include_num_input_tokens_seen != "no":
             state = trainer.state  # another member may be copying it
             trainer.state = scratch = TrainerState()
@@ -68,7 +63,7 @@ class StepMetrics:
                 trainer._track_num_input_tokens(inputs)
             finally:
                 trainer.state = state
-            self._totals[_INPUT_TOKENS] = scratch.num_input_tokens_seen
+            self._totals[INPUT_TOKENS] = scratch.num_input_tokens_seen
         if self._trl is not None:
             self._trl.clear()
             trainer._total_train_tokens = 0
@@ -81,13 +76,11 @@ class StepMetrics:
         """
         means = {name: sum(values) / len(values) for name, values in (self._trl or {}).items() if values}
         if "num_tokens" in means:
-            self._totals[_TRL_TOKENS] = means.pop("num_tokens")
+            self._totals[TRL_TOKENS] = means.pop("num_tokens")
         state = self._trainer.state
         if added := state.num_input_tokens_seen - self._tokens_seen:  # a trainer that generates counts there
             state.num_input_tokens_seen = self._tokens_seen
-            self._totals[_TRL_TOKENS] = self._totals[_INPUT_TOKENS] = (
-                self._totals.get(_INPUT_TOKENS, 0) + added
-            )
+            self._totals[TRL_TOKENS] = self._totals[INPUT_TOKENS] = self._totals.get(INPUT_TOKENS, 0) + added
         for name in means.keys() & self._weights.keys():
             self._log({name: means.pop(name)}, self._weights[name])
         if means:
@@ -99,11 +92,11 @@ class StepMetrics:
         trainer = self._trainer
         counters = self._progress.counters
         means = self._team.metrics
-        trainer.state.total_flos += float(round(means.get(_FLOS, 0.0) * samples))
-        trainer.state.num_input_tokens_seen += round(means.get(_INPUT_TOKENS, 0.0) * samples)
-        counters.tokens += round(means.get(_TRL_TOKENS, 0.0) * samples)
+        trainer.state.total_flos += float(round(means.get(FLOS, 0.0) * samples))
+        trainer.state.num_input_tokens_seen += round(means.get(INPUT_TOKENS, 0.0) * samples)
+        counters.tokens += round(means.get(TRL_TOKENS, 0.0) * samples)
         # A member that has only been idle knows TRL's metrics only from the team.
-        names = means.keys() & {"loss"} if self._trl is None else means.keys() - _TOTALS
+        names = means.keys() & {"loss"} if self._trl is None else means.keys() - INTERNAL_METRICS
         for name in sorted(names):
             if math.isfinite(means[name]):
                 counters.add_to_window(name, means[name], steps)

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from transformers.trainer_callback import ExportableState
 
+from frogzmq.integrations.names import TIMING_SUFFIXES
 from frogzmq.integrations.transformers.modules import OtherModules
 from frogzmq.tensors.conversion import host_copy
 
@@ -21,7 +22,6 @@ _STATE_FIELDS = (
     "num_input_tokens_seen",
     "total_flos",
 )
-_TIMING_SUFFIXES = ("_runtime", "_per_second", "_preparation_time")  # these differ between members
 
 
 @dataclass
@@ -70,7 +70,7 @@ class TrainerProgress:
     def state_dict(self) -> dict[str, Any]:
         state = self._state
         history = [
-            {name: value for name, value in entry.items() if not name.endswith(_TIMING_SUFFIXES)}
+            {name: value for name, value in entry.items() if not name.endswith(TIMING_SUFFIXES)}
             for entry in state.log_history
         ]
         # The history grows without bound, so it is a tensor, which is sent in chunks.

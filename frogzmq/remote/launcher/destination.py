@@ -11,13 +11,20 @@ from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.platform import files
-from frogzmq.remote.launcher.merging import Choice, LocalFile, Merge, Version, checkpoint_directories
+from frogzmq.remote.launcher.differences import Comparison, Staged
+from frogzmq.remote.launcher.merging import (
+    Choice,
+    LocalFile,
+    Merge,
+    Version,
+    checkpoint_directories,
+    is_chunk,
+)
 from frogzmq.remote.launcher.records import LINK_PREFIX, Fingerprint, fingerprint
 from frogzmq.remote.names import count_files, join_names
 from frogzmq.remote.project import OTHER_VERSIONS, is_left_out, is_never_shipped
 
 _JOB_PREFIX = "job="  # of the other versions that are never deleted; no machine's directory has it
-Staged = Mapping[tuple[str, str], Path]  # by relative path and digest
 
 
 class Destination:
@@ -72,9 +79,8 @@ class Destination:
         staged: Staged,
         directories: Mapping[str, tuple[int, int]],
         empty: Iterable[str],
-        what: str,
-    ) -> None:
-        """Write and delete files. What cannot be written is added to the merge's conflicts.
+    ) -> str:
+        """Write and delete files, and return a summary. What cannot be written becomes a conflict.
 
         Args:
             directories: The modification time and the mode of each of the job's directories.
@@ -104,11 +110,10 @@ class Destination:
                         (self._directory / path).chmod(mode)
         files.sync_many((), self._parents(blocked))
         merge.conflicts += conflicts
-        removed = f", and removed {count_files(len(deletions))} that the job had deleted" if deletions else ""
-        written = count_files(len(ordered) - len(conflicts))
-        self._report(f"Stored the {what} in {self._name}: {written} new or changed{removed}.")
-        for note in merge.notes:
-            self._report(note)
+        written = _count_results(choice.path for choice in {*ordered} - {*conflicts})
+        deleted = _count_results(deletions)
+        removed = f", and removed {count_files(deleted)} that the job had deleted" if deleted else ""
+        return f"{count_files(written)} new or changed{removed}"
 
     def _parents(self, choices: Iterable[Choice]) -> set[Path]:
         parents = {(self._directory / choice.path).parent for choice in choices}
@@ -206,7 +211,7 @@ class Destination:
             if path.is_dir():
                 files.remove_tree(path, check=True)
 
-    def set_aside(self, merge: Merge, staged: Staged, lasting_for: str) -> None:
+    def set_aside(self, merge: Merge, staged: Staged, comparison: Comparison, lasting_for: str) -> None:
         """Keep the versions that were not stored in place: permanently, if ``lasting_for`` names the job."""
         if not merge.differing and not merge.conflicts:
             return
@@ -216,18 +221,19 @@ class Destination:
         where = os.path.join(self._name, root.relative_to(self._directory))
         where += "" if lasting_for else " until the next results arrive"
         if merge.conflicts:
-            paths = join_names(sorted({choice.path for choice in merge.conflicts}, key=len))
+            paths = join_names(
+                sorted({choice.path for choice in merge.conflicts if not is_chunk(choice.path)}, key=len)
+            )
             self._report(
                 "warning: These files would replace local changes, so they were not stored in place: "
                 f"{paths}. They are in {where}."
             )
-        if merge.differing:
-            paths = join_names(sorted({choice.path for choice in merge.differing}))
-            machines = join_names(sorted({choice.machine for choice in merge.differing}))
-            self._report(
-                f"These files differ between the machines: {paths}. The versions of {machines} are in "
-                f"{where}."
-            )
+        for message in comparison.describe_differences(where):
+            self._report(message)
+
+
+def _count_results(paths: Iterable[str]) -> int:
+    return sum(not is_chunk(path) for path in paths)
 
 
 def _safe_name(name: str) -> str:

@@ -17,6 +17,7 @@ from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import describe_os_error
 from frogzmq.platform import files
 from frogzmq.remote.launcher.destination import Destination
+from frogzmq.remote.launcher.differences import Comparison
 from frogzmq.remote.launcher.listing import Job
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.merging import Version, plan_merge
@@ -185,9 +186,9 @@ class Delivery:
     ) -> None:
         destination = self._destination
         local = destination.read(versions.values(), previous.files)
-        merge = plan_merge(
-            list(versions.values()), {path: file.digest for path, file in self._base.items()}, local
-        )
+        base = {path: file.digest for path, file in self._base.items()}
+        merge = plan_merge(list(versions.values()), base, local)
+        comparison = Comparison(list(versions.values()), base, merge.differing, incoming.staged)
         if self._was_shipped and any(version.is_finished for version in versions.values()):
             shipped = destination.directories_before(self._job.info.created_at)
             merge.deleted_directories = [path for path in shipped if path not in incoming.directories]
@@ -198,11 +199,16 @@ class Delivery:
             empty = incoming.empty_directories if is_output else set()
             if previous.job != self._job.full_name:
                 destination.keep_displaced(merge, self._base, previous.job)
-            destination.apply(merge, incoming.staged, incoming.directories, empty, self._what)
+            changes = destination.apply(merge, incoming.staged, incoming.directories, empty)
+            stored = f"Stored the {self._what} in {self._name}: {changes}. {comparison.describe_agreement()}"
+            for message in (stored.rstrip(), *merge.notes):
+                self._report(message)
             if is_output:
                 destination.delete_other_versions()
             is_temporary = is_output and self._is_requested
-            destination.set_aside(merge, incoming.staged, "" if is_temporary else self._job.full_name)
+            destination.set_aside(
+                merge, incoming.staged, comparison, "" if is_temporary else self._job.full_name
+            )
             record.digests = [key for key in versions if key not in self._incomplete]
         finally:  # after an interruption, the files that were written must not count as the user's
             record.files = destination.delivered

@@ -1,0 +1,123 @@
+"""Tells the differences between the machines' results that matter from those that every healthy run has."""
+
+from __future__ import annotations
+
+import json
+import posixpath
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any, TypeAlias
+
+from frogzmq.integrations.names import TEAM_MARKER, TIMING_SUFFIXES
+from frogzmq.remote.launcher.merging import Choice, Digests, Version
+from frogzmq.remote.names import join_names
+
+Staged: TypeAlias = Mapping[tuple[str, str], Path]  # by relative path and digest
+
+WEIGHT_SUFFIXES = (".safetensors", ".pt", ".pth", ".bin", ".ckpt", ".gguf")
+MAX_JSON_BYTES = 64 << 20
+_TRAINING_ARGUMENTS = "training_args.bin"  # A Transformers Trainer saves it with the model and its card.
+_PEFT_CONFIG = "adapter_config.json"  # Its lists are sets, in an order that differs between processes.
+
+
+class Comparison:
+    """Compares the machines' ``versions`` of the results. Create it before any staged file is moved.
+
+    Args:
+        base: The files that the job started with, which are not results.
+        differing: The versions of files that lose against another machine's.
+    """
+
+    def __init__(
+        self, versions: Sequence[Version], base: Digests, differing: Sequence[Choice], staged: Staged
+    ) -> None:
+        self._base = base
+        self._paths = {path for version in versions for path in version.files}
+        self._complete = [version for version in versions if version.is_finished] or list(versions)
+        machines = {version.machine for version in self._complete}
+        matter = [choice for choice in differing if not self._is_equivalent(choice, staged)]
+        self._disagreeing = [choice for choice in matter if choice.machine in machines]
+        self._unfinished = [choice for choice in matter if choice.machine not in machines]
+
+    def describe_agreement(self) -> str:
+        """Return a sentence if several machines have saved weights, and all of those are identical."""
+        saved = {
+            version.machine: weights
+            for version in self._complete
+            if (
+                weights := {
+                    path: digest for path, digest in version.files.items() if self._is_weights(path, digest)
+                }
+            )
+        }
+        first, *others = saved.values() or [{}]
+        if not others or any(each != first for each in others):
+            return ""
+        return f"The weights are identical on {join_names(sorted(saved))}."
+
+    def describe_differences(self, where: str) -> list[str]:
+        """``where`` says where the versions are that were not stored in place."""
+        messages = []
+        if self._disagreeing:
+            paths, machines = _names(self._disagreeing)
+            messages.append(
+                f"warning: These files differ between the machines: {paths}. The versions of {machines} are "
+                f"in {where}."
+            )
+        if self._unfinished:
+            paths, machines = _names(self._unfinished)
+            messages.append(
+                f"The job did not finish on {machines}, whose versions of {paths} are in {where}."
+            )
+        return messages
+
+    def _is_weights(self, path: str, digest: str) -> bool:
+        is_result = digest != self._base.get(path)
+        return is_result and path.endswith(WEIGHT_SUFFIXES) and not self._describes_machine(path)
+
+    def _describes_machine(self, path: str) -> bool:
+        """Return whether each member of a team writes its own version of a file, and any of them will do."""
+        directory, name = posixpath.split(path)
+        if name in (_TRAINING_ARGUMENTS, "README.md"):  # they name devices and the versions of libraries
+            return posixpath.join(directory, _TRAINING_ARGUMENTS) in self._paths
+        # Until the last step, members on different processors round their parameters differently.
+        return posixpath.join(directory, TEAM_MARKER) in self._paths
+
+    def _is_equivalent(self, choice: Choice, staged: Staged) -> bool:
+        path = choice.path
+        if self._describes_machine(path):
+            return True
+        if not path.endswith(".json"):
+            return False
+        digests = {choice.digest, *(version.files.get(path) for version in self._complete)}
+        files = [staged[path, digest] for digest in digests if digest and digest != self._base.get(path)]
+        return len(files) > 1 and _have_same_values(files)
+
+
+def _names(choices: Collection[Choice]) -> tuple[str, str]:
+    paths = sorted(
+        {choice.path for choice in choices}, key=lambda path: (not path.endswith(WEIGHT_SUFFIXES), path)
+    )
+    return join_names(paths), join_names(sorted({choice.machine for choice in choices}))
+
+
+def _have_same_values(files: Collection[Path]) -> bool:
+    """Compare JSON files, apart from timings."""
+    try:
+        if any(file.is_symlink() or file.stat().st_size > MAX_JSON_BYTES for file in files):
+            return False
+        values = (_normalize(json.loads(file.read_bytes()), file.name == _PEFT_CONFIG) for file in files)
+        return len({json.dumps(value) for value in values}) == 1
+    except (OSError, ValueError, RecursionError):
+        return False
+
+
+def _normalize(value: Any, has_sets: bool) -> Any:
+    if isinstance(value, dict):
+        keys = sorted(key for key in value if not key.endswith(TIMING_SUFFIXES))
+        return {key: _normalize(value[key], has_sets) for key in keys}
+    if not isinstance(value, list):
+        return value
+    if has_sets and all(isinstance(item, str) for item in value):
+        return sorted(value)
+    return [_normalize(item, has_sets) for item in value]
