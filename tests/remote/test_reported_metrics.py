@@ -200,3 +200,4 @@ def test_frameworks_report_their_step_and_losses(machines, tmp_path, framework):
     assert (row["step"], row["loss"]) == (step, pytest.approx(metrics["loss"], abs=1e-4))
     reported = [value for name, value in row["metrics"].items() if name in EVALUATION_LOSSES]
     assert reported == [pytest.approx(metrics["evaluation"])]
+    assert ("learning_rate" in row["metrics"]) == (framework == "transformers")

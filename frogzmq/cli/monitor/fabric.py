@@ -35,6 +35,7 @@ KEPT_EVENTS = limits.REPORTED_EVENTS * (limits.MONITORED_MACHINES + 1)  # beyond
 # "lost" (just closed) and "down" are states of a connection, like "up". "dead" and "left" (shut down cleanly)
 # come from the membership protocol, like "alive", and apply to machines without a connection.
 UNREACHABLE_STATES = ("lost", "down", "dead", "left")
+NOT_CALLED = "operation not called yet"
 _STATE_WORDS = {"spare": "on standby", "left": "gone"}  # how a warning describes a member's state
 
 
@@ -124,7 +125,7 @@ class FabricState:
         )
 
     def overview(self) -> Row:
-        """Return the overview as JSON values. docs/guides/monitoring.md describes the keys."""
+        """Return the overview as JSON values. docs/reference/monitoring.md describes the keys."""
         responding_machines = self._responding
         links = self._links
         machines = [
@@ -284,7 +285,7 @@ class FabricState:
             return ""
         if any(item.pid == rank_report.pid and item.state == "stopped" for item in machine.report.processes):
             return f"process {rank_report.pid} is stopped"
-        return "operation not called yet" if op.seq else "message not sent yet"
+        return NOT_CALLED if op.seq else "message not sent yet"
 
     def _op_rows(self, reports: dict[str, GroupReport]) -> Iterator[Row]:
         """Yield a row for each of the group's recent operations in each machine's report, latest first."""

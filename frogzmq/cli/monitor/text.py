@@ -17,6 +17,7 @@ from rich.text import Text
 
 from frogzmq.cli.formatting import Columns, Row, format_duration, ranks_text, state_text
 from frogzmq.cli.monitor.details import INTERNAL_ERRORS
+from frogzmq.cli.monitor.relevance import shown_metrics, shown_waits
 
 BARS = "▁▂▃▄▅▆"
 MAX_OPS = 6
@@ -56,7 +57,9 @@ def draw(overview: Row, choice: ViewChoice, width: int) -> RenderableType:
     selected = next((row for row in machines if row["peer"] == choice.peer), None)
     if jobs and jobs[0]["name"] == choice.job:
         machines = [row for row in machines if row["peer"] in jobs[0]["peers"]]
-    blocks: list[RenderableType] = [line for job in jobs for line in _job(job, overview["waiting"], width)]
+    blocks: list[RenderableType] = [
+        line for job in jobs for line in _job(job, shown_waits(job, overview), width)
+    ]
     blocks = blocks or [Text("No job is running on any reachable machine.", "dim")]
     for job in jobs:
         if job["members"] and selected is None:
@@ -123,7 +126,7 @@ def _training(job: Row, width: int) -> Iterator[Text]:
     yield from _wrap([heading, *map(Text, facts[1:])], width)
     for error in job["checkpoint_errors"]:
         yield Text.assemble("  ", ("CHECKPOINT FAILED", "bold reverse"), f" on {error}", style="red")
-    metrics = ({} if job["loss"] is None else {"loss": job["loss"]}) | job["metrics"]
+    metrics = shown_metrics(job)
     values = [Text.assemble(f"{name} ", (_metric_text(value), "bold")) for name, value in metrics.items()]
     if values:
         yield from _wrap([Text("  ") + values[0], *values[1:]], width)
@@ -148,12 +151,11 @@ def _wrap(items: list[Text], width: int) -> Iterator[Text]:
     yield line
 
 
-def _job(job: Row, waiting: list[Row], width: int) -> Iterator[Text]:
+def _job(job: Row, blockers: list[Row], width: int) -> Iterator[Text]:
     """Yield a job's summary, then its error and the ranks that block or delay it."""
     yield from _training(job, width)
     if job["error"]:
         yield Text(f"  {job['error']}", "red")
-    blockers = [row for row in waiting if row["job"] == job["name"]]
     for _, same_reason in groupby(blockers, key=lambda row: (row["group"], row["why"])):
         rows = list(same_reason)
         row, names = rows[0], ", ".join(dict.fromkeys(row["machine"] for row in rows))

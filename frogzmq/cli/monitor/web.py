@@ -23,6 +23,7 @@ from prometheus_client.registry import Collector
 
 from frogzmq.cli.monitor.fabric import FabricState, Row
 from frogzmq.cli.monitor.feed import FIRST_REPORTS_TIMEOUT_S, FabricFeed
+from frogzmq.cli.monitor.relevance import for_page
 from frogzmq.cli.monitor.sweeps import SweepFeed
 from frogzmq.cli.query import PeerQuery
 from frogzmq.errors import ConfigError, PeerUnreachable
@@ -142,7 +143,7 @@ class PageRequest(BaseHTTPRequestHandler):
             self._respond("text/event-stream", b"retry: 1000\n\n")
             overview = None
             while overview := self.server.latest.wait_for_next(overview, curves=True):
-                self.wfile.write(f"data: {json.dumps(overview)}\n\n".encode())
+                self.wfile.write(f"data: {json.dumps(for_page(overview))}\n\n".encode())
         else:
             text = b"Not found. Use /, /live, /sweeps or /metrics.\n"
             self._respond("text/plain", text, HTTPStatus.NOT_FOUND)

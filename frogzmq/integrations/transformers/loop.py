@@ -12,6 +12,7 @@ from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers.optimization import GreedyLR
 
+from frogzmq.client.progress import progress as monitored
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.epochs import Epochs
 from frogzmq.integrations.loaders import LoaderParts
@@ -135,6 +136,7 @@ class TrainerLoop:
         trainer.optimizer.step()
         self._notify("on_optimizer_step")
         self._learning_rate = trainer._get_learning_rate()
+        monitored.record_metrics(self._team.step + 1, {"learning_rate": float(self._learning_rate)})
         was_skipped = trainer.accelerator.optimizer_step_was_skipped
         if self._is_scheduled_by_step and not (was_skipped or self._uses_diloco):
             trainer.lr_scheduler.step()

@@ -136,8 +136,7 @@ function jobCard(job) {
     job.members ? ["members", job.members] : ["machines", job.peers.length], ["elapsed", duration(job.elapsed_s)],
     ...(job.speedup ? [["vs. fastest member", `${job.speedup.toFixed(2)}×`]] : []),
     ...(job.left_s ? [["remaining", duration(job.left_s)]] : [])];
-  const metrics = [...(job.loss === null ? [] : [["loss", job.loss]]), ...Object.entries(job.metrics)];
-  const waits = overview.waiting.filter((row) => row.job === job.name && row.absent);
+  const waits = job.shown.waits.filter((row) => row.absent);
   const notStarted = job.processes.every((process) => process.state === "waiting");
   return h("div", { class: "job" }, h("h2", {}, `Job ${job.name}${notStarted ? " is waiting for more machines" : ""}`),
     job.checkpoint_errors.map((error) => h("p", { class: "alert", role: "alert" }, h("b", {}, "Checkpoint failed"), ` on ${error}`)),
@@ -147,7 +146,7 @@ function jobCard(job) {
     job.warnings.map((warning) => h("p", { class: "warn" }, warning)),
     waits.map((row) => h("p", { class: "warn" },
       `Waiting ${duration(row.for_s)} for rank ${row.rank} on ${row.machine} in ${opName(row.op, row.what)}: ${row.why}`)),
-    h("div", { class: "charts" }, metrics.map(([name, value]) => chart(job, name, value))),
+    h("div", { class: "charts" }, job.shown.metrics.map(([name, value]) => chart(job, name, value))),
     job.members ? memberTable(job) : []);
 }
 
