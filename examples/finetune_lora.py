@@ -15,6 +15,7 @@ run --on all``. Machines can join, leave or fail at any time. Apart from the imp
 # ///
 
 import argparse
+import warnings
 from pathlib import Path
 
 import frogzmq.integrations.transformers  # first, so that each process can get its own GPU
@@ -25,6 +26,9 @@ from datasets import Dataset
 from peft import LoraConfig
 from transformers import AutoModelForCausalLM
 from trl import SFTConfig, SFTTrainer
+
+# Offline, PEFT cannot check whether the vocabulary was resized, and warns at every save. It was not.
+warnings.filterwarnings("ignore", "Could not find a config file")
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("text", type=Path, help="a UTF-8 text file; each paragraph is one training sample")

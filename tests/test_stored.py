@@ -58,10 +58,11 @@ def test_key_known_hosts_and_token_are_read_as_before(
     tmp_path: Path, parsed_by_0_1_0: dict[str, Any]
 ) -> None:
     (tmp_path / "keys").mkdir(mode=0o700)
-    for name in ("peer.key", "known.json"):
+    # Under its real name, the sample key would make every launch from a clone warn about credentials.
+    for name, sample in (("peer.key", "peer-key.txt"), ("known.json", "known.json")):
         path = tmp_path / "keys" / name
         path.touch(mode=0o600)
-        path.write_bytes((STORED / name).read_bytes())
+        path.write_bytes((STORED / sample).read_bytes())
     assert list(load(tmp_path / "keys" / "peer.key")) == parsed_by_0_1_0["peer.key"]
     contents = KnownHosts(tmp_path).read()
     assert (

@@ -168,8 +168,16 @@ def _file_names(directory: Path) -> list[str]:
     return [name for name in names if _ANY_NAME.fullmatch(name)]
 
 
+def _is_frogzmq(directory: Path) -> bool:
+    with suppress(ValueError):
+        return syntax.table(syntax.pyproject(directory), "project").get("name") == "frogzmq"
+    return False
+
+
 def _remedy(directory: Path, name: str) -> str:
     """Return how to have a file's dependencies installed, or "" if it declares none."""
+    if name == "pyproject.toml" and _is_frogzmq(directory):  # every worker has its dependencies
+        return ""
     text = ""
     if (directory / name).is_file():
         with suppress(OSError), (directory / name).open("rb") as file:
