@@ -14,6 +14,7 @@ import os
 import re
 import warnings
 from collections.abc import Iterable, Mapping, MutableMapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar, get_args
 
@@ -122,6 +123,7 @@ VARIABLES: dict[str, tuple[str, str]] = {
 }
 """``(description, default)`` of each environment variable, rendered into docs/reference/configuration.md."""
 WORKER_JOB_VARIABLE = "FROGZMQ_WORKER_JOB"
+JOB_WORK_DIRECTORY = "work"  # the copy of the project, in the directory that WORKER_JOB_VARIABLE names
 QUEUED_JOB_VARIABLE = "FROGZMQ_QUEUED_JOB"
 SWEEP_LINE_VARIABLE = "FROGZMQ_SWEEP_LINE"
 JOB_OUTPUT_VARIABLE = "FROGZMQ_JOB_OUTPUT"
@@ -309,9 +311,10 @@ class PeerConfig(BaseModel):
     """TCP port for receiving tensors from the same LAN with less CPU overhead. If it is blocked, tensors use
     `port` instead. Defaults to 29649, or a free port if that one is taken. `0` picks any free port."""
     uplink: Rate = 0.0
-    """Upload bandwidth of this machine. It controls pacing and compression, and a machine with a slow link
-    gets a smaller share of each reduction. By default it is measured while tensors are sent. Short transfers,
-    such as the gradients of a small model, are not enough to measure it, so set it if you know it."""
+    """Upload bandwidth of this machine. It is an estimate and not a limit. It controls compression and the
+    initial pacing rate, and a machine with a slow link gets a smaller share of each reduction. By default it
+    is measured while tensors are sent. Short transfers, such as the gradients of a small model, are not
+    enough to measure it, so set it if you know it."""
     downlink: Rate = 0.0
     """Download bandwidth of this machine. It is not measured, and can be set with or without `uplink`."""
     congestion: Annotated[Literal["auto", "system"], BeforeValidator(as_lowercase)] = "auto"
@@ -512,6 +515,14 @@ def group_options(
         receipts=_bool_option("receipts", receipts, env),
         verify=_bool_option("verify", verify, env),
     )
+
+
+def path_for_user(path: str | os.PathLike[str]) -> Path:
+    """Return a path for a message. In a worker's copy of a project, it is relative to the project."""
+    if job := environment().get(WORKER_JOB_VARIABLE):
+        with suppress(ValueError):
+            return Path(os.path.realpath(path)).relative_to(os.path.realpath(Path(job, JOB_WORK_DIRECTORY)))
+    return Path(path)
 
 
 def unknown_variables(env: Mapping[str, str] | None = None) -> list[str]:

@@ -87,4 +87,6 @@ class TeamOptions:
     def create_team(self, model: nn.Module, optimizer: Any, **parts: Any) -> Team:
         """Create the team. ``parts`` are the other objects with a state. None stands for an absent one."""
         shared = {} if self.uses_diloco else {name: each for name, each in parts.items() if each is not None}
-        return Team(model, optimizer, **self.values, **shared)
+        team = Team(model, optimizer, **self.values, **shared)
+        team._set_caller(self._caller)
+        return team

@@ -448,7 +448,7 @@ class TeamMember:
         if self._machine.stop_request != StopRequest.PAUSE:
             return True, "done"
         if checkpoint is None:
-            reason = f"it stopped at step {step} without a checkpoint, because its Team has no checkpoint="
+            reason = f"it stopped at step {step} without a checkpoint, because it has no checkpoint directory"
         else:
             checkpoint.wait()  # `frogzmq stop` reports the outcome
             reason = checkpoint.error or f"it saved a checkpoint for step {step}"

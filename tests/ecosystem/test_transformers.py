@@ -425,6 +425,26 @@ def test_a_line_of_a_sweep_needs_its_own_output_dir(members, tmp_path):
     assert "belongs to line rates:1" in other_line
 
 
+def resume_with_changes_on_a_worker(directory):
+    (directory / "work").mkdir()
+    os.chdir(directory / "work")
+    os.environ["FROGZMQ_WORKER_JOB"] = str(directory)
+    for rate, resume in ((0.1, False), (0.2, True), (0.2, False)):
+        trainer = make_trainer(
+            directory / "work" / "out", max_steps=2, learning_rate=rate, save_strategy="steps"
+        )
+        prepare_trainer(trainer).train(resume_from_checkpoint=resume)
+
+
+def test_advice_fits_a_trainers_user_on_the_launching_machine(members, tmp_path):
+    (member,) = members.start(partial(resume_with_changes_on_a_worker, tmp_path))
+    members.finish()
+    succeeded(member)
+    assert 'pass resume_settings="script" to prepare_trainer().' in member.log
+    assert "on the launching machine, replace out/_team with it" in member.log
+    assert str(tmp_path) not in member.log
+
+
 def run_example(directory):
     """Run the example on a tiny model, resume it with more steps, and restart it as a worker does."""
     import runpy

@@ -11,8 +11,9 @@ from filelock import FileLock, Timeout
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
 
-from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE, environment
+from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE, environment, path_for_user
 from frogzmq.errors import ConfigError, DeadlineExceeded
+from frogzmq.integrations.names import TEAM_MARKER
 from frogzmq.platform.files import remove_tree
 from frogzmq.store.checkpoint_owner import claim_for_sweep_line
 from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
@@ -23,7 +24,6 @@ logger = logging.getLogger("frogzmq")
 
 # Trainer does not upload names that start with an underscore to the Hub.
 CHECKPOINT_DIRECTORY = "_team"
-TEAM_MARKER = "_written_by_team"  # an empty file in checkpoint-N
 
 
 def _step_of(name: str) -> int:
@@ -106,16 +106,12 @@ class OutputDirectory:
         if is_named and is_ahead:
             return False
         if is_ahead or (is_named and step < team_step):
-            # A worker has only a copy, and the next launch ships the user's directory again.
-            is_copy = WORKER_JOB_VARIABLE in environment() and self._checkpoint_path.is_relative_to(
-                Path.cwd()
-            )
             logger.warning(
                 "Resuming the team's run from step %d, and not from %s. To start from that checkpoint "
                 "instead, delete %s.",
                 team_step,
-                latest,
-                self._checkpoint_path.relative_to(Path.cwd()) if is_copy else self._checkpoint_path,
+                path_for_user(latest),
+                path_for_user(self._checkpoint_path),
             )
         return True
 
@@ -148,7 +144,9 @@ class OutputDirectory:
             if is_first_member and has_state and not resume:
                 self._move_checkpoint_aside()
             if resume and not has_state:
-                logger.warning("There is no checkpoint in %s. Using another member's state, if any.", path)
+                logger.warning(
+                    "There is no checkpoint in %s. Using another member's state, if any.", path_for_user(path)
+                )
             if marker := self._worker_marker():
                 marker.touch()
         return TrainerCheckpoint(path)
@@ -165,9 +163,14 @@ class OutputDirectory:
         previous = path.with_name(f"{path.name}.previous")
         remove_tree(previous)
         path.rename(previous)
+        is_remote = WORKER_JOB_VARIABLE in environment()
         logger.warning(
-            "Not resuming from the checkpoint in %s, which is now named %s. To resume from it instead, "
-            "restore its name and call train(resume_from_checkpoint=True).",
-            path,
+            "Not resuming from the checkpoint in %s, which is now named %s. To resume from it instead, %s, "
+            "replace %s with it, and call train(resume_from_checkpoint=True).",
+            path_for_user(path),
             previous.name,
+            "stop the job and fetch its results. Then, on the launching machine"
+            if is_remote
+            else "stop this run",
+            path_for_user(path),
         )

@@ -15,6 +15,7 @@ from frogzmq.client.local_connection import LocalConnection
 from frogzmq.compat import module_command
 from frogzmq.config import (
     JOB_OUTPUT_VARIABLE,
+    JOB_WORK_DIRECTORY,
     QUEUED_JOB_VARIABLE,
     RESTARTED_VARIABLE,
     SWEEP_LINE_VARIABLE,
@@ -42,7 +43,7 @@ class Installation(NamedTuple):
 
 
 def working_dir(directory: Path) -> Path:
-    return directory / "work"
+    return directory / JOB_WORK_DIRECTORY
 
 
 def launcher_arguments(spec: JobSpec, nproc: int) -> list[str]:

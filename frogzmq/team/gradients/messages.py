@@ -17,6 +17,7 @@ from frogzmq.wire.team import StepReport
 # Local batch sizes are logged at most this often, and only if one changed by this fraction of the batch.
 SHARES_INTERVAL_S = 30.0
 SHARES_MIN_CHANGE = 0.1
+SHARES_MIN_SAMPLES = 2  # in a small batch, single samples move back and forth
 # After this many messages about skipped samples, at most one is logged per interval.
 SKIP_MESSAGES = 50
 SKIP_INTERVAL_S = 10.0
@@ -127,7 +128,7 @@ class StepLogger:
         if not members_changed and now < self._shares_due_at:
             return
         shares = dict(zip(steps.names, steps.planner.shares(), strict=True))
-        threshold = SHARES_MIN_CHANGE * steps.batcher.batch_size
+        threshold = max(SHARES_MIN_CHANGE * steps.batcher.batch_size, SHARES_MIN_SAMPLES)
         if members_changed or any(
             abs(shares[name] - self._logged_shares[name]) >= threshold for name in shares
         ):
@@ -165,6 +166,7 @@ class StepLogger:
     def log_diverged(self, name: str, step: int) -> None:
         self._log(
             f"The parameters of {name} differ from the team's at step {step}, so it will fetch the team's "
-            "state. If this happens again, pass every object that changes during training to Team(), and use "
-            "team.step instead of your own step counter."
+            "state. If this happens again, the script or a callback updates the members differently. In your "
+            "own loop, pass every object that changes during training to Team(), and use team.step instead "
+            "of a step counter."
         )

@@ -151,7 +151,7 @@ class FrozenBase:
         if not self.verify and 2 * base_bytes > total_bytes:
             logger.warning(
                 "%.0f%% of this model (%.1f MB) is frozen, but is copied into every checkpoint and state "
-                'transfer. If all members load the same frozen weights, pass frozen="verify" to Team.',
+                'transfer. If all members load the same frozen weights, use the option frozen="verify".',
                 100 * base_bytes // total_bytes,
                 base_bytes / 1e6,
             )
@@ -269,7 +269,7 @@ class FrozenBase:
         advice = (
             "It is shared and saved from now on."
             if self.verify
-            else 'To refuse a different base model instead, pass frozen="verify" to Team.'
+            else 'To refuse a different base model instead, use the option frozen="verify".'
         )
         return equal, [
             f"The frozen parameter {list_some(replaced, 1)} had different values in {source}, which replaced "

@@ -76,6 +76,7 @@ class SharedState:
             )
         check_streamed(self.model, verify_frozen)
         self.base = FrozenBase(self.model, verify_frozen)
+        self.caller = "Team"  # what the script passes its options to
         warn_about_unsaved_parameters(self.model)
         for key, part in self.parts.items():
             name = part_label(key, {key: settings.class_name(part)})
@@ -388,7 +389,7 @@ class SharedState:
             )
             lines.append(
                 f"Training continues with the settings of {source}, which differ from the script's: "
-                f'{listed}. To apply the script\'s settings, pass resume_settings="script" to Team.'
+                f'{listed}. To apply the script\'s settings, pass resume_settings="script" to {self.caller}.'
             )
         return lines
 

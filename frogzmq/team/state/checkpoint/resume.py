@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from frogzmq.config import path_for_user
 from frogzmq.errors import ConfigError, IntegrityError
 from frogzmq.team.schedule import name_of
 from frogzmq.team.setup.fields import config_changes
@@ -59,7 +60,7 @@ def _check_data(position: Position, data: str, source: str) -> None:
     if position.data != data:
         raise ConfigError(
             f"Cannot resume from {source}: it was trained on {position.data}, but this run uses {data}. Use "
-            "the same data, or start a new run with a new Team and a different checkpoint directory."
+            "the same data, or start a new run with a different checkpoint directory."
         )
 
 
@@ -103,7 +104,7 @@ def find_start(
         return Start(_initial_position(state, setup, initial), damage=error)
     if content is None:
         return Start(_initial_position(state, setup, initial))
-    source = f"the checkpoint in {checkpoint.folder}"
+    source = f"the checkpoint in {path_for_user(checkpoint.folder)}"
     if not content.position.data:
         from frogzmq.team.state.checkpoint.dcp import restore_keys
 
