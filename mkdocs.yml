@@ -83,14 +83,33 @@ nav:
       - reference/api.md
       - reference/cli.md
       - reference/configuration.md
-      - reference/remote-jobs.md
-      - reference/queue.md
-      - reference/streaming.md
-      - reference/dependencies.md
-      - reference/torch-compatibility.md
-      - reference/reproducibility.md
-      - reference/events.md
-      - reference/protocol.md
+      - reference/errors.md
+      - reference/tuning.md
+      - Training:
+          - reference/team.md
+          - reference/training-loop.md
+          - reference/checkpoints.md
+          - reference/low-bandwidth.md
+          - reference/transformers.md
+          - reference/accelerate.md
+          - reference/lightning.md
+          - reference/streaming.md
+      - Jobs:
+          - reference/launching.md
+          - reference/remote-jobs.md
+          - reference/dependencies.md
+          - reference/workers.md
+          - reference/queue.md
+          - reference/store.md
+          - reference/monitoring.md
+          - reference/events.md
+      - Backend and machines:
+          - reference/torch-compatibility.md
+          - reference/reproducibility.md
+          - reference/elastic-groups.md
+          - reference/networking.md
+          - reference/hardware.md
+          - reference/protocol.md
       - benchmarks.md
       - glossary.md
   - Development:

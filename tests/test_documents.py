@@ -225,7 +225,7 @@ def test_docs_and_examples_use_only_current_names() -> None:
 
 # --------------------------------------------------------------------------------- completeness
 @pytest.mark.torch
-def test_the_troubleshooting_page_lists_every_exception() -> None:
+def test_the_error_reference_lists_every_exception() -> None:
     from frogzmq import errors
     from frogzmq.backend import errors as backend_errors
 
@@ -234,7 +234,7 @@ def test_the_troubleshooting_page_lists_every_exception() -> None:
         for value in (*vars(errors).values(), *vars(backend_errors).values())
         if isinstance(value, type) and issubclass(value, errors.FrogError)
     }
-    section = (DOCS / "guides" / "troubleshooting.md").read_text().partition("## Connection errors")[0]
+    section = (DOCS / "reference" / "errors.md").read_text().partition("## Connection errors")[0]
     assert set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)) == exceptions
 
 

@@ -132,7 +132,7 @@ def test_documented_make_targets_exist() -> None:
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("tool", ["clidoc.py", "settingsdoc.py"])
+@pytest.mark.parametrize("tool", ["clidoc.py", "settingsdoc.py", "tuningdoc.py"])
 def test_generated_pages_are_up_to_date(tool: str) -> None:
     command = [sys.executable, os.fspath(ROOT / "tools" / tool), "--check"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-import pkgutil
+import importlib
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -40,21 +40,26 @@ def in_units(units: Mapping[str, float]) -> Callable[[float], str]:
 
 FORMATS: dict[str, Callable[[float], str]] = {
     "seconds": in_units({"d": 86400, "h": 3600, "min": 60, "s": 1}),
-    "milliseconds": lambda value: f"{value:,g} ms",
+    "bits per second": in_units({"Gbit/s": 1e9, "Mbit/s": 1e6}),
     "bytes": in_units({"GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10, "bytes": 1}),
     "fraction": lambda value: f"{value * 100:g}%",
     "count": lambda value: f"{value:,g}",
 }
 
 
-def document(source: Path = SOURCE) -> str:
+def value_of(name: str) -> float:
+    """Return a constant, or the default of a dataclass field."""
+    module, _, attribute = f"frogzmq.{name}".partition(":")
+    owner, _, field = attribute.partition(".")
+    value = getattr(importlib.import_module(module), owner)
+    return float(getattr(value(), field) if field else value)
+
+
+def document() -> str:
     """Return the text of the page."""
     lines = [INTRO]
-    for section, entries in tomllib.loads(source.read_text()).items():
-        rows = [
-            (description, FORMATS[unit](pkgutil.resolve_name(f"frogzmq.{name}")))
-            for name, (unit, description) in entries.items()
-        ]
+    for section, entries in tomllib.loads(SOURCE.read_text()).items():
+        rows = [(description, FORMATS[unit](value_of(name))) for name, (unit, description) in entries.items()]
         lines += [f"## {section}\n", *table(("Description", "Value"), *rows)]
     return "\n".join(lines).rstrip() + "\n"
 
