@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import typer
 from typer.core import TyperGroup
@@ -58,7 +58,7 @@ def report_unknown_variables() -> None:
 class Commands(TyperGroup):
     """A command group that prints a ``FrogError`` as one line instead of a traceback."""
 
-    sections: Mapping[str, Sequence[str]]
+    sections: ClassVar[Mapping[str, Sequence[str]]] = {}
 
     def main(self, *args: Any, **kwargs: Any) -> Any:
         terminal.use_utf8_output()

@@ -127,7 +127,7 @@ def show_plan(model: str, machines: str, step: str, directory: Path) -> None:
         "'transfer' is the time on the network, and 'computing' is the share of the step spent computing."
     )
     print(
-        f"See docs/guides/low-bandwidth.md for the effect on the loss up to every={DILOCO_INNER_STEPS}. "
+        f"See docs/benchmarks.md for the effect on the loss up to every={DILOCO_INNER_STEPS}. "
         "Larger values may hurt more."
     )
 

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, TextIO
 
 from frogzmq.config import environment
-from frogzmq.local_launcher.bar_records import encode_bars
+from frogzmq.local_launcher.bar_records import encode_bars, encode_snapshots
 from frogzmq.local_launcher.screen import MAX_LIVE_ROWS, RankScreen, Row, visible_width
 from frogzmq.platform import terminal
 
@@ -77,10 +77,15 @@ class BarLog:
         self._target = target
         self._bars: list[str] = []
         self._started_at = self._due_at = time.monotonic()
+        self._snapshots: list[str] = []
+        self._snapshots_due_at = self._started_at + LOG_INTERVAL_S
 
     def show(self, live_rows: Sequence[Row]) -> None:
         now = time.monotonic()
         bars = [f"{row.prefix}{row.text}" for row in live_rows if row.redrawn]
+        if now >= self._snapshots_due_at:
+            _write(self._target, encode_snapshots(bar for bar in bars if bar not in self._snapshots))
+            self._snapshots, self._snapshots_due_at = bars, now + LOG_INTERVAL_S
         if bars != self._bars and (now >= self._due_at or len(bars) < len(self._bars)):
             interval_s = BAR_INTERVAL_PER_AGE * (now - self._started_at)
             self._due_at = now + min(max(interval_s, MIN_BAR_INTERVAL_S), MAX_BAR_INTERVAL_S)

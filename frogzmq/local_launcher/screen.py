@@ -27,9 +27,9 @@ _ESCAPE = (
 _TOKEN = re.compile(rf"(\r\n|[\r\n\x08]|{_ESCAPE})")
 _INCOMPLETE_ESCAPE = re.compile(r"\x1b(?:\[[0-?]{0,64}[ -/]?|\][^\x07\x1b\n]{0,2048}\x1b?|[()])?\Z")
 _CURSOR_COMMAND = re.compile(r"\x1b\[(\d*)([ABEFGJK])")
-TQDM_TIMES = r"\[[\d:]+(?:<[\d:?]+)?, [^\[\]]*\]"  # such as "[00:04<00:03, 1.88s/it]"
-_BAR_ENDING = re.compile(rf"{TQDM_TIMES} *\Z")
-_BAR_BEFORE_MESSAGE = re.compile(rf"{TQDM_TIMES}(?=[\w\[{{/])")
+_TQDM_TIMES = r"\[[\d:]+(?:<[\d:?]+)?, [^\[\]]*\]"  # such as "[00:04<00:03, 1.88s/it]"
+_BAR_ENDING = re.compile(rf"{_TQDM_TIMES} *\Z")
+_BAR_BEFORE_MESSAGE = re.compile(rf"{_TQDM_TIMES}(?=[\w\[{{/])")
 _HIDE_CURSOR = "\x1b[?25l"
 _SHOW_CURSOR = "\x1b[?25h"
 

@@ -337,7 +337,7 @@ class Team:
 
     def _set_caller(self, caller: str) -> None:
         """For an integration: advice about options names ``caller``, to which the script passes them."""
-        self._state.caller = caller
+        self._state.base.caller = caller
 
     def _skip_to(self, step: int, epoch: int, micro_batches: int) -> None:
         """For an integration: the state has had ``step`` steps, and so many micro-batches of ``epoch``."""

@@ -21,6 +21,7 @@ def shown(why=NOT_CALLED, for_s=5.0, **fields):
         ({"steps_per_s": 0.1}, False),  # DDP
         ({"members": 2}, False),  # a team's first step
         ({"members": 2, "for_s": UNTIMED_STEP_S}, True),
+        ({"members": 2, "steps_per_s": 2.0}, True),  # other ranks keep stepping
         ({}, True),  # a job whose steps are overdue, or that has none
         ({"members": 2, "steps_per_s": 0.1, "why": "process 7 is stopped"}, True),
         ({"members": 2, "steps_per_s": 0.1, "why": "machine is not responding"}, True),

@@ -426,6 +426,8 @@ def test_a_line_of_a_sweep_needs_its_own_output_dir(members, tmp_path):
 
 
 def resume_with_changes_on_a_worker(directory):
+    from frogzmq.integrations.transformers import prepare_trainer
+
     (directory / "work").mkdir()
     os.chdir(directory / "work")
     os.environ["FROGZMQ_WORKER_JOB"] = str(directory)

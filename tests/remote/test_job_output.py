@@ -14,7 +14,7 @@ from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.cli.jobs.summary import summarize
 from frogzmq.cli.jobs.team_output import HOLD_S, MAX_HELD_LINES, OutputMerger
 from frogzmq.local_launcher import output
-from frogzmq.local_launcher.bar_records import BarExtractor, encode_bars
+from frogzmq.local_launcher.bar_records import BarExtractor, encode_bars, encode_snapshots
 from frogzmq.local_launcher.screen import RankScreen, Row
 from frogzmq.remote.launcher.listing import Job
 from frogzmq.remote.launcher.supervisor import Notice, Supervisor
@@ -58,7 +58,14 @@ def test_a_line_that_differs_only_in_timings_is_shown_once(first, second):
 
 
 @pytest.mark.parametrize(
-    "text", ["loss {}", "{{'eval_loss': '{}', 'eval_runtime': '1'}}", "cuda:{} at 10:00:01"]
+    "text",
+    [
+        "loss {}",
+        "{{'eval_loss': '{}', 'eval_runtime': '1'}}",
+        "cuda:{} at 10:00:01",
+        "tensor([1, {}, 3])",
+        "100%|##| 5/5 [00:04<00:00, 1.2it/s, loss={}]",
+    ],
 )
 def test_any_other_difference_is_shown(text):
     first, second = text.format(1), text.format(2)
@@ -123,10 +130,19 @@ def test_there_is_one_bar_of_each_kind():
     ]
 
 
+@pytest.mark.parametrize(
+    "text", ["[0] step 7 loss {}", "[0] Epoch 1:  50%|#| 7/14 [00:04<00:04, 1.2it/s, loss={}]"]
+)
+def test_bars_with_different_values_at_the_same_step_are_both_shown(text):
+    bars = {"a": [text.format(0.3)], "b": [text.format("nan")], "c": [text.replace("7", "6").format(0.4)]}
+    assert merger_of(*"abc").merge_bars(bars) == [f"[a, c] {bars['a'][0][4:]}", f"[b] {bars['b'][0]}"]
+
+
 def test_bar_records_can_be_split_anywhere():
-    log = f"one\r\n{encode_bars(['é 1', 'b 1'])}two\n{encode_bars(['é 2'])}rest".encode()
+    parts = ["one\r\n", encode_bars(["é 1", "b 1"]), "two\n", encode_snapshots("xy"), encode_bars(["é 2"])]
+    log = "".join([*parts, "rest"]).encode()
     for cut in range(len(log)):
-        extractor = BarExtractor()
+        extractor = BarExtractor(keeps_snapshots=False)
         lines = extractor.feed(log[:cut]) + extractor.feed(log[cut:])
         assert (lines, extractor.bars, extractor.close()) == (b"one\r\ntwo\n", ["é 2"], b"rest")
 
@@ -145,8 +161,9 @@ def test_a_long_job_logs_its_bar_less_often(capfdbinary, monkeypatch):
     for start in (0, 86_400):
         for now in range(start, start + 100):
             log.show([Row("[0] ", str(now), redrawn=True)])
-        counts.append(capfdbinary.readouterr().out.count(b"\r"))
-    assert counts == [100, 100 / output.MAX_BAR_INTERVAL_S]
+        written = capfdbinary.readouterr().out
+        counts.append((written.count(b"\r"), written.count(b"\n")))
+    assert counts == [(100, 3), (10, 4)]  # records and snapshots
     log.show([])  # a bar that has ended disappears at once
     assert capfdbinary.readouterr().out == encode_bars([]).encode()
 
@@ -156,7 +173,8 @@ def train(display, steps):
     display.expect("ab")
     for step in steps:
         for name in "ab":
-            display.output(name, f"[0] loss {step}\n{encode_bars([bar(step)])}".encode())
+            log = f"[0] loss {step}\n{encode_snapshots([bar(0)] * (step == 1))}{encode_bars([bar(step)])}"
+            display.output(name, log.encode())
 
 
 def test_a_terminal_shows_one_bar_below_the_merged_lines(monkeypatch):
@@ -182,8 +200,10 @@ def test_a_terminal_shows_one_bar_below_the_merged_lines(monkeypatch):
 def test_a_pipe_gets_every_line(capfd):
     with JobDisplay("run", merges=True) as display:
         train(display, (1, 2))
-    texts = ("[0] loss 1", "[0] loss 2", bar(2))
-    assert capfd.readouterr().out.splitlines() == [f"[{name}] {text}" for text in texts for name in "ab"]
+    lines = capfd.readouterr().out.splitlines()
+    for name in "ab":
+        own = [line[4:] for line in lines if line.startswith(f"[{name}] ")]
+        assert own == ["[0] loss 1", bar(0), "[0] loss 2", bar(2)]
 
 
 # -------------------------------------------------------------------------------------------- the end

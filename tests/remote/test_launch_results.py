@@ -128,7 +128,7 @@ def trainer_results(machine, weights="trained", **others):
         "training_args.bin": f"the device of {machine.name}",
         "README.md": f"the versions on {machine.name}",
         "checkpoint-10/_written_by_team": "",
-        "checkpoint-10/adapter_model.safetensors": f"rounded by {machine.name}",
+        "checkpoint-10/policy/adapter_model.safetensors": f"rounded by {machine.name}",
     }
     return files | checkpoint(9, 10) | others
 
@@ -158,7 +158,23 @@ def test_a_difference_that_matters_gets_a_warning(laptop, path, first, second):
     laptop.deliver(laptop.launch(), results)
     stored, warning = laptop.messages
     assert warning.startswith(f"warning: These files differ between the machines: {path}. The versions of b")
-    assert ("identical" in stored) == (not path.endswith(".safetensors"))
+    assert "identical" not in stored
+
+
+def test_the_last_checkpoint_is_compared_if_it_is_the_only_saved_model(laptop):
+    def checkpoints(machine):
+        names = ("_written_by_team", "training_args.bin", "rng_state.pth", "model.safetensors")
+        return {
+            f"checkpoint-{step}/{name}": machine.name * ("." in name) for step in (9, 10) for name in names
+        }
+
+    laptop.deliver(laptop.launch(), {A: checkpoints(A), B: checkpoints(B)})
+    assert "differ between the machines: checkpoint-10/model.safetensors. The" in laptop.messages[-1]
+
+
+def test_weights_are_not_called_identical_if_they_may_have_been_shipped(laptop):
+    laptop.deliver(1, {A: {"model.pt": "x", "a": ""}, B: {"model.pt": "x"}})  # launched by another machine
+    assert laptop.messages == [f"Stored the results in {laptop.out}: 2 files new or changed."]
 
 
 @pytest.mark.parametrize(

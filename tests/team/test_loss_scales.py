@@ -158,4 +158,4 @@ def test_a_shared_scaler_that_one_member_has_disabled_is_refused_with_advice(scr
     second = scripted.join(partial(train_with_a_shared_scaler, False))
     scripted.finish()
     assert first.error is None
-    assert "(to use a GradScaler on only some members, do not pass it to Team)" in second.error
+    assert "to use a GradScaler on only some members, do not pass it to Team)" in second.error

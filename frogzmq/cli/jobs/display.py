@@ -47,18 +47,17 @@ def _open(target: TextIO) -> Terminal | _Pipe:
 class _MachineLog:
     """Divides a machine's log into lines and progress bars."""
 
-    def __init__(self, prefix: str) -> None:
-        self._extractor = BarExtractor()
+    def __init__(self, prefix: str, *, keeps_snapshots: bool) -> None:
+        self._extractor = BarExtractor(keeps_snapshots=keeps_snapshots)
         self._screen = RankScreen(prefix)
-        self.bars: list[Row] = []
+
+    @property
+    def bars(self) -> list[Row]:
+        return [Row(self._screen.prefix, text) for text in self._extractor.bars]
 
     def feed(self, data: bytes) -> list[Row]:
         """Return the lines that ``data`` completes."""
         self._screen.feed(self._extractor.feed(data), 0.0)
-        known = {row.text: row for row in self.bars}  # a row remembers whether it has been logged
-        self.bars = [
-            known.get(text) or Row(self._screen.prefix, text, redrawn=True) for text in self._extractor.bars
-        ]
         return self._screen.take_finished(0.0, hold_s=0.0)
 
     def close(self) -> list[Row]:
@@ -127,7 +126,8 @@ class JobDisplay:
         """Print the next part of a machine's output. It may end anywhere."""
         log = self._logs.get(machine)
         if log is None:
-            log = self._logs[machine] = _MachineLog(f"[{printable(machine)}] ".ljust(self._name_width + 3))
+            prefix = f"[{printable(machine)}] ".ljust(self._name_width + 3)
+            log = self._logs[machine] = _MachineLog(prefix, keeps_snapshots=not self._merges)
         self._add_lines(machine, log.feed(data))
 
     def _add_lines(self, machine: str, rows: list[Row]) -> None:

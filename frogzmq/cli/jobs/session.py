@@ -72,12 +72,12 @@ class JobSession:
                 return
             if not supervisor.accepts_machines:
                 self.follower.withdraw()
+            self._display.expect(each.machine.name for each in supervisor.participants if each.can_print)
+            self._display.refresh()
             report = self.follower.receive(POLL_INTERVAL_S)
             self._cluster.require_peer(f"The job continues. Follow it with `frogzmq logs -f {self._name}`.")
             if report is not None:
                 self._show(report)
-            self._display.expect(each.machine.name for each in supervisor.participants if each.can_print)
-            self._display.refresh()
 
     def _show(self, report: Report) -> None:
         name = report.machine.name

@@ -12,19 +12,17 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from frogzmq.local_launcher.screen import TQDM_TIMES
-
 HOLD_S = 10.0
 MAX_HELD_LINES = 300
 
 _RANK = re.compile(r"\[ *(\d+)\] ")
 _TIMINGS = re.compile(
-    rf"{TQDM_TIMES}"
+    r"\[\d+(?::\d\d)+(?:<[\d:?]+)?, [^,\[\]]*"  # the times and the rate of a tqdm bar, without its postfix
     r"|(?:_runtime|_per_second|_preparation_time)': '?[\d.e+-]+"  # in the logs of a Transformers Trainer
     r"|^\W*(?:[\d/-]{8,10}[ T])?\d\d:\d\d:\d\d(?:[.,]\d+)?"  # a timestamp
 )
 _PROGRESS = re.compile(r" *\d+%\|.*|\d.*")  # what follows a bar's description
-_NUMBER = re.compile(r"\d{1,18}")
+_POSITION = re.compile(r"\| *(\d{1,18})/|^\D*(\d{1,18})(?![\d%])")  # tqdm's count, or the first number
 
 
 class Source(NamedTuple):
@@ -47,6 +45,11 @@ def _parse(machine: str, text: str) -> tuple[Source, str]:
     return (Source(machine, match[1]), text[match.end() :]) if match else (Source(machine, ""), text)
 
 
+def _position(bar: str) -> int:
+    counts = [count or first for count, first in _POSITION.findall(bar)]
+    return int(counts[-1]) if counts else 0
+
+
 class OutputMerger:
     """Receives the lines of the machines' logs, and returns them with labels such as ``[a, b]``.
 
@@ -59,6 +62,7 @@ class OutputMerger:
         self._machines: set[str] = set()  # all that have been expected or have printed
         self._ranks: set[Source] = set()
         self._held: list[_Line] = []
+        self._displaced: list[_Line] = []  # by newer lines, and not yet taken
 
     @property
     def held(self) -> list[str]:
@@ -71,33 +75,29 @@ class OutputMerger:
         if source.rank:
             self._ranks.add(source)
         key, held = _TIMINGS.sub("", text), self._held
-        shared = [
-            index for index, line in enumerate(held) if len(line.sources) > 1 and source in line.sources
-        ]
-        for index in range(shared[-1] + 1 if shared else 0, len(held)):
-            line = held[index]
-            if (
-                line.key == key
-                and source not in line.sources
-                and bool(source.rank) == bool(line.sources[0].rank)
-            ):
+        for index in [index for index, line in enumerate(held) if line.key == key]:
+            if self._can_join(source, index):
+                line = held[index]
                 # What only this process has printed in the meantime came before this line.
                 held[index:] = sorted(held[index:], key=lambda each: each.sources != [source])
                 line.sources.append(source)
                 return
         held.append(_Line(text, key, [source], now + HOLD_S))
+        if len(held) > MAX_HELD_LINES:
+            self._displaced.append(held.pop(0))
 
     def take(self, now: float) -> list[str]:
         """Return the lines that have finished waiting. An infinite ``now`` returns all."""
-        count = max(len(self._held) - MAX_HELD_LINES, 0)
+        count = 0
         for index, line in enumerate(self._held):
             if now >= line.due_at or self._is_complete(line.sources):
-                count = max(count, index + 1)
-        lines, self._held = self._held[:count], self._held[count:]
+                count = index + 1
+        lines = self._displaced + self._held[:count]
+        self._displaced, self._held = [], self._held[count:]
         return [self._label(line.sources) + line.text for line in lines]
 
     def merge_bars(self, bars: Mapping[str, Iterable[str]]) -> list[str]:
-        """Return one bar for each description among the machines' ``bars``: the most advanced one."""
+        """Return the most advanced bar of each description, or several if their values differ."""
         kinds: dict[tuple[str, int], dict[Source, str]] = {}
         counts: Counter[tuple[Source, str]] = Counter()  # tells nested bars without a description apart
         for machine in sorted(bars.keys() & self.expected):
@@ -105,11 +105,22 @@ class OutputMerger:
                 description = _PROGRESS.sub("", text)
                 counts[source, description] += 1
                 kinds.setdefault((description, counts[source, description]), {})[source] = text
-        return [
-            self._label(list(texts))
-            + max(texts.values(), key=lambda text: list(map(int, _NUMBER.findall(text))))
-            for texts in kinds.values()
-        ]
+        return [bar for texts in kinds.values() for bar in self._most_advanced(texts)]
+
+    def _most_advanced(self, texts: Mapping[Source, str]) -> list[str]:
+        first = max(texts.values(), key=_position)
+        groups: dict[str, tuple[str, list[Source]]] = {}
+        for source, text in texts.items():
+            shown = text if _position(text) == _position(first) else first
+            groups.setdefault(_TIMINGS.sub("", shown), (shown, []))[1].append(source)
+        return [self._label(sources) + text for text, sources in groups.values()]
+
+    def _can_join(self, source: Source, index: int) -> bool:
+        """Return whether ``source`` can share the held line ``index`` without reordering its own lines."""
+        sources = self._held[index].sources
+        if source in sources or bool(source.rank) != bool(sources[0].rank):
+            return False
+        return not any(len(line.sources) > 1 and source in line.sources for line in self._held[index:])
 
     def _is_complete(self, sources: list[Source]) -> bool:
         machines = {source.machine for source in sources}

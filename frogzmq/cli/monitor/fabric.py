@@ -331,6 +331,11 @@ def _training_fields(processes: list[Row]) -> Row:
     }
 
 
+def is_overdue(steps_per_s: float, elapsed_s: float) -> bool:
+    """Return whether more than three steps are overdue, after allowing 2 s for the reporting interval."""
+    return steps_per_s * (elapsed_s - 2) > 3
+
+
 def _process_name(row: Row) -> str:
     return f"{row['machine']} (pid {row['pid']})"
 
@@ -354,9 +359,7 @@ def _process_row(
         )
         for group, rank_report in memberships
     ]
-    # `told_s_ago` is the age of the process's last progress report. The process counts as stalled if more
-    # than three steps are overdue, after allowing 2 s for the reporting interval.
-    stalled = process.steps_per_s * (process.told_s_ago - 2) > 3
+    stalled = is_overdue(process.steps_per_s, process.told_s_ago)  # the age of its last progress report
     return process.model_dump(exclude={"job", "told_s_ago"}) | {
         "peer": peer,
         "machine": machine.name,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from frogzmq.cli.monitor.fabric import NOT_CALLED, Row
+from frogzmq.cli.monitor.fabric import NOT_CALLED, Row, is_overdue
 from frogzmq.integrations.names import INTERNAL_METRICS
 
 UNTIMED_STEP_S = 60.0  # how long members may wait for each other while a team's step time is unknown
@@ -18,9 +18,11 @@ def shown_waits(job: Row, overview: Row) -> list[Row]:
     """Return what a job is waiting for, except for ranks that are computing their part of a step."""
 
     def is_computing(wait: Row) -> bool:
-        # The rate drops to 0 once several steps are overdue.
-        is_on_time = job["steps_per_s"] or (job["members"] and wait["for_s"] < UNTIMED_STEP_S)
-        return bool(wait["why"] == NOT_CALLED and is_on_time)
+        if wait["why"] != NOT_CALLED:
+            return False
+        if job["steps_per_s"]:
+            return not is_overdue(job["steps_per_s"], wait["for_s"])
+        return bool(job["members"] and wait["for_s"] < UNTIMED_STEP_S)
 
     return [wait for wait in overview["waiting"] if wait["job"] == job["name"] and not is_computing(wait)]
 

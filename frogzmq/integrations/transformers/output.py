@@ -86,8 +86,9 @@ class OutputDirectory:
             return None
         if not Path(path, TRAINER_STATE_NAME).is_file():
             raise ConfigError(
-                f"train(): Cannot resume from {path}, because it has no {TRAINER_STATE_NAME}. Pass a "
-                "checkpoint-N directory that a Trainer has written on this machine, or True for the latest."
+                f"train(): Cannot resume from {path_for_user(path)}, because it has no {TRAINER_STATE_NAME}. "
+                "Pass a checkpoint-N directory that a Trainer has written on this machine, or True for the "
+                "latest."
             )
         return path
 
@@ -163,14 +164,16 @@ class OutputDirectory:
         previous = path.with_name(f"{path.name}.previous")
         remove_tree(previous)
         path.rename(previous)
-        is_remote = WORKER_JOB_VARIABLE in environment()
+        first_step = "stop this run"
+        if not path_for_user(path).is_absolute():
+            first_step = "stop the job and fetch its results. Then, on the launching machine"
+        elif WORKER_JOB_VARIABLE in environment():
+            first_step = "stop the job. Then, on this worker"
         logger.warning(
             "Not resuming from the checkpoint in %s, which is now named %s. To resume from it instead, %s, "
             "replace %s with it, and call train(resume_from_checkpoint=True).",
             path_for_user(path),
             previous.name,
-            "stop the job and fetch its results. Then, on the launching machine"
-            if is_remote
-            else "stop this run",
+            first_step,
             path_for_user(path),
         )

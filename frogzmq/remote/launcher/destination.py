@@ -221,9 +221,7 @@ class Destination:
         where = os.path.join(self._name, root.relative_to(self._directory))
         where += "" if lasting_for else " until the next results arrive"
         if merge.conflicts:
-            paths = join_names(
-                sorted({choice.path for choice in merge.conflicts if not is_chunk(choice.path)}, key=len)
-            )
+            paths = join_names(sorted({_shown_path(choice.path) for choice in merge.conflicts}, key=len))
             self._report(
                 "warning: These files would replace local changes, so they were not stored in place: "
                 f"{paths}. They are in {where}."
@@ -234,6 +232,10 @@ class Destination:
 
 def _count_results(paths: Iterable[str]) -> int:
     return sum(not is_chunk(path) for path in paths)
+
+
+def _shown_path(path: str) -> str:
+    return f"{path.rpartition('/')[0]}/" if is_chunk(path) else path
 
 
 def _safe_name(name: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import posixpath
+import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -17,6 +18,8 @@ Staged: TypeAlias = Mapping[tuple[str, str], Path]  # by relative path and diges
 WEIGHT_SUFFIXES = (".safetensors", ".pt", ".pth", ".bin", ".ckpt", ".gguf")
 MAX_JSON_BYTES = 64 << 20
 _TRAINING_ARGUMENTS = "training_args.bin"  # A Transformers Trainer saves it with the model and its card.
+_MACHINE_FILES = (_TRAINING_ARGUMENTS, "README.md", "rng_state.pth")  # name devices or versions of libraries
+_CHECKPOINT = re.compile(rf"((.*/|)checkpoint-(\d{{1,18}})/){TEAM_MARKER}")
 _PEFT_CONFIG = "adapter_config.json"  # Its lists are sets, in an order that differs between processes.
 
 
@@ -33,6 +36,7 @@ class Comparison:
     ) -> None:
         self._base = base
         self._paths = {path for version in versions for path in version.files}
+        self._intermediate = _intermediate_checkpoints(self._paths)
         self._complete = [version for version in versions if version.is_finished] or list(versions)
         machines = {version.machine for version in self._complete}
         matter = [choice for choice in differing if not self._is_equivalent(choice, staged)]
@@ -51,7 +55,7 @@ class Comparison:
             )
         }
         first, *others = saved.values() or [{}]
-        if not others or any(each != first for each in others):
+        if self._disagreeing or not others or any(each != first for each in others):
             return ""
         return f"The weights are identical on {join_names(sorted(saved))}."
 
@@ -78,10 +82,10 @@ class Comparison:
     def _describes_machine(self, path: str) -> bool:
         """Return whether each member of a team writes its own version of a file, and any of them will do."""
         directory, name = posixpath.split(path)
-        if name in (_TRAINING_ARGUMENTS, "README.md"):  # they name devices and the versions of libraries
-            return posixpath.join(directory, _TRAINING_ARGUMENTS) in self._paths
-        # Until the last step, members on different processors round their parameters differently.
-        return posixpath.join(directory, TEAM_MARKER) in self._paths
+        if name in _MACHINE_FILES and posixpath.join(directory, _TRAINING_ARGUMENTS) in self._paths:
+            return True
+        # Until the end, members on different processors round their parameters differently.
+        return path.startswith(self._intermediate)
 
     def _is_equivalent(self, choice: Choice, staged: Staged) -> bool:
         path = choice.path
@@ -92,6 +96,13 @@ class Comparison:
         digests = {choice.digest, *(version.files.get(path) for version in self._complete)}
         files = [staged[path, digest] for digest in digests if digest and digest != self._base.get(path)]
         return len(files) > 1 and _have_same_values(files)
+
+
+def _intermediate_checkpoints(paths: Collection[str]) -> tuple[str, ...]:
+    """Return the ``checkpoint-N/`` of teams, except for a last one that is the only saved model."""
+    matches = sorted(filter(None, map(_CHECKPOINT.fullmatch, paths)), key=lambda match: int(match[3]))
+    last = {match[2]: match[1] for match in matches if match[2] + _TRAINING_ARGUMENTS not in paths}
+    return tuple(match[1] for match in matches if match[1] not in last.values())
 
 
 def _names(choices: Collection[Choice]) -> tuple[str, str]:

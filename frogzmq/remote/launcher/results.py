@@ -76,6 +76,7 @@ class Delivery:
         self._report = report
         launch = records.launch(job.info.id) if kind == "output" else None
         self._base = launch.shipped if launch else {}
+        self._is_base_known = launch is not None  # otherwise, shipped files look like results
         self._was_shipped = launch is not None and Path(os.path.realpath(launch.directory)) == self._directory
         shipped = self._base if self._was_shipped else {}
         self._destination = Destination(self._directory, self._name, shipped, report)
@@ -200,7 +201,8 @@ class Delivery:
             if previous.job != self._job.full_name:
                 destination.keep_displaced(merge, self._base, previous.job)
             changes = destination.apply(merge, incoming.staged, incoming.directories, empty)
-            stored = f"Stored the {self._what} in {self._name}: {changes}. {comparison.describe_agreement()}"
+            agreement = comparison.describe_agreement() if self._is_base_known else ""
+            stored = f"Stored the {self._what} in {self._name}: {changes}. {agreement}"
             for message in (stored.rstrip(), *merge.notes):
                 self._report(message)
             if is_output:

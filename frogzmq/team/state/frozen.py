@@ -91,6 +91,7 @@ class FrozenBase:
     """
 
     def __init__(self, model: nn.Module, verify: bool) -> None:
+        self.caller = "Team"  # what the script passes its options to, for advice
         self._model = model
         self.verify = verify
         self._has_rounded_scales = stop_repacking(model)
@@ -151,9 +152,10 @@ class FrozenBase:
         if not self.verify and 2 * base_bytes > total_bytes:
             logger.warning(
                 "%.0f%% of this model (%.1f MB) is frozen, but is copied into every checkpoint and state "
-                'transfer. If all members load the same frozen weights, use the option frozen="verify".',
+                'transfer. If all members load the same frozen weights, pass frozen="verify" to %s.',
                 100 * base_bytes // total_bytes,
                 base_bytes / 1e6,
+                self.caller,
             )
         buffers = {name: each for name, each in self._model.named_buffers() if plain_name(name) in own}
         if self.verify and _bytes(buffers.values()) > LARGE_BUFFER_BYTES:
@@ -269,7 +271,7 @@ class FrozenBase:
         advice = (
             "It is shared and saved from now on."
             if self.verify
-            else 'To refuse a different base model instead, use the option frozen="verify".'
+            else f'To refuse a different base model instead, pass frozen="verify" to {self.caller}.'
         )
         return equal, [
             f"The frozen parameter {list_some(replaced, 1)} had different values in {source}, which replaced "

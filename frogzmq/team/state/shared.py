@@ -76,7 +76,6 @@ class SharedState:
             )
         check_streamed(self.model, verify_frozen)
         self.base = FrozenBase(self.model, verify_frozen)
-        self.caller = "Team"  # what the script passes its options to
         warn_about_unsaved_parameters(self.model)
         for key, part in self.parts.items():
             name = part_label(key, {key: settings.class_name(part)})
@@ -389,7 +388,8 @@ class SharedState:
             )
             lines.append(
                 f"Training continues with the settings of {source}, which differ from the script's: "
-                f'{listed}. To apply the script\'s settings, pass resume_settings="script" to {self.caller}.'
+                f'{listed}. To apply the script\'s settings, pass resume_settings="script" to '
+                f"{self.base.caller}."
             )
         return lines
 
@@ -399,7 +399,7 @@ class SharedState:
         keys = ", ".join(key for key in state if key not in (METADATA_KEY, REQUIRES_GRAD_KEY))
         return [
             f"The state of {part_label(name, self._classes)} was not restored, because {source} has only the "
-            f"keys {keys}. If it is saved under another key, pass it to Team with that key as the keyword."
+            f"keys {keys}. If your own Team saved it under another key, pass it with that key as the keyword."
             for name in self.parts
             if name not in state
         ]
