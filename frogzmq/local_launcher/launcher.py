@@ -68,7 +68,7 @@ class LaunchSpec:
     ``node_rank`` is -1 if the machine's position is assigned automatically. ``timeout_s`` bounds the
     rendezvous. ``max_nodes`` is None unless the job is elastic. ``nnodes`` is then the minimum, and
     each process that crashes is restarted up to ``max_restarts`` times while its team is running. With
-    ``for_worker``, the output is a worker's log, and the launching machine announces the start and a success.
+    ``for_worker``, the output is a worker's log, and the launching machine announces the start and a normal end.
     """
 
     command: Sequence[str]
@@ -367,7 +367,7 @@ class Launcher:
             for rank, text, share in outcomes:
                 lines.append(f"  rank {rank} on {machine.name}: {text}")
                 wait_shares.append(Straggler(rank, machine.name, share))
-        if self._cause or not self.spec.for_worker:
+        if not self.spec.for_worker or self._exit_code not in (0, EXIT_INTERRUPTED):
             print_status("\n".join(lines))
         if summary := describe_stragglers(wait_shares):
             print_status(summary)

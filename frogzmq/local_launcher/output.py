@@ -25,7 +25,7 @@ from frogzmq.local_launcher.screen import MAX_LIVE_ROWS, RankScreen, Row, visibl
 from frogzmq.platform import terminal
 
 LOG_INTERVAL_S = 30.0  # between the lines that a log gets for a progress bar
-# A worker's log gets the bars less often as the job ages, so that they do not displace its lines.
+# A worker's log gets the bars less often as the job ages, so that they do not displace other output.
 MIN_BAR_INTERVAL_S = 0.5
 MAX_BAR_INTERVAL_S = 10.0
 BAR_INTERVAL_PER_AGE = 0.001

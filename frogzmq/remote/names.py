@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterable
 
 from frogzmq.platform.processes import shell_command
@@ -10,11 +11,17 @@ from frogzmq.text import list_some
 
 MAX_NAMED = 5  # in one message
 SHOWN_ID_CHARS = 6
+_CHUNK = re.compile(r"(?:.*/|)chunks/[0-9a-f]{64}")
 
 
 def join_names(names: Iterable[str]) -> str:
     """List the first few names, and count the rest."""
     return list_some(list(names), MAX_NAMED)
+
+
+def is_chunk(path: str) -> bool:
+    """Return whether ``path`` is one of the many files in which a Team's checkpoint keeps its tensors."""
+    return _CHUNK.fullmatch(path) is not None
 
 
 def count_files(count: int) -> str:

@@ -258,7 +258,7 @@ def test_machines_that_are_paired_later_or_return_are_shown(tmp_path, monkeypatc
             run.expect("late is reachable again.")
             run.expect("waiting in run", 3)
             open_gate()
-            assert "  late    finished" in run.finish()
+            assert " finished on laptop, late after " in run.finish()
 
 
 def test_a_job_is_not_shown_as_paused_if_a_worker_may_be_hiding_it(cluster, laptop):

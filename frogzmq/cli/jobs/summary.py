@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from frogzmq.cli.formatting import format_duration
+from frogzmq.commands import EXIT_INTERRUPTED
 from frogzmq.remote.launcher.listing import Job
 from frogzmq.remote.launcher.supervisor import Outcome, Participant, Supervisor, describe, detail_of
 from frogzmq.remote.names import join_names
@@ -29,7 +30,7 @@ def _has_ended_as_expected(participant: Participant, supervisor: Supervisor) -> 
         return False
     if supervisor.outcome is Outcome.STOPPED:
         is_stopped = supervisor.was_stop_requested and participant.state is JobState.STOPPED
-        return is_stopped and not participant.status.exit_code
+        return is_stopped and participant.status.exit_code in (None, 0, EXIT_INTERRUPTED)
     is_finished = supervisor.outcome is Outcome.FINISHED and participant.state is JobState.FINISHED
     return is_finished and not detail_of(participant.status)
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from frogzmq.cli.monitor.fabric import NOT_CALLED, Row, is_overdue
+from frogzmq.cli.formatting import Row
+from frogzmq.cli.monitor.fabric import NOT_CALLED, is_overdue
 from frogzmq.integrations.names import INTERNAL_METRICS
 
 UNTIMED_STEP_S = 60.0  # how long members may wait for each other while a team's step time is unknown
@@ -30,7 +31,7 @@ def shown_waits(job: Row, overview: Row) -> list[Row]:
 def for_page(overview: Row) -> Row:
     """Add the key ``shown`` to each job."""
     jobs = [
-        job | {"shown": {"metrics": list(shown_metrics(job).items()), "waits": shown_waits(job, overview)}}
+        {**job, "shown": {"metrics": list(shown_metrics(job).items()), "waits": shown_waits(job, overview)}}
         for job in overview["jobs"]
     ]
-    return overview | {"jobs": jobs}
+    return {**overview, "jobs": jobs}

@@ -18,10 +18,9 @@ from frogzmq.remote.launcher.merging import (
     Merge,
     Version,
     checkpoint_directories,
-    is_chunk,
 )
 from frogzmq.remote.launcher.records import LINK_PREFIX, Fingerprint, fingerprint
-from frogzmq.remote.names import count_files, join_names
+from frogzmq.remote.names import count_files, is_chunk, join_names
 from frogzmq.remote.project import OTHER_VERSIONS, is_left_out, is_never_shipped
 
 _JOB_PREFIX = "job="  # of the other versions that are never deleted; no machine's directory has it

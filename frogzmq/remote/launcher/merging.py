@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
 _MANIFEST = re.compile(r"(.*/|)step-(\d{12})\.json")
-_CHUNK = re.compile(r"(?:.*/|)chunks/[0-9a-f]{64}")
 _CHECKPOINT_FILE = re.compile(r"(.*/|)(?:step-\d{12}\.\w+|chunks/[0-9a-f]{64}|lock)")
 
 Digests: TypeAlias = Mapping[str, str]  # relative path -> digest of the file, or the target of the link
@@ -58,11 +57,6 @@ def checkpoint_directories(paths: Iterable[str]) -> set[str]:
     with_manifests = {match[1] for path in paths if (match := _MANIFEST.fullmatch(path))}
     with_chunks = {_directory_of(path) for path in paths if "chunks/" in path}
     return with_manifests & with_chunks
-
-
-def is_chunk(path: str) -> bool:
-    """Return whether ``path`` is one of the many files in which a Team's checkpoint keeps its tensors."""
-    return _CHUNK.fullmatch(path) is not None
 
 
 def _directory_of(path: str) -> str | None:

@@ -166,7 +166,7 @@ class Supervisor:
         elif previous is None and not each.is_expected and not status.state.is_final:
             self._notice(f"{machine.name} has joined the job.")
         known = JobState.PREPARING if each.is_offered and previous is None else each.state
-        if status.state is not known and self._is_news(each, status.state):
+        if status.state is not known and self._is_worth_a_notice(each, status.state):
             self._notice(f"{machine.name}: {describe(status)}")
         each.status = status
         each.is_complete = is_complete
@@ -174,7 +174,7 @@ class Supervisor:
         each.absent_since = math.inf
         each.may_have_run |= status.state in (JobState.RUNNING, JobState.STOPPING)
 
-    def _is_news(self, each: Participant, state: JobState) -> bool:
+    def _is_worth_a_notice(self, each: Participant, state: JobState) -> bool:
         """Return whether the user should learn of a machine's new state before the job's summary."""
         if state is JobState.RUNNING:
             return not each.is_offered or each.state not in (None, JobState.PREPARING)

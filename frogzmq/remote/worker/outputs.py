@@ -12,7 +12,7 @@ from pathlib import Path
 
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.platform import files
-from frogzmq.remote.names import count_files, join_names
+from frogzmq.remote.names import count_files, is_chunk, join_names
 from frogzmq.remote.project import is_environment
 from frogzmq.remote.snapshots import Snapshot, Tree, add_snapshot
 from frogzmq.remote.worker.trees import move_into
@@ -97,7 +97,7 @@ class Outputs:
             if not entry.is_directory:
                 top = "".join(entry.path.partition("/")[:2])
                 sizes[top] += entry.size
-                counts[top] += 1
+                counts[top] += not is_chunk(entry.path)
         text = join_names(
             f"{top} ({f'{count_files(counts[top])}, ' * top.endswith('/')}{format_bytes(size)})"
             for top, size in sizes.most_common()
