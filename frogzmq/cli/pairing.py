@@ -267,7 +267,7 @@ def invite(runtime: Path | None, valid_for: str) -> None:
             Invite(key=token.key_pair().public, until=expires_at),
         ]
     address_text = ", ".join(token.endpoints) or "an address that `frogzmq join` discovers on the LAN"
-    expiry_text = time.strftime("%a %H:%M", time.localtime(expires_at))
+    expiry_text = time.strftime("%Y-%m-%d %H:%M", time.localtime(expires_at))
     print(
         f"The token below can be used once, until {expiry_text}. On the other machine, run: "
         "frogzmq join TOKEN\n"

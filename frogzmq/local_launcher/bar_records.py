@@ -1,7 +1,7 @@
 """The form in which a worker's log carries progress bars. This module does no I/O.
 
-Between lines of output, the log has *bar records*. Each replaces the previous one, and lists all current bars,
-separated by carriage returns. At longer intervals, each bar is also written as a *snapshot*, which is a
+Between lines of output, the log has *bar records*. Each replaces the previous one, and lists the current
+bars, separated by carriage returns. At longer intervals, each bar is also written as a *snapshot*, which is a
 marked line. A reader that knows neither sees a row that is redrawn, and ordinary lines.
 """
 

@@ -68,7 +68,8 @@ class LaunchSpec:
     ``node_rank`` is -1 if the machine's position is assigned automatically. ``timeout_s`` bounds the
     rendezvous. ``max_nodes`` is None unless the job is elastic. ``nnodes`` is then the minimum, and
     each process that crashes is restarted up to ``max_restarts`` times while its team is running. With
-    ``for_worker``, the output is a worker's log, and the launching machine announces the start and a normal end.
+    ``for_worker``, the output is a worker's log, and the launching machine announces the start and a normal
+    end.
     """
 
     command: Sequence[str]

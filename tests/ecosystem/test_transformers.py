@@ -443,7 +443,7 @@ def test_advice_fits_a_trainers_user_on_the_launching_machine(members, tmp_path)
     members.finish()
     succeeded(member)
     assert 'pass resume_settings="script" to prepare_trainer().' in member.log
-    assert "on the launching machine, replace out/_team with it" in member.log
+    assert "on the launching machine, delete out/_team, rename _team.previous to _team" in member.log
     assert str(tmp_path) not in member.log
 
 

@@ -228,7 +228,9 @@ def test_a_healthy_job_announces_its_end_once():
     finished = status(JobState.FINISHED, **TRAINED)
     assert end_of((B, finished), (A, finished)) == [f"Job j finished on a, b {PROGRESS}"]
     stopped = status(JobState.STOPPED, detail="Ctrl-C was pressed", **TRAINED)
-    assert end_of((B, stopped), (A, stopped), is_stopped=True) == [f"Job j was stopped on a, b {PROGRESS}"]
+    assert end_of((B, stopped), (A, stopped), is_stopped=True) == [
+        f"Job j was stopped on a, b {PROGRESS} Ctrl-C was pressed."
+    ]
 
 
 def test_a_machine_that_failed_is_named_at_once_and_in_the_summary():

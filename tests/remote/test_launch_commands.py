@@ -111,7 +111,7 @@ pathlib.Path("out", rank).write_text("first")
     with Command(laptop, *arguments) as run:
         text = run.finish()
     assert sent_bytes(laptop) - before > 4 << 20
-    assert "laptop (this machine) does not take part: No worker is running there." in text
+    assert "laptop (this machine) runs no worker, so it only launches the job." in text
     assert "attic does not take part: It is offline" in text
     assert "fixed size of 2 machines" in text
     for name in "ab":
@@ -164,8 +164,7 @@ def test_ctrl_c_stops_the_job_and_the_next_run_resumes(cluster, laptop):
         assert b"waiting in run 1" in run.process.stdout.readline()
         run.process.stdout.close()  # Ctrl-C also ends `tee`
         run.process.send_signal(signal.SIGINT)
-        assert " was stopped on a after " in run.finish(130)
-    assert "laptop ended it, because Ctrl-C was pressed." in laptop.frogzmq("logs")
+        assert run.finish(130).count("laptop ended it, because Ctrl-C was pressed.") == 1
     assert Path("out/runs").read_text("utf-8") == "1"
 
     name = laptop.frogzmq("run", "--on", "b", "--detach", *ELASTIC, *WAIT).strip()

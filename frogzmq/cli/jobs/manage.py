@@ -269,7 +269,8 @@ def stop_job(cluster: Cluster, job: Job, *, force: bool, timeout_s: float) -> in
         if not remaining:
             release(cluster, job.info.id)
         if job.info.output:
-            display.say(f"To fetch its results, run `{_fetch_command(job, cluster.calls.me.peer)}`.")
+            command = _fetch_command(job, cluster.calls.me.peer)
+            display.say(f"Unless `frogzmq run` is still attached, fetch the results with `{command}`.")
     if any(each.absence is None for each in remaining):
         return EXIT_ERROR
     had_ended = {machine for machine, status in job.statuses.items() if status.state.is_final}

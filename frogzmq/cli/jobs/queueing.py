@@ -27,6 +27,7 @@ from frogzmq.remote.launcher.placement import Demand, QueuePlacement, place_in_q
 from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.shipping import add_contents
 from frogzmq.remote.launcher.sweeps import NUMBER
+from frogzmq.remote.names import join_names
 from frogzmq.remote.sealing import seal_order
 from frogzmq.store.disk import Store
 from frogzmq.text import format_bytes
@@ -136,7 +137,8 @@ def _describe(specs: Sequence[JobSpec], contents: Contents, placement: QueuePlac
         else "is not elastic, so a pause makes it fail"
     )
     return (
-        f"Queueing {subject} on {placement.keeper}, with {format_bytes(size)} of files. "
+        f"Queueing {subject} for {join_names(each.name for each in placement.addressed)}, with "
+        f"{format_bytes(size)} of files. "
         f"{'Each job' if spec.sweep else 'It'} runs on {machines} worker{'s' * (spec.max_nodes > 1)}. It "
         f"{kind}."
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from frogzmq.cli.formatting import format_duration
 from frogzmq.commands import EXIT_INTERRUPTED
 from frogzmq.remote.launcher.listing import Job
+from frogzmq.remote.launcher.placement import as_sentence
 from frogzmq.remote.launcher.supervisor import Outcome, Participant, Supervisor, describe, detail_of
 from frogzmq.remote.names import join_names
 from frogzmq.wire.launch import JobState, JobStatus
@@ -20,19 +21,19 @@ def summarize(name: str, job: Job, supervisor: Supervisor) -> list[str]:
         headline += f" on {join_names(sorted(each.machine.name for each in as_expected))}"
     has_progress = job.statuses and supervisor.outcome is not Outcome.UNKNOWN
     headline += _describe_progress(job.furthest) if has_progress else "."
+    reasons = dict.fromkeys(as_sentence(detail_of(each.status)) for each in as_expected if each.status)
+    headline = " ".join(filter(None, [headline, *reasons]))
     others = [each for each in participants if each not in as_expected]
     width = max((len(each.machine.name) for each in others), default=0)
     return [headline, *(f"  {each.machine.name:<{width}}  {_describe_end(each)}" for each in others)]
 
 
 def _has_ended_as_expected(participant: Participant, supervisor: Supervisor) -> bool:
-    if participant.status is None:
+    expected = {Outcome.FINISHED: JobState.FINISHED, Outcome.STOPPED: JobState.STOPPED}
+    status = participant.status
+    if status is None or status.state is not expected.get(supervisor.outcome):
         return False
-    if supervisor.outcome is Outcome.STOPPED:
-        is_stopped = supervisor.was_stop_requested and participant.state is JobState.STOPPED
-        return is_stopped and participant.status.exit_code in (None, 0, EXIT_INTERRUPTED)
-    is_finished = supervisor.outcome is Outcome.FINISHED and participant.state is JobState.FINISHED
-    return is_finished and not detail_of(participant.status)
+    return status.exit_code in (None, 0, EXIT_INTERRUPTED)
 
 
 def _describe_progress(status: JobStatus) -> str:

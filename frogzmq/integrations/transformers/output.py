@@ -144,7 +144,7 @@ class OutputDirectory:
             has_state = CheckpointFiles(path).has_checkpoints()
             if is_first_member and has_state and not resume:
                 self._move_checkpoint_aside()
-            if resume and not has_state:
+            if resume and not has_state and environment().get(RESTARTED_VARIABLE) != "1":
                 logger.warning(
                     "There is no checkpoint in %s. Using another member's state, if any.", path_for_user(path)
                 )
@@ -162,6 +162,7 @@ class OutputDirectory:
     def _move_checkpoint_aside(self) -> None:
         path = self._checkpoint_path
         previous = path.with_name(f"{path.name}.previous")
+        deleted = f" An older {previous.name} was deleted." * previous.exists()
         remove_tree(previous)
         path.rename(previous)
         first_step = "stop this run"
@@ -170,10 +171,14 @@ class OutputDirectory:
         elif WORKER_JOB_VARIABLE in environment():
             first_step = "stop the job. Then, on this worker"
         logger.warning(
-            "Not resuming from the checkpoint in %s, which is now named %s. To resume from it instead, %s, "
-            "replace %s with it, and call train(resume_from_checkpoint=True).",
+            "Warning: Starting a new run, and not resuming from the checkpoint in %s, which is now named "
+            "%s.%s To resume instead, %s, delete %s, rename %s to %s, and call "
+            "train(resume_from_checkpoint=True).",
             path_for_user(path),
             previous.name,
+            deleted,
             first_step,
             path_for_user(path),
+            previous.name,
+            path.name,
         )

@@ -90,6 +90,8 @@ def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own
         raise ConfigError(f"No worker can run the job.{_lines(reasons)}{hint}")
     notes = [
         f"{machine} {'can join later' if machine in may_join else 'does not take part'}: {reason}"
+        if not _only_launches(machine, answers[machine])
+        else f"{machine} runs no worker, so it only launches the job."
         for machine, reason in reasons.items()
     ]
     if demand.is_elastic:
@@ -177,6 +179,10 @@ def _rival(status: WorkerStatus, demand: Demand) -> JobStatus | None:
 
 def _may_join_later(answer: WorkerStatus | Absence, demand: Demand) -> bool:
     return _accepts_elastic_job(answer, demand) or (isinstance(answer, Absence) and answer.is_unreachable)
+
+
+def _only_launches(machine: Machine, answer: WorkerStatus | Absence) -> bool:
+    return machine.is_local and isinstance(answer, Absence) and answer.cause is Cause.NO_WORKER
 
 
 def _reason(answer: WorkerStatus | Absence, demand: Demand, own_name: str) -> str:

@@ -179,7 +179,8 @@ class Supervisor:
         if state is JobState.RUNNING:
             return not each.is_offered or each.state not in (None, JobState.PREPARING)
         if state.is_final:
-            others_continue = any(not other.has_ended for other in self.participants if other is not each)
+            others = [other for other in self.participants if other is not each and not other.has_ended]
+            others_continue = any(other.state is not JobState.STOPPING for other in others)
             return others_continue and state is not JobState.FINISHED and not each.was_stopped
         return state is not JobState.STOPPING  # every job stops briefly to store its output
 

@@ -291,7 +291,9 @@ class Job:
                 self._processes.kill()
             case Effect.COLLECT:
                 self._watch_disk()
-                self._context.in_background(self._collect, self._on_collected)
+                self._context.in_background(
+                    self._collect, lambda error: self.post(lifecycle.Collected(error))
+                )
 
     def _find_team(self) -> None:
         if is_in_team(self._context.resources.runtime_dir, self.directory):
@@ -310,11 +312,6 @@ class Job:
 
     def _collect(self) -> None:
         self.record.other_files = self.workspace.collect(has_run=self.record.starts > 0)
-
-    def _on_collected(self, error: str) -> None:
-        if error:
-            self.log.note(error)
-        self.post(lifecycle.Collected(error))
 
     def _start(self) -> None:
         assert self._installation is not None
