@@ -68,8 +68,7 @@ class LaunchSpec:
     ``node_rank`` is -1 if the machine's position is assigned automatically. ``timeout_s`` bounds the
     rendezvous. ``max_nodes`` is None unless the job is elastic. ``nnodes`` is then the minimum, and
     each process that crashes is restarted up to ``max_restarts`` times while its team is running. With
-    ``for_worker``, the output is a worker's log, and the launching machine announces the start and a normal
-    end.
+    ``for_worker``, the output is a worker's log, and the launching machine announces the start and the end.
     """
 
     command: Sequence[str]
@@ -368,7 +367,7 @@ class Launcher:
             for rank, text, share in outcomes:
                 lines.append(f"  rank {rank} on {machine.name}: {text}")
                 wait_shares.append(Straggler(rank, machine.name, share))
-        if not self.spec.for_worker or self._exit_code not in (0, EXIT_INTERRUPTED):
+        if not self.spec.for_worker:
             print_status("\n".join(lines))
         if summary := describe_stragglers(wait_shares):
             print_status(summary)
@@ -413,6 +412,7 @@ class Launcher:
                 print_status(f"The ranks on this machine have exited. Waiting for {machine.name} to finish.")
         if not self._cause:
             self._record_failure(f"{machine.name}: {missing_reason}", 1)
+            print_status(f"The job has failed: {self._cause}")
         first = sum(other.num_ranks for other in self._formed.participants[:node_rank])
         return [(rank, missing_reason, 0.0) for rank in range(first, first + machine.num_ranks)]
 

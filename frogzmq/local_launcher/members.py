@@ -54,6 +54,7 @@ class MemberLauncher:
         self._policy = restarts.RestartPolicy(nproc, max_restarts, default_team)
         self._ranks = RankProcesses(prefix_width=len(str(nproc - 1)), for_worker=for_worker)
         self._for_worker = for_worker
+        self._max_restarts = max_restarts
         self._watched: dict[int, RankProcess] = {}  # by local rank, until the policy knows of the exit
         self._pids: dict[int, set[int]] = {}  # by local rank
         self._queried_at = time.monotonic()
@@ -80,8 +81,9 @@ class MemberLauncher:
                     self._handle(observed)
                 shutdown.escalate()
             ranks.drain(1.0)
+        has_announced_crashes = self._max_restarts and not shutdown.was_signaled
         for each in ranks.all:
-            if each.process.returncode or not self._for_worker:
+            if not self._for_worker or (each.process.returncode and not has_announced_crashes):
                 print_status(f"{self._name(each)}: {each.describe()}.")
         return EXIT_INTERRUPTED if shutdown.was_signaled else signals.exit_status(self._policy.exit_code)
 

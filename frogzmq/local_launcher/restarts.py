@@ -185,7 +185,7 @@ class RestartPolicy:
         if member and member.is_done:
             return [_refusal(rank, "it had finished training")]
         if not rank.survivors:
-            return [_refusal(rank, "no other member of its team is running")]
+            return [_refusal(rank, "the rest of its team has finished or is gone")]
         rank.state, rank.member = State.REJOINING, None
         rank.restarts += 1
         count = f"restart {rank.restarts} of {self._max_restarts}"

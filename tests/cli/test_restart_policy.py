@@ -133,7 +133,7 @@ def test_only_the_latest_team_of_a_script_counts():
     assert machine.observe(B, job="team mine") == [Restart(0)]
     machine.exit(7)
     assert machine.observe(B, job=JOB) == []
-    assert "no other member of its team is running" in machine.log
+    assert "the rest of its team has finished or is gone" in machine.log
 
 
 def test_members_that_crash_together_are_not_restarted():

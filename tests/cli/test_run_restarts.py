@@ -95,7 +95,7 @@ def test_a_member_on_another_machine_counts_as_alive(peers, capfd):
     assert capfd.readouterr().err.count("Restarting it") == 1
     alpha.wait_for(lambda state: not any(row["parties"] for row in state["jobs"]))
     assert run(alpha, "raise SystemExit(3)") == 3
-    assert "no other member of its team is running" in capfd.readouterr().err
+    assert "the rest of its team has finished or is gone" in capfd.readouterr().err
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGKILL")

@@ -130,7 +130,9 @@ pathlib.Path("out", rank).write_text("first")
         script.replace("first", "second") + "sys.exit(7 * int(rank))", encoding="utf-8"
     )
     before = sent_bytes(laptop)
-    assert "exit code 7" in laptop.frogzmq(*arguments, code=7)
+    text = laptop.frogzmq(*arguments, code=7)
+    assert "exit code 7" in text
+    assert len(re.findall(r"Job \S+ failed", text)) == 1
     assert sent_bytes(laptop) - before < 1 << 20
     assert Path("out/1").read_text("utf-8") == "second"
     with Store.of_peer(laptop.runtime_dir) as store:

@@ -27,7 +27,6 @@ from frogzmq.remote.launcher.placement import Demand, QueuePlacement, place_in_q
 from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.shipping import add_contents
 from frogzmq.remote.launcher.sweeps import NUMBER
-from frogzmq.remote.names import join_names
 from frogzmq.remote.sealing import seal_order
 from frogzmq.store.disk import Store
 from frogzmq.text import format_bytes
@@ -83,7 +82,7 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
         records.pin(store, spec.id, spec.digests)
         for note in filter(None, [contents.ignored, *placement.notes]):
             display.say(note)
-        display.say(_describe(specs, contents, placement, shipment.size))
+        display.say(_describe(specs, shipment.size))
         watch = Watch(cluster, _info(cluster, specs[0]), display, is_sweep=plan is not None)
         return _submit(watch, specs, placement, plan, detach=options.detach)
 
@@ -124,7 +123,7 @@ def _info(cluster: Cluster, spec: JobSpec) -> JobStatus:
     return spec.status(me.peer, me.name, JobState.QUEUED, workers=[], arguments=spec.arguments)
 
 
-def _describe(specs: Sequence[JobSpec], contents: Contents, placement: QueuePlacement, size: int) -> str:
+def _describe(specs: Sequence[JobSpec], size: int) -> str:
     spec = specs[0]
     count = f"{len(specs):,} line{'s' * (len(specs) > 1)}"
     subject = f"{count} of sweep {spec.sweep.full_name}" if spec.sweep else f"job {spec.full_name}"
@@ -137,10 +136,9 @@ def _describe(specs: Sequence[JobSpec], contents: Contents, placement: QueuePlac
         else "is not elastic, so a pause makes it fail"
     )
     return (
-        f"Queueing {subject} for {join_names(each.name for each in placement.addressed)}, with "
-        f"{format_bytes(size)} of files. "
-        f"{'Each job' if spec.sweep else 'It'} runs on {machines} worker{'s' * (spec.max_nodes > 1)}. It "
-        f"{kind}."
+        f"Queueing {subject}, with {format_bytes(size)} of files. "
+        f"{'Each job' if spec.sweep else 'It'} runs on {machines} free worker{'s' * (spec.max_nodes > 1)}. "
+        f"It {kind}."
     )
 
 

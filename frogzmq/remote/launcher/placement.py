@@ -89,9 +89,7 @@ def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own
         )
         raise ConfigError(f"No worker can run the job.{_lines(reasons)}{hint}")
     notes = [
-        f"{machine} {'can join later' if machine in may_join else 'does not take part'}: {reason}"
-        if not _only_launches(machine, answers[machine])
-        else f"{machine} runs no worker, so it only launches the job."
+        _note(machine, answers[machine], "can join later" if machine in may_join else "", reason)
         for machine, reason in reasons.items()
     ]
     if demand.is_elastic:
@@ -146,7 +144,7 @@ def place_in_queue(
     keeper = min(keepers, key=lambda machine: (machine.is_local, machine.name))
     addressed = dict.fromkeys([keeper, *workers, *offline, *absent])
     notes = [
-        f"{machine} {'can take jobs later' if machine in offline else 'does not take part'}: {reason}"
+        _note(machine, answers[machine], "can take jobs later" if machine in offline else "", reason)
         for machine, reason in reasons.items()
     ]
     notes += [
@@ -181,8 +179,11 @@ def _may_join_later(answer: WorkerStatus | Absence, demand: Demand) -> bool:
     return _accepts_elastic_job(answer, demand) or (isinstance(answer, Absence) and answer.is_unreachable)
 
 
-def _only_launches(machine: Machine, answer: WorkerStatus | Absence) -> bool:
-    return machine.is_local and isinstance(answer, Absence) and answer.cause is Cause.NO_WORKER
+def _note(machine: Machine, answer: WorkerStatus | Absence, prospect: str, reason: str) -> str:
+    """Explain why a machine is left out. ``prospect`` is empty unless it is expected later."""
+    if machine.is_local and isinstance(answer, Absence) and answer.cause is Cause.NO_WORKER:
+        return f"{machine} runs no worker, so it only launches the job."
+    return f"{machine} {prospect or 'does not take part'}: {reason}"
 
 
 def _reason(answer: WorkerStatus | Absence, demand: Demand, own_name: str) -> str:

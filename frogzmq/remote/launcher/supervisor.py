@@ -193,7 +193,9 @@ class Supervisor:
                     f"machine has launched there, and their results remain on {machine.name}."
                 )
             elif each.status is not None:
-                self._notice(f"Lost contact with {machine.name}: {absence}")
+                can_rejoin = self._is_elastic and absence.cause is Cause.NO_WORKER and not each.has_ended
+                remedy = " To let it rejoin, run `frogzmq worker` there." * can_rejoin
+                self._notice(f"Lost contact with {machine.name}: {absence}{remedy}")
             elif each.is_offered:
                 self._notice(f"{machine.name} has not accepted the job: {absence}")
         each.absence = absence
