@@ -3,7 +3,7 @@
 ::
 
     frogzmq run --nproc-per-node 2 examples/pipeline.py
-    frogzmq run --nnodes 2 --nproc-per-node 1 examples/pipeline.py    # on each of two machines
+    frogzmq run --on all examples/pipeline.py    # one stage on each worker
 
 Each rank builds and trains only its own stage, so the model has as many stages as there are ranks. The last
 rank prints the loss. This is a fixed job, which fails if any rank fails.
