@@ -211,8 +211,11 @@ class Transfer:
             sock.close()
 
 
-def check_recovery(net: Network) -> None:
-    """Check that both ends agree on the open connections after a few heartbeats, and that a new one works."""
+def check_recovery(net: Network, *earlier: Transfer) -> None:
+    """Check that both ends agree on the open connections after a few heartbeats, and that a new one works.
+
+    The ``earlier`` transfers are closed only after that, because some of them may have survived.
+    """
     net.should_drop = lambda: False
     net.heartbeat(ROUNDS)
     one, two = net.streams()
@@ -220,7 +223,8 @@ def check_recovery(net: Network) -> None:
     transfer = Transfer(net)
     transfer.run()
     assert transfer.complete
-    transfer.close()
+    for each in (transfer, *earlier):
+        each.close()
     check_all_closed(net)
 
 
@@ -312,6 +316,4 @@ def test_ends_agree_after_random_loss_link_failures_suspensions_and_restarts(net
         for transfer in transfers:
             transfer.step()
     net.suspended.clear()
-    check_recovery(net)
-    for transfer in transfers:
-        transfer.close()
+    check_recovery(net, *transfers)
