@@ -86,6 +86,13 @@ def test_lines_merge_again_after_one_that_differs():
     assert merge(*lines) == ["[a] [0] pid 1", "[b] [0] pid 2", "[all] x", "[all] y"]
 
 
+def test_a_finished_bar_merges_although_its_position_differs():
+    lines = [f"a {bar(10)}", "a [0] summary", "b [0] summary", f"b {bar(10)}"]
+    assert merge(*lines) == ["[all] summary", f"[all] {bar(10)[4:]}"]
+    lines = ["a [0] summary", f"a {bar(10)}", f"b {bar(10)}", "b [0] summary"]
+    assert merge(*lines) == [f"[all] {bar(10)[4:]}", "[all] summary"]
+
+
 def test_a_line_waits_for_a_limited_time_and_a_later_repetition_is_shown():
     merger = merger_of("a", "b")
     merger.add("a", "[0] out of memory", 0.0)

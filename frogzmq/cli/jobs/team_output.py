@@ -1,7 +1,8 @@
 """Merges what the processes of a job print alike, so that a terminal shows it once. This module does no I/O.
 
 A line waits until all processes have printed it, or for ``HOLD_S``. It is then labeled with those that
-have. No line is dropped, and each process's lines keep their order.
+have. No line is dropped, and each process's lines keep their order. Only a finished progress bar can change
+its position, because it arrives through stderr, in an order that differs between machines.
 """
 
 from __future__ import annotations
@@ -38,6 +39,10 @@ class _Line:
     key: str  # the text without timings
     sources: list[Source]
     due_at: float
+
+    @property
+    def is_bar(self) -> bool:
+        return "%|" in self.text
 
 
 def _parse(machine: str, text: str) -> tuple[Source, str]:
@@ -88,12 +93,16 @@ class OutputMerger:
 
     def take(self, now: float) -> list[str]:
         """Return the lines that have finished waiting. An infinite ``now`` returns all."""
-        count = 0
-        for index, line in enumerate(self._held):
-            if now >= line.due_at or self._is_complete(line.sources):
-                count = index + 1
-        lines = self._displaced + self._held[:count]
-        self._displaced, self._held = [], self._held[count:]
+        ready: list[_Line] = []
+        waiting: list[_Line] = []
+        is_overtaken = False  # by a later line that is ready
+        for line in reversed(self._held):
+            is_ready = now >= line.due_at or self._is_complete(line.sources)
+            if not line.is_bar:
+                is_ready = is_overtaken = is_ready or is_overtaken
+            (ready if is_ready else waiting).append(line)
+        lines = self._displaced + ready[::-1]
+        self._displaced, self._held = [], waiting[::-1]
         return [self._label(line.sources) + line.text for line in lines]
 
     def merge_bars(self, bars: Mapping[str, Iterable[str]]) -> list[str]:
