@@ -1,0 +1,71 @@
+"""Plans for collectives: which machine reduces which bytes, in which order, and where they are sent.
+
+The bytes of a collective are divided in three ways:
+
+* A **part** is the contribution of one machine (order `machine`) or one rank (order `rank`).
+* A **span** is a byte range of a part that is sent as one chunk.
+* A **piece** is a byte range of the *result*. Its *sources* are the part chunks that it is reduced from.
+  Its *reducers* are the machines that compute it, and its *receivers* are the machines that get a copy.
+
+In mode `faithful`, every machine that needs a piece reduces it. In mode `shard`, a single *owner* reduces
+it and sends it to the receivers. A broadcast is treated as a reduction with one source, and an all_gather
+as a reduction with one source per piece, so `core.collectives.op` can execute every kind of collective.
+
+A **host index** (`host` in the code) is a machine's position in `Plan.hosts`. A **descriptor** states what
+was called: the kind of collective, its reduce op, dtype, shape and root. The option `order` selects the
+reduction order.
+
+If the result has a different shape than a contribution, or differs between machines, a `ResultLayout` gives
+the position of each piece. The result of one rank is its *interval*, and a machine's result buffer holds
+the intervals of its ranks back to back.
+"""
+
+from frogzmq.core.plan.build import (
+    LARGE_TENSOR_CHUNKS,
+    PLAN_VERSION,
+    TWO_HOST_LARGE_TENSOR_CHUNKS,
+    is_sharded,
+    make_plan,
+    resolve_mode,
+)
+from frogzmq.core.plan.local import SYNCHRONIZING_KINDS, LocalPlan
+from frogzmq.core.plan.model import COMBINING_KINDS, Machine, Part, Plan, make_hosts
+from frogzmq.core.plan.ring import ring_chunk_nbytes, ring_ranges
+from frogzmq.core.plan.shares import (
+    MIN_TURN_BYTES,
+    TOTAL_SHARES,
+    UNKNOWN_RATE_TURN_BYTES,
+    bottleneck_time,
+    min_turn_bytes,
+    owner_shares,
+    rooted_shares,
+)
+from frogzmq.core.plan.spans import ALIGN, TARGET_TURNS, split_spans
+
+__all__ = [
+    "ALIGN",
+    "COMBINING_KINDS",
+    "LARGE_TENSOR_CHUNKS",
+    "MIN_TURN_BYTES",
+    "PLAN_VERSION",
+    "SYNCHRONIZING_KINDS",
+    "TARGET_TURNS",
+    "TOTAL_SHARES",
+    "TWO_HOST_LARGE_TENSOR_CHUNKS",
+    "UNKNOWN_RATE_TURN_BYTES",
+    "LocalPlan",
+    "Machine",
+    "Part",
+    "Plan",
+    "bottleneck_time",
+    "is_sharded",
+    "make_hosts",
+    "make_plan",
+    "min_turn_bytes",
+    "owner_shares",
+    "resolve_mode",
+    "ring_chunk_nbytes",
+    "ring_ranges",
+    "rooted_shares",
+    "split_spans",
+]

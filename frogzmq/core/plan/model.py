@@ -1,0 +1,246 @@
+"""A plan and the values that it consists of."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
+
+from frogzmq.types import REDUCING, Descriptor, Mode, OpKind, Order, PeerId, ReduceOp, Role
+
+GATHER_KINDS = (OpKind.ALL_GATHER, OpKind.GATHER)
+SCATTER_KINDS = (OpKind.SCATTER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)
+
+
+# Kinds in which each piece combines the same span of every part.
+COMBINING_KINDS = (*REDUCING, OpKind.BARRIER)
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """One machine of a group and its ranks in ascending order."""
+
+    peer: PeerId
+    ranks: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """One unit of contribution. The inputs of `ranks` are reduced on `host` before they are sent."""
+
+    index: int
+    host: int
+    ranks: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Span:
+    """Bytes `start:stop` of a part.
+
+    `owner` is the host index of the machine that reduces the span in mode `shard`, or of the only machine
+    that needs it.
+    """
+
+    index: int
+    start: int
+    stop: int
+    owner: int
+
+
+Spans = tuple[Span, ...]
+
+
+class Piece(NamedTuple):
+    """A piece in a `ResultLayout`: `nbytes` at `offset` in the result buffer of each machine in `hosts`.
+
+    Its source is span `span` of part `part`. If `part` is -1, it is reduced from that span of every part.
+    """
+
+    offset: int
+    nbytes: int
+    part: int
+    span: int
+    hosts: tuple[int, ...]
+
+
+class Interval(NamedTuple):
+    """The result of one rank: bytes `start:stop` of its machine's result buffer.
+
+    It consists of pieces `first_piece:stop_piece`.
+    """
+
+    start: int
+    stop: int
+    first_piece: int
+    stop_piece: int
+
+
+@dataclass(frozen=True)
+class ResultLayout:
+    """The source of each piece and its position in each machine's result buffer."""
+
+    pieces: tuple[Piece, ...]
+    piece_index: tuple[tuple[int, ...], ...]  # Indexed by part, then by span.
+    intervals: dict[int, Interval]  # By rank. Ranks that receive no data have no entry.
+    result_bytes: tuple[int, ...]  # The size of each machine's result buffer, by host index.
+
+
+@dataclass(frozen=True)
+class Plan:
+    """Everything that the machines of a group must agree on to run one operation.
+
+    Machines are identified by their index in `hosts`.
+    """
+
+    descriptor: Descriptor
+    hosts: tuple[Machine, ...]
+    mode: Mode  # `FAITHFUL` or `SHARD`. `AUTO` has already been resolved.
+    order: Order
+    parts: tuple[Part, ...]
+    part_spans: tuple[Spans, ...]  # The spans of each part.
+    layout: ResultLayout | None = None
+    """None if the result is the same on every machine and has the shape and spans of a contribution."""
+    ring_chunks: tuple[int, ...] = ()
+    """For order `gloo`, the ring chunk that contains each span. It determines which rank is reduced first."""
+
+    @cached_property
+    def size(self) -> int:
+        return sum(len(host.ranks) for host in self.hosts)
+
+    @cached_property
+    def divide_by(self) -> int:
+        """The divisor applied to the sum for `ReduceOp.AVG`, or 0 if there is no division."""
+        return self.size if self.descriptor.reduce == ReduceOp.AVG else 0
+
+    @cached_property
+    def spans(self) -> Spans:
+        """The spans of the first part. Without a `layout`, all parts have the same spans."""
+        return self.part_spans[0]
+
+    @cached_property
+    def part_nbytes(self) -> tuple[int, ...]:
+        return tuple(self.descriptor.input_bytes(part.ranks[0], self.size) for part in self.parts)
+
+    @cached_property
+    def fan_in(self) -> int:
+        """The number of part chunks that each piece is reduced from."""
+        return len(self.parts) if self.descriptor.kind in COMBINING_KINDS else 1
+
+    @cached_property
+    def num_pieces(self) -> int:
+        """The total number of pieces across all results. There is at least one, which may be empty."""
+        return len(self.layout.pieces) if self.layout is not None else len(self.spans)
+
+    @cached_property
+    def root_host(self) -> int:
+        """The host index of the root rank, or -1 if the operation has no root."""
+        root = self.descriptor.root
+        return next((i for i, host in enumerate(self.hosts) if root in host.ranks), -1)
+
+    @cached_property
+    def incoming_bytes(self) -> tuple[int, ...]:
+        """For each machine, the total size in bytes of the part chunks it receives from other machines."""
+        totals = [0] * len(self.hosts)
+        remote_parts = [sum(part.host != host for part in self.parts) for host in range(len(self.hosts))]
+        for piece in range(self.num_pieces):
+            start, stop = self.bounds(piece)
+            for host in self.reducers(piece):
+                remote_sources = remote_parts[host]
+                if self.fan_in != len(self.parts):
+                    remote_sources = int(self.parts[self.sources(piece)[0][0]].host != host)
+                totals[host] += (stop - start) * remote_sources
+        return tuple(totals)
+
+    def result_nbytes(self, host: int) -> int:
+        return self.layout.result_bytes[host] if self.layout is not None else self.descriptor.nbytes
+
+    def interval(self, rank: int) -> Interval | None:
+        """Return the location of a rank's result, or None if the rank receives no data."""
+        if self.layout is not None:
+            return self.layout.intervals.get(rank)
+        if self.descriptor.output_bytes(rank, self.size) < 0:
+            return None
+        return Interval(0, self.descriptor.nbytes, 0, self.num_pieces)
+
+    def piece_of(self, part: int, span: int) -> int:
+        """Return the index of the piece that a part chunk is a source of."""
+        return self.layout.piece_index[part][span] if self.layout is not None else span
+
+    def bounds(self, piece: int) -> tuple[int, int]:
+        """Return a piece's (start, stop) byte offsets in the result buffer of each machine that needs it."""
+        if self.layout is not None:
+            row = self.layout.pieces[piece]
+            return row.offset, row.offset + row.nbytes
+        return self.spans[piece].start, self.spans[piece].stop
+
+    def chunk_bounds(self, role: int, part: int, index: int) -> tuple[int, int]:
+        """Return a chunk's (start, stop) offsets in its part or the result, or (0, -1) if it is invalid."""
+        if role != Role.PART:
+            return self.bounds(index) if 0 <= index < self.num_pieces else (0, -1)
+        if 0 <= part < len(self.part_spans) and 0 <= index < len(self.part_spans[part]):
+            span = self.part_spans[part][index]
+            return span.start, span.stop
+        return 0, -1
+
+    def sources(self, piece: int) -> list[tuple[int, int]]:
+        """Return the sources of a piece as (part, span) pairs, in reduction order."""
+        span = piece
+        if self.layout is not None:
+            row = self.layout.pieces[piece]
+            if row.part >= 0:
+                return [(row.part, row.span)]
+            span = row.span
+        if self.ring_chunks:
+            first = self.ring_chunks[span] - 1
+            world_size = len(self.parts)
+            return [((first - step) % world_size, span) for step in range(world_size)]
+        return [(part.index, span) for part in self.parts]
+
+    def needs_result(self, host: int) -> bool:
+        """Return whether a machine needs the result. In a reduce or gather, only the root's machine does."""
+        return self.descriptor.kind not in (OpKind.REDUCE, OpKind.GATHER) or host == self.root_host
+
+    def reducers(self, piece: int) -> tuple[int, ...]:
+        """Return the machines that compute a piece from its sources."""
+        if self.layout is not None:
+            return self.layout.pieces[piece].hosts
+        kind = self.descriptor.kind
+        if self.mode == Mode.SHARD:
+            owner = self.spans[piece].owner
+            if kind == OpKind.BROADCAST and owner != self.root_host:
+                return (owner, self.root_host)
+            return (owner,)
+        if kind == OpKind.REDUCE:
+            return (self.root_host,)
+        return tuple(range(len(self.hosts)))
+
+    def receivers(self, piece: int) -> tuple[int, ...]:
+        """Return the machines that get a piece from its owner instead of computing it."""
+        if self.mode != Mode.SHARD or self.layout is not None:
+            return ()
+        reducers = self.reducers(piece)
+        return tuple(h for h in range(len(self.hosts)) if h not in reducers and self.needs_result(h))
+
+    def sender(self, piece: int) -> int:
+        """Return the machine that sends a reduced piece to its receivers."""
+        return self.spans[piece].owner
+
+    def part_targets(self, part: int, span: int) -> tuple[int, ...]:
+        """Return the other machines that a part chunk is sent to."""
+        origin = self.parts[part].host
+        return tuple(h for h in self.reducers(self.piece_of(part, span)) if h != origin)
+
+    def expects_chunk(self, host: int, role: int, part: int, index: int) -> bool:
+        """Return whether a machine needs a chunk according to the plan, regardless of the sender."""
+        if role == Role.RESULT:
+            return index < self.num_pieces and host in self.receivers(index)
+        known = part < len(self.parts) and index < len(self.part_spans[part])
+        return known and host in self.reducers(self.piece_of(part, index))
+
+
+def make_hosts(peer_of_rank: dict[int, PeerId]) -> tuple[Machine, ...]:
+    """Group ranks by machine. Machines are ordered by their lowest rank."""
+    ranks: dict[PeerId, list[int]] = {}
+    for rank in sorted(peer_of_rank):
+        ranks.setdefault(peer_of_rank[rank], []).append(rank)
+    return tuple(Machine(peer, tuple(peer_ranks)) for peer, peer_ranks in ranks.items())
