@@ -188,10 +188,10 @@ class Descriptor:
             fields.append(list(self.segment))
         return json.dumps(fields, separators=(",", ":")).encode()
 
-    def digest(self, seq: int) -> Digest:
-        """Hash the descriptor together with the operation's sequence number."""
+    def digest(self, seq: int, history: bytes = b"") -> Digest:
+        """Hash the descriptor together with the operation's sequence number, and any ``history``."""
         hasher = _HASHER.copy()
-        hasher.update(seq.to_bytes(8, "little") + self.encoded)
+        hasher.update(seq.to_bytes(8, "little") + self.encoded + history)
         return Digest(hasher.digest())
 
     def block_sizes(self, rank: int, world: int) -> list[int]:

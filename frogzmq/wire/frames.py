@@ -98,9 +98,9 @@ class ChunkHeader(NamedTuple):
     port and its receiver will not forward it. The AES-GCM tag then verifies the payload.
     """
     descriptor: bytes
-    """The first 8 bytes of the descriptor's digest, so that mismatched operations are detected at the first
-    chunk. For a point-to-point message: the tag (u32) and the first 4 bytes of the BLAKE3 digest of the
-    dtype's name.
+    """The operation's tag, so that mismatched operations are detected at the first chunk: 8 bytes of a digest
+    of its number, its descriptor, and the tag of the last operation with a root. For a point-to-point message:
+    its tag (u32) and the first 4 bytes of the BLAKE3 digest of the dtype's name.
     """
     done: int  #: All operations of the group below this number are complete on the sender's machine.
 

@@ -6,6 +6,7 @@ import math
 from collections import deque
 from collections.abc import Iterable
 
+from frogzmq.core.collectives.call_log import Call, CallLog
 from frogzmq.core.collectives.bandwidth import BandwidthMessage, GroupPlans
 from frogzmq.core.collectives.forming import GroupFormation
 from frogzmq.core.collectives.op import ChunkKey, Op
@@ -64,6 +65,8 @@ A batch is closed when more than this many operations are open, or during the ne
 """
 MAX_RECENT_OPS = 8
 """The number of closed operations for which `peek` shows the arrival order of the contributions."""
+MAX_COMPARED_CALLS = 8
+"""If two machines' tags differ, they compare this many earlier calls to name the one that differed."""
 
 RESULT_PART = -1
 """The key in `Op.holders` that stands for the result pieces instead of a part."""
@@ -140,6 +143,7 @@ class Group(GroupState):
         self.messages = GroupMessages(self, flow_control, self._fail_from_next_op)
         self.receipts = ReceiptLog(self) if join.options.keeps_receipts else None
         self.plans = GroupPlans(self)
+        self.call_log = CallLog()
         self.stragglers = StragglerTracker()
         self.left_at = 0.0
         """The time at which the last local rank left, if other machines still needed the group's data."""
@@ -187,6 +191,8 @@ class Group(GroupState):
         if self.first_failure is not None and seq >= self.first_failure.seq:
             self._reject_post(event, out)
             return
+        if descriptor.root >= 0:
+            self.call_log.record(seq, rank, descriptor)
         if seq >= self.plans.hold_from and self.plans.must_hold(seq, descriptor):
             self.deferred_events.append(event)
             return
@@ -204,19 +210,17 @@ class Group(GroupState):
                 )
                 self.fail(seq, "Mismatch", text, now, out)
                 return
-            op.open(descriptor, local_plan, out)
+            op.open(descriptor, local_plan, self.call_log.tag(seq, descriptor), out)
             self.defer_close = self.defer_close and local_plan.can_defer_close and self.receipts is None
         elif op.descriptor is not descriptor and op.descriptor != descriptor:
             self._fail_mismatch(seq, next(iter(op.posted)), op.descriptor, rank, descriptor, now, out)
             return
         op.throttle = len(self.ops) > MAX_OPEN_WINDOWS * self.settings.window
         op.post(rank, event.ready_bytes, now, out, event.digest)
-        if op.early_tags:
-            early_tags = op.early_tags
-            op.early_tags = {}
-            for host, tag in early_tags.items():
-                if tag != op.tag:
-                    self._send_descriptor(op, host, out)
+        while op.early_tags:
+            host, tag = op.early_tags.popitem()
+            if tag != op.tag:
+                self._check_tag(seq, tag, host, out)
         self.update_op(op, now, out)
 
     def _reject_post(self, event: RankPosted, out: list[Effect]) -> None:
@@ -343,6 +347,8 @@ class Group(GroupState):
         if host is None:
             return
         if not event.accepted and not self.accepts(peer, header):
+            if header.role != Role.MESSAGE:
+                self._check_tag(header.seq, header.descriptor, host, out)
             self.update_host_watermark(host, header.done, out)
             return
         if header.role == Role.MESSAGE:
@@ -353,7 +359,7 @@ class Group(GroupState):
             return
         op = self.ops.get(header.seq)
         if op is not None and op.plan is not None and header.descriptor != op.tag:
-            self._send_descriptor(op, host, out)
+            self._check_tag(op.seq, header.descriptor, host, out)
             return
         # When closing is deferred, only record the sender's watermark (`done`) and close nothing yet.
         if self.defer_close and len(self.ops) <= MAX_DEFERRED_CLOSES and header.done < FINAL_WATERMARK:
@@ -626,22 +632,19 @@ class Group(GroupState):
         self.stats.repairs_asked += len(keys)
         peer = self.hosts[host].peer
         self.flow_control.send_credit(peer, out)
-        out.append(Send(peer, Want(gid=self.gid_hex, seq=op.seq, items=keys[:256], arrived=arrived)))
+        want = Want(gid=self.gid_hex, seq=op.seq, items=keys[:256], arrived=arrived, tag=op.tag.hex())
+        out.append(Send(peer, want))
 
     def on_want(self, host: int, message: Want, now: float, out: list[Effect]) -> None:
         """Retransmit the requested chunks that are available, and report local ranks that are late."""
+        # If both machines only wait, as in a gather with different roots, no chunk would reveal a mismatch.
+        self._check_tag(message.seq, bytes.fromhex(message.tag), host, out)
         op = self.ops.get(message.seq)
         peer = self.hosts[host].peer
         if op is not None:
             if not message.arrived and any(op.has_chunk(item) for item in message.items):
                 self.record_repair_request(host, op.seq, now)
-            plan = op.plan
             in_flight = False
-            if plan is not None and any(not plan.expects_chunk(host, *item) for item in message.items):
-                # The plan does not send that chunk to the requester, so the requester called a different
-                # operation. If both machines only wait, as in a gather with different roots, no chunk would
-                # ever reveal the mismatch.
-                self._send_descriptor(op, host, out)
             for key in message.items:
                 if key[0] not in (Role.PART, Role.RESULT):
                     continue
@@ -884,29 +887,49 @@ class Group(GroupState):
             )
         self.fail(message.seq, message.code, text, now, out, notify_peers=False, loss=loss)
 
-    def _send_descriptor(self, op: Op, host: int, out: list[Effect]) -> None:
-        """Send this machine's descriptor to a machine that called a different operation with the same number.
+    def _local_call(self, seq: int) -> Call | None:
+        """Return the local call of an open operation, or of a recent one with a root."""
+        op = self.ops.get(seq)
+        if op is None or op.descriptor is None or not op.posted:
+            return self.call_log.find(seq)
+        return Call(seq, next(iter(op.posted)), op.descriptor, op.tag)
+
+    def _check_tag(self, seq: int, tag: bytes, host: int, out: list[Effect]) -> None:
+        """Send this machine's descriptors to a machine whose tag for an operation differs from the local one.
 
         Either machine may consider the operation complete, for example as the source of a broadcast. The
         operation stays open until it fails, and chunks of later operations are declined.
         """
-        if op.descriptor is None or not op.posted:
+        call = self._local_call(seq)
+        if call is None or call.tag == tag:
             return
-        self.mismatched_seq = min(self.mismatched_seq, op.seq)
-        rank = next(iter(op.posted))
-        text = op.descriptor.encoded.decode()
-        message = OpDescriptor(gid=self.gid_hex, seq=op.seq, rank=rank, descriptor=text)
-        out.append(Send(self.hosts[host].peer, message))
+        self.mismatched_seq = min(self.mismatched_seq, seq)
+        earlier = [logged for logged in self.call_log.calls if logged.seq < seq]
+        for sent in (*earlier[-MAX_COMPARED_CALLS:], call):
+            text = sent.descriptor.encoded.decode()
+            message = OpDescriptor(
+                gid=self.gid_hex, seq=sent.seq, rank=sent.rank, descriptor=text, tag=sent.tag.hex()
+            )
+            out.append(Send(self.hosts[host].peer, message))
 
     def on_descriptor(self, host: int, message: OpDescriptor, now: float, out: list[Effect]) -> None:
-        """Fail the group if another machine's descriptor for an operation differs from the local one."""
+        """Fail the group if another machine's call of an operation differs from the local one."""
         if message.rank not in self.hosts[host].ranks:
             return
         remote_descriptor = decode_descriptor(message.descriptor.encode())
-        op = self.ops.get(message.seq)
-        if op is not None and op.descriptor is not None and op.descriptor != remote_descriptor and op.posted:
-            rank = next(iter(op.posted))
-            self._fail_mismatch(message.seq, rank, op.descriptor, message.rank, remote_descriptor, now, out)
+        call = self._local_call(message.seq)
+        if call is None:
+            return
+        if call.descriptor != remote_descriptor:
+            self._fail_mismatch(
+                call.seq, call.rank, call.descriptor, message.rank, remote_descriptor, now, out
+            )
+        elif call.tag.hex() != message.tag:
+            text = (
+                f"Ranks {call.rank} and {message.rank} disagree on a broadcast, reduce, gather or scatter before "
+                f"operation {call.seq} of group {self.name!r}. All ranks must call it with the same root."
+            )
+            self.fail(call.seq, "Mismatch", text, now, out)
 
     def _fail_mismatch(
         self,

@@ -94,7 +94,7 @@ class Op:
         self.plan: Plan | None = None
         self.descriptor: Descriptor | None = None
         self.tag = b""
-        """The first 8 bytes of the descriptor's digest. Chunks carry it, which reveals mismatched calls."""
+        """The result of `CallLog.tag`. Chunks carry it, which reveals mismatched calls."""
         self.posted: dict[int, float] = {}
         """Maps each local rank that has called the operation to its delay in seconds after `opened_at`."""
         self.ready_bytes: dict[int, int] = {}
@@ -139,12 +139,12 @@ class Op:
         self.holders: dict[int, set[int]] = {}
         """For each part, the machines that announced that they hold its chunks. Key -1 is the result."""
 
-    def open(self, descriptor: Descriptor, local_plan: LocalPlan, out: list[Effect]) -> None:
+    def open(self, descriptor: Descriptor, local_plan: LocalPlan, tag: bytes, out: list[Effect]) -> None:
         """Set the plan when the first local rank calls the operation, and process chunks that came early."""
         self.descriptor = descriptor
         self.local_plan = local_plan
         self.plan = local_plan.plan
-        self.tag = descriptor.digest(self.seq)[:8]
+        self.tag = tag
         self.local_chunks_left = local_plan.num_local_chunks
         self.pieces_left = local_plan.num_local_pieces
         self.unconfirmed_parts = local_plan.parts_to_confirm

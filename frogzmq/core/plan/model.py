@@ -230,13 +230,6 @@ class Plan:
         origin = self.parts[part].host
         return tuple(h for h in self.reducers(self.piece_of(part, span)) if h != origin)
 
-    def expects_chunk(self, host: int, role: int, part: int, index: int) -> bool:
-        """Return whether a machine needs a chunk according to the plan, regardless of the sender."""
-        if role == Role.RESULT:
-            return index < self.num_pieces and host in self.receivers(index)
-        known = part < len(self.parts) and index < len(self.part_spans[part])
-        return known and host in self.reducers(self.piece_of(part, index))
-
 
 def make_hosts(peer_of_rank: dict[int, PeerId]) -> tuple[Machine, ...]:
     """Group ranks by machine. Machines are ordered by their lowest rank."""

@@ -34,16 +34,18 @@ from frogzmq.wire.messages.base import (
 from frogzmq.wire.messages.groups import GroupControl, OpControl
 
 RoleNumber = Annotated[int, Field(ge=0, le=int(Role.MESSAGE))]
+MaybeTag = Annotated[str, Field(pattern=r"^([0-9a-f]{16})?$")]  #: An operation's tag, or empty.
 
 
 class OpDescriptor(OpControl, kind=10):
     """The descriptor with which ``rank`` called operation ``seq``.
 
-    Sent when a chunk from another machine has a different descriptor digest.
+    Sent when a chunk or request from another machine has a different tag.
     """
 
     rank: Rank
     descriptor: Annotated[str, Field(max_length=limits.DESCRIPTOR_BYTES, pattern=r"^[ -~]*$")]
+    tag: MaybeTag = ""  #: The tag of the operation's chunks on the sender's machine.
 
 
 class Manifest(OpControl, kind=11):
@@ -63,6 +65,7 @@ class Want(OpControl, kind=12):
     items: Annotated[list[tuple[RoleNumber, Rank, U32]], Field(max_length=limits.WANT_ITEMS)]
     """``(role, part, index)`` of each chunk."""
     arrived: bool = False  #: The chunks arrived but were unusable, so they must be sent again.
+    tag: MaybeTag = ""  #: The tag that the sender expects the chunks to have.
 
 
 class ChunksInFlight(OpControl, kind=25):
