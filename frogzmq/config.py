@@ -311,12 +311,16 @@ class PeerConfig(BaseModel):
     """TCP port for receiving tensors from the same LAN with less CPU overhead. If it is blocked, tensors use
     `port` instead. Defaults to 29649, or a free port if that one is taken. `0` picks any free port."""
     uplink: Rate = 0.0
-    """Upload bandwidth of this machine. It is an estimate and not a limit. It controls compression and the
-    initial pacing rate, and a machine with a slow link gets a smaller share of each reduction. By default it
-    is measured while tensors are sent. Short transfers, such as the gradients of a small model, are not
-    enough to measure it, so set it if you know it."""
+    """Upload bandwidth of this machine, or of the whole link if its site shares one. It is an estimate and
+    not a limit. It controls compression and the initial pacing rate, and a machine with a slow link gets a
+    smaller share of each reduction. By default it is measured while tensors are sent. Short transfers, such
+    as the gradients of a small model, are not enough to measure it, so set it if you know it."""
     downlink: Rate = 0.0
     """Download bandwidth of this machine. It is not measured, and can be set with or without `uplink`."""
+    site: Annotated[str, Field(max_length=64), BeforeValidator(as_lowercase)] = ""
+    """Name of this machine's [site](networking.md#sites): a fast network behind a shared uplink. Machines
+    with the same name form one site, which no other machine joins. By default, sites are found by
+    measurement."""
     congestion: Annotated[Literal["auto", "system"], BeforeValidator(as_lowercase)] = "auto"
     """TCP congestion control. With `auto`, lossy connections use BBR and LAN connections use CUBIC, if the
     kernel allows it. With `system`, all connections use the system default."""

@@ -91,6 +91,13 @@ class DType:
     # "float", "half" (2-byte float), "quarter" (1-byte float), "int", "bool", "complex" or "opaque"
     kind: str
 
+    @property
+    def widening(self) -> int:
+        """How many times larger an element is during a reduction, which uses at least float32 for floats."""
+        if self.kind == "quarter":
+            return 4
+        return 2 if self.kind == "half" or self.name == "complex32" else 1
+
 
 _ALL_DTYPES = (
     DType("float32", 4, "float32", "float"),

@@ -99,7 +99,10 @@ class OpenOp:
 
 @dataclass(slots=True)
 class ReducePart:
-    """Hash one span of a local part, after reducing it across the part's ranks if there are several."""
+    """Hash one span of a local part, after reducing it across the part's ranks if there are several.
+
+    If `part` is the number of a prefix, the span is folded from that prefix's inputs.
+    """
 
     gid: GroupId
     seq: int

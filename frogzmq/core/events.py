@@ -382,6 +382,11 @@ class UplinkSample:
     pacer_limited: bool = False  # This peer's own pacing limited the rate, so the uplink may be faster.
 
 
+@dataclass(slots=True)
+class DistanceMeasured:
+    """A probe of the `SiteFinder` has ended, so this machine's neighbors may have changed."""
+
+
 # The peer table emits these two as effects, and the other components of the core consume them as events.
 @dataclass(slots=True)
 class PeerUp:
@@ -418,6 +423,7 @@ Event: TypeAlias = (
     | PieceReduced
     | ResultHashed
     | UplinkSample
+    | DistanceMeasured
     | PeerUp
     | PeerDown
     | MessageEvent

@@ -11,6 +11,7 @@ from frogzmq.core.collectives.bandwidth import BandwidthMessage
 from frogzmq.core.collectives.group import Group
 from frogzmq.core.collectives.groups import GroupRegistry
 from frogzmq.core.collectives.status import explain, group_snapshot
+from frogzmq.core.connections.contact import BandwidthEstimate
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import CloseOp, Effect, Fail, Fault, ReducePiece, Send, SendChunk
@@ -102,6 +103,8 @@ class PeerCore:
             self.id, settings, self.stats, self.peers, self.flow_control, self._add_peer
         )
         self.groups = self._groups.groups
+        self.site_finder = self._groups.site_finder
+        self.site_peers = self._groups.site_peers
         self.membership = Membership(me, self.peers, rng, self._dispatch_peer_effects)
         self.jobs = Jobs(
             me,
@@ -127,6 +130,7 @@ class PeerCore:
             **self.exchange.events,
             events.RankJoined: self._groups.on_rank_joined,
             events.UplinkSample: self._groups.on_uplink_sample,
+            events.DistanceMeasured: self._groups.on_distance_measured,
             events.ChunkReceived: self._on_chunk,
             events.ChunkRejected: self._on_chunk_rejected,
             events.Received: self._on_message,
@@ -452,6 +456,10 @@ class PeerCore:
     def measured_uplink(self) -> float:
         """The measured upload bandwidth in bits per second, or 0 if it is unknown."""
         return self._groups.uplink.rate
+
+    def forget_uplink(self) -> None:
+        """Discard the measured bandwidth, because the next measurements will cover other connections."""
+        self._groups.uplink = BandwidthEstimate()
 
     def measured_identity(self) -> Identity:
         """Return this peer's identity with the measured uplink filled in, unless bandwidth is configured.

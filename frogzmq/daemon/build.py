@@ -121,7 +121,7 @@ class Peer:
         tasks: list[PeriodicTask] = [
             hosts,
             addresses,
-            PathCheck(driver, transport, ranks),
+            PathCheck(network, ranks),
             CallServer(network, ranks),
             BlackHoleDetector(network),
             transport.relay,
@@ -334,6 +334,7 @@ def _build_identity(
         version=__version__,
         uplink=config.uplink,
         downlink=config.downlink,
+        site=config.site,
         bulk_port=transport.aes_port.port,
         sealed=transport.settings.aes_chunks,
         clear=transport.settings.plaintext_chunks,

@@ -289,7 +289,7 @@ class Driver:
         except LookupError:  # The operation failed earlier in the same list of effects.
             self.core.stats.drops += 1
         else:
-            dtype = None if op is None else op.local_plan.plan.descriptor.dtype
+            dtype = None if op is None else op.local_plan.plan.chunk_dtype(header.role, header.part)
             self.network.send_chunk(effect.peer, header, payload, dtype)
 
     # ----------------------------------------------------------------------- ops
@@ -311,13 +311,13 @@ class Driver:
     def _reduce_part(self, effect: effects.ReducePart) -> None:
         op = self.ops.get((effect.gid, effect.seq))
         if op is not None:
-            span = op.local_plan.plan.part_spans[effect.part][effect.span]
-            targets = op.local_plan.targets[effect.part][effect.span]
-            hashed = self.records_digests or self._needs_digest(
-                op, Role.PART, targets, span.stop - span.start
-            )
-            num_ranks = len(op.local_plan.plan.parts[effect.part].ranks)
-            size = (span.stop - span.start) * num_ranks if hashed or num_ranks > 1 else 0
+            plan = op.local_plan.plan
+            start, stop = plan.chunk_bounds(Role.PART, effect.part, effect.span)
+            targets = op.local_plan.targets[effect.part, effect.span]
+            hashed = self.records_digests or self._needs_digest(op, Role.PART, targets, stop - start)
+            fold = plan.fold_of(effect.part, effect.span)
+            num_inputs = len(plan.parts[effect.part].ranks if fold is None else fold.inputs)
+            size = (stop - start) * num_inputs if hashed or num_inputs > 1 else 0
             task = partial(self.plane.reduce_part, effect.gid, effect.seq, effect.part, effect.span, hashed)
             self._run_task(size, effect.seq, task, self._on_reduced, effect)
 

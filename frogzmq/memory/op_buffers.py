@@ -23,7 +23,7 @@ from frogzmq.memory.arena import Arena
 from frogzmq.memory.client import BYTE, Bytes
 from frogzmq.platform.shared_memory import available_memory
 from frogzmq.reduce.gloo import reduce_ring
-from frogzmq.reduce.kernels import reduce_into, small_kernel
+from frogzmq.reduce.kernels import reduce_into, reduce_narrow, small_kernel
 from frogzmq.types import REDUCING, Digest, GroupId, ReduceOp, Role, dtype_of
 from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.limits import INLINE_BYTES, RESULT_EXTENTS
@@ -115,7 +115,7 @@ class OpBuffers:
         self.early: dict[ChunkKey, Bytes] = {}
         self.early_bytes = 0
         self.chunks: dict[tuple[int, int], Bytes] = {}
-        """Maps (part, span) to the bytes received from another machine."""
+        """Maps (part, span) to the bytes received from another machine, or to a prefix produced here."""
         self.local_parts: dict[int, Bytes] = {}
         """Maps each of this machine's parts to the buffer that holds it, or in which it is being reduced."""
         self.result: Bytes | None = None
@@ -189,8 +189,14 @@ class OpBuffers:
 
     # -------------------------------------------------------------- arithmetic
     def reduce_part(self, part: int, span: int) -> Bytes:
-        """Reduce one span of the local ranks' inputs into this machine's part, and return that span."""
+        """Reduce one span of the local ranks' inputs into this machine's part, and return that span.
+
+        If ``part`` is the number of a prefix, its span is folded from that prefix's inputs instead.
+        """
         plan = self.plan
+        fold = plan.fold_of(part, span)
+        if fold is not None:
+            return self._fold(part, span, [(source, span) for source in fold.inputs])
         start = plan.part_spans[part][span].start
         stop = plan.part_spans[part][span].stop
         out = self.local_parts[part][start:stop]
@@ -204,6 +210,34 @@ class OpBuffers:
         self.ready_chunks.add((Role.PART, part, span))
         return out
 
+    def _fold(self, prefix: int, span: int, sources: list[tuple[int, int]]) -> Bytes:
+        start, stop = self.plan.chunk_bounds(Role.PART, prefix, span)
+        out = np.empty(stop - start, np.uint8)
+        self._reduce_sources(out, sources, to_prefix=True)
+        self.chunks[prefix, span] = out
+        for source in sources:  # No other machine needs the inputs of a prefix.
+            self.chunks.pop(source, None)
+        return out
+
+    def _reduce_sources(self, out: Bytes, sources: list[tuple[int, int]], *, to_prefix: bool) -> None:
+        """Reduce part chunks, of which the first may be a prefix, to a piece or to another prefix."""
+        plan = self.plan
+        inputs = self._inputs(sources)
+        from_prefix = sources[0][0] >= len(plan.parts)
+        if not from_prefix and not to_prefix:
+            reduce_sources(plan, out, inputs)
+            return
+        dtype = dtype_of(plan.descriptor.dtype)
+        reduce = plan.descriptor.reduce
+        divide_by = 0 if to_prefix else plan.divide_by
+        if plan.prefix_factor == 1:
+            reduce_into(out, inputs, dtype, reduce, divide_by)
+        else:
+            with np.errstate(all="ignore"):
+                reduce_narrow(
+                    out, inputs, dtype, reduce, divide_by, from_prefix=from_prefix, to_prefix=to_prefix
+                )
+
     def reduce(self, piece: int, hashed: bool) -> Digest | None:
         """Reduce the sources of a piece into the result. Return the piece's digest if ``hashed``."""
         plan = self.plan
@@ -215,7 +249,7 @@ class OpBuffers:
         sources = local.first_piece_sources if plan.num_pieces == 1 else plan.sources(piece)
         if (
             reduces
-            and plan.num_pieces == 1
+            and local.single_piece
             and self.result is not None
             and local.max_result_bytes <= INLINE_BYTES
         ):
@@ -228,7 +262,7 @@ class OpBuffers:
             else:
                 out = self.result[start:stop]
             if reduces:
-                reduce_sources(plan, out, self._inputs(sources))
+                self._reduce_sources(out, sources, to_prefix=False)
             elif not local.in_place and stop > start:
                 np.copyto(out, self._source(*sources[0]))
                 if sources[0] in self.chunks:
@@ -285,9 +319,7 @@ class OpBuffers:
         if role == Role.RESULT:
             return (Role.RESULT, 0, index) in self.ready_chunks
         plan = self.plan
-        if not (0 <= part < len(plan.parts) and 0 <= index < len(plan.part_spans[part])):
-            return False
-        if part in self.local_parts:
+        if part in self.local_parts and 0 <= index < len(plan.part_spans[part]):
             return len(plan.parts[part].ranks) == 1 or (Role.PART, part, index) in self.ready_chunks
         return (part, index) in self.chunks
 
@@ -305,7 +337,7 @@ class OpBuffers:
                 f"{'has no such chunk' if stop < 0 else f'expects {stop - start} bytes'}."
             )
         if role == Role.PART:
-            if plan.parts[part].host != local.my_host:
+            if plan.origin(role, part, index) != local.my_host:
                 self.chunks.setdefault((part, index), data)
         elif (Role.RESULT, 0, index) not in self.ready_chunks:
             if local.in_place and plan.descriptor.kind not in REDUCING:

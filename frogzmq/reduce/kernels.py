@@ -151,7 +151,8 @@ def canonicalize_nans(values: Array) -> None:
 U16 = NDArray[np.uint16]
 F32 = NDArray[np.float32]
 
-# Elements processed at a time. This is enough to amortize the overhead of a numpy call.
+# Elements processed at a time. This is enough to amortize the overhead of a numpy call. It determines the
+# order of the elements in a bfloat16 prefix, so it is part of the protocol.
 BLOCK_ELEMENTS = 1 << 16
 
 # This constant is an array because numpy's minimum and maximum are four times slower with a scalar operand.
@@ -401,12 +402,24 @@ NARROW_DTYPES: dict[str, tuple[Any, Convert, Convert]] = {
 
 
 def reduce_narrow(
-    out: Bytes, inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, divide_by: int
+    out: Bytes,
+    inputs: Sequence[Bytes],
+    dtype: DType,
+    reduce: ReduceOp,
+    divide_by: int,
+    *,
+    from_prefix: bool = False,
+    to_prefix: bool = False,
 ) -> None:
-    """Reduce a dtype narrower than float32, block by block, accumulating in float32."""
+    """Reduce a dtype narrower than float32, block by block, accumulating in float32.
+
+    A *prefix* is the float32 accumulator of an unfinished reduction, with each block in its widened order.
+    With ``from_prefix``, the first input is one. With ``to_prefix``, ``out`` receives one.
+    """
     storage_type, widen, narrow = NARROW_DTYPES[dtype.name]
-    target = out.view(storage_type)
-    xs = [x.view(storage_type) for x in inputs]
+    target = out.view(np.float32 if to_prefix else storage_type)
+    first = inputs[0].view(np.float32 if from_prefix else storage_type)
+    others = [x.view(storage_type) for x in inputs[1:]]
     is_complex_product = dtype.kind == "complex" and reduce == ReduceOp.PRODUCT
     combine = complex_multiply if is_complex_product else combine_for(reduce)
     size = min(BLOCK_ELEMENTS, target.size)
@@ -416,15 +429,19 @@ def reduce_narrow(
     for start in range(0, target.size, BLOCK_ELEMENTS):
         block = slice(start, start + BLOCK_ELEMENTS)
         dest = target[block]
-        left = acc[: dest.size]
+        left = dest if to_prefix else acc[: dest.size]
         right = operand[: dest.size]
-        widen(xs[0][block], left, scratch)
-        for x in xs[1:]:
+        if from_prefix:
+            np.copyto(left, first[block])
+        else:
+            widen(first[block], left, scratch)
+        for x in others:
             widen(x[block], right, scratch)
             combine(left, right, left)
         if divide_by:
             divide(left, divide_by, left)
-        narrow(left, dest, scratch)
+        if not to_prefix:
+            narrow(left, dest, scratch)
 
 
 BLOCK_BYTES = 1 << 20

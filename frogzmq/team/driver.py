@@ -162,7 +162,7 @@ class MachineDriver:
             size=len(members),
             members=ranks,
             timeout_s=self.timeouts.group_formation_s,
-            options=GroupOptions(),
+            options=GroupOptions(site_order=True),
         )
 
         def watch(group: GroupHandle) -> None:

@@ -89,7 +89,10 @@ class ChunkHeader(NamedTuple):
     """What the chunk belongs to. 0: a contribution. 1: a result. 2: a point-to-point message. 3: the store
     (see ``RequestChunks``).
     """
-    part: int  #: Index of the contribution; 0 for a result; the sending rank for a point-to-point message.
+    part: int
+    """Index of the contribution; 0 for a result; the sending rank for a point-to-point message. The indices
+    after those of the contributions stand for the prefixes that sites have reduced.
+    """
     index: int  # type: ignore[assignment]  # shadows tuple.index, which is not used
     """Index of the chunk within its contribution, result or point-to-point message."""
     size: int  #: Size of the uncompressed payload in bytes.
@@ -99,8 +102,8 @@ class ChunkHeader(NamedTuple):
     """
     descriptor: bytes
     """The operation's tag, so that mismatched operations are detected at the first chunk: 8 bytes of a digest
-    of its number, its descriptor, and the tag of the last operation with a root. For a point-to-point message:
-    its tag (u32) and the first 4 bytes of the BLAKE3 digest of the dtype's name.
+    of its number, its descriptor, and the tag of the last operation with a root. For a point-to-point
+    message: its tag (u32) and the first 4 bytes of the BLAKE3 digest of the dtype's name.
     """
     done: int  #: All operations of the group below this number are complete on the sender's machine.
 

@@ -172,6 +172,8 @@ class MachineReport(ReportModel):
     links: list[LinkReport]
     processes: list[ProcessReport]
     groups: list[GroupReport]
+    site: PrintableText = ""  #: The machine's ``site`` setting.
+    neighbors: list[PrintableText] | None = None  #: Peers that it has found in its own site; None if unknown.
 
 
 class LogEntry(ReportModel):

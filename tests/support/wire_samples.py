@@ -109,6 +109,7 @@ CONTROLS: tuple[base.Message, ...] = (
     collectives.OpDone(gid=GID, upto=8),
     connections.Credit(cost=64),
     collectives.BandwidthReport(gid=GID, rate=2e7),
+    collectives.SiteReport(gid=GID, neighbors=[0, 2]),
     collectives.BandwidthProposal(gid=GID, version=3, rates=[2e7, 0.0, 1e8]),
     collectives.BandwidthHold(gid=GID, version=3, first=17),
     collectives.BandwidthStart(gid=GID, version=3, first=21),

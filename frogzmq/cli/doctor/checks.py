@@ -26,6 +26,7 @@ from frogzmq.cli.formatting import (
 )
 from frogzmq.cli.machines import NamedMachine, find_machine, list_machines
 from frogzmq.cli.monitor.details import INTERNAL_ERRORS, peer_names
+from frogzmq.cli.monitor.fabric import describe_sites, machines_by_site
 from frogzmq.cli.monitor.feed import read_state_once
 from frogzmq.cli.pairing import locate_peer_files
 from frogzmq.cli.query import PeerQuery
@@ -95,6 +96,7 @@ def check_local_machine(runtime: Path | None) -> Iterator[Finding]:
     yield from system_checks.check_inbound_connections([port for port in ports if port])
     yield from _check_internal_errors(snapshot, directory)
     yield from _check_links(snapshot)
+    yield from _check_sites(snapshot, directory)
 
 
 def _check_software() -> Finding:
@@ -261,6 +263,20 @@ def _check_links(snapshot: dict[str, Any], rows: list[dict[str, Any]] | None = N
             reason = spell_out_routes(reason, peer_names(snapshot))
             fixes = suggest_fix(tried), _reinstall_advice(row, snapshot)
             yield Finding("bad", f"{name} is {row['state']}: {reason}", " ".join(filter(None, fixes)))
+
+
+def _check_sites(snapshot: dict[str, Any], directory: Path) -> Iterator[Finding]:
+    """Report which machines share an uplink. That matters only with three or more machines."""
+    if sum(row["state"] == "up" for row in snapshot["peers"]) < 2:
+        return
+    machines = read_state_once(directory).overview()["machines"]
+    sites = machines_by_site(machines)
+    if sites:
+        text = f"Sites (machines that share a fast network and one uplink): {describe_sites(sites)}."
+        yield Finding("ok", f"{text} To override this, set `site` on each machine of a site.")
+    unknown = [row["name"] for row in machines if row["answers"] and not row["site"]]
+    if unknown:
+        yield Finding("note", f"The site of {', '.join(unknown)} has not been measured yet.")
 
 
 def _reinstall_advice(row: dict[str, Any], snapshot: dict[str, Any]) -> str:

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from statistics import median
 from typing import Any
 
+from frogzmq.core.connections.sites import number_sites
 from frogzmq.wire import limits
 from frogzmq.wire.metrics import LOSS
 from frogzmq.wire.reports import (
@@ -128,8 +129,9 @@ class FabricState:
         """Return the overview as JSON values. docs/reference/monitoring.md describes the keys."""
         responding_machines = self._responding
         links = self._links
+        sites = _site_names(responding_machines)
         machines = [
-            self._machine_row(peer, responding_machines, links.get(peer))
+            self._machine_row(peer, responding_machines, links.get(peer)) | {"site": sites.get(peer, "")}
             for peer in {**self._machines, **links}
         ]
         groups = defaultdict[str, dict[str, GroupReport]](dict)
@@ -301,6 +303,37 @@ class FabricState:
                         part.model_dump() | {"machine": names.get(part.peer, "?")} for part in arrivals
                     ],
                 }
+
+
+def _site_names(machines: dict[str, MachineState]) -> dict[str, str]:
+    """Return the site of each machine that knows it, named by the setting or after its first machine."""
+    known = [peer for peer, machine in machines.items() if machine.report.neighbors is not None]
+    peers = sorted(known, key=lambda peer: machines[peer].name)
+    neighbors = [
+        [peers.index(other) for other in machines[peer].report.neighbors or () if other in peers]
+        for peer in peers
+    ]
+    site_of = number_sites(neighbors)
+    firsts = [machines[peers[site_of.index(site)]] for site in site_of]
+    return {peer: first.report.site or first.name for peer, first in zip(peers, firsts, strict=True)}
+
+
+def machines_by_site(machines: Iterable[Mapping[str, Any]]) -> dict[str, list[str]]:
+    """Return the names of the machines in each known site, given the overview's machines."""
+    sites = defaultdict[str, list[str]](list)
+    for row in sorted(machines, key=lambda row: row["name"]):
+        if row["site"]:
+            sites[row["site"]].append(row["name"])
+    return dict(sites)
+
+
+def describe_sites(sites: dict[str, list[str]]) -> str:
+    """Describe the result of ``machines_by_site``, as in ``(a, b), lab (c, d)``."""
+    texts = []
+    for site, names in sites.items():
+        listed = f"({', '.join(names)})"
+        texts.append(listed if site in names else f"{site} {listed}")
+    return ", ".join(texts)
 
 
 def _training_fields(processes: list[Row]) -> Row:

@@ -32,6 +32,7 @@ Machine columns
   CPU, mem, GPU    Utilization of the whole machine, and of its busiest GPU
   sent, received   The peer's traffic over the last 5 s, including headers
   uplink           Upload bandwidth, measured once a job has saturated it
+  Sites            Machines that share a fast network and one uplink
   RTT              Round-trip time from this machine
   history          Send rate, one bar per second
 

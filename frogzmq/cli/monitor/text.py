@@ -17,6 +17,7 @@ from rich.text import Text
 
 from frogzmq.cli.formatting import Columns, Row, format_duration, ranks_text, state_text
 from frogzmq.cli.monitor.details import INTERNAL_ERRORS
+from frogzmq.cli.monitor.fabric import describe_sites, machines_by_site
 from frogzmq.cli.monitor.relevance import shown_metrics, shown_waits
 
 BARS = "▁▂▃▄▅▆"
@@ -208,6 +209,9 @@ def _machines(machines: list[Row], width: int) -> Iterator[RenderableType]:
         **{title: if_responding(cell) for title, cell in load_columns.items() if shown.get(title, True)},
     }
     yield _table(columns, machines)
+    sites = machines_by_site(machines)
+    if len(sites) > 1:
+        yield Text(f"Sites: {describe_sites(sites)}")
     for row in machines:
         if row["reason"]:
             yield Text(

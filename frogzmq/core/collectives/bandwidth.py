@@ -6,27 +6,35 @@ size (see `plan.split_spans`). The group's first machine (host 0) coordinates ea
 
 1. Every machine sends its measured bandwidth to the coordinator (`BandwidthReport`).
 2. The coordinator proposes a new table if the gain is large enough (`BandwidthProposal`).
-3. Every machine holds back new sharded operations and reports the first one held (`BandwidthHold`).
+3. Every machine holds back new operations that depend on the table, and reports the first (`BandwidthHold`).
 4. The coordinator announces the first operation that uses the new table (`BandwidthStart`).
+
+If the machines form several sites, the table also lists those, and has one rate per site. A change of the
+sites (`SiteReport`) takes effect in the same way.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
+from frogzmq.core.collectives.sites import GroupSites
 from frogzmq.core.connections.contact import AMPLE_BPS, AMPLE_MIN_BPS
+from frogzmq.core.connections.sites import SiteFinder
 from frogzmq.core.effects import Effect, Send
 from frogzmq.core.group_state import FINAL_WATERMARK, GroupState
 from frogzmq.core.plan import (
     LocalPlan,
+    Sites,
     bottleneck_time,
     is_sharded,
     make_plan,
     min_turn_bytes,
     owner_shares,
     rooted_shares,
+    uses_sites,
 )
 from frogzmq.types import Descriptor, OpKind
 from frogzmq.wire import limits
@@ -35,9 +43,12 @@ from frogzmq.wire.messages.collectives import (
     BandwidthProposal,
     BandwidthReport,
     BandwidthStart,
+    SiteReport,
 )
 
-BandwidthMessage: TypeAlias = BandwidthReport | BandwidthProposal | BandwidthHold | BandwidthStart
+BandwidthMessage: TypeAlias = (
+    BandwidthReport | SiteReport | BandwidthProposal | BandwidthHold | BandwidthStart
+)
 
 MIN_GAIN_FRACTION = 0.8
 """A new table is proposed if it achieves this fraction of the maximum gain from unequal shares.
@@ -51,6 +62,7 @@ WRONG_RATE_FACTOR = 2
 compared with the best new shares instead of with equal shares."""
 TURN_CHANGE_FACTOR = 4
 """A new table is also proposed if the minimum turn size would change by this factor."""
+SITE_CHANGE_FACTOR = 1.4  # A table with sites is replaced if the rate of a site has changed by this factor.
 # A machine reports its bandwidth immediately if it differs from its last report by this factor.
 REPORT_CHANGE_FACTOR = 1.1
 # Unanswered messages are retransmitted at this interval, since a connection may have broken.
@@ -76,7 +88,7 @@ MAX_CACHED_PIECES = 1 << 16
 
 @dataclass(slots=True)
 class BandwidthTable:
-    """The bandwidth of each machine, in effect from operation `first_seq` onward.
+    """The bandwidth of each machine or site, in effect from operation `first_seq` onward.
 
     `rates` is in bits per second, with 0 for unknown. Version 0 holds the rates declared at group creation.
     """
@@ -84,6 +96,8 @@ class BandwidthTable:
     version: int
     first_seq: int
     rates: list[float]
+    site_of: tuple[int, ...] = ()  # Each machine's index in `rates`. Empty if each machine has its own rate.
+    sites: Sites | None = field(init=False)
     shares: list[int] | None = field(init=False)  # Shard sizes for all_reduce, or None for equal shards.
     rooted_shares: list[int] | None = field(init=False)  # Shard sizes for broadcast and reduce.
     turn_bytes: int | None = field(init=False)
@@ -95,6 +109,15 @@ class BandwidthTable:
         self.shares = owner_shares(self.rates) if declared else shares_if_worthwhile(self.rates)
         self.rooted_shares = rooted_shares(self.rates)
         self.turn_bytes = min_turn_bytes(self.rates)
+        self.sites = None
+        if self.site_of:  # Only small operations still have flat plans, and their shares hardly matter.
+            self.sites = Sites(self.site_of, tuple(self.rates))
+            self.shares = self.rooted_shares = None
+
+    @property
+    def host_rates(self) -> list[float]:
+        """The rate of each machine, which is that of its site if there are sites."""
+        return [self.rates[site] for site in self.site_of] or self.rates
 
 
 def gains_enough(rates: list[float], shares: list[int] | None, new_shares: list[int] | None) -> bool:
@@ -123,21 +146,23 @@ class TableOffer:
 
     version: int
     rates: list[float]
+    site_of: tuple[int, ...]
     holds: dict[int, int]  # Maps each machine that has responded to the first operation that it holds back.
 
 
 class GroupPlans:
     """The bandwidth tables and cached plans of one group on one machine.
 
-    The first table holds the rates that the machines declared. Switching tables holds back sharded operations
+    The first table holds the rates that the machines declared. Switching tables holds back large operations
     for two round trips, while other operations continue. The hold could be avoided by switching a full window
     (64 operations) ahead, but on a slow link that point can be minutes away.
     """
 
-    def __init__(self, group: GroupState) -> None:
+    def __init__(self, group: GroupState, finder: SiteFinder) -> None:
         self.group = group
+        self.sites = GroupSites(group, finder)
         identities = [group.members[host.ranks[0]].who for host in group.hosts]
-        declared = [_slower(identity.uplink, identity.downlink) for identity in identities]
+        self._declared = declared = [_slower(identity.uplink, identity.downlink) for identity in identities]
         # Oldest first. An older table is kept while operations may still use it.
         self.tables = [BandwidthTable(0, 0, declared)]
         self.latest_rates = list(declared)  # On the coordinator, the latest rate of each machine.
@@ -155,15 +180,45 @@ class GroupPlans:
         self._worthwhile_since = math.inf  # The time since which a new table has been worthwhile.
         self._last_report_at = -math.inf  # The time of the latest report from any machine.
 
-    def local_plan(self, seq: int, descriptor: Descriptor) -> LocalPlan:
+    def on_formed(self, neighbors: Mapping[int, list[int] | None], now: float, out: list[Effect]) -> None:
+        """Add the sites to the first table, given the neighbors that each machine knew in advance."""
+        self.sites.on_formed(neighbors)
+        site_of = self.sites.site_of(neighbors)
+        if site_of and self.tables[0].version == 0:
+            self.tables[0] = BandwidthTable(0, 0, self._restart_rates(site_of), site_of)
+        self.refresh_sites(now, out)
+        if self.group.my_host == 0 and self.sites.neighbors != neighbors:
+            self._schedule_evaluation(now)
+
+    def refresh_sites(self, now: float, out: list[Effect], *, resend: bool = False) -> None:
+        """Handle new distances to other machines. With `resend`, the last report may have been lost."""
+        if self.sites.refresh(out, resend=resend) and self.group.my_host == 0:
+            self._schedule_evaluation(now)
+
+    def _restart_rates(self, site_of: tuple[int, ...]) -> list[float]:
+        """Forget the rates that were measured with other sites, and return the first rates for these."""
+        self.latest_rates = list(self._declared)
+        if not site_of:
+            return list(self._declared)
+        # A link that had spare capacity in an earlier job may only have been the LAN.
+        self.latest_rates = [rate if rate < AMPLE_BPS else 0.0 for rate in self._declared]
+        return [self.latest_rates[site_of.index(site)] for site in range(max(site_of) + 1)]
+
+    def table_for(self, seq: int) -> BandwidthTable:
+        for table in reversed(self.tables):
+            if seq >= table.first_seq:
+                return table
+        return self.tables[0]
+
+    def local_plan(self, seq: int, descriptor: Descriptor, out: list[Effect] | None = None) -> LocalPlan:
         """Return this machine's `LocalPlan` for operation `seq`, from the cache if possible.
+
+        Any advice for the user is appended to `out`.
 
         Raises:
             Mismatch: If this group cannot run the operation.
         """
-        table = self.tables[-1]
-        if seq < table.first_seq:
-            table = next((table for table in reversed(self.tables) if seq >= table.first_seq), self.tables[0])
+        table = self.table_for(seq)
         local = table.plans.get(descriptor)
         if local is None:
             group = self.group
@@ -177,7 +232,11 @@ class GroupPlans:
                 small_bytes=settings.small_bytes,
                 shares=table.shares if descriptor.kind == OpKind.ALL_REDUCE else table.rooted_shares,
                 turn_bytes=table.turn_bytes,
+                sites=table.sites,
+                site_order=group.options.site_order,
             )
+            if table.sites is not None and out is not None:
+                self.sites.advise_on_order(plan, table.sites, out)
             if len(table.plans) >= MAX_CACHED_PLANS or table.cached_pieces >= MAX_CACHED_PIECES:
                 table.plans.clear()
                 table.cached_pieces = 0
@@ -189,9 +248,11 @@ class GroupPlans:
         """Return whether an operation must wait until the next table takes effect."""
         if seq < self.hold_from:
             return False
-        settings = self.group.settings
-        group = self.group
-        return is_sharded(descriptor, len(group.hosts), group.options.mode, settings.small_bytes)
+        mode = self.group.options.mode
+        small_bytes = self.group.settings.small_bytes
+        if uses_sites(descriptor, mode, small_bytes):
+            return True
+        return is_sharded(descriptor, len(self.group.hosts), mode, small_bytes)
 
     def on_measurement(self, rate: float, now: float, out: list[Effect]) -> None:
         """Handle a measurement of this machine's bandwidth, in bits per second."""
@@ -215,6 +276,11 @@ class GroupPlans:
             if self.group.my_host == 0:
                 self._record_rate(host, message.rate, now)
             return False
+        if isinstance(message, SiteReport):
+            if self.group.my_host == 0:
+                self.sites.neighbors[host] = message.neighbors
+                self._schedule_evaluation(now)
+            return False
         if isinstance(message, BandwidthHold):
             return self.group.my_host == 0 and self._on_hold(host, message, now, out)
         if host != 0:
@@ -230,11 +296,14 @@ class GroupPlans:
         self._new_link_at = min(self._new_link_at, now) if self.latest_rates[host] else now
         self._last_report_at = now
         self.latest_rates[host] = _slower(rate, group.members[group.hosts[host].ranks[0]].who.downlink)
+        self._schedule_evaluation(now)
+
+    def _schedule_evaluation(self, now: float) -> None:
         if self._offer is None:  # During a proposal, `_activate` schedules the next evaluation.
             self.deadline = min(self.deadline, max(now + REPORT_BATCH_S, self._next_table_at))
 
     def _maybe_propose(self, now: float, out: list[Effect]) -> None:
-        """Propose a table with the current rates if it would improve the plans enough.
+        """Propose a table if the sites have changed, or if the current rates would improve the plans enough.
 
         Some links may not have been measured yet. A link is not necessarily slow just because it was measured
         first, so the proposal waits. If one link keeps saturating for `INITIAL_PERIOD_S` while the others,
@@ -242,38 +311,61 @@ class GroupPlans:
         links too quickly to yield a measurement.
         """
         self.deadline = math.inf
-        if not all(self.latest_rates) and self._last_report_at < self._new_link_at + INITIAL_PERIOD_S:
+        site_of = self.sites.site_of(self.sites.neighbors)
+        if site_of != self.tables[-1].site_of and self.group.first_failure is None:
+            self._propose(self._restart_rates(site_of), site_of, now, out)
+            return
+        measured_rates = self._measured_rates()
+        if not any(measured_rates):
+            return
+        if not all(measured_rates) and self._last_report_at < self._new_link_at + INITIAL_PERIOD_S:
             return
         rates = self._normalized_rates()
         if self.group.first_failure is not None or not self._is_worthwhile(rates):
             self._worthwhile_since = math.inf
             return
         self._worthwhile_since = min(self._worthwhile_since, now)
-        pairs = zip(rates, self.latest_rates, strict=True)
+        pairs = zip(rates, measured_rates, strict=True)
         fastest_lower_bound = max(
             rate if rate == measured else rate / ASSUMED_RATE_DISCOUNT for rate, measured in pairs
         )
         is_clear_cut = (
             fastest_lower_bound >= WRONG_RATE_FACTOR * min(rates) or shares_if_worthwhile(rates) is None
         )
+        if site_of:  # A gateway that waits for another site's chunks seems to have spare capacity at first.
+            is_clear_cut = all(0 < rate < AMPLE_BPS for rate in measured_rates)
         if (
             is_clear_cut and now < self._new_link_at + INITIAL_PERIOD_S
         ) or now >= self._worthwhile_since + CONFIRMATION_PERIOD_S:
-            self._worthwhile_since = math.inf
-            self._offer = TableOffer(self.tables[-1].version + 1, rates, {0: self._start_hold()})
-            self._send_pending(now, out)
+            self._propose(rates, site_of, now, out)
         else:
             self.deadline = self._worthwhile_since + CONFIRMATION_PERIOD_S
 
+    def _propose(self, rates: list[float], site_of: tuple[int, ...], now: float, out: list[Effect]) -> None:
+        self._worthwhile_since = math.inf
+        self._offer = TableOffer(self.tables[-1].version + 1, rates, site_of, {0: self._start_hold()})
+        self._send_pending(now, out)
+
+    def _measured_rates(self) -> list[float]:
+        """Return the latest rate of each machine or site. Each gateway measures its share of the uplink."""
+        sites = self.tables[-1].sites
+        if sites is None:
+            return self.latest_rates
+        return [self.latest_rates[gateways[0]] * len(gateways) for gateways in sites.gateways]
+
     def _normalized_rates(self) -> list[float]:
         """Return the latest rates, with very fast or never saturated links set slightly above the others."""
-        measured = [rate for rate in self.latest_rates if 0 < rate < AMPLE_BPS]
+        rates = self._measured_rates()
+        measured = [rate for rate in rates if 0 < rate < AMPLE_BPS]
         ceiling = max(AMPLE_MIN_BPS, SPARE_CAPACITY_FACTOR * max(measured, default=AMPLE_BPS))
-        return [min(rate or ceiling, ceiling) for rate in self.latest_rates]
+        return [min(rate or ceiling, ceiling) for rate in rates]
 
     def _is_worthwhile(self, rates: list[float]) -> bool:
         """Return whether `rates` differs enough from the current table to justify a new one."""
         current = self.tables[-1]
+        if current.sites is not None:
+            pairs = zip(current.rates, rates, strict=True)
+            return any(not old / SITE_CHANGE_FACTOR < new < old * SITE_CHANGE_FACTOR for old, new in pairs)
         current_turn = current.turn_bytes or 1
         best_turn = min_turn_bytes(rates) or 1
         if not current_turn / TURN_CHANGE_FACTOR < best_turn < current_turn * TURN_CHANGE_FACTOR:
@@ -291,7 +383,7 @@ class GroupPlans:
         return gains_enough(rates, current.shares, shares)
 
     def _start_hold(self) -> int:
-        """Start holding back new sharded operations, and return the first sequence number affected."""
+        """Start holding back operations that depend on the table, and return the first number affected."""
         self.hold_from = first_seq = max(self.group.next_seq_by_rank.values(), default=1)
         return first_seq
 
@@ -301,7 +393,10 @@ class GroupPlans:
         group = self.group
         if self._offer is not None:
             message = BandwidthProposal(
-                gid=group.gid_hex, version=self._offer.version, rates=self._offer.rates
+                gid=group.gid_hex,
+                version=self._offer.version,
+                rates=self._offer.rates,
+                sites=list(self._offer.site_of),
             )
             for index, host in enumerate(group.hosts):
                 if index not in self._offer.holds:
@@ -313,7 +408,9 @@ class GroupPlans:
             out.append(Send(group.hosts[0].peer, response))
 
     def _on_offer(self, message: BandwidthProposal, now: float, out: list[Effect]) -> None:
-        if len(message.rates) != len(self.group.hosts):
+        hosts = range(len(self.group.hosts))
+        rate_indices = message.sites or hosts
+        if len(rate_indices) != len(hosts) or set(rate_indices) != set(range(len(message.rates))):
             return
         if self._received_offer is None and message.version > self.tables[-1].version:
             self._received_offer = message
@@ -349,7 +446,7 @@ class GroupPlans:
         start = BandwidthStart(gid=group.gid_hex, version=offer.version, first=first_seq)
         out.extend(Send(other.peer, start) for other in group.hosts[1:])
         self._next_table_at = now + MIN_TABLE_INTERVAL_S
-        self._activate(BandwidthTable(offer.version, first_seq, offer.rates))
+        self._activate(BandwidthTable(offer.version, first_seq, offer.rates, offer.site_of))
         return True
 
     def _on_start(self, message: BandwidthStart) -> bool:
@@ -357,7 +454,7 @@ class GroupPlans:
         offer = self._received_offer
         if offer is None or offer.version != message.version or message.first < self.hold_from:
             return False
-        self._activate(BandwidthTable(offer.version, message.first, offer.rates))
+        self._activate(BandwidthTable(offer.version, message.first, offer.rates, tuple(offer.sites)))
         return True
 
     def _activate(self, table: BandwidthTable) -> None:
@@ -370,7 +467,7 @@ class GroupPlans:
         ]
         self.tables = [*kept, table]
         self._release_hold()
-        if self.group.my_host == 0 and self._normalized_rates() != table.rates:
+        if self.group.my_host == 0:  # Reports may have arrived during the proposal.
             self.deadline = self._next_table_at
 
     def _release_hold(self) -> None:

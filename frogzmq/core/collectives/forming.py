@@ -15,6 +15,7 @@ import json
 
 from blake3 import blake3
 
+from frogzmq.core.collectives.bandwidth import GroupPlans
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import Effect, Fail, NotifyJoined, Send, SendNotice
 from frogzmq.core.group_state import GroupState
@@ -27,6 +28,9 @@ RETRANSMIT_INTERVAL_S = 1.0
 NOTICE_INTERVAL_S = 5.0  # How often a waiting rank is notified of the missing ranks and machines.
 # How long a machine with a different member table has to report the exact difference.
 MISMATCH_DETAIL_TIMEOUT_S = 2.0
+# New peers get this long to find their sites, because a job's first operation often broadcasts its model.
+SITES_TIMEOUT_S = 2.0
+SITES_POLL_INTERVAL_S = 0.02
 
 
 def shared_config(join: JoinGroup, settings: CoreSettings) -> str:
@@ -116,8 +120,12 @@ def _rank_text(join: JoinGroup, rank: int) -> str:
 class GroupFormation:
     """One machine's state in the handshake that forms a group."""
 
-    def __init__(self, group: GroupState, join: JoinGroup, peers: PeerTable, now: float) -> None:
+    def __init__(
+        self, group: GroupState, plans: GroupPlans, join: JoinGroup, peers: PeerTable, now: float
+    ) -> None:
         self.group = group
+        self.plans = plans
+        self.neighbors: dict[int, list[int] | None] = {}  # What each machine's `GroupReady` says.
         self.peers = peers
         self.join = join
         self._digests = member_prefix_digests(join)
@@ -198,6 +206,16 @@ class GroupFormation:
         """Whether all ranks that belong on this machine have joined."""
         return len(self.group.local_ranks) == len(self.group.hosts[self.group.my_host].ranks)
 
+    def _decide_neighbors(self, now: float) -> bool:
+        """Fix the neighbors that this machine announces. Returns False while it waits for measurements."""
+        if self.group.my_host not in self.neighbors:
+            if self.plans.sites.is_measuring and now < self.started_at + min(
+                SITES_TIMEOUT_S, self.join.timeout_s / 4
+            ):
+                return False
+            self.neighbors[self.group.my_host] = self.plans.sites.own_neighbors()
+        return True
+
     def _ready_message(self) -> GroupReady:
         group = self.group
         return GroupReady(
@@ -206,6 +224,7 @@ class GroupFormation:
             members=self.members_digest,
             options=self.config,
             settled=self.settled,
+            neighbors=self.neighbors.get(group.my_host),
         )
 
     def on_ready(self, host: int, message: GroupReady, now: float, out: list[Effect]) -> None:
@@ -214,6 +233,7 @@ class GroupFormation:
         if message.options != self.config or message.members != self.members_digest:
             self._on_mismatch(host, message, now, out)
             return
+        self.neighbors.setdefault(host, message.neighbors)
         was_unsettled = self.ready_hosts.get(host) is not True
         self.ready_hosts[host] = message.settled or self.ready_hosts.get(host, False)
         if self.settled and not message.settled and was_unsettled:
@@ -255,11 +275,24 @@ class GroupFormation:
             return
         # Another machine may connect to this one shortly before the reverse link is up. Wait for that link,
         # because the first chunk could not be sent without it.
-        if not all(self.peers.is_up(peer) for peer in others):
+        if not all(self.peers.is_up(peer) for peer in others) or not self._decide_neighbors(now):
             return
         self.settled = True
         self.send_at = now
+        self.plans.on_formed(self.neighbors, now, out)
         out.extend(NotifyJoined(group.gid, rank) for rank in group.live_ranks)
+
+    def _send_ready(self, now: float, out: list[Effect]) -> None:
+        if not self._decide_neighbors(now):
+            self.send_at = now + SITES_POLL_INTERVAL_S
+            return
+        for index, host in enumerate(self.group.hosts):
+            done = self.ready_hosts.get(index, False) and index in self.notified_hosts
+            if index != self.group.my_host and not done and self.peers.is_up(host.peer):
+                out.append(Send(host.peer, self._ready_message()))
+                if self.settled:
+                    self.notified_hosts.add(index)
+        self.send_at = float("inf") if self.finished else now + RETRANSMIT_INTERVAL_S
 
     def tick(self, now: float, out: list[Effect]) -> None:
         """Retransmit `GroupReady`, report missing ranks periodically, and fail the group on timeout."""
@@ -268,13 +301,7 @@ class GroupFormation:
             return
         self._try_settle(now, out)
         if now >= self.send_at:
-            for index, host in enumerate(group.hosts):
-                done = self.ready_hosts.get(index, False) and index in self.notified_hosts
-                if index != group.my_host and not done and self.peers.is_up(host.peer):
-                    out.append(Send(host.peer, self._ready_message()))
-                    if self.settled:
-                        self.notified_hosts.add(index)
-            self.send_at = float("inf") if self.finished else now + RETRANSMIT_INTERVAL_S
+            self._send_ready(now, out)
         if self.settled:
             return
         if now >= self.fail_at:

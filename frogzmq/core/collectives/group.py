@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
+from typing import NamedTuple
 
-from frogzmq.core.collectives.call_log import Call, CallLog
 from frogzmq.core.collectives.bandwidth import BandwidthMessage, GroupPlans
+from frogzmq.core.collectives.call_log import Call, CallLog
 from frogzmq.core.collectives.forming import GroupFormation
 from frogzmq.core.collectives.op import ChunkKey, Op
 from frogzmq.core.collectives.receipts import ReceiptLog
 from frogzmq.core.collectives.stragglers import StragglerTracker
 from frogzmq.core.connections.flow_control import FlowControl
+from frogzmq.core.connections.sites import SiteFinder
 from frogzmq.core.effects import CloseGroup, CloseOp, Effect, Fail, Publish, Send
 from frogzmq.core.events import (
     ChunkReceived,
@@ -77,7 +79,7 @@ IN_FLIGHT_DELAY_FACTOR = 2
 MAX_REPAIR_CHUNKS = 64
 """The maximum number of chunks that one repair attempt requests for each machine that owes chunks."""
 ORPHAN_TIMEOUT_S = 3.0
-"""How long an operation may try to fetch a failed machine's chunks from other holders before it fails."""
+"""An operation fails if other holders supply none of a failed machine's chunks for this long."""
 BLACK_HOLE_GRACE_S = 12.0
 """With more than two machines, how long other holders get to supply a chunk that an MTU black hole blocks.
 
@@ -95,11 +97,20 @@ MTU_ADVICE = (
 )
 
 
+class Orphan(NamedTuple):
+    """An operation that is missing `num_chunks` chunks of a failed machine, which others hold."""
+
+    deadline: float
+    num_chunks: int
+    text: str  # The error if the deadline passes.
+    loss: Loss
+
+
 def planned_holders(plan: Plan, key: ChunkKey) -> tuple[int, ...]:
-    """Return the machines that will hold a chunk according to the plan. The original sender comes first."""
+    """Return the machines that will hold a chunk according to the plan. Its origin comes first."""
     role, part, index = key
     if role == Role.PART:
-        return (plan.parts[part].host, *plan.part_targets(part, index))
+        return (plan.origin(*key), *plan.part_targets(part, index))
     reducers = () if plan.descriptor.kind in REDUCING else plan.reducers(index)
     return tuple(dict.fromkeys((plan.sender(index), *reducers, *plan.receivers(index))))
 
@@ -133,6 +144,7 @@ class Group(GroupState):
         flow_control: FlowControl,
         stats: Counters,
         last_chunk_at: dict[PeerId, float],
+        site_finder: SiteFinder,
     ) -> None:
         super().__init__(join, me, settings)
         self.flow_control = flow_control
@@ -142,7 +154,7 @@ class Group(GroupState):
         """The formation handshake, or None once it has finished."""
         self.messages = GroupMessages(self, flow_control, self._fail_from_next_op)
         self.receipts = ReceiptLog(self) if join.options.keeps_receipts else None
-        self.plans = GroupPlans(self)
+        self.plans = GroupPlans(self, site_finder)
         self.call_log = CallLog()
         self.stragglers = StragglerTracker()
         self.left_at = 0.0
@@ -174,11 +186,7 @@ class Group(GroupState):
         """Maps each rank that left or failed to the last operation that has its contribution."""
         self.failed_hosts: dict[int, int] = {}
         """Maps each machine that was declared failed to the last watermark that it had reported."""
-        self.orphans: dict[int, tuple[float, int, str, Loss]] = {}
-        """Operations that are missing chunks of a failed machine, which other machines still hold.
-
-        Maps the sequence number to (deadline, the failed machine's host index, error message, its cause).
-        """
+        self.orphans: dict[tuple[int, int], Orphan] = {}  # By sequence number and failed machine.
         self.repair_requests: dict[tuple[int, int], tuple[float, float]] = {}
         """Maps (host, seq) to the times of the first and latest requests for already sent chunks."""
 
@@ -202,7 +210,7 @@ class Group(GroupState):
             if seq > self.mismatched_seq:
                 op.early_chunks.clear()
             try:
-                local_plan = self.plans.local_plan(seq, descriptor)
+                local_plan = self.plans.local_plan(seq, descriptor, out)
             except Mismatch as error:
                 text = (
                     f"Operation {seq} of group {self.name!r}, called by {self.rank_text(rank)}, is invalid: "
@@ -347,8 +355,7 @@ class Group(GroupState):
         if host is None:
             return
         if not event.accepted and not self.accepts(peer, header):
-            if header.role != Role.MESSAGE:
-                self._check_tag(header.seq, header.descriptor, host, out)
+            self._check_tag(header.seq, header.descriptor, host, out)
             self.update_host_watermark(host, header.done, out)
             return
         if header.role == Role.MESSAGE:
@@ -609,17 +616,25 @@ class Group(GroupState):
 
     # ----------------------------------------------------------------------- repair
     def _other_holders(self, op: Op, key: ChunkKey) -> list[int]:
-        """Return the machines, other than its original sender, that are known to hold a chunk."""
-        assert op.plan is not None
+        """Return the machines that can supply a chunk instead of its planned sender, own site first.
+
+        These are known to hold it, or produce it themselves.
+        """
+        plan = op.local_plan.plan
         announced = op.holders.get(key[1] if key[0] == Role.PART else RESULT_PART, set())
         watermarks = self.host_watermarks
-        return [
+        sender = plan.previous_hop(self.my_host, *key)
+        planned = planned_holders(plan, key)
+        holders = [
             host
-            for host in planned_holders(op.plan, key)[1:]
-            if host != self.my_host
+            for host in planned
+            if host not in (self.my_host, sender)
             and watermarks[host] < FINAL_WATERMARK
-            and (host in announced or op.seq < watermarks[host])
+            and (host in announced or op.seq < watermarks[host] or host == planned[0])
         ]
+        if plan.routes:
+            holders.sort(key=lambda host: plan.site_of[host] != plan.site_of[self.my_host])
+        return holders
 
     def _available_elsewhere(self, op: Op, origin: int) -> bool:
         """Return whether every missing chunk from `origin` is known to be held by another machine."""
@@ -659,7 +674,7 @@ class Group(GroupState):
                 out.append(Send(peer, ChunksInFlight(gid=self.gid_hex, seq=op.seq)))
         late_ranks = self.late_ranks(message.seq)
         # This must come last, because `ChunksInFlight` clears the receiver's list of late ranks.
-        if late_ranks:
+        if late_ranks or not message.items:
             out.append(Send(peer, RanksLate(gid=self.gid_hex, seq=message.seq, ranks=late_ranks)))
 
     def late_ranks(self, seq: int) -> list[int]:
@@ -754,10 +769,13 @@ class Group(GroupState):
         duplicate would only waste bandwidth. On a slow link, a single chunk can take longer than the repair
         delay. The sender then replies with `ChunksInFlight`, which restarts the rotation with that sender.
         """
-        for origin, keys in sorted(op.missing_chunks().items()):
+        missing = op.missing_chunks()
+        is_stalled = bool(missing)
+        for origin, keys in sorted(missing.items()):
             alive = self.host_watermarks[origin] < FINAL_WATERMARK
             last_chunk_at = self.last_chunk_at.get(self.hosts[origin].peer)
             if alive and last_chunk_at is not None and now - last_chunk_at < self.settings.repair_after_s:
+                is_stalled = False
                 continue
             attempt = op.repair_attempts[origin] = op.repair_attempts.get(origin, -1) + 1
             keys_by_host: dict[int, list[ChunkKey]] = {}
@@ -768,7 +786,17 @@ class Group(GroupState):
                     keys_by_host.setdefault(candidates[attempt % len(candidates)], []).append(key)
             for host, host_keys in sorted(keys_by_host.items()):
                 self._send_want(op, host, host_keys, out)
+        if is_stalled and op.seq == self.watermark and op.local_plan.plan.routes:
+            self._ask_for_late_ranks(op, missing, out)
         self._publish_have(op, out)
+
+    def _ask_for_late_ranks(self, op: Op, asked: Container[int], out: list[Effect]) -> None:
+        """Ask the machines whose data comes through a gateway, so that a timeout can name the late rank."""
+        for host, watermark in enumerate(self.host_watermarks):
+            if watermark > op.seq:
+                op.late_remote_ranks.pop(host, None)
+            elif host != self.my_host and host not in asked:
+                self._send_want(op, host, [], out)
 
     def _publish_have(self, op: Op, out: list[Effect]) -> None:
         """Publish which chunks of a delayed operation are here, in case another machine is missing them."""
@@ -926,8 +954,8 @@ class Group(GroupState):
             )
         elif call.tag.hex() != message.tag:
             text = (
-                f"Ranks {call.rank} and {message.rank} disagree on a broadcast, reduce, gather or scatter before "
-                f"operation {call.seq} of group {self.name!r}. All ranks must call it with the same root."
+                f"Ranks {call.rank} and {message.rank} disagree on a broadcast, reduce, gather or scatter "
+                f"before operation {call.seq} of group {self.name!r}. All ranks must use the same root."
             )
             self.fail(call.seq, "Mismatch", text, now, out)
 
@@ -1072,20 +1100,29 @@ class Group(GroupState):
                 continue
             if op.plan is None or not self._available_elsewhere(op, host):
                 return seq
-            self.orphans[seq] = (now + ORPHAN_TIMEOUT_S, host, text, loss)
+            num_chunks = len(op.missing_chunks()[host])
+            self.orphans[seq, host] = Orphan(now + ORPHAN_TIMEOUT_S, num_chunks, text, loss)
+            op.repair_delay_s = self.settings.repair_after_s
             op.repair_at = self.next_repair = now
         return 0
 
     def _expire_orphans(self, now: float, out: list[Effect]) -> None:
         """Fail operations that could not fetch a failed machine's chunks from other holders in time."""
-        for seq, (deadline, host, text, loss) in sorted(self.orphans.items()):
+        has_progress = False  # Later operations wait for the chunks of earlier ones.
+        for (seq, host), orphan in sorted(self.orphans.items()):
             op = self.ops.get(seq)
-            if op is None or host not in op.missing_chunks():
-                del self.orphans[seq]
-            elif now >= deadline:
-                self.orphans.clear()
-                self.fail(seq, "RankLost", text, now, out, loss=loss)
-                return
+            num_chunks = 0 if op is None else len(op.missing_chunks().get(host, ()))
+            has_progress = has_progress or num_chunks < orphan.num_chunks
+            if op is None or not num_chunks:
+                del self.orphans[seq, host]
+            elif has_progress:
+                self.orphans[seq, host] = orphan._replace(
+                    deadline=now + ORPHAN_TIMEOUT_S, num_chunks=num_chunks
+                )
+                op.repair_delay_s = self.settings.repair_after_s
+                op.repair_attempts.pop(host, None)  # Another holder would only send duplicates.
+            elif now >= orphan.deadline:
+                self.fail(seq, "RankLost", orphan.text, now, out, loss=orphan.loss)
 
     # ------------------------------------------------------------ timers and shutdown
     @property

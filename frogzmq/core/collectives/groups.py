@@ -11,9 +11,18 @@ from frogzmq.core.collectives.group import Group
 from frogzmq.core.collectives.status import summary_snapshot
 from frogzmq.core.connections.contact import BandwidthEstimate
 from frogzmq.core.connections.flow_control import FlowControl
+from frogzmq.core.connections.sites import SiteFinder
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import CloseGroup, CloseMessage, CloseOp, Effect, Fail, Fault, Send
-from frogzmq.core.events import MessagePosted, PeerDown, RankJoined, RankLeft, RankPosted, UplinkSample
+from frogzmq.core.events import (
+    DistanceMeasured,
+    MessagePosted,
+    PeerDown,
+    RankJoined,
+    RankLeft,
+    RankPosted,
+    UplinkSample,
+)
 from frogzmq.core.group_state import FINAL_WATERMARK
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.types import GroupId, PeerId
@@ -64,6 +73,7 @@ class GroupRegistry:
         """The arrival time of the latest chunk from each peer."""
         self.uplink = BandwidthEstimate()
         """The estimate of this machine's upload bandwidth."""
+        self.site_finder = SiteFinder(peers)
         self._early_ready: dict[str, tuple[float, dict[PeerId, GroupReady]]] = {}
         """Maps the hex id of a group with no local rank yet to (first arrival time, messages by sender)."""
         self._lingering: dict[GroupId, float] = {}
@@ -116,6 +126,19 @@ class GroupRegistry:
                 lambda group: group.plans.on_measurement(self.uplink.rate, now, out), now, out
             )
 
+    def on_distance_measured(self, _: DistanceMeasured, now: float, out: list[Effect]) -> None:
+        self._for_each_group(lambda group: group.plans.refresh_sites(now, out), now, out)
+
+    def site_peers(self) -> set[PeerId]:
+        """Return the machines that share this machine's uplink in the groups that have several sites."""
+        peers: set[PeerId] = set()
+        for group in self.groups.values():
+            site_of = group.plans.table_for(group.watermark).site_of
+            for host, site in enumerate(site_of):
+                if site == site_of[group.my_host] and host != group.my_host:
+                    peers.add(group.hosts[host].peer)
+        return peers
+
     # ------------------------------------------------------------------- formation
     def on_rank_joined(self, event: RankJoined, now: float, out: list[Effect]) -> None:
         """Handle a local rank's request to join a group, and create the group if it is the first rank."""
@@ -143,9 +166,11 @@ class GroupRegistry:
 
     def _create(self, gid: GroupId, join: JoinGroup, now: float, out: list[Effect]) -> Group:
         """Create a group for its first local rank, and replay `GroupReady` messages that arrived early."""
-        group = Group(join, self.id, self.settings, self.flow_control, self.stats, self.last_chunk_at)
+        group = Group(
+            join, self.id, self.settings, self.flow_control, self.stats, self.last_chunk_at, self.site_finder
+        )
         self.groups[gid] = group
-        formation = group.formation = GroupFormation(group, join, self.peers, now)
+        formation = group.formation = GroupFormation(group, group.plans, join, self.peers, now)
         for host in group.hosts:
             if host.peer != self.id:
                 self.add_peer(group.members[host.ranks[0]].who, now, out)
@@ -206,6 +231,7 @@ class GroupRegistry:
             hosts = [host for host in group.failed_hosts if group.broken and group.instance(host) == instance]
             if peer in group.host_of:
                 group.on_reconnect(now)
+                group.plans.refresh_sites(now, out, resend=peer == group.hosts[0].peer)
             out.extend(Send(peer, group.failure_message(host)) for host in hosts)
             if group.formation is not None and peer in group.host_of and group.formation.all_local_joined:
                 group.formation.send_at = now

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TypeAlias
 
 from frogzmq.core.effects import Deliver, Effect, OpenOp, ReducePart, ReducePiece, SendChunk
@@ -36,6 +37,9 @@ class Op:
        owner sends it to the receivers.
     4. Local ranks are notified as the readable prefix of their result grows (`Deliver`).
 
+    With several sites, a gateway also folds part chunks into prefixes (`ReducePart` again), and passes on the
+    chunks that it receives.
+
     The operation is *complete* when this machine has nothing left to produce or receive. Its group *closes*
     it when no other machine can still request its chunks.
 
@@ -69,6 +73,7 @@ class Op:
         "pieces_left",
         "plan",
         "posted",
+        "prefix_inputs_left",
         "ready_bytes",
         "receipt_pending",
         "repair_at",
@@ -153,6 +158,7 @@ class Op:
         self.first_missing_piece = local_plan.first_pieces.copy()
         """For each set of local ranks that read the same range of the result, the first missing piece."""
         self.sources_left = local_plan.sources_per_piece.copy()
+        self.prefix_inputs_left = local_plan.inputs_per_prefix.copy()
         self.chunks_left_by_part = local_plan.chunks_per_part.copy()
         out.append(OpenOp(self.gid, self.seq, local_plan, self.tag, self.keeps_receipt))
         if self.early_chunks:
@@ -206,12 +212,11 @@ class Op:
         else:
             ready_bytes = min(ready_by_rank[rank] for rank in part.ranks)
         spans = local_plan.plan.part_spans[part.index]
-        targets = local_plan.targets[part.index]
         index = self.next_span[part.index]
         if len(spans) > 1 or len(part.ranks) > 1:
             digest = None  # An input's digest is a chunk's digest only with one rank and one span.
         while index < len(spans) and spans[index].stop <= ready_bytes:
-            if self.keeps_receipt or targets[index]:
+            if self.keeps_receipt or local_plan.targets[part.index, index]:
                 if digest is not None:
                     self.on_part_reduced(part.index, index, digest, now, out)
                 else:
@@ -224,8 +229,8 @@ class Op:
         self.next_span[part.index] = index
 
     def on_part_reduced(self, part: int, span: int, digest: Digest, now: float, out: list[Effect]) -> None:
-        """Send a reduced local part chunk to its reducers, and record it as available."""
-        self._push(self.local_plan.targets[part][span], (Role.PART, part, span), digest, out)
+        """Send a local part chunk or prefix that has been reduced, and record it as available."""
+        self._push(self.local_plan.targets[part, span], (Role.PART, part, span), digest, out)
         self._on_local_chunk(part, span, digest, now, out)
 
     def _on_local_chunk(
@@ -249,39 +254,42 @@ class Op:
         if header.role != Role.PART:
             return self.local_plan.receives[index] and not self.piece_done[index]
         is_expected = (
-            self.local_plan.reduces[plan.piece_of(part, index)] and plan.parts[part].host != self.my_host
+            self.local_plan.consumes(part, index) and plan.origin(Role.PART, part, index) != self.my_host
         )
         return is_expected and (part, index) not in self.chunk_digests
 
     def on_chunk(self, header: ChunkHeader, now: float, out: list[Effect]) -> None:
-        """Record a verified chunk from another machine. `needs_chunk` must have returned True for it."""
+        """Record a verified chunk for which `needs_chunk` was True, and pass it on if the plan says so."""
         if self.plan is None:
             self.early_chunks[int(header.role), header.part, header.index] = header, now
             return
         if header.role == Role.PART:
+            targets = self.local_plan.targets.get((header.part, header.index), ())
+            self._push(targets, (Role.PART, header.part, header.index), header.digest, out)
             self._observe(header.part, header.index, header.digest, now, out)
         else:
+            targets = self.local_plan.result_targets[header.index]
+            self._push(targets, (Role.RESULT, 0, header.index), header.digest, out)
             self.chunk_digests[-1, header.index] = header.digest
             self._mark_piece_done(header.index, out)
         self.complete = not self.local_chunks_left and not self.pieces_left
 
     def _observe(self, part: int, span: int, digest: Digest | None, now: float, out: list[Effect]) -> None:
-        """Record a part chunk as available, and reduce its piece if it was the last missing source."""
+        """Record a part chunk as available, and reduce its piece or prefix if no other input is missing."""
         local_plan = self.local_plan
         plan = self.local_plan.plan
         self.chunk_digests[part, span] = digest
-        piece = plan.piece_of(part, span)
-        if not local_plan.reduces[piece]:
+        if not local_plan.consumes(part, span):
             return
-        remaining = self.chunks_left_by_part[part] = self.chunks_left_by_part[part] - 1
-        # The first chunk of a part confirms that the part's ranks called the same operation.
-        if self.unconfirmed_parts and remaining == local_plan.chunks_per_part[part] - 1:
-            self.unconfirmed_parts -= 1
-            if not self.unconfirmed_parts:
-                self._deliver_all(out)
-        source = plan.parts[part]
-        if remaining == 0 and source.host != self.my_host:
-            self.observed.append((source.ranks, source.host, now - self.opened_at))
+        if part < len(plan.parts):
+            self._count_part_chunk(part, now, out)
+        prefix = local_plan.prefix_of.get((part, span))
+        if prefix is not None:
+            self.prefix_inputs_left[prefix, span] -= 1
+            if self.prefix_inputs_left[prefix, span] == 0:
+                out.append(ReducePart(self.gid, self.seq, prefix, span))
+            return
+        piece = plan.piece_of(part, span)
         self.sources_left[piece] -= 1
         if self.sources_left[piece] == 0:
             out.append(
@@ -295,6 +303,19 @@ class Op:
             )
             if local_plan.reduces_synchronously:
                 self._mark_piece_done(piece, out)
+
+    def _count_part_chunk(self, part: int, now: float, out: list[Effect]) -> None:
+        """Count one of the chunks that this machine needs of a part."""
+        local_plan = self.local_plan
+        remaining = self.chunks_left_by_part[part] = self.chunks_left_by_part[part] - 1
+        # The first chunk of a part confirms that the part's ranks called the same operation.
+        if self.unconfirmed_parts and remaining == local_plan.chunks_per_part[part] - 1:
+            self.unconfirmed_parts -= 1
+            if not self.unconfirmed_parts:
+                self._deliver_all(out)
+        source = local_plan.plan.parts[part]
+        if remaining == 0 and source.host != self.my_host:
+            self.observed.append((source.ranks, source.host, now - self.opened_at))
 
     # ------------------------------------------------------------------- results
     def on_piece_reduced(self, piece: int, digest: Digest | None, out: list[Effect]) -> None:
@@ -380,26 +401,36 @@ class Op:
         """Return the missing chunks, grouped by the machine that is supposed to send them."""
         plan = self.plan
         missing = dict[int, list[ChunkKey]]()
-        for piece in range(plan.num_pieces) if plan is not None else ():
-            assert plan is not None
-            if self.piece_done[piece]:
-                continue
-            if self.local_plan.reduces[piece]:
-                for part, span in plan.sources(piece):
-                    host = plan.parts[part].host
-                    if host != self.my_host and (part, span) not in self.chunk_digests:
-                        missing.setdefault(host, []).append((int(Role.PART), part, span))
-            elif self.local_plan.receives[piece]:
-                missing.setdefault(plan.sender(piece), []).append((int(Role.RESULT), 0, piece))
+        if plan is None:
+            return missing
+        for piece in range(plan.num_pieces):
+            if not self.piece_done[piece]:
+                for key in self._missing_for(piece):
+                    missing.setdefault(plan.previous_hop(self.my_host, *key), []).append(key)
         return missing
 
+    def _missing_for(self, piece: int) -> Iterator[ChunkKey]:
+        """Yield the chunks that other machines have yet to supply for a piece that is not done."""
+        local_plan = self.local_plan
+        plan = local_plan.plan
+        if local_plan.reduces[piece] or local_plan.prefix_of:
+            for chunk in plan.chunks(piece):
+                is_missing = chunk not in self.chunk_digests and local_plan.consumes(*chunk)
+                if is_missing and plan.origin(Role.PART, *chunk) != self.my_host:
+                    yield int(Role.PART), *chunk
+        if local_plan.receives[piece]:
+            yield int(Role.RESULT), 0, piece
+
     def will_send(self, key: ChunkKey) -> bool:
-        """Return whether `key` is a piece that this machine will send once it has been reduced."""
-        role, _, index = key
+        """Return whether this machine will send a chunk as soon as it has the data of other machines."""
+        role, part, index = key
         plan = self.plan
-        if plan is None or role != Role.RESULT or index >= plan.num_pieces or self.piece_done[index]:
+        if plan is None or self.has_chunk(key):
             return False
-        return plan.sender(index) == self.my_host
+        if role == Role.RESULT:
+            return index < plan.num_pieces and bool(self.local_plan.result_targets[index])
+        is_local_part = part in self.next_span
+        return not is_local_part and bool(self.local_plan.targets.get((part, index)))
 
     def part_root(self, part: int) -> Digest | None:
         """Return the Merkle root of a part, or None unless the digests of all its chunks are known here."""

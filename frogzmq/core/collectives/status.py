@@ -57,6 +57,10 @@ def _explain_remote(group: Group, op: Op, peers: PeerTable) -> list[str]:
     not listed.
     """
     missing_hosts = sorted(op.missing_chunks())
+    if op.local_plan.plan.routes:  # A late rank's data may come through another machine.
+        missing_hosts = sorted(
+            {*missing_hosts, *(host for host, late in op.late_remote_ranks.items() if late)}
+        )
     cause_known = any(op.late_remote_ranks.get(host) for host in missing_hosts)
     reasons = []
     for host in missing_hosts:
@@ -109,7 +113,8 @@ def group_snapshot(group: Group, now: float) -> dict[str, Any]:
             for rank, alive in sorted(group.local_ranks.items())
         ],
         "lines": {
-            "bits_per_s": group.plans.tables[-1].rates,
+            "bits_per_s": group.plans.tables[-1].host_rates,
+            "sites": list(group.plans.tables[-1].site_of),
             "shares": group.plans.tables[-1].shares,
             "from_op": group.plans.tables[-1].first_seq,
         },

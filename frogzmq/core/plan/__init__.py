@@ -11,6 +11,10 @@ In mode `faithful`, every machine that needs a piece reduces it. In mode `shard`
 it and sends it to the receivers. A broadcast is treated as a reduction with one source, and an all_gather
 as a reduction with one source per piece, so `core.collectives.op` can execute every kind of collective.
 
+In a **flat** plan, every chunk goes directly to the machines that need it. If the machines form several
+sites, each piece has a `Route` instead. Chunks are then passed on, and a source may be a **prefix**: the
+reduction of the first parts. A prefix travels like a part, under a number that follows those of the parts.
+
 A **host index** (`host` in the code) is a machine's position in `Plan.hosts`. A **descriptor** states what
 was called: the kind of collective, its reduce op, dtype, shape and root. The option `order` selects the
 reduction order.
@@ -27,10 +31,12 @@ from frogzmq.core.plan.build import (
     is_sharded,
     make_plan,
     resolve_mode,
+    uses_sites,
 )
 from frogzmq.core.plan.local import SYNCHRONIZING_KINDS, LocalPlan
 from frogzmq.core.plan.model import COMBINING_KINDS, Machine, Part, Plan, make_hosts
 from frogzmq.core.plan.ring import ring_chunk_nbytes, ring_ranges
+from frogzmq.core.plan.routes import Router, Sites
 from frogzmq.core.plan.shares import (
     MIN_TURN_BYTES,
     TOTAL_SHARES,
@@ -57,6 +63,8 @@ __all__ = [
     "Machine",
     "Part",
     "Plan",
+    "Router",
+    "Sites",
     "bottleneck_time",
     "is_sharded",
     "make_hosts",
@@ -68,4 +76,5 @@ __all__ = [
     "ring_ranges",
     "rooted_shares",
     "split_spans",
+    "uses_sites",
 ]

@@ -19,6 +19,7 @@ from frogzmq.core.plan.ring import (
     ring_ranges,
     split_ring_spans,
 )
+from frogzmq.core.plan.routes import Router, Sites
 from frogzmq.core.plan.spans import (
     ALIGN,
     split_spans,
@@ -28,7 +29,7 @@ from frogzmq.types import Descriptor, Mode, OpKind, Order
 from frogzmq.wire.limits import CHUNK_BYTES
 
 # All machines must make identical plans, so increment this whenever the planning rules change.
-PLAN_VERSION = 5
+PLAN_VERSION = 6
 TWO_HOST_SHARD_BYTES = 2 << 20
 """The minimum size at which an all_reduce between two machines is sharded.
 
@@ -64,6 +65,19 @@ def is_sharded(descriptor: Descriptor, hosts: int, mode: Mode, small_bytes: int)
     return resolve_mode(descriptor, hosts, mode, small_bytes) == Mode.SHARD
 
 
+def uses_sites(descriptor: Descriptor, mode: Mode, small_bytes: int) -> bool:
+    """Return whether an operation is routed between the sites of a group that has several.
+
+    A small operation keeps its single exchange. Nothing can be saved if each input is needed unchanged, and
+    by only one machine.
+    """
+    if descriptor.nbytes <= small_bytes:
+        return False
+    if descriptor.kind in (OpKind.REDUCE, OpKind.REDUCE_SCATTER):
+        return mode != Mode.FAITHFUL
+    return descriptor.kind in (OpKind.ALL_REDUCE, OpKind.BROADCAST, OpKind.ALL_GATHER)
+
+
 def make_parts(descriptor: Descriptor, hosts: Sequence[Machine], order: Order) -> tuple[Part, ...]:
     """Return the parts of an operation, in the order in which they are reduced or concatenated."""
     host_of = {rank: index for index, host in enumerate(hosts) for rank in host.ranks}
@@ -75,7 +89,7 @@ def make_parts(descriptor: Descriptor, hosts: Sequence[Machine], order: Order) -
     return tuple(Part(rank, host_of[rank], (rank,)) for rank in sorted(host_of))
 
 
-def make_plan(
+def make_plan(  # noqa: PLR0913 - most arguments are keywords
     descriptor: Descriptor,
     hosts: tuple[Machine, ...],
     mode: Mode,
@@ -85,10 +99,13 @@ def make_plan(
     small_bytes: int,
     shares: Sequence[float] | None = None,
     turn_bytes: int | None = None,
+    sites: Sites | None = None,
+    site_order: bool = False,
 ) -> Plan:
     """Build the plan for one operation.
 
-    `shares` gives the relative shard size of each machine, or is None for equal shards.
+    `shares` gives the relative shard size of each machine, or is None for equal shards. Without `sites`, the
+    plan is flat. `site_order` allows a plan with routes to reduce site by site, which changes the rounding.
 
     Raises:
         Mismatch: If this group cannot run the operation, for example because the root is not a member.
@@ -97,13 +114,17 @@ def make_plan(
     problem = descriptor.group_mismatch(ranks)
     if problem:
         raise Mismatch(f"{descriptor.describe()}: {problem}")
-    mode = resolve_mode(descriptor, len(hosts), mode, small_bytes)
+    resolved_mode = resolve_mode(descriptor, len(hosts), mode, small_bytes)
     parts = make_parts(descriptor, hosts, order)
     largest = max(descriptor.input_bytes(part.ranks[0], len(ranks)) for part in parts)
-    if descriptor.segment:  # The other segments of the tensor keep the pipeline full too.
-        largest = prod(descriptor.shape) * descriptor.itemsize
-    if largest >= (TWO_HOST_LARGE_TENSOR_CHUNKS if len(hosts) == 2 else LARGE_TENSOR_CHUNKS) * chunk_bytes:
-        chunk_bytes = min(2 * chunk_bytes, CHUNK_BYTES)
+    if not uses_sites(descriptor, mode, small_bytes):
+        sites = None
+    if sites is None:
+        chunk_bytes = _flat_chunk_bytes(descriptor, len(hosts), largest, chunk_bytes)
+        owners, weights = _owners(descriptor, hosts, resolved_mode, shares)
+    else:
+        chunk_bytes = min(chunk_bytes, sites.span_bytes(largest))
+        owners, weights = [0], [1.0]  # The routes name the owners.
     max_span_bytes = max(ALIGN, chunk_bytes // ALIGN * ALIGN)
     ranges = ring_ranges(descriptor, len(ranks)) if order == Order.GLOO else ()
     layout = None
@@ -114,22 +135,23 @@ def make_plan(
             descriptor, hosts, parts, max_span_bytes, [ring_range.start for ring_range in ranges]
         )
     else:
-        owners, weights = _owners(descriptor, hosts, mode, shares)
         if ranges:
             spans = split_ring_spans(ranges, owners, weights, max_span_bytes)
         else:
             spans = split_spans(descriptor.nbytes, owners, weights, max_span_bytes, turn_bytes)
         part_spans = (spans,) * len(parts)
-    return Plan(
-        descriptor,
-        hosts,
-        mode,
-        order,
-        parts,
-        part_spans,
-        layout,
-        ring_chunks_of_spans(part_spans[0], ranges) if ranges else (),
-    )
+    ring_chunks = ring_chunks_of_spans(part_spans[0], ranges) if ranges else ()
+    plan = Plan(descriptor, hosts, resolved_mode, order, parts, part_spans, layout, ring_chunks)
+    return plan if sites is None else Router(plan, sites, mode, site_order).routed
+
+
+def _flat_chunk_bytes(descriptor: Descriptor, hosts: int, part_bytes: int, chunk_bytes: int) -> int:
+    """Return the chunk size of a flat plan, which is doubled for a large tensor."""
+    if descriptor.segment:  # The other segments of the tensor keep the pipeline full too.
+        part_bytes = prod(descriptor.shape) * descriptor.itemsize
+    if part_bytes >= (TWO_HOST_LARGE_TENSOR_CHUNKS if hosts == 2 else LARGE_TENSOR_CHUNKS) * chunk_bytes:
+        return min(2 * chunk_bytes, CHUNK_BYTES)
+    return chunk_bytes
 
 
 def _owners(

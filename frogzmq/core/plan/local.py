@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import cached_property
+from itertools import chain
 from typing import NamedTuple
 
 from frogzmq.core.plan.model import (
@@ -50,29 +51,31 @@ class LocalPlan:
         local_parts = [part for part in plan.parts if part.host == my_host]
         self.part_of: dict[int, Part] = {rank: part for part in local_parts for rank in part.ranks}
         self.input_bytes = {rank: plan.part_nbytes[part.index] for rank, part in self.part_of.items()}
-        # The number of chunks in the local parts.
-        self.num_local_chunks = sum(len(plan.part_spans[part.index]) for part in local_parts)
-        # For each local part and each of its spans, the machines that the chunk is sent to.
+        # For each (part, span) that is produced or passed on here, the machines that it is sent to.
         self.targets = {
-            part.index: [
-                plan.part_targets(part.index, span) for span in range(len(plan.part_spans[part.index]))
-            ]
+            (part.index, span.index): plan.next_hops(my_host, Role.PART, part.index, span.index)
             for part in local_parts
+            for span in plan.part_spans[part.index]
         }
+        # The number of chunks that are produced here: those of the local parts, and prefixes.
+        self.num_local_chunks = len(self.targets)
+        # For each (part, span) that is folded into a prefix here, the part number of that prefix.
+        self.prefix_of: dict[tuple[int, int], int] = {}
+        # For each (part, span) of a prefix that is produced here, the number of its inputs.
+        self.inputs_per_prefix: dict[tuple[int, int], int] = {}
+        self._add_routes()
         pieces = range(plan.num_pieces)
         # For each piece, whether this machine reduces it, and whether it receives it from the owner.
         self.reduces = [my_host in plan.reducers(piece) for piece in pieces]
-        receivers = [plan.receivers(piece) for piece in pieces]
-        self.receives = [my_host in hosts for hosts in receivers]
+        self.receives = [my_host in plan.receivers(piece) for piece in pieces]
         # For each piece, the machines that this machine sends it to.
-        self.result_targets = [
-            hosts if hosts and plan.sender(piece) == my_host else () for piece, hosts in enumerate(receivers)
-        ]
+        self.result_targets = [plan.next_hops(my_host, Role.RESULT, 0, piece) for piece in pieces]
         # For each piece, the number of sources that this machine needs in order to reduce it.
-        self.sources_per_piece = [plan.fan_in if reduces else 0 for reduces in self.reduces]
+        sources = [plan.sources(piece) if self.reduces[piece] else [] for piece in pieces]
+        self.sources_per_piece = [len(piece_sources) for piece_sources in sources]
         # Pieces that are reduced or received here.
         self.num_local_pieces = sum(self.reduces) + sum(self.receives)
-        source_parts = (part for piece in pieces if self.reduces[piece] for part, _ in plan.sources(piece))
+        source_parts = (part for part, _ in chain(self.prefix_of, *sources) if part < len(plan.parts))
         # For each part, the number of its chunks that are needed here.
         self.chunks_per_part = dict(Counter(source_parts))
         # The number of parts that must each supply a chunk before any output is delivered to a rank. A piece
@@ -97,13 +100,39 @@ class LocalPlan:
             rank: index for index, group in enumerate(self.reader_groups) for rank in group.ranks
         }
         self.first_pieces = [readers.first_piece for readers in self.reader_groups]
-        self.initial_next_span = dict.fromkeys(self.targets, 0)
+        self.initial_next_span = {part.index: 0 for part in local_parts}
         self._init_fast_paths(plan, local_parts, ranks)
+
+    def _add_routes(self) -> None:
+        """Add the prefixes that this machine produces, and the part chunks that it passes on."""
+        plan = self.plan
+        for piece, route in enumerate(plan.routes):
+            if self.my_host not in route.gateways:
+                continue
+            sources = plan.sources(piece)
+            span = sources[0][1]
+            for prefix, fold in enumerate(route.folds, len(plan.parts)):
+                if fold.host == self.my_host:
+                    self.num_local_chunks += 1
+                    self.targets[prefix, span] = plan.part_targets(prefix, span)
+                    self.inputs_per_prefix[prefix, span] = len(fold.inputs)
+                    self.prefix_of.update({(part, span): prefix for part in fold.inputs})
+            if len(route.reducers) > 1:
+                for source in sources:
+                    self.targets[source] = plan.next_hops(self.my_host, Role.PART, *source)
+
+    def consumes(self, part: int, span: int) -> bool:
+        """Return whether this machine computes a prefix or a piece from a part chunk."""
+        if self.plan.routes:
+            return self.my_host in self.plan.consumers(part, span)
+        return self.reduces[self.plan.piece_of(part, span)]
 
     def _init_fast_paths(self, plan: Plan, local_parts: list[Part], ranks: tuple[int, ...]) -> None:
         """Set the flags and precomputed values for the fast paths of small operations."""
         descriptor = plan.descriptor
-        self.single_piece_no_prereduce = plan.num_pieces == 1 and all(
+        self.single_piece = plan.num_pieces == 1 and not plan.routes
+        """Whether there is only one piece, which is reduced directly from the parts."""
+        self.single_piece_no_prereduce = self.single_piece and all(
             len(part.ranks) == 1 for part in local_parts
         )
         """Whether there is only one piece, and no local part has to be reduced across ranks first."""
@@ -117,7 +146,7 @@ class LocalPlan:
         start, stop = plan.bounds(0)
         copies = plan.fan_in + len(ranks)
         self.reduces_synchronously = (
-            plan.num_pieces == 1
+            self.single_piece
             and not self.result_targets[0]
             and (stop - start) * copies <= MAX_SYNC_REDUCE_BYTES
         )
@@ -163,13 +192,14 @@ class LocalPlan:
     def retained_bytes(self) -> int:
         """The bytes that the operation may hold in addition to the local inputs and the result.
 
-        These are received part chunks, and pieces that are reduced only on behalf of other machines.
+        These are received part chunks, prefixes, and pieces that are reduced only for other machines.
         """
         plan = self.plan
         retained = self.plan.incoming_bytes[self.my_host]
-        if not plan.needs_result(self.my_host) and plan.mode == Mode.SHARD and plan.layout is None:
-            retained += sum(span.stop - span.start for span in plan.spans if span.owner == self.my_host)
-        return retained
+        kept = [plan.chunk_bounds(Role.PART, *prefix) for prefix in self.inputs_per_prefix]
+        if not plan.needs_result(self.my_host):
+            kept += [plan.bounds(piece) for piece, reduces in enumerate(self.reduces) if reduces]
+        return retained + sum(stop - start for start, stop in kept)
 
     def _group_readers(self) -> tuple[tuple[ReaderGroup, ...], bytes | list[int]]:
         """Group the local ranks by the interval that they read.

@@ -321,11 +321,9 @@ class AckMeter(Meter):
         self._received_at = {
             host: at for host, at in self._received_at.items() if interval.end - at < RECENT_RECEIVER_S
         }
-        recent = self._received_at.keys()
+        recent = self._received_at.keys() - self.site_hosts
         is_queued = bool(busy) and all(
             interval.delays.get(host, 0.0) >= SATURATED_DELAY_S for host in recent | busy
         )
         is_bottleneck = is_queued or (bool(backlogged) and recent <= backlogged)
-        return self._estimator.add(
-            Sample(elapsed_s, is_bottleneck, is_queued, interval.acked_bytes, 0, delays)
-        )
+        return self._estimate(Sample(elapsed_s, is_bottleneck, is_queued, interval.acked_bytes, 0, delays))

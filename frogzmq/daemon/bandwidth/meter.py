@@ -74,6 +74,8 @@ class Meter(ABC):
         self.backlogged_hosts: Callable[[], set[str]] = set
         self.lossy_hosts: set[str] = set()  # machines on lossy, high-latency paths
         self.rtt_s: dict[str, float] = {}  # minimum RTT to each machine
+        # Machines that share this one's uplink in a job with several sites. Their traffic is not measured.
+        self.site_hosts: frozenset[str] = frozenset()
         self._estimator = RateEstimator()
         self._has_new_connections = False
 
@@ -107,8 +109,25 @@ class Meter(ABC):
         """Make sure that the next sample covers connections that have just been opened."""
         self._has_new_connections = True
 
+    def set_site_hosts(self, hosts: frozenset[str]) -> None:
+        """Replace ``site_hosts``, and start the measurement again."""
+        self.site_hosts = hosts
+        self._estimator = RateEstimator()
+
+    def _estimate(self, sample: Sample) -> float | None:
+        """Add a sample to the measurement, without the bytes that stayed within the site."""
+        acked_bytes = {
+            host: nbytes for host, nbytes in sample.acked_bytes.items() if host not in self.site_hosts
+        }
+        delays = {
+            host: delay_s for host, delay_s in sample.queue_delay_s.items() if host not in self.site_hosts
+        }
+        return self._estimator.add(sample._replace(acked_bytes=acked_bytes, queue_delay_s=delays))
+
     def bypasses_uplink(self, machine: str) -> bool:
         """Return whether ``machine`` is on the LAN, so that traffic to it does not use the uplink."""
+        if machine in self.site_hosts:
+            return True
         near = self.rtt_s.get(machine, math.inf) < LAN_RTT_S
         return near and self.sampled_at - self._queued_at.get(machine, -math.inf) > LAN_DETECTION_S
 
@@ -159,7 +178,7 @@ class UplinkMeter(Meter):
     def sample(self, now: float) -> float | None:
         elapsed_s = now - self.sampled_at
         is_bottleneck = self._update_stats(now, elapsed_s)
-        return self._estimator.add(
+        return self._estimate(
             Sample(
                 elapsed_s,
                 is_bottleneck,
@@ -194,7 +213,7 @@ class UplinkMeter(Meter):
             backlog = (
                 old.unsent_bytes or new.unsent_bytes or machine in previously_backlogged | self._backlogged
             )
-            self._acked_without_backlog += 0 if backlog else acked_bytes
+            self._acked_without_backlog += 0 if backlog or machine in self.site_hosts else acked_bytes
             if acked_bytes >= MIN_PROGRESS_BYTES:
                 queue_s = new.rtt_us / 1e6 - self.rtt_s[machine]
                 delays[machine] = max(queue_s, delays.get(machine, 0.0))
@@ -217,6 +236,9 @@ class UplinkMeter(Meter):
         self._sent_at |= dict.fromkeys(self._bypassing(delays), now)
         recent = {machine for machine, at in self._sent_at.items() if now - at < RECENT_RECEIVER_S}
         queued = {machine for machine, queue_s in self.queue_delay_s.items() if queue_s >= SATURATED_DELAY_S}
+        recent -= self.site_hosts
+        queued -= self.site_hosts
+        backlogged -= self.site_hosts
         self._queued_at |= dict.fromkeys(queued, now)
         previously_queued, self._queued = self._queued, queued if recent <= queued else set()
         return (bool(backlogged) and recent <= backlogged) or bool(previously_queued and self._queued)

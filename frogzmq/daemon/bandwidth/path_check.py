@@ -1,4 +1,4 @@
-"""The path check of ``frogzmq doctor PEER``: sends filler data both ways on the connections for chunks.
+"""Sends filler data on the connections for chunks, for ``frogzmq doctor PEER`` and to find sites.
 
 Some paths deliver small messages but not large ones, for example a tunnel with a smaller MTU whose routers
 send no ICMP errors. A path is only known to work once a large transfer has succeeded in both directions.
@@ -11,16 +11,18 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from frogzmq.core.events import Received
-from frogzmq.daemon.driver import Driver
+from frogzmq.core.connections.sites import PROBE_BYTES
+from frogzmq.core.events import DistanceMeasured, Received
 from frogzmq.daemon.ranks.server import RankConnection, RankServer
-from frogzmq.daemon.transport.transport import Transport
+from frogzmq.daemon.transport.network import PeerNetwork
+from frogzmq.platform import tcp
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.messages.connections import Filler, FillerReceived, PathCheckReply, PathCheckRequest
 
 CHECK_TIMEOUT_S = 12.0  # Filler that has not arrived after this long is considered lost.
 MAX_CONCURRENT_CHECKS = 16
+MAX_INBOUND_STREAMS = 1024  # All machines of a site may probe this one at the same time.
 _FILLER = "frog" * (limits.FILLER_CHARS // 4)
 
 
@@ -66,12 +68,14 @@ class Measurement:
 
 
 class PathCheck:
-    """Measures the path to a peer on behalf of a command, and responds to other peers' measurements."""
+    """Measures the path to a peer for a command or the ``SiteFinder``, and responds to other peers."""
 
-    def __init__(self, driver: Driver, transport: Transport, ranks: RankServer) -> None:
-        self.driver = driver
-        self.transport = transport
-        self.deadline = float("inf")
+    def __init__(self, network: PeerNetwork, ranks: RankServer) -> None:
+        self.driver = driver = network.driver
+        self.transport = network.transport
+        self._site_finder = driver.core.site_finder
+        network.on_link_change.append(self._on_link_change)
+        self.deadline = 0.0
         self._measurements: dict[int, Measurement] = {}
         self._streams: dict[tuple[PeerId, int], FillerStream] = {}
         driver.message_handlers |= {Filler: self._on_filler, FillerReceived: self._on_filler_report}
@@ -88,10 +92,31 @@ class PathCheck:
         self.deadline = min(self.deadline, deadline)
         self._send(peer, nonce, message.size, is_echo=False)
 
-    def _send(self, peer: PeerId, nonce: int, size: int, *, is_echo: bool) -> None:
+    def _send(self, peer: PeerId, nonce: int, size: int, *, is_echo: bool, wants_echo: bool = True) -> None:
         for start in range(0, size, limits.FILLER_CHARS):
             filler = _FILLER[: min(limits.FILLER_CHARS, size - start)]
-            self.transport.send(peer, Filler(nonce=nonce, total=size, back=is_echo, filler=filler), bulk=True)
+            message = Filler(nonce=nonce, total=size, back=is_echo, echo=wants_echo, filler=filler)
+            self.transport.send(peer, message, bulk=True)
+
+    def _on_link_change(self, _: object) -> None:
+        self.deadline = min(self.deadline, self.driver.clock())
+
+    def _probe_sites(self, now: float) -> None:
+        probe = self._site_finder.next_probe(now, self._min_rtt_s)
+        if probe is not None:
+            self.transport.open_lanes(probe.peer)  # An MTU black hole must not block the control connection.
+            self._send(probe.peer, probe.nonce, PROBE_BYTES, is_echo=False, wants_echo=False)
+        self.deadline = min(self.deadline, self._site_finder.deadline)
+        self.driver.feed(DistanceMeasured())
+
+    def _min_rtt_s(self, peer: PeerId) -> float:
+        """Return the shortest round trip to a peer. The kernel's measurement does not wait for a CPU."""
+        peers = self.driver.core.peers
+        self.driver.execute(peers.ping_idle([peer], self.driver.clock()))
+        link = self.transport.attached.get(peer)
+        host = "" if link is None else link.lane_set.host
+        infos = [tcp.tcp_info(sock.fileno()) for sock, address, _ in tcp.connections() if address[0] == host]
+        return min([peers.contacts[peer].rtt.minimum, *(info.min_rtt_us / 1e6 for info in infos if info)])
 
     def _on_filler(self, event: Received) -> None:
         probe = event.message
@@ -107,7 +132,7 @@ class PathCheck:
             ):
                 self._finish(probe.nonce)
             return
-        if len(self._streams) >= MAX_CONCURRENT_CHECKS:
+        if len(self._streams) >= MAX_INBOUND_STREAMS:
             self._streams.pop(next(iter(self._streams)))
         stream = self._streams.setdefault((peer, probe.nonce), FillerStream(probe.total))
         if not stream.add(len(probe.filler)):
@@ -122,13 +147,17 @@ class PathCheck:
             nonce=probe.nonce, size=stream.received_bytes, rate=rate, way=route_kind, endpoint=endpoint
         )
         self.transport.send(peer, answer)
-        self._send(peer, probe.nonce, stream.received_bytes, is_echo=True)
+        if probe.echo:
+            self._send(peer, probe.nonce, stream.received_bytes, is_echo=True)
 
     def _on_filler_report(self, event: Received) -> None:
         answer = event.message
         assert isinstance(answer, FillerReceived)
         run = self._measurements.get(answer.nonce)
-        if run is not None and run.peer == event.peer:
+        if run is None:
+            self._site_finder.on_reply(event.peer, answer.nonce, self.driver.clock())
+            self._probe_sites(self.driver.clock())
+        elif run.peer == event.peer:
             run.outbound_report = {
                 "bytes": answer.size,
                 "bytes_per_s": answer.rate or None,
@@ -139,10 +168,11 @@ class PathCheck:
                 self._finish(answer.nonce)
 
     def run(self, now: float) -> None:
-        """Finish the checks that have timed out, and report their partial results."""
+        """Finish the checks that have timed out, with their partial results, and send the next probe."""
         for nonce in [nonce for nonce, run in self._measurements.items() if now >= run.deadline]:
             self._finish(nonce)
         self.deadline = min((run.deadline for run in self._measurements.values()), default=float("inf"))
+        self._probe_sites(self.driver.clock())
 
     def _finish(self, nonce: int) -> None:
         """Send the result to the command. ``there`` is the outbound direction, and ``back`` the inbound.

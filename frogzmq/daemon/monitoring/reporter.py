@@ -143,7 +143,15 @@ class Reporter:
             "links": [row | self._log.departure(row["peer"]) for row in _links(state)],
             "processes": listed,
             "groups": [_group_report(group, processes, group["job"] in teams, now) for group in groups],
+            "site": me.site,
+            "neighbors": self._neighbors(),
         }
+
+    def _neighbors(self) -> list[PeerId] | None:
+        peers = self._core.peers
+        machines = [peers.contacts[peer].who for peer in peers.reachable()]
+        indices = self._core.site_finder.neighbors(machines)
+        return None if indices is None else [machines[index].peer for index in indices]
 
     def _processes(self, state: Row, now: float) -> dict[int, Row]:
         """Return the local processes by pid.

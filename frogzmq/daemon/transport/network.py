@@ -140,6 +140,7 @@ class PeerNetwork:
             return
         if self.uplink.deadline == math.inf:
             self.uplink.start_sampling(self.driver.clock())
+            self._update_site_hosts()
             self.fast_link.start(_read_cpu_clocks())
         self.sender.send(peer, header, payload, dtype)
 
@@ -149,6 +150,8 @@ class PeerNetwork:
     def _should_compress(self, peer: PeerId, header: ChunkHeader) -> bool:
         link = self.transport.attached.get(peer)
         host = link.lane_set.host if link is not None else ""
+        if host in self.uplink.site_hosts:
+            return False
         is_remote = host in self.uplink.rtt_s
         if self.fast_link.compresses and is_remote and header.size >= MIN_FAST_LINK_CHUNK_BYTES:
             return True
@@ -178,6 +181,7 @@ class PeerNetwork:
             return
         if transport.acks is not None:
             transport.acks.poll(transport.attached.values(), now)
+        self._update_site_hosts()
         previous_sample_at = uplink.sampled_at
         rate = uplink.sample(now)
         self._sample_fast_link()
@@ -200,6 +204,20 @@ class PeerNetwork:
                 core.peers.on_send_progress(PeerId(peer), now, rate_bps)
         if rate is not None:
             self.report_uplink_rate(rate)
+
+    def _update_site_hosts(self) -> None:
+        """Tell the meter which traffic stays within the site. Between two groups, the last answer holds."""
+        if not any(len(group.hosts) > 1 for group in self.core.groups.values()):
+            return
+        attached = self.transport.attached
+        hosts = frozenset(attached[peer].lane_set.host for peer in self.core.site_peers() if peer in attached)
+        if hosts == self.uplink.site_hosts:
+            return
+        if (
+            not hosts or not self.uplink.site_hosts
+        ):  # The estimate included the LAN, or should include it now.
+            self.core.forget_uplink()
+        self.uplink.set_site_hosts(hosts)
 
     def _sample_fast_link(self) -> None:
         sent_bytes = sum(self.uplink.acked_bytes.values())

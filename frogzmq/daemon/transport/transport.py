@@ -226,6 +226,12 @@ class Transport:
                         sub, lambda frame, more: self._on_announcement(peer, link, [frame, *more])
                     )
 
+    def open_lanes(self, peer: str) -> None:
+        """Open the lanes to a peer that was attached without them."""
+        link = self.attached.get(peer)
+        if isinstance(link, Link):
+            link.open_lanes()
+
     def add_lanes(self, addresses: set[str]) -> None:
         """Open additional lanes to the machines at these IP addresses."""
         for link in self.attached.values() if addresses else ():

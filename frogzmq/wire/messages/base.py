@@ -76,6 +76,7 @@ class Identity(WireModel):
     version: Name = ""  #: frogzmq version.
     uplink: PerSecond = 0.0  #: Declared upload bandwidth in bits per second; 0 if not declared.
     downlink: PerSecond = 0.0  #: Declared download bandwidth in bits per second; 0 if not declared.
+    site: Name = ""  #: Declared name of the machine's site; empty if the site is found by measurement.
     bulk_port: Annotated[int, Field(ge=0, lt=1 << 16)] = 0
     """Port that accepts large chunks outside the CURVE connections, at the same address that was used to
     reach the peer; 0 if there is none.

@@ -31,7 +31,7 @@ from frogzmq.wire.messages.base import (
     SegmentNumber,
     Size,
 )
-from frogzmq.wire.messages.groups import GroupControl, OpControl
+from frogzmq.wire.messages.groups import GroupControl, HostIndices, OpControl
 
 RoleNumber = Annotated[int, Field(ge=0, le=int(Role.MESSAGE))]
 MaybeTag = Annotated[str, Field(pattern=r"^([0-9a-f]{16})?$")]  #: An operation's tag, or empty.
@@ -63,7 +63,7 @@ class Want(OpControl, kind=12):
     """Requests that chunks be sent or retransmitted."""
 
     items: Annotated[list[tuple[RoleNumber, Rank, U32]], Field(max_length=limits.WANT_ITEMS)]
-    """``(role, part, index)`` of each chunk."""
+    """``(role, part, index)`` of each chunk. An empty list only asks for ``RanksLate``."""
     arrived: bool = False  #: The chunks arrived but were unusable, so they must be sent again.
     tag: MaybeTag = ""  #: The tag that the sender expects the chunks to have.
 
@@ -102,12 +102,19 @@ class BandwidthReport(GroupControl, kind=26):
     rate: PerSecond  #: Bits per second.
 
 
+class SiteReport(GroupControl, kind=98):
+    """Reports to the group's first machine which machines the sender has found to be in its own site."""
+
+    neighbors: HostIndices  #: Positions among the group's machines, which are ordered by their lowest ranks.
+
+
 class BandwidthProposal(GroupControl, kind=27):
     """The group's first machine proposes a bandwidth table. The others reply with ``BandwidthHold``."""
 
     version: U32
     rates: Annotated[list[PerSecond], Field(max_length=limits.BANDWIDTH_ROWS)]
-    """Bits per second for each machine in the group."""
+    """Bits per second for each site, or without ``sites`` for each machine in the group."""
+    sites: HostIndices = []  #: The site of each machine, as an index into ``rates``; empty for flat plans.
 
 
 class BandwidthHold(GroupControl, kind=28):

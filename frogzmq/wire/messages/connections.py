@@ -66,11 +66,12 @@ class Filler(Control, kind=43):
     total: Annotated[int, Field(ge=1, le=limits.FILLER_BYTES)]
     """Total bytes that the check sends in this direction."""
     back: bool  #: Whether this is the return direction of a check that the receiver started.
+    echo: bool = True  #: Whether the receiver sends the same amount back. A probe for sites needs no echo.
     filler: Annotated[str, Field(max_length=limits.FILLER_CHARS, pattern=r"^[a-z]+$")]
 
 
 class FillerReceived(Control, kind=44):
-    """All ``Filler`` data has arrived. The same amount follows in the opposite direction."""
+    """All ``Filler`` data has arrived. With ``echo``, the same amount follows in the opposite direction."""
 
     nonce: U63
     size: U63  #: Bytes received.

@@ -28,6 +28,8 @@ from frogzmq.wire.messages.base import (
     WireModel,
 )
 
+HostIndices = Annotated[list[Rank], Field(max_length=limits.BANDWIDTH_ROWS)]
+
 
 class GroupControl(Control):
     """Base class of the messages about one process group."""
@@ -48,6 +50,8 @@ class GroupReady(GroupControl, kind=7):
     members: HexDigest  #: Digest of the member table that the sender's ranks provided.
     options: Text  #: The group's options as text. They must be equal on all machines.
     settled: bool  #: Whether the sender has received ``GroupReady`` from every other machine.
+    neighbors: HostIndices | None = None
+    """As in ``SiteReport``, or None if unknown. It is the same in all messages until the group has formed."""
 
 
 class Loss(WireModel):
@@ -94,6 +98,8 @@ class GroupOptions(WireModel):
     order: Order = Field(default=Order.MACHINE, strict=False)
     receipts: bool = False  #: Keep a receipt of every operation.
     verify: bool = False  #: Compare the receipts of every operation before releasing its result to a rank.
+    site_order: bool = False
+    """Reduce large tensors site by site, as a team does. The rounding then depends on the measured sites."""
 
     @property
     def keeps_receipts(self) -> bool:

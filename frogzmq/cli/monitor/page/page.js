@@ -76,6 +76,7 @@ const COLUMNS = [
   ["CPU", (m) => m.cpu, percent],
   ["Memory", (m) => m.memory_bytes / m.memory_total_bytes || null, percent],
   ["GPU", (m) => m.gpus?.[0]?.busy, (_, m) => m.gpus.map((gpu) => percent(gpu.busy)).join(", ")],
+  ["Site", (m) => m.site || null, (site) => site],
 ];
 
 const finiteValues = (points) => points.map(([, mean]) => mean).filter((mean) => mean !== null);
