@@ -213,7 +213,12 @@ def document() -> str:
     variables = [(f"`{name}`", *texts) for name, texts in config.VARIABLES.items()]
     lines = [INTRO, VARIABLES, *table(("Variable", "Description", "Default"), *variables)]
     lines += [DIRECTORIES, PEER, *keys(config.PeerConfig), LAYOUT, *keys(layout.Layout)]
-    for name, part in (("hosts", layout.Host), ("paths", layout.PathRule), ("networks", layout.Network)):
+    for name, part in (
+        ("hosts", layout.Host),
+        ("uplinks", layout.SharedUplink),
+        ("paths", layout.PathRule),
+        ("networks", layout.Network),
+    ):
         lines += [f"### Entries of `{name}`\n", *keys(part)]
     lines += [SCENARIO, *keys(scenario.Scenario), "### `links`\n", *keys(scenario.Links)]
     lines += ["### Entries of `events`\n", *keys(scenario.Event)]

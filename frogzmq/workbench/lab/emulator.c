@@ -1,6 +1,8 @@
 /* Link emulator: one TUN device per host, connected by links with bandwidth, queueing, delay, jitter and loss.
  *
- *   host A --> uplink of A --> path A->B --> downlink of B --> host B
+ *   host A --> uplink of A --> [shared uplink] --> path A->B --> [shared downlink] --> downlink of B --> host B
+ *
+ * A host may be behind a shared link. Packets between two hosts behind the same one do not pass it.
  *
  * An uplink or downlink transmits at a fixed rate from a drop-tail queue whose size is limited in bytes. A path adds
  * delay and jitter and loses packets at random, but never reorders them. All times are computed from each packet's
@@ -18,8 +20,10 @@
  * line and replies with one line, "ok ..." or "error ...":
  *
  *   host I up BITS_PER_S down BITS_PER_S upq BYTES downq BYTES
+ *   shared S up BITS_PER_S down BITS_PER_S upq BYTES downq BYTES
+ *   behind I S     put host I behind shared link S, or behind none if S is -1
  *   path I J delay NS jitter NS loss PARTS_PER_BILLION
- *   stats          return the counters of all hosts and paths as JSON
+ *   stats          return the counters of all links and paths as JSON
  *   reset          set all counters to zero
  *   quit
  */
@@ -51,7 +55,7 @@
 #define MAX_COMMAND_BYTES 512
 #define MAX_READS_PER_WAKEUP 64
 /* The longest time between the first and last segment of a unit. A unit is delivered when its last segment is due,
- * so earlier segments are late by at most this much. */
+ * so earlier segments are late by at most this much, and by as much again for each shared link that they pass. */
 #define MAX_UNIT_SPAN_NS 500000
 #define NEVER INT64_MAX
 
@@ -75,7 +79,10 @@ typedef struct {
 static int num_hosts, network, epoll_fd, timer_fd;
 static int tun[MAX_HOSTS]; /* TUN file descriptors; -1 if the host is not on this network */
 static access_link up[MAX_HOSTS], down[MAX_HOSTS];
+static access_link shared_up[MAX_HOSTS], shared_down[MAX_HOSTS];
+static int behind[MAX_HOSTS]; /* each host's shared link, or NO_LINK */
 static path paths[MAX_HOSTS][MAX_HOSTS];
+static path to_shared[MAX_HOSTS], from_shared[MAX_HOSTS]; /* between a host and its shared link: no delay or loss */
 static unit *heads[MAX_HOSTS], *tails[MAX_HOSTS]; /* per-host FIFO of units queued on the downlink */
 static int live_units;
 static int64_t live_bytes;
@@ -142,22 +149,19 @@ static int64_t transmit(access_link *s, int64_t at, int size) {
     return s->free_at = start + (int64_t)(size * 8e9 / s->rate);
 }
 
-/* Make a unit from `count` segments of a burst, if there are any, and schedule it to reach the downlink at `at`. */
-static void schedule_unit(burst *b, int from, int to, int first, int count, int64_t at) {
+/* Make a unit from `count` segments of a burst, if there are any, and schedule it to reach its next link at `at`. */
+static void schedule_unit(burst *b, itinerary trip, int first, int count, int64_t at) {
     unit *u = count ? unit_alloc(b, first, count) : NULL;
     if (!u) return;
-    u->from = from;
-    u->to = to;
+    u->trip = trip;
     u->at = at;
     u->sequence = next_sequence++;
     heap_push(u);
 }
 
-/* Pass each segment of a burst through the sender's uplink and the path. Consecutive surviving segments that arrive
+/* Pass each segment of a burst through a link and the path after it. Consecutive surviving segments that arrive
  * within MAX_UNIT_SPAN_NS form one unit. */
-static void send_burst(burst *b, int from, int to, int64_t now) {
-    path *route = &paths[from][to];
-    access_link *link = &up[from];
+static void pass_link(burst *b, itinerary trip, access_link *link, path *route, int64_t now) {
     int first = 0, count = 0;
     int64_t first_arrival = 0, at = 0;
     for (int i = 0; i < b->segments; i++) {
@@ -174,7 +178,7 @@ static void send_burst(burst *b, int from, int to, int64_t now) {
                 route->count.packets++;
                 route->count.bytes += size;
                 if (count && arrival - first_arrival > MAX_UNIT_SPAN_NS) {
-                    schedule_unit(b, from, to, first, count, at);
+                    schedule_unit(b, trip, first, count, at);
                     count = 0;
                 }
                 if (!count++) {
@@ -185,16 +189,38 @@ static void send_burst(burst *b, int from, int to, int64_t now) {
             }
         }
         if (discarded) {
-            schedule_unit(b, from, to, first, count, at);
+            schedule_unit(b, trip, first, count, at);
             count = 0;
         }
     }
-    schedule_unit(b, from, to, first, count, at);
+    schedule_unit(b, trip, first, count, at);
+}
+
+/* Pass a burst through the sender's own uplink. */
+static void send_burst(burst *b, int from, int to, int64_t now) {
+    itinerary trip = {from, to, behind[from], behind[to]};
+    if (behind[from] == behind[to]) trip.shared_up = trip.shared_down = NO_LINK;
+    pass_link(b, trip, &up[from], trip.shared_up == NO_LINK ? &paths[from][to] : &to_shared[from], now);
+}
+
+/* Pass a unit through the next shared link once its last segment has arrived there. */
+static void enter_shared_link(unit *u) {
+    static burst b;
+    burst_from_unit(&b, u);
+    itinerary rest = u->trip;
+    if (u->trip.shared_up != NO_LINK) {
+        rest.shared_up = NO_LINK;
+        pass_link(&b, rest, &shared_up[u->trip.shared_up], &paths[rest.from][rest.to], u->at);
+    } else {
+        rest.shared_down = NO_LINK;
+        pass_link(&b, rest, &shared_down[u->trip.shared_down], &from_shared[rest.to], u->at);
+    }
+    unit_free(u);
 }
 
 /* Queue a unit on the receiver's downlink once its last segment has arrived. Segments that do not fit are dropped. */
 static void enter_downlink(unit *u) {
-    access_link *link = &down[u->to];
+    access_link *link = &down[u->trip.to];
     int kept = 0, bytes = 0;
     for (int total = u->segments; kept < total; kept++) {
         int size = unit_segment_size(u, kept);
@@ -214,9 +240,9 @@ static void enter_downlink(unit *u) {
     /* The earlier segments arrived before the last one, so an idle link would already have transmitted them. */
     u->at = transmit(link, u->at - (int64_t)((bytes - last_size) * 8e9 / link->rate), bytes);
     u->next = NULL;
-    if (tails[u->to]) tails[u->to]->next = u;
-    else heads[u->to] = u;
-    tails[u->to] = u;
+    if (tails[u->trip.to]) tails[u->trip.to]->next = u;
+    else heads[u->trip.to] = u;
+    tails[u->trip.to] = u;
 }
 
 static void read_host(int host) {
@@ -235,7 +261,9 @@ static int64_t advance(void) {
         int64_t now = now_ns(), next = NEVER;
         int moved = 0;
         while (heap_size && heap[0]->at <= now) {
-            enter_downlink(heap_pop());
+            unit *u = heap_pop();
+            if (u->trip.shared_up == NO_LINK && u->trip.shared_down == NO_LINK) enter_downlink(u);
+            else enter_shared_link(u);
             moved = 1;
         }
         for (int host = 0; host < num_hosts; host++) {
@@ -303,6 +331,17 @@ static void stats(int fd) {
         }
         fputs("}}", out);
     }
+    fputs("],\"shared\":[", out);
+    int num_shared = 0;
+    for (int i = 0; i < num_hosts; i++)
+        if (behind[i] >= num_shared) num_shared = behind[i] + 1;
+    for (int i = 0; i < num_shared; i++) {
+        fprintf(out, "%s{", i ? "," : "");
+        print_counters(out, "up", &shared_up[i].count);
+        fputc(',', out);
+        print_counters(out, "down", &shared_down[i].count);
+        fputc('}', out);
+    }
     fputs("]}\n", out);
     fclose(out);
     for (size_t at = 0; at < size;) {
@@ -318,6 +357,8 @@ static void reset(void) {
     for (int i = 0; i < num_hosts; i++) {
         memset(&up[i].count, 0, sizeof(counters));
         memset(&down[i].count, 0, sizeof(counters));
+        memset(&shared_up[i].count, 0, sizeof(counters));
+        memset(&shared_down[i].count, 0, sizeof(counters));
         for (int j = 0; j < num_hosts; j++) memset(&paths[i][j].count, 0, sizeof(counters));
     }
 }
@@ -334,15 +375,24 @@ static void run_command(int fd, const char *line) {
     int i, j;
     double up_rate, down_rate;
     long long a, b, c;
-    if (sscanf(line, "host %d up %lf down %lf upq %lld downq %lld", &i, &up_rate, &down_rate, &a, &b) == 5) {
+    int is_shared = sscanf(line, "shared %d up %lf down %lf upq %lld downq %lld", &i, &up_rate, &down_rate, &a, &b) == 5;
+    if (is_shared || sscanf(line, "host %d up %lf down %lf upq %lld downq %lld", &i, &up_rate, &down_rate, &a, &b) == 5) {
         if (i < 0 || i >= num_hosts || !(up_rate >= 1) || !(down_rate >= 1) || a < 1 || b < 1) {
-            reply(fd, "error no such host, or a rate or queue below 1\n");
+            reply(fd, "error no such link, or a rate or queue below 1\n");
             return;
         }
-        set_rate(&up[i], up_rate);
-        set_rate(&down[i], down_rate);
-        up[i].queue_limit = a;
-        down[i].queue_limit = b;
+        access_link *uplink = is_shared ? &shared_up[i] : &up[i];
+        access_link *downlink = is_shared ? &shared_down[i] : &down[i];
+        set_rate(uplink, up_rate);
+        set_rate(downlink, down_rate);
+        uplink->queue_limit = a;
+        downlink->queue_limit = b;
+    } else if (sscanf(line, "behind %d %d", &i, &j) == 2) {
+        if (i < 0 || i >= num_hosts || j < NO_LINK || j >= num_hosts) {
+            reply(fd, "error no such host or shared link\n");
+            return;
+        }
+        behind[i] = j;
     } else if (sscanf(line, "path %d %d delay %lld jitter %lld loss %lld", &i, &j, &a, &b, &c) == 5) {
         if (i < 0 || i >= num_hosts || j < 0 || j >= num_hosts || i == j || a < 0 || b < 0 || c < 0 || c > 1000000000) {
             reply(fd, "error no such path, or a number out of range\n");
@@ -434,6 +484,8 @@ int main(int argc, char **argv) {
     for (int i = 0; i < num_hosts; i++) {
         up[i].rate = down[i].rate = 1e9;
         up[i].queue_limit = down[i].queue_limit = 1 << 18;
+        shared_up[i] = shared_down[i] = up[i];
+        behind[i] = NO_LINK;
     }
     for (int i = 0; i < MAX_CLIENTS; i++) clients[i].fd = -1;
 

@@ -15,11 +15,11 @@ import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from frogzmq.config import xdg_dir
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.workbench.lab.layout import Host, Layout, PathConditions
+from frogzmq.workbench.lab.layout import Host, Layout, PathConditions, SharedUplink
 
 SOURCE = Path(__file__).with_name("emulator.c")
 HEADER = Path(__file__).with_name("segments.h")
@@ -59,6 +59,8 @@ class LinkStats:
     paths: list[dict[int, LinkCounters]]
     overflow: int
     """Packets dropped because the emulator ran out of memory. If this is not 0, measurements are invalid."""
+    uplinks: list[dict[str, LinkCounters]]
+    """The "up" and "down" counters of each shared uplink, in the layout's order."""
 
 
 def build() -> Path:
@@ -143,12 +145,12 @@ class Emulator:
             raise LabError(f"The link emulator rejected the command {command!r}: {reply or 'no reply'}.")
         return reply.removeprefix("ok").strip()
 
-    def set_host(self, index: int, host: Host) -> None:
-        """Set the bandwidth and queue size of one machine's uplink and downlink."""
-        up_queue_bytes = host.queue_bytes(host.up)
-        down_queue_bytes = host.queue_bytes(host.down)
+    def set_link(self, kind: Literal["host", "shared"], index: int, link: Host | SharedUplink) -> None:
+        """Set the bandwidth and queue size of both directions of a machine's link or a shared uplink."""
+        up_queue_bytes = link.queue_bytes(link.up)
+        down_queue_bytes = link.queue_bytes(link.down)
         self.send_command(
-            f"host {index} up {host.up:.0f} down {host.down:.0f} "
+            f"{kind} {index} up {link.up:.0f} down {link.down:.0f} "
             f"upq {up_queue_bytes} downq {down_queue_bytes}"
         )
 
@@ -161,8 +163,12 @@ class Emulator:
 
     def apply(self, layout: Layout) -> None:
         """Configure all links and paths according to ``layout``."""
+        for i, uplink in enumerate(layout.uplinks):
+            self.set_link("shared", i, uplink)
+        behind = {name: i for i, uplink in enumerate(layout.uplinks) for name in uplink.hosts}
         for i, host in enumerate(layout.hosts):
-            self.set_host(i, host)
+            self.set_link("host", i, host)
+            self.send_command(f"behind {i} {behind.get(host.name, -1)}")
             for j in range(len(layout.hosts)):
                 if i != j:
                     self.set_path(i, j, layout.path(i, j))
@@ -179,6 +185,7 @@ class Emulator:
                 for host in hosts
             ],
             reply["overflow"],
+            [{direction: LinkCounters(**link[direction]) for direction in link} for link in reply["shared"]],
         )
 
     def reset(self) -> None:

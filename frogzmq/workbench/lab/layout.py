@@ -6,7 +6,7 @@ of the models below. See ``peers/labs`` for examples.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -39,6 +39,11 @@ def _as_queue(value: object) -> object:
         return as_seconds(value)
     except ValueError:
         return as_bytes(value)
+
+
+def _queue_bytes(queue: float, rate: float) -> int:
+    size = queue if isinstance(queue, int) else int(queue * rate / 8)
+    return max(size, 2 * MTU)
 
 
 def _format_seconds(value: float) -> str:
@@ -75,8 +80,26 @@ class Host(_LayoutModel):
 
     def queue_bytes(self, rate: float) -> int:
         """Return the queue size in bytes at ``rate`` bits per second. It holds at least two packets."""
-        size = self.queue if isinstance(self.queue, int) else int(self.queue * rate / 8)
-        return max(size, 2 * MTU)
+        return _queue_bytes(self.queue, rate)
+
+
+class SharedUplink(_LayoutModel):
+    """A link that some machines share to reach all others, such as a building's internet connection."""
+
+    name: Name
+    """The uplink's name. It must differ from the names of all machines, networks and other uplinks."""
+    hosts: Annotated[list[Name], Field(min_length=1)]
+    """The names of the machines behind it. A machine can be behind only one uplink."""
+    up: Rate
+    """Upload bandwidth of all these machines together."""
+    down: Rate
+    """Download bandwidth of all these machines together."""
+    queue: Queue = 0.1
+    """The queue size for each direction of the link, in bytes or as the time to drain it."""
+
+    def queue_bytes(self, rate: float) -> int:
+        """Return the queue size in bytes at ``rate`` bits per second. It holds at least two packets."""
+        return _queue_bytes(self.queue, rate)
 
 
 class PathRule(_LayoutModel):
@@ -154,6 +177,9 @@ class Layout(_LayoutModel):
     """A one-line description, shown by ``frogzmq lab list``."""
     hosts: Annotated[list[Host], Field(min_length=2, max_length=MAX_HOSTS)]
     """The machines. All of them are on the primary network."""
+    uplinks: list[SharedUplink] = []
+    """Shared uplinks on the primary network. Traffic among the machines behind one uses only their own links.
+    Their traffic to and from other machines also passes the shared uplink."""
     paths: list[PathRule] = []
     """Rules that override ``delay``, ``jitter`` and ``loss`` between particular machines or sites. Later
     rules take precedence."""
@@ -216,6 +242,35 @@ class Layout(_LayoutModel):
             )
         return self
 
+    @model_validator(mode="after")
+    def _check_uplinks(self) -> Layout:
+        known = {host.name for host in self.hosts}
+        names = known | {network.name for network in self.networks}
+        listed: set[str] = set()
+        for uplink in self.uplinks:
+            if uplink.name in names:
+                raise ValueError(f"More than one machine, network or uplink is named {uplink.name!r}.")
+            names.add(uplink.name)
+            for name in uplink.hosts:
+                if name not in known:
+                    raise ValueError(
+                        f"Uplink {uplink.name!r} refers to the unknown machine {name!r}. "
+                        f"Known machines: {', '.join(sorted(known))}."
+                    )
+                if name in listed:
+                    raise ValueError(f"Machine {name!r} is listed twice in 'uplinks'. List it only once.")
+                listed.add(name)
+            if set(uplink.hosts) == known:
+                raise ValueError(
+                    f"All machines are behind uplink {uplink.name!r}, so it would carry no traffic. "
+                    "Remove it, or add a machine outside it."
+                )
+        return self
+
+    def links_of(self, host: Host) -> list[Host | SharedUplink]:
+        """Return a machine's own link, followed by its shared uplink if it has one."""
+        return [host, *(uplink for uplink in self.uplinks if host.name in uplink.hosts)]
+
     def hosts_on(self, network: str) -> list[bool]:
         """Return, for each machine, whether it is on the named additional network."""
         members = next(candidate.hosts for candidate in self.networks if candidate.name == network)
@@ -233,11 +288,11 @@ class Layout(_LayoutModel):
         )
 
     def with_changes(self, target: str, changes: Mapping[str, str]) -> Layout:
-        """Return a copy of the layout with new settings for one machine, network or path.
+        """Return a copy of the layout with new settings for one machine, shared uplink, network or path.
 
         Args:
-            target: The name of a machine or network, ``"a:b"`` for both directions of a path, or ``"a>b"``
-                for one direction.
+            target: The name of a machine, shared uplink or network, ``"a:b"`` for both directions of a path,
+                or ``"a>b"`` for one direction.
             changes: Keys and values, written as in a layout file.
 
         Raises:
@@ -250,6 +305,8 @@ class Layout(_LayoutModel):
             data["paths"].append({**ends, **changes})
         elif target.lower() in (names := [network.name for network in self.networks]):
             data["networks"][names.index(target.lower())].update(changes)
+        elif target.lower() in (names := [uplink.name for uplink in self.uplinks]):
+            data["uplinks"][names.index(target.lower())].update(changes)
         else:
             data["hosts"][self.host_index(target)].update(changes)
         return as_settings(target, data, Layout)
@@ -257,7 +314,7 @@ class Layout(_LayoutModel):
     def to_file_data(self) -> dict[str, Any]:
         """Return the layout as the data of a layout file, with units on the values."""
         data = self.model_dump(by_alias=True, exclude_none=True)
-        for link in (*data["hosts"], *data["networks"]):
+        for link in (*data["hosts"], *data["uplinks"], *data["networks"]):
             link |= {key: f"{link[key]:.6f}bit" for key in ("up", "down")}
             link["queue"] = (
                 link["queue"] if isinstance(link["queue"], int) else _format_seconds(link["queue"])
@@ -265,6 +322,8 @@ class Layout(_LayoutModel):
         for path in (data, *data["paths"], *data["networks"]):
             path |= {key: _format_seconds(path[key]) for key in ("delay", "jitter") if key in path}
             path |= {key: f"{path[key] * 100:.9f}%" for key in ("loss",) if key in path}
+        if not self.uplinks:
+            del data["uplinks"]  # Releases that lack this key can still read the data.
         return data
 
     def path(self, source: int, target: int) -> PathConditions:
@@ -288,8 +347,8 @@ class Layout(_LayoutModel):
         return names.index(name.lower())
 
     def slowest_link_bound_s(self, nbytes: int) -> float:
-        """Return a lower bound on the time of an all_reduce: the largest of ``host_lower_bounds_s``."""
-        return max(self.host_lower_bounds_s(nbytes))
+        """Return a lower bound on the time of an all_reduce: the largest of any machine or shared uplink."""
+        return max(self.host_lower_bounds_s(nbytes) + self.uplink_lower_bounds_s(nbytes))
 
     def total_bandwidth_bound_s(self, nbytes: int) -> float:
         """Return a lower bound on the time of an all_reduce, based on the total bandwidth of all links.
@@ -297,11 +356,15 @@ class Layout(_LayoutModel):
         With N machines, each byte of the result requires 2 (N - 1) transfers, which is the number of one-way
         messages needed in the gossip problem (Hajnal, Milner and Szemerédi 1972; for all_reduce, Patarasuk
         and Yuan 2009). If all links are similar, this bound exceeds ``slowest_link_bound_s``, which depends
-        only on the slowest link.
+        only on the slowest link. It also holds if the machines behind each shared uplink count as one.
         """
-        total_bits = 2 * (len(self.hosts) - 1) * nbytes * 8
-        total_rates = (sum(host.up for host in self.hosts), sum(host.down for host in self.hosts))
-        return total_bits / min(total_rates)
+        outer_links = [self.links_of(host)[-1] for host in self.hosts]
+        bounds = []
+        for links in (self.hosts, {link.name: link for link in outer_links}.values()):
+            total_bits = 2 * (len(links) - 1) * nbytes * 8
+            total_rates = (sum(link.up for link in links), sum(link.down for link in links))
+            bounds.append(total_bits / min(total_rates))
+        return max(bounds)
 
     def host_lower_bounds_s(self, nbytes: int) -> list[float]:
         """Return each machine's lower bound, in seconds, on an uncompressed all_reduce of ``nbytes``.
@@ -310,12 +373,17 @@ class Layout(_LayoutModel):
         time, so this takes ``nbytes`` at the lower of its upload and download bandwidths. The last byte also
         needs the one-way delay to or from the nearest other machine.
         """
-        hosts = range(len(self.hosts))
-        bounds = []
-        for i, host in enumerate(self.hosts):
-            min_delay = min(min(self.path(i, j).delay, self.path(j, i).delay) for j in hosts if j != i)
-            bounds.append(nbytes * 8 / min(host.up, host.down) + min_delay)
-        return bounds
+        return [self._link_bound_s(host, [host.name], nbytes) for host in self.hosts]
+
+    def uplink_lower_bounds_s(self, nbytes: int) -> list[float]:
+        """Return each shared uplink's lower bound, as if the machines behind it were one machine."""
+        return [self._link_bound_s(uplink, uplink.hosts, nbytes) for uplink in self.uplinks]
+
+    def _link_bound_s(self, link: Host | SharedUplink, behind: Collection[str], nbytes: int) -> float:
+        inside = {self.host_index(name) for name in behind}
+        outside = set(range(len(self.hosts))) - inside
+        min_delay = min(min(self.path(i, j).delay, self.path(j, i).delay) for i in inside for j in outside)
+        return nbytes * 8 / min(link.up, link.down) + min_delay
 
 
 def load_layout(name_or_path: str | Path) -> Layout:

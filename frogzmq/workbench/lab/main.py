@@ -16,7 +16,7 @@ from frogzmq.config import as_bytes
 from frogzmq.errors import ConfigError
 from frogzmq.workbench.lab.emulator import Emulator
 from frogzmq.workbench.lab.lab import Lab, LabManifest, interrupt_on_signals, list_labs, take_down
-from frogzmq.workbench.lab.layout import Congestion, Layout, known_layouts, load_layout
+from frogzmq.workbench.lab.layout import Congestion, Host, Layout, SharedUplink, known_layouts, load_layout
 
 app = new_app(
     "Emulate a network of machines on this one, using network namespaces and links with configurable "
@@ -98,6 +98,8 @@ def up(
         for index, host in enumerate(lab.layout.hosts):
             addresses = " ".join(lab.hostnames(index))
             print(f"{host.name:16} {addresses:12} {shlex.join(lab.command(index, ['bash']))}")
+        for uplink in lab.layout.uplinks:
+            print(f"Behind the shared uplink {uplink.name}: {', '.join(uplink.hosts)}.")
         if detach:
             stack.pop_all()
             print(f"The lab is up. Stop it with `frogzmq lab down {lab.manifest.name}`.")
@@ -142,8 +144,8 @@ def set_(
     what: Annotated[
         str,
         typer.Argument(
-            help="What to change: a machine, a network, or the path between two machines or sites (a:b for "
-            "both directions, 'a>b' for one). Without KEY=VALUE arguments, this is a layout "
+            help="What to change: a machine, a shared uplink, a network, or the path between two machines or "
+            "sites (a:b for both directions, 'a>b' for one). Without KEY=VALUE arguments, this is a layout "
             "to apply to the whole lab."
         ),
     ],
@@ -176,10 +178,15 @@ def stats(lab: Annotated[str, typer.Argument(help="Name of a running lab.")]) ->
     """Print the traffic counters of a running lab's links as JSON."""
     manifest = _find_lab(lab)
     counters = asdict(Emulator(manifest.control_path).stats())
+    if uplinks := counters.pop("uplinks"):
+        names = [uplink.name for uplink in manifest.current_layout.uplinks]
+        counters["uplinks"] = dict(zip(names, uplinks, strict=True))
     if manifest.networks:
         counters["networks"] = {
             name: asdict(Emulator(manifest.control_path_for(name)).stats()) for name in manifest.networks
         }
+        for network in counters["networks"].values():
+            del network["uplinks"]  # Only the primary network has them.
     print(json.dumps(counters, indent=1))
 
 
@@ -196,11 +203,13 @@ def floor(
     layout: LayoutArgument,
     size: Annotated[str, typer.Option(help="Size of the tensor, such as 8MB or 64MiB.")] = "8MB",
 ) -> None:
-    """Print lower bounds on the time of an all_reduce in a layout, per machine and overall."""
+    """Print lower bounds on the time of an all_reduce in a layout, per link and overall."""
     nbytes = parse_bytes(size, "--size")
     loaded_layout = load_layout(layout)
-    for host, seconds in zip(loaded_layout.hosts, loaded_layout.host_lower_bounds_s(nbytes), strict=True):
-        print(f"{host.name:16} up {host.up / 1e6:g} down {host.down / 1e6:g} Mbit/s: {seconds:.3f} s")
+    links: list[Host | SharedUplink] = [*loaded_layout.hosts, *loaded_layout.uplinks]
+    bounds = loaded_layout.host_lower_bounds_s(nbytes) + loaded_layout.uplink_lower_bounds_s(nbytes)
+    for link, seconds in zip(links, bounds, strict=True):
+        print(f"{link.name:16} up {link.up / 1e6:g} down {link.down / 1e6:g} Mbit/s: {seconds:.3f} s")
     print(
         f"Lower bound for an all_reduce of {size}, from the slowest link: "
         f"{loaded_layout.slowest_link_bound_s(nbytes):.3f} s"

@@ -49,6 +49,7 @@ def run(
         on_line: Called from reader threads with the rank and each line of its output. By default, the output
             is printed.
         declare: Whether to configure each peer with its link's bandwidth instead of letting it measure it.
+            Behind a slower shared uplink, it gets that uplink's bandwidth.
 
     Returns:
         The first nonzero exit code in rank order, 124 on timeout, or 0 if all ranks succeeded.
@@ -107,9 +108,11 @@ def _start_rank(
         "FROGZMQ_RUNTIME_DIR": os.fspath(runtime_dir),
     }
     if declare:
-        link = lab.layout.hosts[host]
+        links = lab.layout.links_of(lab.layout.hosts[host])
+        up = min(link.up for link in links)
+        down = min(link.down for link in links)
         config = run_dir / f"{host}.toml"
-        config.write_text(f'uplink = "{link.up:.0f}bit"\ndownlink = "{link.down:.0f}bit"\n')
+        config.write_text(f'uplink = "{up:.0f}bit"\ndownlink = "{down:.0f}bit"\n')
         env["FROGZMQ_CONFIG"] = os.fspath(config)
     return start_process(lab.command(host, command), env)
 

@@ -28,11 +28,18 @@ typedef struct {
     int size, header_bytes, mss, segments;
 } burst;
 
+#define NO_LINK (-1)
+typedef struct {
+    int from, to; /* hosts */
+    int shared_up, shared_down; /* the shared links that are still ahead, or NO_LINK */
+} itinerary;
+
 typedef struct unit {
     struct unit *next;
-    int64_t at; /* when its last segment reaches the downlink or, once queued there, leaves it */
+    int64_t at; /* when its last segment reaches the next link or, once queued on the last one, leaves it */
     uint64_t sequence; /* breaks ties between equal times in order of creation */
-    int from, to, alloc_bytes;
+    itinerary trip;
+    int alloc_bytes;
     int size, header_bytes, mss, segments; /* as in burst */
     vnet_header vnet_hdr;
     unsigned char data[];
@@ -136,6 +143,16 @@ static void unit_fill(unit *u, const burst *b, int first, int count) {
     if (first) tcp[13] &= ~CWR;
     if (first + count < b->segments) tcp[13] &= ~FIN_PSH;
     update_headers(u);
+}
+
+/* Copy a unit into a burst, so that another link can split it again. */
+static void burst_from_unit(burst *b, const unit *u) {
+    b->vnet_hdr = u->vnet_hdr;
+    b->size = u->size;
+    b->header_bytes = u->header_bytes;
+    b->mss = u->mss;
+    b->segments = u->segments;
+    memcpy(b->data, u->data, u->size);
 }
 
 /* Keep only the first `count` segments. */

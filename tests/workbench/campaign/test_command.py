@@ -29,7 +29,7 @@ def error_message(*arguments: str) -> str:
 @pytest.mark.parametrize(
     ("arguments", "pattern"),
     [
-        (["hommes"], r"Unknown layout 'hommes'\. .*known name: gigabit, homes"),
+        (["hommes"], r"Unknown layout 'hommes'\. .*known name: buildings, gigabit, homes"),
         (
             ["lan", "--training", "images"],
             r"Unknown workload 'images' for --training\. Choose from: digits, text",

@@ -13,7 +13,7 @@ import pytest
 from support.fleet import ROOT
 
 from frogzmq.errors import ConfigError
-from frogzmq.workbench.bench.lab.main import THIRD_PARTY_SYSTEMS, check_third_party
+from frogzmq.workbench.bench.lab.main import THIRD_PARTY_SYSTEMS, check_third_party, table
 
 LAYOUT = """
 delay = "1ms"
@@ -80,3 +80,10 @@ def test_error_for_a_missing_system_shows_the_install_command(
 def test_unknown_system_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"Unknown system 'nccl' for --also\. Choose from: pccl, mpi"):
         check_third_party(["nccl"])
+
+
+def test_table_shows_the_busiest_shared_uplink() -> None:
+    row = {"layout": "a", "cc": "bbr", "backend": "gloo", "nbytes": 100, "ranks_per_host": 1}
+    row |= {"median_s": 1.0, "times_s": [1.0], "floor_s": 1.0, "sent": [150, 200]}
+    cells = table([row, row | {"uplink_sent": [100, 110]}]).columns[-1].cells
+    assert list(cells) == ["2.00 x", "2.00 x (shared uplink: 1.10 x)"]

@@ -19,7 +19,7 @@ from typer.testing import CliRunner
 from frogzmq.errors import ConfigError
 from frogzmq.workbench.lab.emulator import LabError
 from frogzmq.workbench.lab.lab import Lab, list_labs, take_down, unavailable_reason
-from frogzmq.workbench.lab.layout import Layout
+from frogzmq.workbench.lab.layout import Layout, load_layout
 from frogzmq.workbench.lab.main import app
 from frogzmq.workbench.lab.namespaces import command_in
 
@@ -275,6 +275,43 @@ def test_set_command_changes_one_link_or_path(lab: Lab) -> None:
     assert json.loads(command("stats", NAME).output)["overflow"] == 0
 
 
+def test_only_traffic_between_buildings_passes_their_shared_uplinks() -> None:
+    with Lab(load_layout("buildings"), NAME) as lab:
+        send_packets(lab, 0, 1, 3)
+        send_packets(lab, 0, 2, 5)
+        send_packets(lab, 1, 3, 7)
+        wait_until(lambda: [link.packets for link in lab.emulator.stats().down] == [0, 3, 5, 7], "delivery")
+        uplinks = json.loads(command("stats", NAME).output)["uplinks"]
+        packets = {name: (link["up"]["packets"], link["down"]["packets"]) for name, link in uplinks.items()}
+        assert packets == {"east": (12, 0), "west": (0, 12)}
+        lab.emulator.reset()
+        assert lab.emulator.stats().uplinks[0]["up"].packets == 0
+        assert command("set", NAME, "homes").exit_code == 0
+        assert "uplinks" not in json.loads(command("stats", NAME).output)
+
+
+@pytest.mark.parametrize(("index", "direction"), [(0, "up"), (1, "down")])
+def test_machines_behind_an_uplink_share_its_queue(index: int, direction: str) -> None:
+    with Lab(load_layout("buildings"), NAME) as lab:
+        # The queue holds 15 packets, so only both machines together fill it. One leaves every 8 s.
+        name = lab.layout.uplinks[index].name
+        assert command("set", NAME, name, f"{direction}=1kbit", "queue=16KB").exit_code == 0
+        send_packets(lab, 0, 2, 15)
+        send_packets(lab, 1, 3, 15)
+        wait_until(lambda: lab.emulator.stats().uplinks[index][direction].dropped > 0, "a full queue")
+        assert lab.emulator.stats().uplinks[index][direction].packets >= 15
+
+
+def send_packets(lab: Lab, source: int, target: int, count: int) -> None:
+    """Send ICMP echo replies of 1,020 bytes, because nothing answers those."""
+    script = (
+        "from socket import *\n"
+        "sock = socket(AF_INET, SOCK_RAW, IPPROTO_ICMP)\n"
+        f"for _ in range({count}): sock.sendto(bytes(1000), ({lab.address(target)!r}, 0))"
+    )
+    subprocess.run(lab.command(source, [sys.executable, "-c", script]), check=True, timeout=DEADLINE_S)
+
+
 def test_machines_have_host_names_and_an_independent_second_network() -> None:
     vpn = {"name": "vpn", "up": "20Mbit", "down": "20Mbit", "delay": "15ms", "mtu": 1280}
     with_vpn = Layout.model_validate(
@@ -338,6 +375,8 @@ def test_invalid_emulator_command_raises_lab_error(lab: Lab) -> None:
         "host 5 up 1 down 1 upq 1 downq 1",
         "path 0 0 delay 1 jitter 0 loss 0",
         "path 0 1",
+        "shared 5 up 1 down 1 upq 1 downq 1",
+        "behind 0 5",
         "x" * 2000,
     ):
         with pytest.raises(LabError, match="rejected the command|is not responding"):

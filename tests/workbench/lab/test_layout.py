@@ -15,6 +15,7 @@ from frogzmq.workbench.lab.layout import Layout, known_layouts, load_layout
 from frogzmq.workbench.lab.main import app
 
 LOWER_BOUNDS_S = {
+    "buildings": 3.2,
     "gigabit": 0.064,
     "homes": 3.2,
     "lan": 0.32,
@@ -218,7 +219,9 @@ def test_invalid_second_network_is_rejected(tmp_path: Path, old: str, new: str, 
 
 
 def test_unknown_layout_error_lists_the_known_layouts() -> None:
-    with pytest.raises(ConfigError, match="Unknown layout 'home'.* known name: gigabit, homes, lan"):
+    with pytest.raises(
+        ConfigError, match="Unknown layout 'home'.* known name: buildings, gigabit, homes, lan"
+    ):
         load_layout("home")
 
 
@@ -236,3 +239,56 @@ def test_floor_command_prints_both_lower_bounds() -> None:
     assert result.exit_code == 0
     assert "Lower bound for an all_reduce of 8MB, from the slowest link: 3.215 s" in result.output
     assert "total bandwidth of all links: 2.743 s" in result.output
+
+
+UPLINK = """
+[[uplinks]]
+name = "office"
+hosts = ["a", "b"]
+up = "100kbit"
+down = "2Mbit"
+"""
+
+
+def test_site_key_shares_no_uplink(tmp_path: Path) -> None:
+    layout = read(tmp_path, LAYOUT_TOML)
+    assert all(layout.links_of(host) == [host] for host in layout.hosts)
+    assert "uplinks" not in layout.to_file_data()
+
+
+def test_shared_uplink_is_changed_by_name(tmp_path: Path) -> None:
+    layout = read(tmp_path, LAYOUT_TOML + UPLINK)
+    changed = layout.with_changes("Office", {"up": "8Mbit", "queue": "20ms"})
+    (uplink,) = changed.uplinks
+    assert (uplink.up, uplink.down, uplink.queue_bytes(uplink.up)) == (8e6, 2e6, 20_000)
+    assert changed.hosts == layout.hosts
+
+
+def test_second_network_bypasses_shared_uplinks(tmp_path: Path) -> None:
+    layout = read(tmp_path, LAYOUT_TOML.replace("[[hosts]]", SECOND_NETWORK, 1) + UPLINK)
+    assert layout.network_layout("vpn").uplinks == []
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ('"office"', '"a"', "More than one machine, network or uplink is named 'a'"),
+        ('"b"]', '"d"]', "Uplink 'office' refers to the unknown machine 'd'. Known machines: a, b, c"),
+        ('"b"]', '"a"]', "Machine 'a' is listed twice"),
+        ('"2Mbit"', '"2Mbit"' + UPLINK.replace("office", "home"), "Machine 'a' is listed twice"),
+        ('"b"]', '"b", "c"]', "All machines are behind uplink 'office'"),
+        ('["a", "b"]', "[]", "uplinks.0.hosts.*at least 1"),
+        ('"2Mbit"', '"0Mbit"', "uplinks.0.down"),
+    ],
+)
+def test_invalid_shared_uplink_is_rejected(tmp_path: Path, old: str, new: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        read(tmp_path, LAYOUT_TOML + UPLINK.replace(old, new))
+
+
+def test_lower_bounds_count_the_machines_behind_an_uplink_as_one() -> None:
+    data = load_layout("buildings").to_file_data()
+    data["hosts"].append({"name": "home", "up": "20Mbit", "down": "100Mbit"})
+    assert Layout.model_validate(data).total_bandwidth_bound_s(8_000_000) == pytest.approx(4 * 64 / 60)
+    output = CliRunner().invoke(app, ["floor", "buildings"]).output
+    assert "west             up 20 down 100 Mbit/s: 3.215 s" in output

@@ -86,7 +86,11 @@ def settled_stats(lab: Lab, source: int) -> LinkStats:
     def read_if_settled() -> LinkStats | None:
         stats = lab.emulator.stats()
         link_counters = stats.down[1 - source]
-        is_settled = link_counters.packets + link_counters.dropped == stats.paths[source][1 - source].packets
+        dropped = link_counters.dropped
+        for uplink, counters in zip(lab.layout.uplinks, stats.uplinks, strict=True):
+            if lab.layout.hosts[1 - source].name in uplink.hosts:
+                dropped += counters["down"].dropped
+        is_settled = link_counters.packets + dropped == stats.paths[source][1 - source].packets
         return stats if is_settled else None
 
     return wait_until(read_if_settled, lambda: f"the counters to agree: {lab.emulator.stats()}")
@@ -165,3 +169,14 @@ def test_emulator_keeps_up_with_four_saturated_machines() -> None:
         assert [received[(i + 1) % 4][:2] for i in range(4)] == [report[:2] for report in sent]
         assert lab.emulator.stats().overflow == 0
         assert cpu_s < 0.75 * size * 8 / 200e6  # Less than 75 % of the minimum transfer time.
+
+
+@pytest.mark.parametrize("behind", ["a", "b", "ab"])
+def test_stream_arrives_intact_through_shared_uplinks(behind: str) -> None:
+    link = {"up": "30Mbit", "down": "15Mbit", "queue": "8KiB"}
+    uplinks = [{"name": f"uplink-{name}", "hosts": [name], **link} for name in behind]
+    data = layout({"loss": "1%"}).to_file_data() | {"uplinks": uplinks}
+    with Lab(Layout.model_validate(data), lab_name()) as lab:
+        stats = stream(lab, 0, 1_000_000)[1]
+    assert stats.paths[0][1].lost > 0
+    assert any(counters.dropped for uplink in stats.uplinks for counters in uplink.values())

@@ -227,7 +227,8 @@ def _measure(
     """Start a lab, benchmark every system in it, and return one result row per system and size.
 
     In a row, ``cc`` is the TCP congestion control, ``declared`` is whether the peers were configured with
-    their bandwidths, and ``floor_s`` is the lower bound on the time of one all_reduce.
+    their bandwidths, and ``floor_s`` is the lower bound on the time of one all_reduce. ``sent`` has each
+    machine's bytes per operation, and ``uplink_sent`` has those of the shared uplinks, if there are any.
     """
     rows: list[dict[str, Any]] = []
 
@@ -240,6 +241,9 @@ def _measure(
         row["floor_s"] = max(
             layout.slowest_link_bound_s(row["nbytes"]), layout.total_bandwidth_bound_s(row["nbytes"])
         )
+        if layout.uplinks:
+            row["uplink_sent"] = row["sent"][len(layout.hosts) :]
+            row["sent"] = row["sent"][: len(layout.hosts)]
         rows.append(row)
         print(
             f"{name} {congestion} {row['backend']} {row['nbytes']} bytes: {row['median_s']:.3f} s "
@@ -297,6 +301,9 @@ def table(rows: list[dict[str, Any]]) -> Table:
             r["median_s"] for r in rows if r["backend"] == "gloo" and all(r[k] == row[k] for k in match_keys)
         ]
         speedup = f"{gloo_times[0] / row['median_s']:.2f}" if gloo_times and row["backend"] != "gloo" else ""
+        sent = f"{max(row['sent']) / row['nbytes']:.2f} x"
+        if "uplink_sent" in row:
+            sent += f" (shared uplink: {max(row['uplink_sent']) / row['nbytes']:.2f} x)"
         results.add_row(
             row["layout"],
             row["cc"],
@@ -306,6 +313,6 @@ def table(rows: list[dict[str, Any]]) -> Table:
             f"{min(row['times_s']):.3f}-{max(row['times_s']):.3f}",
             speedup,
             f"{row['median_s'] / row['floor_s']:.2f}",
-            f"{max(row['sent']) / row['nbytes']:.2f} x",
+            sent,
         )
     return results

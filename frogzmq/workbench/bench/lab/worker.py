@@ -64,13 +64,16 @@ class LabBenchRank:
                 reduce.close()
 
     def bytes_sent(self) -> list[int]:
-        """Return the bytes that each machine has sent so far. Ranks other than 0 get an empty list."""
-        return [count.bytes for count in self.emulator.stats().up] if self.rank == 0 else []
+        """Return the bytes sent so far by each machine and then each shared uplink. Only rank 0 gets any."""
+        if self.rank != 0:
+            return []
+        stats = self.emulator.stats()
+        return [count.bytes for count in stats.up] + [uplink["up"].bytes for uplink in stats.uplinks]
 
     def run_block(self, label: str, nbytes: int, ops: int) -> tuple[list[float], list[float]]:
         """Run one untimed all_reduce, followed by ``ops`` timed ones.
 
-        Returns each operation's time on its slowest rank, and each machine's bytes sent per operation.
+        Returns each operation's time on its slowest rank, and each link's bytes sent per operation.
 
         Small operations are timed together and reported as a single mean. The ranks do not start them at
         the same moment, so individual times would be too long on a rank that is ahead and too short on the
