@@ -411,8 +411,9 @@ def plan(
         typer.Option(
             metavar="LINKS",
             help="Comma-separated bandwidth of each machine, as UP or UP:DOWN (20Mbit:100Mbit,50Mbit), or "
-            "the name or file of a 'frogzmq lab' layout. Default: the bandwidth that the running peers have "
-            "measured.",
+            "the name or file of a 'frogzmq lab' layout. Give a site, whose machines share one link, as "
+            "COUNT@UP or COUNT@UP:DOWN (3@20Mbit:100Mbit,2@50Mbit). Default: the bandwidth that the running "
+            "peers have measured.",
         ),
     ] = "",
     step: Annotated[

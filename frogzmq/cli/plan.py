@@ -6,7 +6,7 @@ import math
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from frogzmq.cli.formatting import Columns, format_duration, table
 from frogzmq.commands import console
@@ -27,48 +27,53 @@ HEADROOM = 1.5  # the inner steps of streaming DiLoCo must take this many times 
 _PARAMETERS = re.compile(r"(\d+(?:\.\d+)?) ?([kmbg])", re.IGNORECASE)
 
 
-class MachineLink(NamedTuple):
-    """A machine's upload and download bandwidth, in bits per second."""
+class Link(NamedTuple):
+    """The upload and download bandwidth of a machine or of a site's shared link, in bits per second."""
 
     name: str
     up: float
     down: float
+    machines: int = 1  # how many machines share the link
 
 
 class ExchangeCost(NamedTuple):
     """The estimated cost of one method per training step. ``show_plan`` uses the field names as row keys."""
 
     name: str
-    sent: float  # bytes sent, averaged over the machines
+    sent: float  # bytes sent, averaged over the links
     line_s: float  # transfer time on the network
     step_s: float  # total duration of the step
 
 
-def estimate_costs(nbytes: int, links: Sequence[MachineLink], compute_s: float) -> list[ExchangeCost]:
+def estimate_costs(nbytes: int, links: Sequence[Link], compute_s: float) -> list[ExchangeCost]:
     """Estimate the cost of each method, ordered from the most to the least similar to DDP.
 
-    Only streaming DiLoCo is assumed to overlap communication with computation.
+    Only streaming DiLoCo is assumed to overlap communication with computation. Transfers inside a site are
+    assumed to take no time.
     """
-    machine_count = len(links)
+    machine_count = sum(link.machines for link in links)
     rates = [min(link.up, link.down) / 8 for link in links]
-    bytes_per_machine = 2 * (machine_count - 1) / machine_count * nbytes * HEADER_OVERHEAD
-    equal_shards_s = bytes_per_machine / min(rates)  # with equal shards, the slowest link determines the time
+    # With consecutive ranks, Gloo's ring leaves each site once.
+    ring_bytes = 2 * (machine_count - 1) / machine_count * nbytes * HEADER_OVERHEAD
+    # The exact all-reduce sums inside each site, so a site counts as one machine.
+    exact_bytes = 2 * (len(links) - 1) / len(links) * nbytes * HEADER_OVERHEAD
+    equal_shards_bytes, equal_shards_s = _equal_shards_cost(nbytes, links)
     compression_ratio = COMPRESSION_RATIO if is_slow_link(8 * min(rates)) else 1.0
     # With shards weighted by bandwidth, the slowest machine must still transfer the model once, and the total
     # traffic is limited by the total bandwidth.
     weighted_shards_s = compression_ratio * max(
-        nbytes * HEADER_OVERHEAD / min(rates), machine_count * bytes_per_machine / sum(rates)
+        nbytes * HEADER_OVERHEAD / min(rates), len(links) * exact_bytes / sum(rates)
     )
     blocking = [
-        ("DDP over Gloo", bytes_per_machine, equal_shards_s),
-        ("DDP", bytes_per_machine * compression_ratio, weighted_shards_s),
+        ("DDP over Gloo", ring_bytes, ring_bytes / min(rates)),
+        ("DDP", exact_bytes * compression_ratio, weighted_shards_s),
         *(
-            (f"QuantizedState(bits={bits})", bytes_per_machine * ratio, equal_shards_s * ratio)
+            (f"QuantizedState(bits={bits})", equal_shards_bytes * ratio, equal_shards_s * ratio)
             for bits, ratio in QUANTIZATION_RATIO.items()
         ),
         (
             f"DiLoCo(every={DILOCO_INNER_STEPS})",
-            bytes_per_machine * compression_ratio / DILOCO_INNER_STEPS,
+            exact_bytes * compression_ratio / DILOCO_INNER_STEPS,
             weighted_shards_s / DILOCO_INNER_STEPS,
         ),
     ]
@@ -79,7 +84,7 @@ def estimate_costs(nbytes: int, links: Sequence[MachineLink], compute_s: float) 
     ratio = QUANTIZATION_RATIO[4] / every
     streaming = ExchangeCost(
         f"DiLoCo(every={every}, fragments=4, bits=4)",
-        bytes_per_machine * ratio,
+        equal_shards_bytes * ratio,
         equal_shards_s * ratio,
         compute_s,
     )
@@ -89,14 +94,39 @@ def estimate_costs(nbytes: int, links: Sequence[MachineLink], compute_s: float) 
     ]
 
 
+def _equal_shards_cost(nbytes: int, links: Sequence[Link]) -> tuple[float, float]:
+    """Return the mean bytes per link and the seconds that the quantized all-reduce would need for float32.
+
+    It does not sum inside a site. Each machine sends one shard to every other machine, and then each reduced
+    shard enters every other site once.
+    """
+    machine_count = sum(link.machines for link in links)
+    total_shards = 0
+    seconds = 0.0
+    for link in links:
+        outside = machine_count - link.machines
+        sent = link.machines * outside + link.machines * (len(links) - 1)
+        received = link.machines * outside + outside
+        total_shards += sent
+        for shards, rate in ((sent, link.up), (received, link.down)):
+            seconds = max(seconds, shards / machine_count * nbytes * HEADER_OVERHEAD / (rate / 8))
+    return total_shards / len(links) / machine_count * nbytes * HEADER_OVERHEAD, seconds
+
+
 def show_plan(model: str, machines: str, step: str, directory: Path) -> None:
     """Print the cost table and a recommendation. The string arguments are the raw command-line values."""
     nbytes = _parse_model_size(model)
     compute_s = _parse_step_time(step)
     links = _parse_links(machines) if machines else _measured_links(directory)
-    if len(links) < 2:
+    machine_count = sum(link.machines for link in links)
+    if machine_count < 2:
         raise ConfigError(
             "At least two machines are needed. List the bandwidth of each, as in --machines 20Mbit,50Mbit."
+        )
+    if len(links) == 1:
+        raise ConfigError(
+            f"--machines {machines} describes a single site, whose uplink would carry no traffic. List the "
+            "LAN bandwidth of each machine instead, as in --machines 1Gbit,1Gbit."
         )
     rows = [
         cost._asdict() | {"busy": compute_s / cost.step_s}
@@ -116,16 +146,22 @@ def show_plan(model: str, machines: str, step: str, directory: Path) -> None:
         f"Model: {nbytes // 4:,} parameters ({nbytes / 1e6:,g} MB). Compute time per step: "
         f"{format_duration(compute_s)} (--step)."
     )
-    print(f"Machines: {len(links)}. Slowest link: {slowest.name}, {min(slowest[1:]) / 1e6:.4g} Mbit/s.")
+    has_sites = len(links) < machine_count
+    count = f"{machine_count} in {len(links)} sites" if has_sites else str(machine_count)
+    sender = "site" if has_sites else "machine"
+    slowest_rate = min(slowest.up, slowest.down)
+    print(f"Machines: {count}. Slowest link: {slowest.name}, {slowest_rate / 1e6:.4g} Mbit/s.")
     console().print(table(columns, rows, len(rows)))
     print(
         f"Recommended: {best['name']}, the method closest to DDP that spends at least "
         f"{MIN_COMPUTE_FRACTION:.0%} of the time computing."
     )
     print(
-        "All figures are per step and ignore latency and CPU overhead. 'MB sent' is the mean per machine,\n"
+        f"All figures are per step and ignore latency and CPU overhead. 'MB sent' is the mean per {sender},\n"
         "'transfer' is the time on the network, and 'computing' is the share of the step spent computing."
     )
+    if has_sites:
+        print("The figures assume that each site has consecutive ranks and a much faster network inside.")
     print(
         f"See docs/benchmarks.md for the effect on the loss up to every={DILOCO_INNER_STEPS}. "
         "Larger values may hurt more."
@@ -158,18 +194,22 @@ def _parse_step_time(text: str) -> float:
     return duration
 
 
-def _parse_links(text: str) -> list[MachineLink]:
-    """Parse ``--machines``: comma-separated ``UP[:DOWN]`` rates, or the name or path of a layout.
+def _parse_links(text: str) -> list[Link]:
+    """Parse ``--machines``: comma-separated ``[COUNT@]UP[:DOWN]`` entries, or the name or path of a layout.
 
     A layout is a file that describes the machines and links of an emulated network (``frogzmq lab``).
     """
     if not text.strip()[:1].isdigit() or text.lower().endswith(".toml"):
-        from frogzmq.workbench.lab.layout import load_layout
-
-        return [MachineLink(host.name, host.up, host.down) for host in load_layout(text).hosts]
+        return _layout_links(text)
     links = []
     for number, entry in enumerate(text.split(","), 1):
-        up, _, down = entry.strip().partition(":")
+        count, is_site, bandwidth = entry.strip().rpartition("@")
+        if is_site and not re.fullmatch(r"[1-9][0-9]{0,5}", count):
+            raise ConfigError(
+                f"Invalid --machines entry {entry!r}. Give a site as COUNT@UP or COUNT@UP:DOWN, where COUNT "
+                "is its number of machines, such as 3@20Mbit:100Mbit."
+            )
+        up, _, down = bandwidth.partition(":")
         try:
             rates = [float(str(as_rate(rate_text))) for rate_text in (up, down or up)]
         except ValueError:
@@ -179,12 +219,50 @@ def _parse_links(text: str) -> list[MachineLink]:
                 f"Invalid --machines entry {entry!r}. Give UP or UP:DOWN for each machine as positive rates "
                 "with a unit, such as 20Mbit:100Mbit,50Mbit."
             )
-        links.append(MachineLink(f"machine {number}", *rates))
+        name = f"site {number}" if is_site else f"machine {number}"
+        links.append(Link(name, rates[0], rates[1], int(count or 1)))
     return links
 
 
-def _measured_links(directory: Path) -> list[MachineLink]:
-    """Return the bandwidth that the responding machines report. Machines with a known uplink come first.
+def _layout_links(name_or_path: str) -> list[Link]:
+    """Return a layout's shared uplinks, and the links of the machines that are behind none."""
+    from frogzmq.workbench.lab.layout import load_layout
+
+    layout = load_layout(name_or_path)
+    links = []
+    for uplink in layout.uplinks:
+        hosts = [host for host in layout.hosts if host.name in uplink.hosts]
+        up = min(uplink.up, sum(host.up for host in hosts))
+        down = min(uplink.down, sum(host.down for host in hosts))
+        links.append(Link(uplink.name, up, down, len(hosts)))
+    alone = [host for host in layout.hosts if layout.links_of(host) == [host]]
+    return links + [Link(host.name, host.up, host.down) for host in alone]
+
+
+def reported_links(machines: Sequence[dict[str, Any]]) -> list[Link]:
+    """Return one link per site for the machines of an overview, with 0 for an unknown bandwidth.
+
+    A site has the largest bandwidth that any of its machines reports.
+    """
+    own_links = [Link(row["name"], row["uplink"] or 0, row["downlink"] or 0) for row in machines]
+    links = []
+    sites: dict[str, list[Link]] = {}
+    for machine, link in zip(machines, own_links, strict=True):
+        if machine.get("site"):
+            sites.setdefault(machine["site"], []).append(link)
+        else:
+            links.append(link)
+    for site, members in sites.items():
+        up = max(member.up for member in members)
+        down = max(member.down for member in members)
+        links.append(Link(f"site {site}", up, down, len(members)))
+    if len(links) == 1:  # The machines of a single site use only their own links.
+        return own_links
+    return links
+
+
+def _measured_links(directory: Path) -> list[Link]:
+    """Return the bandwidth that the responding machines report. Links with a known uplink come first.
 
     An unknown uplink is assumed to equal the slowest known one, and an unknown downlink to be unlimited.
     """
@@ -199,8 +277,9 @@ def _measured_links(directory: Path) -> list[MachineLink]:
             ]
     except PeerUnreachable as error:
         raise ConfigError(f"{error} {alternative}") from None
-    known = [machine["uplink"] for machine in machines if machine["uplink"]]
-    unknown = ", ".join(machine["name"] for machine in machines if not machine["uplink"])
+    links = reported_links(machines)
+    known = [link.up for link in links if link.up]
+    unknown = ", ".join(link.name for link in links if not link.up)
     if not known:
         raise ConfigError(
             f"No upload bandwidth has been measured yet ({unknown}). Run this command while a job is "
@@ -209,6 +288,6 @@ def _measured_links(directory: Path) -> list[MachineLink]:
     if unknown:
         print(f"Not measured yet, and assumed to match the slowest uplink: {unknown}.")
     return [
-        MachineLink(machine["name"], machine["uplink"] or min(known), machine["downlink"] or math.inf)
-        for machine in sorted(machines, key=lambda machine: not machine["uplink"])
+        link._replace(up=link.up or min(known), down=link.down or math.inf)
+        for link in sorted(links, key=lambda link: not link.up)
     ]
