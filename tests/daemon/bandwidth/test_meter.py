@@ -40,6 +40,21 @@ def test_uplink_saturated_for_less_than_a_second_is_measured() -> None:
     assert [round(rate / 1e6) for rate in samples if rate is not None] == [40]
 
 
+@pytest.mark.parametrize(("site_hosts", "rates"), [({"neighbor"}, {20e6}), (set(), {math.inf})])
+def test_traffic_within_the_site_does_not_hide_the_shared_uplink(site_hosts, rates):
+    meter = UplinkMeter()
+    meter.set_site_hosts(frozenset(site_hosts))
+    meter.rtt_s = {"remote": 0.03, "neighbor": 0.003}
+    meter._read_all = lambda now: {
+        (1, ("remote",)): TcpInfo(acked_bytes=int(now * 2.5e6), unsent_bytes=1 << 20, busy_us=int(now * 1e6)),
+        (2, ("neighbor",)): TcpInfo(acked_bytes=int(now * 9e6)),
+    }
+    meter.start_sampling(0.0)
+    samples = [meter.sample(tenth / 10) for tenth in range(1, 50)]
+    assert {round(rate, -6) for rate in samples if rate is not None} == rates
+    assert meter.bypasses_uplink("neighbor") == bool(site_hosts)
+
+
 def rates_with_a_second_destination(rtt_s: float, queue_s: float, interval_s: float = 0.3) -> list[float]:
     """Return the finite rates measured in ten seconds with two destinations.
 
