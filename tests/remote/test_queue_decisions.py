@@ -128,10 +128,10 @@ class FakeWorker:
         self.released, self.warnings = [], []
         calls = SimpleNamespace(directory=directory, me=A)
         self.recorder = Recorder(
-            SimpleNamespace(calls=calls, channel=self, machines=[A, B]), self.warnings.append
+            SimpleNamespace(calls=calls, request=self.request, machines=[A, B]), self.warnings.append
         )
 
-    def request(self, key, request, *_):
+    def request(self, machine, request, reply_type):
         if isinstance(request, launch.RecordedRequest):
             self.released += request.ids
             return launch.Done()

@@ -11,10 +11,10 @@ from pathlib import Path
 
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.client.downloads import use_content
-from frogzmq.client.store import StoreClient
+from frogzmq.client.store import FetchCanceled, StoreClient
 from frogzmq.config import state_dir
-from frogzmq.errors import FrogError
-from frogzmq.remote.launcher.cluster import REQUEST_TIMEOUT_S, Answers, Cluster, Survey
+from frogzmq.errors import FrogError, PeerUnreachable
+from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.remote.launcher.contents import Contents
 from frogzmq.remote.launcher.history import launch_id
 from frogzmq.remote.launcher.listing import Job, list_jobs
@@ -66,7 +66,7 @@ class Fetch:
         for machine, is_complete in received.items():
             with suppress(FrogError):  # the worker then keeps the results
                 request = FetchedRequest(id=job.info.id, is_complete=is_complete)
-                self._cluster.channel.request(machine.key, request, Done, REQUEST_TIMEOUT_S)
+                self._cluster.request(machine, request, Done)
                 results = Results.FETCHED if is_complete else Results.PARTLY_FETCHED
                 job.statuses[machine] = job.statuses[machine].model_copy(update={"results": results})
         if absent := dict.fromkeys([*pending, *silent]):
@@ -140,7 +140,7 @@ class Fetch:
             for machine in list(waiting):
                 request = FilesRequest(id=self._job.info.id, other_files=other_files, wait_s=wait_s)
                 try:
-                    reply = self._cluster.channel.request(machine.key, request, FilesReply, REQUEST_TIMEOUT_S)
+                    reply = self._cluster.request(machine, request, FilesReply)
                     if reply.done_bytes != waiting[machine][0]:
                         waiting[machine] = reply.done_bytes, time.monotonic()
                     if not reply.content and time.monotonic() < waiting[machine][1] + STALL_TIMEOUT_S:
@@ -175,7 +175,10 @@ class Fetch:
             progress=progress,
         )
         try:
-            use_content(store, digest, fetch, lambda manifest: use())
+            with self._cluster.watch_offline(sources) as all_offline:
+                use_content(store, digest, partial(fetch, cancel=all_offline), lambda manifest: use())
+        except FetchCanceled:
+            raise PeerUnreachable("It is offline. The data that has arrived is kept.") from None
         finally:
             progress(0, 0)
 

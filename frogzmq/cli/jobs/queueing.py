@@ -18,7 +18,7 @@ from frogzmq.cli.jobs.watching import Watch, in_batches
 from frogzmq.commands import EXIT_ERROR
 from frogzmq.config import environment, state_dir
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreachable
-from frogzmq.remote.launcher.cluster import REQUEST_TIMEOUT_S, Answers, Cluster, Survey
+from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.remote.launcher.contents import CommandLine, Contents, Surroundings, check_contents
 from frogzmq.remote.launcher.history import History, RunRecord, launch_id
 from frogzmq.remote.launcher.listing import list_jobs
@@ -177,9 +177,7 @@ def _send(watch: Watch, keeper: Machine, orders: list[SealedOrder], infos: list[
         for batch in in_batches(orders):
             for remaining in reversed(range(SEND_ATTEMPTS)):
                 with suppress(*(PeerUnreachable, DeadlineExceeded) * bool(remaining)):
-                    watch.cluster.channel.request(
-                        keeper.key, QueueRequest(launches=batch), Done, REQUEST_TIMEOUT_S
-                    )
+                    watch.cluster.attempt(keeper, QueueRequest(launches=batch), Done)
                     break
             sent += len(batch)
     except FrogError as error:

@@ -13,10 +13,10 @@ from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.cli.jobs.interrupts import Interrupts
 from frogzmq.errors import FrogError
 from frogzmq.remote.channel import BODY_BYTES
-from frogzmq.remote.launcher.cluster import REQUEST_TIMEOUT_S, Answers, Cluster, Survey
+from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.remote.launcher.history import launch_id
 from frogzmq.remote.launcher.listing import Job, Run, list_jobs
-from frogzmq.remote.launcher.machines import Absence, Cause, Machine
+from frogzmq.remote.launcher.machines import Absence, Cause
 from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.remote.launcher.supervisor import ABSENCE_GRACE_S, ABSENCE_TIMEOUT_S
 from frogzmq.remote.names import quote_job
@@ -130,13 +130,13 @@ class Watch:
         for peer, kept in by_keeper.items():
             with suppress(FrogError, KeyError):  # the next round tries again
                 for batch in in_batches(map(self._seal_stop, kept)):
-                    self._send(self._machines[peer], QueueRequest(stops=batch), Done)
+                    self.cluster.request(self._machines[peer], QueueRequest(stops=batch), Done)
                 self._delivered |= {self._key(job, peer) for job in kept}
         for job in jobs:
             for machine, status in job.statuses.items():
                 if not status.state.is_final and (key := self._key(job, machine.key)) not in self._delivered:
                     with suppress(FrogError):
-                        self._send(machine, JobStopRequest(order=self._seal_stop(job)), JobStatus)
+                        self.cluster.request(machine, JobStopRequest(order=self._seal_stop(job)), JobStatus)
                         self._delivered.add(key)
 
     @staticmethod
@@ -148,11 +148,6 @@ class Watch:
         peers = {job.info.keeper, *job.workers}
         keys = [machine.key for peer, machine in self._machines.items() if peer in peers]
         return seal_order(self.cluster.keys, keys, self._stop.model_copy(update={"id": job.id}))
-
-    def _send(
-        self, machine: Machine, request: QueueRequest | JobStopRequest, reply: type[Done | JobStatus]
-    ) -> None:
-        self.cluster.channel.request(machine.key, request, reply, REQUEST_TIMEOUT_S)
 
 
 def _may_return(job: Job) -> bool:

@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import TypeAlias
 
 from frogzmq.client.calls import RemoteCalls
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.keys.keys import KeyPair
-from frogzmq.remote.channel import WorkerChannel, read_status
+from frogzmq.remote.channel import ReplyT, WorkerChannel, read_status
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
-from frogzmq.wire.launch import Done, ReserveRequest, WorkerStatus
+from frogzmq.wire.launch import Done, ReserveRequest, WorkerRequest, WorkerStatus
 
 REQUEST_TIMEOUT_S = 15.0
 CONNECT_GRACE_S = 0.3  # how long a survey waits for a machine that is not connected
 HISTORY_WAIT_S = 2.0  # for the first worker, if the history can answer without one
 PEER_STARTUP_S = 3.0  # A younger peer may still be connecting to machines that are online.
+OFFLINE_CHECK_INTERVAL_S = 5.0  # while a command waits for something other than a reply
 
 Answers: TypeAlias = dict[Machine, WorkerStatus | Absence]
 MachineLister: TypeAlias = Callable[[], tuple[list[Machine], float]]
@@ -29,6 +30,9 @@ MachineLister: TypeAlias = Callable[[], tuple[list[Machine], float]]
 class Cluster:
     """The workers as this machine sees them. Thread-safe.
 
+    A command waits for an offline machine only once. After that, ``request`` fails immediately until the
+    machine is back. ``ask`` and ``attempt`` always try to reach it, for callers that await its return.
+
     Attributes:
         machines: The known machines at the time of construction.
         connected_by: The time by which the peer should have connected to all machines that are online.
@@ -37,16 +41,81 @@ class Cluster:
     def __init__(self, calls: RemoteCalls, keys: KeyPair, list_machines: MachineLister) -> None:
         self.calls = calls
         self.keys = keys
-        self.channel = WorkerChannel(calls, keys)
+        self._channel = WorkerChannel(calls, keys)
+        self._unanswered: set[Machine] = set()  # the machines that did not answer their latest request
         self.list_machines = list_machines
         self.machines, uptime_s = list_machines()
         self.connected_by = time.monotonic() + max(PEER_STARTUP_S - uptime_s, CONNECT_GRACE_S)
 
+    def request(self, machine: Machine, request: WorkerRequest, reply_type: type[ReplyT]) -> ReplyT:
+        """Send a request to a machine's worker, and return its reply.
+
+        Raises:
+            FrogError: The machine is offline, or its worker has refused the request.
+        """
+        if self._is_offline(machine):
+            raise PeerUnreachable(f"{machine.name} is offline. Check `frogzmq peers`.")
+        return self.attempt(machine, request, reply_type)
+
+    def attempt(
+        self, machine: Machine, request: WorkerRequest, reply_type: type[ReplyT], wait_s: float = 0.0
+    ) -> ReplyT:
+        """Send a request even if the machine is offline. The worker may delay its reply by ``wait_s``."""
+        with self._noting_answer(machine):
+            return self._channel.request(machine.key, request, reply_type, wait_s + REQUEST_TIMEOUT_S)
+
     def ask(self, machine: Machine, only: str | None = None) -> WorkerStatus | Absence:
+        """Return a worker's status, or why there is none."""
         try:
-            return read_status(self.channel, machine.key, REQUEST_TIMEOUT_S, only)
+            with self._noting_answer(machine):
+                return read_status(self._channel, machine.key, REQUEST_TIMEOUT_S, only)
         except FrogError as error:
             return Absence.of(error)
+
+    @contextmanager
+    def watch_offline(self, machines: Collection[Machine]) -> Iterator[threading.Event]:
+        """Yield an event that is set once all the ``machines`` are offline, to cancel a wait for them."""
+        all_offline, closed = threading.Event(), threading.Event()
+
+        def watch() -> None:
+            while not closed.wait(OFFLINE_CHECK_INTERVAL_S):
+                for machine in machines:
+                    if machine not in self._unanswered and not self._is_connected(machine):
+                        self.ask(machine)
+                if all(map(self._is_offline, machines)):
+                    all_offline.set()
+                    return
+
+        threading.Thread(target=watch, name="frogzmq-offline", daemon=True).start()
+        try:
+            yield all_offline
+        finally:
+            closed.set()
+
+    def _is_offline(self, machine: Machine) -> bool:
+        """Return whether a machine did not answer its latest request, and is not connected now.
+
+        Neither is enough alone: a busy worker can miss a request, and the peer may not have connected yet.
+        """
+        return machine in self._unanswered and not self._is_connected(machine)
+
+    def _is_connected(self, machine: Machine) -> bool:
+        try:
+            return any(known == machine and known.is_connected for known in self.list_machines()[0])
+        except FrogError:
+            return False
+
+    @contextmanager
+    def _noting_answer(self, machine: Machine) -> Iterator[None]:
+        try:
+            yield
+        except FrogError as error:
+            if Absence.of(error).cause is Cause.OFFLINE:
+                self._unanswered.add(machine)
+            else:
+                self._unanswered.discard(machine)
+            raise
+        self._unanswered.discard(machine)
 
     def reserve(self, machines: Iterable[Machine], job_id: str, gpus: int = 0) -> Answers:
         """Reserve the workers that can be reached for a job, or return the refusal of one and reserve none.
@@ -56,9 +125,7 @@ class Cluster:
         reserved: list[Machine] = []
         for machine in sorted(machines, key=lambda machine: machine.peer):
             try:
-                self.channel.request(
-                    machine.key, ReserveRequest(id=job_id, gpus=gpus), Done, REQUEST_TIMEOUT_S
-                )
+                self.request(machine, ReserveRequest(id=job_id, gpus=gpus), Done)
                 reserved.append(machine)
             except ConfigError as error:
                 self._cancel_reservations(reserved, job_id)
@@ -70,9 +137,7 @@ class Cluster:
     def _cancel_reservations(self, machines: Iterable[Machine], job_id: str) -> None:
         for machine in machines:
             with suppress(FrogError):  # a reservation expires by itself
-                self.channel.request(
-                    machine.key, ReserveRequest(id=job_id, cancel=True), Done, REQUEST_TIMEOUT_S
-                )
+                self.request(machine, ReserveRequest(id=job_id, cancel=True), Done)
 
     def require_peer(self, advice: str = "Run the command again.") -> None:
         """Raise ``PeerUnreachable`` if this machine's peer has stopped."""

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
 from frogzmq.errors import FrogError
-from frogzmq.remote.launcher.cluster import REQUEST_TIMEOUT_S, Cluster
+from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.remote.sealing import seal_order
 from frogzmq.wire import limits
@@ -52,9 +52,8 @@ class Absent(NamedTuple):
 Report: TypeAlias = Update | Absent
 
 
-def read_log(cluster: Cluster, machine: Machine, job_id: str, offset: int, wait_s: float = 0.0) -> LogReply:
-    request = LogRequest(id=job_id, offset=offset, wait_s=wait_s)
-    return cluster.channel.request(machine.key, request, LogReply, wait_s + REQUEST_TIMEOUT_S)
+def read_log(cluster: Cluster, machine: Machine, job_id: str, offset: int) -> LogReply:
+    return cluster.request(machine, LogRequest(id=job_id, offset=offset, wait_s=0.0), LogReply)
 
 
 class Follower:
@@ -142,14 +141,15 @@ class Follower:
                 order = self._order
                 if order is not None and order is not accepted:
                     request = LaunchRequest(order=order)
-                    status = self._cluster.channel.request(machine.key, request, JobStatus, REQUEST_TIMEOUT_S)
+                    status = self._cluster.attempt(machine, request, JobStatus)
                     self._report(Update(machine, status))
                     accepted = order
                 elif not is_present and (absence := self._check_presence(machine)):
                     interval_s = self._wait_after(Absent(machine, absence), interval_s)
                     continue
                 self._send_stop(machine)
-                reply = read_log(self._cluster, machine, self.job_id, offset, LONG_POLL_S * is_present)
+                poll = LogRequest(id=self.job_id, offset=offset, wait_s=LONG_POLL_S if is_present else 0.0)
+                reply = self._cluster.attempt(machine, poll, LogReply, poll.wait_s)
             except FrogError as error:
                 is_present = False
                 interval_s = self._wait_after(Absent(machine, Absence.of(error)), interval_s)
@@ -185,9 +185,7 @@ class Follower:
         if order is None:
             return
         with suppress(FrogError):  # the machine's own thread tries again, and reports its absence
-            self._cluster.channel.request(
-                machine.key, JobStopRequest(order=order), JobStatus, REQUEST_TIMEOUT_S
-            )
+            self._cluster.attempt(machine, JobStopRequest(order=order), JobStatus)
             with self._lock:
                 if self._stops.get(machine) is order:
                     del self._stops[machine]

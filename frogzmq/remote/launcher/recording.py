@@ -11,7 +11,7 @@ from frogzmq.config import state_dir
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.files import describe_os_error
 from frogzmq.platform import files
-from frogzmq.remote.launcher.cluster import REQUEST_TIMEOUT_S, Cluster
+from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.follower import read_log
 from frogzmq.remote.launcher.history import History, RunRecord, WorkerRecord, launch_id
 from frogzmq.remote.launcher.listing import Job
@@ -33,16 +33,24 @@ class Recorder:
         self._warning = ""
         self._deadline = 0.0
         self._is_behind = False
-        self._failed: set[Machine] = set()  # are not asked again in this call
+        self._failed: set[Machine] = (
+            set()
+        )  # are not asked again in this call, or they could use up every slice
 
     def record_all(self, jobs: list[Job]) -> None:
         """Like ``record``, but copy all logs of the jobs that have ended."""
-        while not self.record(jobs):
+        self._failed.clear()
+        while not self._record_slice(jobs):
             pass
 
-    def record(self, jobs: Iterable[Job]) -> bool:
-        """Store the statuses, and copy logs for a short time. Return False if an ended job has to wait."""
-        self._deadline, self._is_behind, self._failed = time.monotonic() + SLICE_S, False, set()
+    def record(self, jobs: Iterable[Job]) -> None:
+        """Store the statuses, and copy logs for a short time. Workers keep the rest for a later call."""
+        self._failed.clear()
+        self._record_slice(jobs)
+
+    def _record_slice(self, jobs: Iterable[Job]) -> bool:
+        """Return False if a job that has ended has to wait for another slice."""
+        self._deadline, self._is_behind = time.monotonic() + SLICE_S, False
         launches: defaultdict[str, list[Job]] = defaultdict(list)
         for job in jobs:
             if job.info.launcher == self._cluster.calls.me.peer and (job.statuses or job.entry):
@@ -80,7 +88,7 @@ class Recorder:
             with suppress(FrogError):  # it keeps them until the next time
                 for start in range(0, len(ids), limits.LISTED_JOBS):
                     request = RecordedRequest(ids=ids[start : start + limits.LISTED_JOBS])
-                    self._cluster.channel.request(machine.key, request, Done, REQUEST_TIMEOUT_S)
+                    self._cluster.request(machine, request, Done)
 
     def _record_worker(self, run: RunRecord, machine: Machine, status: JobStatus) -> bool:
         """Return whether the history has everything of a job on one worker."""
@@ -113,9 +121,7 @@ class Recorder:
                     return False
             request = MetricsRequest(id=status.id)
             has_metrics = status.step is not None
-            metrics = has_metrics and cluster.channel.request(
-                machine.key, request, JobMetrics, REQUEST_TIMEOUT_S
-            )
+            metrics = has_metrics and cluster.request(machine, request, JobMetrics)
         except FrogError:
             self._failed.add(machine)
             return False
