@@ -4,6 +4,9 @@
 
 It needs root for the lab, and the packages of the extra [finetune]. The text is Python's language reference,
 which the standard library includes. All systems train on the same number of samples.
+
+`gloo` tells DDP not to broadcast the frozen base model, which every machine has already loaded.
+`gloo-broadcast` keeps DDP's default.
 """
 
 import argparse
@@ -20,7 +23,8 @@ from pydoc_data.topics import topics
 
 import psutil
 
-SYSTEMS = ("gloo", "team", "diloco")
+DDP_SYSTEMS = ("gloo", "gloo-broadcast")
+SYSTEMS = (*DDP_SYSTEMS, "team", "diloco")
 BLOCK_TOKENS = 64
 HELD_OUT_BLOCKS = 64
 RESULT = "result "
@@ -30,7 +34,7 @@ TIMEOUT_S = 120
 def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("layout", nargs="?", default="homes", help="a layout from `frogzmq lab list`")
-    parser.add_argument("--systems", default="gloo,team,diloco", help=f"any of {','.join(SYSTEMS)}")
+    parser.add_argument("--systems", default=",".join(SYSTEMS), help=f"any of {','.join(SYSTEMS)}")
     parser.add_argument("--model", default="distilbert/distilgpt2")
     parser.add_argument("--steps", type=int, default=40, help="steps with the global batch")
     parser.add_argument("--batch", type=int, default=8, help="the global batch")
@@ -81,11 +85,17 @@ def make_model_and_data(args):
     return model, samples[HELD_OUT_BLOCKS:], samples[:HELD_OUT_BLOCKS]
 
 
+def exclude_base_from_ddp(model):
+    """Keep DDP from broadcasting the frozen parameters and the buffers."""
+    frozen = [name for name, parameter in model.named_parameters() if not parameter.requires_grad]
+    model._ddp_params_and_buffers_to_ignore = frozen + [name for name, _ in model.named_buffers()]
+
+
 def run_rank(args):
     system = args.rank_of
     machines = int(os.environ["WORLD_SIZE"])
     is_first = os.environ["RANK"] == "0"
-    if system != "gloo":
+    if system not in DDP_SYSTEMS:
         pair_machines(args.tokens, machines)
         from frogzmq.diloco import DiLoCo
         from frogzmq.integrations.transformers import prepare_trainer
@@ -98,12 +108,14 @@ def run_rank(args):
             ends.append((time.time(), bytes_sent()))
 
     model, train, held_out = make_model_and_data(args)
+    if system == "gloo":
+        exclude_base_from_ddp(model)
     with tempfile.TemporaryDirectory() as directory:
         arguments = TrainingArguments(
             directory,
             use_cpu=True,
             # Under DDP and with DiLoCo, the batch size is per machine.
-            per_device_train_batch_size=args.batch // (machines if system in ("gloo", "diloco") else 1),
+            per_device_train_batch_size=args.batch // (1 if system == "team" else machines),
             max_steps=args.steps * (machines if system == "diloco" else 1),
             learning_rate=2e-3,
             save_strategy="no",
@@ -111,13 +123,13 @@ def run_rank(args):
             ddp_find_unused_parameters=False,
         )
         trainer = Trainer(model, arguments, train_dataset=train, eval_dataset=held_out, callbacks=[Clock])
-        if system != "gloo":
+        if system not in DDP_SYSTEMS:
             exchange = DiLoCo(model, every=args.every) if system == "diloco" else None
             prepare_trainer(trainer, nnodes=machines, timeout=TIMEOUT_S, exchange=exchange)
         started_at = time.time()
         trainer.train()
         result = {"started_at": started_at, "ended_at": time.time(), "first": ends[0], "sent": bytes_sent()}
-        if is_first or system == "gloo":
+        if is_first or system in DDP_SYSTEMS:
             result["loss"] = trainer.evaluate()["eval_loss"]
     print(RESULT + json.dumps(result), flush=True)
 
