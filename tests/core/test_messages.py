@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import random
 from collections import defaultdict
 from typing import Any
 
@@ -12,6 +13,8 @@ from hypothesis import strategies as st
 
 from frogzmq.core.collectives.group import Group
 from frogzmq.core.connections.flow_control import FlowControl
+from frogzmq.core.connections.sites import SiteFinder
+from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import (
     CloseMessage,
     DeliverMessage,
@@ -75,7 +78,8 @@ def group_of(hosts: list[int], my_host: int) -> Group:
         options=GroupOptions(),
         members=members,
     )
-    group = Group(join, PeerId(f"{my_host:016x}"), SETTINGS, FlowControl(1 << 40), Counters(), {})
+    finder = SiteFinder(PeerTable(members[sum(hosts[:my_host])].who, SETTINGS, random.Random(0)))
+    group = Group(join, PeerId(f"{my_host:016x}"), SETTINGS, FlowControl(1 << 40), Counters(), {}, finder)
     group.local_ranks = dict.fromkeys(group.hosts[group.my_host].ranks, True)
     return group
 
