@@ -364,6 +364,8 @@ class GroupPlans:
         """Return whether `rates` differs enough from the current table to justify a new one."""
         current = self.tables[-1]
         if current.sites is not None:
+            if Sites(current.site_of, tuple(rates)).has_equal_rates and not current.sites.has_equal_rates:
+                return True
             pairs = zip(current.rates, rates, strict=True)
             return any(not old / SITE_CHANGE_FACTOR < new < old * SITE_CHANGE_FACTOR for old, new in pairs)
         current_turn = current.turn_bytes or 1

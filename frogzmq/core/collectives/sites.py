@@ -8,7 +8,6 @@ from frogzmq.core.connections.sites import SiteFinder, number_sites
 from frogzmq.core.effects import Effect, Send, SendNotice
 from frogzmq.core.group_state import GroupState
 from frogzmq.core.plan import Plan, Router, Sites
-from frogzmq.text import list_some
 from frogzmq.types import OpKind
 from frogzmq.wire import limits
 from frogzmq.wire.messages.collectives import SiteReport
@@ -80,11 +79,11 @@ class GroupSites:
             return
         self._has_advised = True
         hosts = sorted(range(len(group.hosts)), key=sites.site_of.__getitem__)
+        names = ", ".join(self._machines[host].name for host in hosts)
         text = (
             "The ranks alternate between sites (machines that share an uplink), so a site uploads "
             f"{copies:.1f} copies of each all-reduce instead of {best_copies:.1f}. To avoid that, number the "
-            "machines in this order, with --node-rank or RANK: "
-            f"{list_some([self._machines[host].name for host in hosts], 64)}. "
-            "That also changes how floating-point sums are rounded."
+            f"machines in this order: {names}. Use --node-rank or RANK. Without those, `frogzmq run` orders "
+            "the machines by their `name` settings. A new order also changes how sums are rounded."
         )
         out.append(SendNotice(group.gid, 0, text))

@@ -18,9 +18,11 @@ from typing import NamedTuple
 from frogzmq.core.plan.model import Fold, Plan, Route
 from frogzmq.types import REDUCING, Mode, OpKind
 
-MIN_SPAN_BYTES = 64 << 10  # Even after compression, a chunk of this size is large enough to be paced.
+MIN_SPAN_BYTES = 16 << 10
+PACED_SPAN_BYTES = 64 << 10  # Even after compression, a chunk of this size is large enough to be paced.
 MAX_SPAN_BYTES = 1 << 20  # The prefix of a float8 span is four times as large, and must fit in a chunk.
 SPAN_S = 0.01  # A chunk is passed on only once it is complete, so it should cross an uplink in this time.
+MIN_SPANS = 12  # Spans shrink if a part would have fewer, so that all links of a route work at the same time.
 MAX_SPANS = 512  # Spans grow beyond that time if a part would have more than this many.
 MAX_GATEWAY_BPS = 500e6
 """If one gateway would have to send more than this to its own site, all machines take turns instead."""
@@ -39,6 +41,10 @@ class Sites:
     def slowest_rate(self) -> float:
         return min(filter(None, self.rates), default=0.0)
 
+    @property
+    def has_equal_rates(self) -> bool:
+        return max(self.rates) <= UNEQUAL_RATE_FACTOR * self.slowest_rate
+
     @cached_property
     def gateways(self) -> list[list[int]]:
         """For each site, the machines that take turns at exchanging chunks with the other sites.
@@ -55,15 +61,16 @@ class Sites:
     @cached_property
     def byte_costs(self) -> list[int]:
         """The relative time that each site needs to upload a byte."""
-        fastest = max(self.rates)
-        if fastest <= UNEQUAL_RATE_FACTOR * self.slowest_rate:
+        if self.has_equal_rates:
             return [1] * len(self.rates)
+        fastest = max(self.rates)
         return [round(16 * fastest / max(rate or fastest, 1.0)) for rate in self.rates]
 
     def span_bytes(self, part_bytes: int) -> int:
         """Return the size of the spans into which a part of this size is split."""
         timely_bytes = int(self.slowest_rate / 8 * SPAN_S)
-        return min(max(MIN_SPAN_BYTES, timely_bytes, part_bytes // MAX_SPANS), MAX_SPAN_BYTES)
+        preferred_bytes = max(PACED_SPAN_BYTES, timely_bytes, part_bytes // MAX_SPANS)
+        return max(MIN_SPAN_BYTES, min(preferred_bytes, part_bytes // MIN_SPANS, MAX_SPAN_BYTES))
 
 
 class Stage(NamedTuple):

@@ -21,12 +21,16 @@ import json, subprocess, sys
 import torch, torch.distributed as dist
 
 def frogzmq(*arguments):
-    return subprocess.run([sys.executable, "-m", "frogzmq", *arguments], capture_output=True, text=True).stdout
+    command = [sys.executable, "-m", "frogzmq", *arguments]
+    return subprocess.run(command, capture_output=True, text=True).stdout
+
+def agreed_sites():
+    return json.loads(frogzmq("peek", "--once", "--json"))["groups"][0]["lines"]["sites"]
 
 torch.set_num_threads(1)
 dist.init_process_group("frogzmq")
 rank = dist.get_rank()
-while rank == 0 and json.loads(frogzmq("peek", "--once", "--json"))["groups"][0]["lines"]["sites"] != [0, 0, 1, 1]:
+while rank == 0 and agreed_sites() != [0, 0, 1, 1]:
     pass
 dist.barrier()
 torch.manual_seed(0)
@@ -47,7 +51,9 @@ dist.barrier()
 def test_two_buildings_need_no_settings():
     lines = []
     with Lab(load_layout("buildings"), f"sites-{os.getpid()}") as lab:
-        code = run(lab, [sys.executable, "-c", RANK], timeout_s=200, on_line=lambda _, line: lines.append(line))
+        code = run(
+            lab, [sys.executable, "-c", RANK], timeout_s=200, on_line=lambda _, line: lines.append(line)
+        )
         uplinks = Emulator(lab.manifest.control_path).stats().uplinks
     output = " ".join(" ".join(lines).split())
     assert code == 0, output

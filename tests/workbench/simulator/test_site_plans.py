@@ -108,6 +108,16 @@ def test_slow_site_does_none_of_the_forwarding():
     assert copies == pytest.approx({"a": 1.5, "b": 1.0, "c": 1.5}, abs=0.05)
 
 
+def test_low_first_measurements_do_not_leave_the_sites_unbalanced():
+    cluster = joined("aabbcc")
+    for rates in ([20e6, 13e6, 13e6], [20e6, 17e6, 17e6]):
+        for name, rate in zip("ACE", rates, strict=True):
+            cluster.peers[name].event(UplinkSample(rate))
+        cluster.world.advance(5.0)
+    run(cluster, call())
+    assert max(uploads(cluster, "aabbcc").values()) < 1.4 * SIZE
+
+
 def test_machines_take_turns_as_the_gateway_of_a_fast_uplink():
     cluster = joined("aaabbb")
     for name in "AD":
@@ -273,13 +283,12 @@ def test_results_have_the_bits_of_the_flat_plan_with_many_seeds(cell):
 
 
 @pytest.mark.parametrize("cell", cells("half", "quarter", "complex"), ids=cell_id)
-def test_prefix_of_a_narrow_dtype_is_not_rounded(cell):
+def test_prefix_of_a_narrow_dtype_is_not_rounded(cell, monkeypatch):
     """A site sends a prefix of float8 only if it has more than four parts. The span has several blocks."""
+    monkeypatch.setattr("frogzmq.core.plan.routes.MIN_SPAN_BYTES", SIZE)
     dtype, reduce = cell
     placement = [0] * 5 + [1] * 5 + [2] * 5 + [3] * 5
     cluster = make_sites("abcc", placement=placement, order=Order.RANK)
-    for peer in cluster.peers.values():
-        peer.me = peer.me.model_copy(update={"uplink": 400e6})
     guess(cluster, "abcc")
     cluster.join()
     descriptor = Descriptor(OpKind.ALL_REDUCE, reduce, dtype.name, (140_000 // dtype.itemsize + 1,))
