@@ -929,7 +929,7 @@ class Group(GroupState):
         operation stays open until it fails, and chunks of later operations are declined.
         """
         call = self._local_call(seq)
-        if call is None or call.tag == tag:
+        if call is None or not tag or call.tag == tag:
             return
         self.mismatched_seq = min(self.mismatched_seq, seq)
         earlier = [logged for logged in self.call_log.calls if logged.seq < seq]
@@ -952,7 +952,7 @@ class Group(GroupState):
             self._fail_mismatch(
                 call.seq, call.rank, call.descriptor, message.rank, remote_descriptor, now, out
             )
-        elif call.tag.hex() != message.tag:
+        elif message.tag and message.tag != call.tag.hex():
             text = (
                 f"Ranks {call.rank} and {message.rank} disagree on a broadcast, reduce, gather or scatter "
                 f"before operation {call.seq} of group {self.name!r}. All ranks must use the same root."
