@@ -149,6 +149,17 @@ def test_unreachable_machines_are_given_up_after_a_while():
     assert job.result == (Outcome.UNKNOWN, 2)
 
 
+def test_an_offline_machine_is_not_awaited_after_a_stop_from_another_terminal():
+    job = Job(elastic=True)
+    job.report(A, RUNNING)
+    job.report(B, RUNNING)
+    job.report(B, OFFLINE)
+    job.report(A, STOPPED)
+    assert job.result is None
+    job.wait(rules.ABSENCE_GRACE_S)
+    assert job.result == (Outcome.UNKNOWN, 2)
+
+
 def test_a_stop_includes_absent_machines_and_has_a_deadline():
     job = Job(elastic=True)
     job.report(A, RUNNING)

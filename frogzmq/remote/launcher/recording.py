@@ -33,9 +33,8 @@ class Recorder:
         self._warning = ""
         self._deadline = 0.0
         self._is_behind = False
-        self._failed: set[Machine] = (
-            set()
-        )  # are not asked again in this call, or they could use up every slice
+        # These are not asked again in the same call, or they could use up every slice.
+        self._failed: set[Machine] = set()
 
     def record_all(self, jobs: list[Job]) -> None:
         """Like ``record``, but copy all logs of the jobs that have ended."""

@@ -297,7 +297,9 @@ class Supervisor:
             and (each.absence.is_unreachable or each.absence.cause is Cause.NO_WORKER)
             for each in absent
         )
-        timeout_s = ABSENCE_TIMEOUT_S if may_return and self.accepts_machines else ABSENCE_GRACE_S
+        # Once the job was stopped from another terminal, an absent machine would stop too when it returns.
+        may_continue = self.accepts_machines and not self._any(JobState.STOPPED)
+        timeout_s = ABSENCE_TIMEOUT_S if may_return and may_continue else ABSENCE_GRACE_S
         deadline = max(self._reconnected_at, *(each.absent_since for each in absent)) + timeout_s
         if now >= deadline:
             self.is_done = True
