@@ -255,7 +255,8 @@ def reported_links(machines: Sequence[dict[str, Any]]) -> list[Link]:
     for site, members in sites.items():
         up = max(member.up for member in members)
         down = max(member.down for member in members)
-        links.append(Link(f"site {site}", up, down, len(members)))
+        name = f"site {site}" if len(members) > 1 else members[0].name
+        links.append(Link(name, up, down, len(members)))
     if len(links) == 1:  # The machines of a single site use only their own links.
         return own_links
     return links

@@ -209,9 +209,8 @@ class GroupFormation:
     def _decide_neighbors(self, now: float) -> bool:
         """Fix the neighbors that this machine announces. Returns False while it waits for measurements."""
         if self.group.my_host not in self.neighbors:
-            if self.plans.sites.is_measuring and now < self.started_at + min(
-                SITES_TIMEOUT_S, self.join.timeout_s / 4
-            ):
+            timeout_s = min(SITES_TIMEOUT_S, self.join.timeout_s / 4)
+            if self.plans.sites.is_measuring and now < self.started_at + timeout_s:
                 return False
             self.neighbors[self.group.my_host] = self.plans.sites.own_neighbors()
         return True
