@@ -274,6 +274,10 @@ def _check_sites(snapshot: dict[str, Any], directory: Path) -> Iterator[Finding]
     if sites:
         text = f"Sites (machines that share a fast network and one uplink): {describe_sites(sites)}."
         yield Finding("ok", f"{text} To override this, set `site` on each machine of a site.")
+    own_site = snapshot["me"].get("site")
+    if len(sites.get(own_site, ())) == 1:
+        fix = "If other machines share this machine's uplink, give them the same setting."
+        yield Finding("note", f'No other connected machine has `site = "{own_site}"`.', fix)
     unknown = [row["name"] for row in machines if row["answers"] and not row["site"]]
     if unknown:
         yield Finding("note", f"The site of {', '.join(unknown)} has not been measured yet.")

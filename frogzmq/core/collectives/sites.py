@@ -84,6 +84,6 @@ class GroupSites:
             "The ranks alternate between sites (machines that share an uplink), so a site uploads "
             f"{copies:.1f} copies of each all-reduce instead of {best_copies:.1f}. To avoid that, number the "
             f"machines in this order: {names}. Use --node-rank or RANK. Without those, `frogzmq run` orders "
-            "the machines by their `name` settings. A new order also changes how sums are rounded."
+            "the machines by their `name` settings. A new order can change how sums are rounded."
         )
         out.append(SendNotice(group.gid, 0, text))

@@ -1,8 +1,9 @@
 """Finds out which machines form a *site*: a fast network behind a slower shared link.
 
-Addresses do not reveal that, because a VPN puts distant machines into one subnet. Round-trip times do not
-either, because a slow link can be short. The *distance* to a machine is therefore the time that it takes to
-deliver `PROBE_BYTES`. Other traffic and busy CPUs can only lengthen that time, so the shortest one counts.
+Addresses do not reveal that, because a VPN puts distant machines into one subnet. Round-trip times (RTTs)
+do not either, because a slow link can be short. The *distance* to a machine is therefore the time that it
+takes to deliver `PROBE_BYTES`. Other traffic and busy CPUs can only lengthen that time, so the shortest one
+counts.
 
 A machine's *neighbors* are those that are clearly nearer than the rest. Mutual neighbors form a site.
 """
@@ -20,9 +21,9 @@ from frogzmq.types import PeerId
 from frogzmq.wire.messages.base import Identity
 
 PROBE_BYTES = 384 << 10  # 3 ms at 1 Gbit/s, and 31 ms at 100 Mbit/s
-MAX_SITE_RTT_S = 0.008  # A machine with a longer round trip is never a neighbor, and is not probed.
+MAX_SITE_RTT_S = 0.008  # A machine with a longer RTT is never a neighbor, and is not probed.
 MAX_SITE_DISTANCE_S = 0.025  # Nor is a machine beyond this distance, unless it is as close as `WIRED_RTT_S`.
-WIRED_RTT_S = 0.001  # No internet connection has such a short round trip, but a slow or busy LAN does.
+WIRED_RTT_S = 0.001  # No internet connection has such a short RTT, but a slow or busy LAN does.
 MAX_WIRED_DISTANCE_S = 0.1
 GAP_FACTOR = 3  # Within those limits, a site ends where the distances grow by this factor.
 LAN_DISTANCE_S = 0.012  # A machine this near is always a neighbor. Smaller differences come from the CPUs.
@@ -38,11 +39,11 @@ PROBE_TIMEOUT_S = 2.0
 class Distance:
     """The measurements of one path to another machine."""
 
-    path: tuple[str, str] = ("", "")  # The peer's instance and address. Another path is measured anew.
+    path: tuple[str, str] = ("", "")  # The peer's instance and address. Another path is measured again.
     probe_at: float = math.inf
     rtt_s: float = math.inf
     seconds: float = math.inf
-    probes: int = 0  # Including those that were skipped because of a long round trip.
+    probes: int = 0  # Including those that were skipped because of a long RTT.
 
     @property
     def is_near(self) -> bool:

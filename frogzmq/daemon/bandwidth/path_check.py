@@ -110,7 +110,7 @@ class PathCheck:
         self.driver.feed(DistanceMeasured())
 
     def _min_rtt_s(self, peer: PeerId) -> float:
-        """Return the shortest round trip to a peer. The kernel's measurement does not wait for a CPU."""
+        """Return the shortest RTT to a peer. The kernel's measurement does not wait for a CPU."""
         peers = self.driver.core.peers
         self.driver.execute(peers.ping_idle([peer], self.driver.clock()))
         link = self.transport.attached.get(peer)
