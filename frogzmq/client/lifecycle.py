@@ -31,7 +31,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Protocol
@@ -43,7 +43,7 @@ from frogzmq.errors import PeerUnreachable, StoreFull, from_code
 from frogzmq.files import expand_path, translate_disk_full_errors
 from frogzmq.platform import check_selection, children, forks, local_socket, processes, signals
 from frogzmq.platform.files import lock, open_file
-from frogzmq.runtime import last_failure, process, upgrade
+from frogzmq.runtime import directories, last_failure, process, schedulers, upgrade
 from frogzmq.runtime.control import ControlConnection
 from frogzmq.runtime.directories import LOG_NAME, SOCKET_NAME
 from frogzmq.store import space
@@ -57,6 +57,29 @@ POLL_INTERVAL_S = 0.01
 
 # These references are kept because Popen warns if it is garbage-collected while its child is running.
 _started_peers: list[subprocess.Popen[bytes]] = []
+
+
+def directory_for_rank(env: Mapping[str, str] | None, explicit: Path | None) -> Path:
+    """Create and return the runtime directory of the peer that a rank should use.
+
+    Under a scheduler, that is a peer with a temporary key. The default identity is used instead if it is
+    running or paired, unless its peer would be killed at the end of another Slurm job or step.
+    """
+    env = environment(env)
+    scoped = directories.scoped_directory(env, explicit)
+    if scoped is not None and directories.is_listening(scoped):
+        return scoped
+    default, source = directories.locate_identity(env, explicit)
+    if scoped is None:
+        return directories.create(default, source)
+    if directories.is_listening(default) or directories.is_paired(state_dir(default, env)):
+        # Start the peer first, because another job may be starting it at the same time.
+        with closing(connect(directories.create(default, source), env)) as sock:
+            owner = schedulers.slurm_task(processes.environment_of(local_socket.credentials(sock)[0]))
+        task = schedulers.slurm_task(env)
+        if owner is None or task is None or owner.outlives(task):
+            return default
+    return directories.create_scoped(scoped)
 
 
 def connect(
@@ -212,7 +235,7 @@ def _start(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> 
         child.terminate()
     # Another login session may have started a peer with the same identity at the same time, in another
     # runtime directory. If so, use that peer.
-    sock = _try_connect(locate_runtime_dir(env, directory)[0] / SOCKET_NAME)
+    sock = _try_connect(directories.locate_identity(environment(env), directory)[0] / SOCKET_NAME)
     if sock is not None:
         return sock
     disk = space.measure(directory)
@@ -268,10 +291,13 @@ def _spawn(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> 
     config = child_env.get("FROGZMQ_CONFIG")
     if config:  # the peer has a different working directory, so a relative path would not work
         child_env["FROGZMQ_CONFIG"] = os.path.abspath(expand_path(config, child_env, "FROGZMQ_CONFIG"))
+    # This does not import a file such as zmq.py or queue.py from the user's script directory.
+    command = [*module_command("frogzmq.daemon"), *(() if persistent else ("--ephemeral",))]
+    if schedulers.is_ray_worker(child_env):  # it kills its children when it exits
+        command = children.as_grandchild(command)
     with open(directory / LOG_NAME, "ab") as log:
         child = children.start_detached(
-            # This does not import a file such as zmq.py or queue.py from the user's script directory.
-            [*module_command("frogzmq.daemon"), *(() if persistent else ("--ephemeral",))],
+            command,
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

@@ -17,7 +17,6 @@ from frogzmq.config import (
     PeerConfig,
     environment,
     load_config,
-    runtime_dir,
     state_dir,
     warn_unknown_variables,
 )
@@ -60,7 +59,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def run(config_path: Path | None = None, *, ephemeral: bool = False, directory: Path | None = None) -> int:
     """Run a peer in this process's main thread until it stops, and return the exit status."""
     check_selection()
-    directory = runtime_dir(explicit=directory)
+    directory = directories.create(*directories.locate_identity(environment(), directory))
     with _recording_failure(directory), files.translate_disk_full_errors(directory):
         config = load_config(config_path)
         _prepare_process(config)

@@ -66,6 +66,11 @@ def start_detached(command: Sequence[str], **options: Any) -> subprocess.Popen[A
         return subprocess.Popen(command, start_new_session=True, **options)
 
 
+def as_grandchild(command: Sequence[str]) -> list[str]:
+    """Put a shell that passes on the exit code between the caller and ``command``, except on Windows."""
+    return list(command) if sys.platform == "win32" else ["/bin/sh", "-c", '"$@"; exit $?', "sh", *command]
+
+
 def kill_with_parent() -> None:
     """Have the kernel kill this process when its parent exits, even if it hangs. Only Linux can do that."""
     if not PORTABLE:

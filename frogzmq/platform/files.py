@@ -72,6 +72,15 @@ def access_of(target: Path | int, *, follow_symlinks: bool = True) -> Access:
     return Access(*_implementation.access_of(target, follow_symlinks))
 
 
+def others_can_write(path: Path) -> bool:
+    """Whether other users can change a file, or a directory's entries. On Windows, any access counts."""
+    if sys.platform == "win32":
+        return not access_of(path).is_private
+    else:
+        is_read_only = os.statvfs(path).f_flag & os.ST_RDONLY
+        return bool(path.stat().st_mode & 0o022) and not is_read_only
+
+
 def make_private_command(path: Path) -> str:
     """Return the shell command that makes an existing file or directory private."""
     return _implementation.make_private_command(path)

@@ -81,6 +81,11 @@ def working_directory_of(pid: int) -> str:
     return _query(pid, psutil.Process.cwd, "")
 
 
+def own_ancestors() -> list[int]:
+    """Return the pids of this process's parent, of that one's parent, and so on."""
+    return _query(os.getpid(), lambda process: [int(parent.pid) for parent in process.parents()], [])
+
+
 def descendants_of(pid: int) -> list[int]:
     """Return the pids of the process's children, their children, and so on."""
     return _query(pid, lambda process: [child.pid for child in process.children(recursive=True)], [])

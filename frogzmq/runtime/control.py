@@ -156,6 +156,9 @@ class ControlConnection(Closable):
                 "or FROGZMQ_RUNTIME_DIR."
             )
             detail = f"The last one {failure}" if failure else advice
+            if scoped := directories.running_scoped_peers():
+                options = " or ".join(f"--runtime-dir {each}" for each in scoped)
+                detail += f" To select the temporary peer of a running job, pass {options}."
             raise NoPeerRunning(f"No peer is running in {self.directory}. {detail}") from None
         except OSError as error:
             raise PeerUnreachable(f"Cannot reach the peer at {path}: {error.strerror or error}.") from None

@@ -5,7 +5,7 @@ A peer's *identity* is its key. A user has one *default identity* per machine, w
 directory. A new peer uses ``$XDG_RUNTIME_DIR/frogzmq``, or a directory under the system's temporary directory
 if that variable is not set (cron, ``su``, system units). Any other runtime directory has its own identity,
 whose key is stored in that directory. On macOS and Windows, the system's own per-user directories replace
-the defaults of both XDG variables.
+the defaults of both XDG variables. Under a scheduler, ranks may use a ``scoped_directory`` instead.
 
 Relative paths in XDG variables are ignored, as the specification requires. ``frogzmq.config`` calls these
 functions with the process's environment.
@@ -18,6 +18,7 @@ import os
 import platform
 import stat
 import tempfile
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -26,7 +27,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.files import describe_os_error, expand_path, read_json, write_atomic
 from frogzmq.platform import files, local_socket, processes
 from frogzmq.platform.directories import machine_id, native_runtime_dir, native_state_dir
-from frogzmq.runtime import beacon
+from frogzmq.runtime import beacon, schedulers
 
 SOCKET_NAME = "peer.sock"
 LOCK_NAME = "peer.lock"  # holds the pid of the running peer
@@ -37,6 +38,7 @@ MACHINE_FILE = "machine"  # in a state directory: the result of `lasting_machine
 PRIVATE_SUBDIR = "frogzmq-private"  # used inside a runtime directory that other users can enter
 MAX_SOCKET_PATH = local_socket.MAX_PATH_BYTES
 LOGIN_RUNTIME_ROOT = Path("/run/user")  # systemd-logind sets XDG_RUNTIME_DIR to a subdirectory of this
+SCOPED_RETENTION_S = 7 * 86400.0  # of an unused ``scoped_directory``, with its log
 
 _TEMPORARY = "temporary directory"
 
@@ -44,6 +46,53 @@ _TEMPORARY = "temporary directory"
 # ------------------------------------------------------------------------------ runtime directory
 def locate(env: Mapping[str, str], explicit: Path | None = None) -> tuple[Path, str]:
     """Return the runtime directory to use, and the name of the setting that selects it. Creates nothing.
+
+    Under a scheduler, this prefers the running peer of this process's scope. If no other peer is running, a
+    command in a Slurm job also finds the peer of another step.
+    """
+    scoped = scoped_directory(env, explicit)
+    if scoped is not None and is_listening(scoped):
+        return scoped, _TEMPORARY
+    path, source = locate_identity(env, explicit)
+    if scoped is not None and not is_listening(path):
+        for other_step in sorted(scoped.parent.glob(f"{scoped.stem}.*")):
+            if is_listening(other_step):
+                return other_step, _TEMPORARY
+    return path, source
+
+
+def scoped_directory(env: Mapping[str, str], explicit: Path | None = None) -> Path | None:
+    """Return the directory for the peer of a ``schedulers.peer_scope``, unless the user has chosen another.
+
+    It has its own identity. Its name includes the host, because ``TMPDIR`` may be on a shared file system.
+    """
+    scope = schedulers.peer_scope(env)
+    if not scope or not is_default(_configured(env, explicit)[0], env):
+        return None
+    return _temporary_default() / f"{_host_tag()}-{scope}"
+
+
+def create_scoped(path: Path) -> Path:
+    """Create a ``scoped_directory``, and delete those of this node's earlier jobs."""
+    create(path.parent, _TEMPORARY)
+    for old in [] if path.is_dir() else path.parent.glob(f"{_host_tag()}-slurm-*"):
+        with suppress(OSError):
+            if old.stat().st_mtime < time.time() - SCOPED_RETENTION_S and not is_listening(old):
+                files.remove_tree(old)
+    return create(path, _TEMPORARY)
+
+
+def running_scoped_peers() -> list[Path]:
+    """Return the ``scoped_directory`` of each peer that is running on this node."""
+    return sorted(filter(is_listening, _temporary_default().glob(f"{_host_tag()}-*")))
+
+
+def _host_tag() -> str:
+    return _short_digest(platform.node())[:6]
+
+
+def locate_identity(env: Mapping[str, str], explicit: Path | None = None) -> tuple[Path, str]:
+    """Like ``locate``, but without regard to schedulers.
 
     If the peer of the selected identity is running in another directory, that directory is returned. The
     peer's beacon reports it (see ``beacon``).
