@@ -59,6 +59,8 @@ class GroupState(ABC):
         self.first_failure: Failure | None = None
         self.broken = False
         """Whether the group has failed. It stays False if `first_failure` comes from a clean departure."""
+        self.first_reported: Failure | None = None
+        """The first failure that local ranks were told of. Their own exits can replace `first_failure`."""
 
     def machine_text(self, host: int) -> str:
         """Describe a machine for use in messages, for example `machine vm (ranks 2, 3)`."""

@@ -28,11 +28,13 @@ from frogzmq.config import environment, store_variable
 from frogzmq.core.connections.contact import host_of
 from frogzmq.core.jobs.kv_store import owner_of
 from frogzmq.errors import DeadlineExceeded, FrogError
+from frogzmq.local_launcher.first_departure import JobGroups
 from frogzmq.local_launcher.members import MemberLauncher
 from frogzmq.local_launcher.output import print_status
 from frogzmq.local_launcher.processes import (
     POLL_INTERVAL_S,
     TERMINATING_SIGNALS,
+    RankProcess,
     RankProcesses,
     Shutdown,
     handle_signals,
@@ -57,6 +59,8 @@ OUTCOME_WRITE_TIMEOUT_S = 10.0
 OUTCOME_WAIT_TIMEOUT_S = 15.0
 # how long to wait for the other launchers' script digests before starting the job without comparing them
 SCRIPT_TIMEOUT_S = 10.0
+# how long a rank that has broken the process group may take to exit, so that its own exit code is reported
+DEPARTED_EXIT_TIMEOUT_S = 10.0
 FAILURE_KEY = "failed"
 RankOutcome = tuple[int, str, float]  # rank, how it ended, fraction of the time that the others waited for it
 
@@ -257,6 +261,7 @@ class Launcher:
         }
         env = _rank_environment(self.spec, self.runtime)
         env |= {name: str(value) for name, value in shared.items()}
+        self._groups = JobGroups(self.runtime, self.spec.job, self._world_size)
         for local_rank in range(nproc):
             rank = self._first_rank + local_rank
             per_rank = {"RANK": str(rank), "ROLE_RANK": str(rank), "LOCAL_RANK": str(local_rank)}
@@ -300,14 +305,30 @@ class Launcher:
 
     def _check_local_failure(self, ranks: RankProcesses) -> bool:
         """Return whether a local rank has failed. If so, report the failure to the other launchers."""
-        for rank_process in ranks.all:
-            code = rank_process.exit_code()
-            if code:
-                self._exit_code = signals.exit_status(code)
-                outcome = rank_process.describe_as_predicate()
-                self._fail(f"rank {rank_process.rank} on {self._machine_name} {outcome}")
-                return True
-        return False
+        failed = [rank_process for rank_process in ranks.all if rank_process.exit_code()]
+        if not failed:
+            return False
+        blamed = min(failed, key=lambda rank_process: rank_process.exited_at)
+        departure = self._groups.first_departure()
+        context = ""
+        if departure is not None and departure.rank != blamed.rank:
+            departed = self._await_failure_of(departure.rank, ranks)
+            if departed is None:
+                context = f", because {departure.text}"
+            blamed = departed or blamed
+        self._exit_code = signals.exit_status(blamed.process.returncode)
+        self._fail(f"rank {blamed.rank} on {self._machine_name} {blamed.describe_as_predicate()}{context}")
+        return True
+
+    def _await_failure_of(self, rank: int, ranks: RankProcesses) -> RankProcess | None:
+        """Wait until ``rank`` exits, or its launcher reports it. Return it if it is local and has failed."""
+        local = next((each for each in ranks.all if each.rank == rank), None)
+        deadline = time.monotonic() + DEPARTED_EXIT_TIMEOUT_S
+        while time.monotonic() < deadline and not self._signals and self._poll_failure() is None:
+            if local is not None and local.exit_code() is not None:
+                break
+            ranks.output.forward(POLL_INTERVAL_S)
+        return local if local is not None and local.exit_code() else None
 
     def _fail(self, cause: str) -> None:
         """Publish a local failure. If another machine published one first, adopt that as the cause."""

@@ -235,6 +235,7 @@ class Group(GroupState):
         """Reject an operation that was posted at or after the group's first failing operation."""
         assert self.first_failure is not None
         self.record_call(event.rank, event.seq)
+        self.first_reported = self.first_reported or self.first_failure
         out.append(Fail(self.gid, event.rank, *self.first_failure[:3]))
         op = self.ops.get(event.seq)
         if op is None or op.plan is None:
@@ -877,6 +878,7 @@ class Group(GroupState):
             # Operations ruled out by a clean departure stay ruled out.
             seq = min(seq, self.first_failure.seq)
         self.first_failure = Failure(seq, code, text, loss)
+        self.first_reported = self.first_reported or self.first_failure
         self.broken = True
         self.defer_close = False
         out.extend(Fail(self.gid, rank, seq, code, text) for rank in self.live_ranks)

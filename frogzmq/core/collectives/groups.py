@@ -285,8 +285,9 @@ class GroupRegistry:
             return
         if group.receipts is not None:
             self.closed_with_receipts.append(group)
-        if group.stragglers.began_at is not None:
-            self.closed_snapshots.append(summary_snapshot(group))
+        snapshot = summary_snapshot(group)
+        if group.stragglers.began_at is not None or snapshot["broken_by"]:
+            self.closed_snapshots.append(snapshot)
         if group.broken and group.formation is not None and not group.formation.settled:
             self._keep_failure(group.failure_message())
         for host in group.failed_hosts if group.broken else ():

@@ -167,7 +167,16 @@ def summary_snapshot(group: Group) -> dict[str, Any]:
             for host in group.hosts
         ],
         "waits": waits_snapshot(group),
+        "broken_by": _breaking_departure(group),
     }
+
+
+def _breaking_departure(group: Group) -> dict[str, Any] | None:
+    """Describe the rank whose departure has made an operation fail. One that has just finished has not."""
+    failure = group.first_reported
+    if failure is None or failure.loss is None or failure.loss.rank is None:
+        return None
+    return {"rank": failure.loss.rank, "text": failure.text}
 
 
 def receipts_of(group: Group) -> list[dict[str, Any]]:
