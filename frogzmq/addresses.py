@@ -72,6 +72,7 @@ TUNNEL_INTERFACE_PREFIXES = (
 )
 """Name prefixes of VPN and tunnel interfaces."""
 VIRTUAL_MBPS = 10  # software interfaces report this speed, whatever their real bandwidth is
+ENROLLMENT_PORT = 29651  # where machines that are found by name answer to a reusable invitation
 DEFAULT_PORT = 29650  # the only port of a peer that other machines must be able to reach
 # The bulk port is a second port that receives large chunks from machines on the same LAN. Its number is
 # one lower than the main port, because a second peer on the same machine often uses DEFAULT_PORT + 1.

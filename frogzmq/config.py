@@ -75,6 +75,22 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "the running peer's directory, else `$XDG_RUNTIME_DIR/frogzmq`, else `$TMPDIR/frogzmq-UID`",
     ),
     "FROGZMQ_CONFIG": ("Path of a TOML file with the peer's settings.", "none"),
+    "FROGZMQ_INVITATION_FILE": (
+        "A file with a reusable invitation from `frogzmq invite --reusable`. Machines with the same one "
+        "[enroll](schedulers.md#enrollment) with each other. Replacing the file revokes it.",
+        "none",
+    ),
+    "FROGZMQ_INVITATION": ("The reusable invitation itself, instead of a file.", "none"),
+    "FROGZMQ_ENROLL_DIR": (
+        "A shared directory in which enrolling machines find each other. Other users must not have write "
+        "access to it.",
+        "none",
+    ),
+    "FROGZMQ_ENROLL_HOSTS": (
+        "DNS names or addresses at which enrolling machines find each other, as `HOST[:PORT]` separated by "
+        "commas. Every address of a name is tried. The default port is 29651.",
+        "none",
+    ),
     "FROGZMQ_STORE": ("Selects the store that `env://` uses. Launchers set this for their ranks.", "none"),
     "FROGZMQ_NNODES": (
         "Minimum and maximum number of machines in a `Team`, such as `1:8`. Launchers set this from "

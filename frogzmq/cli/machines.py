@@ -45,6 +45,11 @@ class NamedMachine:
         return self.status.get("state") in CONNECTED
 
     @property
+    def authorized_by(self) -> str:
+        """The ``Source`` that authorizes the machine on the running peer, or an empty string."""
+        return str(self.status.get("authorized_by", ""))
+
+    @property
     def forgotten(self) -> bool:
         """Whether the machine was removed with ``frogzmq forget`` and is not connected."""
         return self.host is not None and self.host.forgotten and not self.connected

@@ -517,16 +517,38 @@ def invite(
     valid_for: Annotated[
         str, typer.Option("--for", metavar="TIME", help="How long the token is valid, such as 30m, 2h or 7d.")
     ] = "1d",
+    reusable: Annotated[
+        bool,
+        typer.Option("--reusable", help="Create an invitation with which any number of machines can enroll."),
+    ] = False,
+    output: Annotated[
+        Path | None,
+        typer.Option(
+            "--output",
+            metavar="FILE",
+            help="With --reusable, write a private file instead of printing. This revokes the file's earlier "
+            "invitation.",
+        ),
+    ] = None,
     runtime: RuntimeDir = None,
 ) -> None:
     """Print a single-use invite token that pairs another machine with this one.
 
     Run 'frogzmq join TOKEN' on the other machine. Anyone who has the token can join, so share it privately.
     If no peer is running on this machine, one is started and keeps running in the background.
-    """
-    from frogzmq.cli.pairing import invite as create_invite
 
-    create_invite(runtime, valid_for)
+    A reusable invitation is for a scheduler's nodes, which enroll with each other while they train and are
+    not paired. Give it to them in FROGZMQ_INVITATION_FILE, and set FROGZMQ_ENROLL_DIR or
+    FROGZMQ_ENROLL_HOSTS. Any machine can create it, without a peer.
+    """
+    from frogzmq.cli import pairing
+
+    if reusable:
+        pairing.invite_many(valid_for, output)
+    elif output is not None:
+        raise ConfigError("--output needs --reusable. To save a single-use token, redirect the output.")
+    else:
+        pairing.invite(runtime, valid_for)
 
 
 @app.command()

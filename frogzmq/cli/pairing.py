@@ -22,10 +22,12 @@ from frogzmq.cli.query import PeerQuery
 from frogzmq.client.lifecycle import connect
 from frogzmq.commands import console
 from frogzmq.config import environment, locate_runtime_dir, runtime_dir, state_dir
+from frogzmq.core.connections.authorization import Source
 from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.errors import ConfigError
 from frogzmq.files import decode, expand_path
 from frogzmq.keys import keys
+from frogzmq.keys.invitations import INVITATION_PREFIX, make_invitation, write_invitation
 from frogzmq.keys.known_hosts import (
     MAX_INVITES,
     Invite,
@@ -168,16 +170,30 @@ def _explain_replication(query_error: str) -> None:
 
 
 # -------------------------------------------------------------------------- peers
-def _listing(machine: NamedMachine, host: KnownHost) -> dict[str, Any]:
+def _is_listed(machine: NamedMachine) -> bool:
+    """Whether the machine is a known host, is in the settings, or is connected for any other reason."""
+    if machine.is_local:
+        return False
+    if machine.host is not None and not machine.host.forgotten:
+        return True
+    has_link = machine.connected and "endpoint" in machine.status
+    is_authorized_member = machine.connected and bool(machine.authorized_by)
+    return has_link or is_authorized_member or machine.authorized_by == Source.CONFIGURATION
+
+
+def _listing(machine: NamedMachine) -> dict[str, Any]:
     """Return the machine's row in the output of ``frogzmq peers --json``."""
     status = machine.status
+    host = machine.host
+    if host is None or host.forgotten:
+        host = KnownHost.model_construct(key=machine.key, how=machine.authorized_by or "not authenticated")
     state = str(status.get("state", "unknown")) if "endpoint" in status else "unknown"
     if host.blocked:
         state = "revoked" if host.revoked else "denied"
     other_protocol = status.get("other_protocol")
     reason = status.get("reason") if other_protocol is None else other_protocol_text(other_protocol)
     return {
-        "peer": host.peer,
+        "peer": machine.peer,
         "name": machine.name,
         "alias": host.alias,
         "state": state,
@@ -192,11 +208,9 @@ def _listing(machine: NamedMachine, host: KnownHost) -> dict[str, Any]:
 
 
 def show_peers(runtime: Path | None, *, as_json: bool) -> None:
-    """Print the known machines and their connection states, as a table or as JSON."""
+    """Print the known and the connected machines and their connection states, as a table or as JSON."""
     machines, query_error = read_machines(locate_peer_files(runtime)[0])
-    rows = [
-        _listing(machine, machine.host) for machine in machines if machine.host and not machine.host.forgotten
-    ]
+    rows = [_listing(machine) for machine in machines if _is_listed(machine)]
     if as_json:
         print(json.dumps({"machines": rows, "note": query_error}, indent=2))
         return
@@ -246,12 +260,39 @@ def ensure_persistent_peer(runtime: Path | None) -> Path:
     return directory
 
 
-def invite(runtime: Path | None, valid_for: str) -> None:
-    """Record a single-use invite that expires after ``valid_for`` (such as ``2h``), and print its token."""
+def _expiry(valid_for: str) -> float:
+    """Return the Unix time after a duration such as ``2h``."""
     match = _DURATION.fullmatch(valid_for)
     if match is None:
-        raise ConfigError(f"Invalid --for value {valid_for!r}. Use a duration such as '30m', '2h' or '7d'.")
-    expires_at = time.time() + int(match[1]) * _SECONDS_PER_UNIT[match[2].lower()]
+        raise ConfigError(
+            f"Invalid --for value {valid_for!r}. Use a duration such as '30m', '2h' or '7d', with a whole "
+            "number up to 9999."
+        )
+    return time.time() + int(match[1]) * _SECONDS_PER_UNIT[match[2].lower()]
+
+
+def invite_many(valid_for: str, output: Path | None) -> None:
+    """Create a reusable invitation, and print it or write it to ``output``."""
+    invitation = make_invitation(_expiry(valid_for))
+    if invitation.has_expired:
+        raise ConfigError(f"With --for {valid_for}, the invitation would expire at once. Use a longer time.")
+    if output is None:
+        print(invitation.encode())
+        variable = "FROGZMQ_INVITATION to it"
+    else:
+        path = expand_path(output, environment(), "--output").absolute()
+        write_invitation(path, invitation)
+        variable = f"FROGZMQ_INVITATION_FILE to {path} or a copy of it"
+    print(
+        f"Machines can enroll with this invitation until {invitation.expiry_text}, so keep it private.\n"
+        f"On each one, set {variable}, and set FROGZMQ_ENROLL_DIR or FROGZMQ_ENROLL_HOSTS.",
+        file=sys.stderr,
+    )
+
+
+def invite(runtime: Path | None, valid_for: str) -> None:
+    """Record a single-use invite that expires after ``valid_for`` (such as ``2h``), and print its token."""
+    expires_at = _expiry(valid_for)
     with PeerQuery(ensure_persistent_peer(runtime)) as peer:
         me = peer.welcome.who
     if not me.key:
@@ -282,7 +323,13 @@ def join(runtime: Path | None, text: str) -> None:
     """Redeem an invite token, authorize the inviting machine, and wait for the two peers to connect."""
     from frogzmq.daemon.discovery.join import join as redeem_token
 
-    token = keys.read_token(_read_token_argument(text))
+    text = _read_token_argument(text)
+    if INVITATION_PREFIX in text:
+        raise ConfigError(
+            "This is a reusable invitation, which does not pair machines. To pair them, create a token with "
+            "`frogzmq invite`. To enroll them instead, see `frogzmq invite --help`."
+        )
+    token = keys.read_token(text)
     directory = ensure_persistent_peer(runtime)
     with PeerQuery(directory) as peer:
         me = peer.welcome.who

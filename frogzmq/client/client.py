@@ -17,7 +17,7 @@ from frogzmq.client.jobs import JobCalls
 from frogzmq.client.progress import progress
 from frogzmq.client.queries import PeerQueries
 from frogzmq.client.session import PeerSession
-from frogzmq.config import runtime_dir as find_runtime_dir
+from frogzmq.config import environment
 from frogzmq.errors import (
     DeadlineExceeded,
     FrogError,
@@ -26,6 +26,7 @@ from frogzmq.errors import (
     VersionMismatch,
     from_code,
 )
+from frogzmq.keys.enrollment import enrollment_request
 from frogzmq.memory import shared_buffer
 from frogzmq.memory.arena import remove_stale_arena
 from frogzmq.memory.client import ArenaMap, BlocksInUse, LeasePool
@@ -76,7 +77,7 @@ class Client(PeerSession):
     Raises:
         PeerUnreachable: No peer could be started, or the running peer did not accept the connection.
         VersionMismatch: The running peer uses a different protocol version and cannot be replaced.
-        ConfigError: The runtime directory cannot be used.
+        ConfigError: The runtime directory cannot be used, or a reusable invitation is invalid or has expired.
         StoreFull: The disk that holds the runtime directory is full. This is unrelated to PyTorch's `Store`.
 
     Example:
@@ -112,10 +113,13 @@ class Client(PeerSession):
             **self.queries.handlers,
             PeerStopping: self._on_stopping,
         }
+        enrollment = enrollment_request(environment(env))
         retry_until = time.monotonic() + RECONNECT_TIMEOUT_S
-        while not self._try_connect(find_runtime_dir(env, explicit_dir), env, retry_until):
+        while not self._try_connect(lifecycle.directory_for_rank(env, explicit_dir), env, retry_until):
             time.sleep(RECONNECT_INTERVAL_S)
         lifecycle.register_client(self, env)
+        if enrollment is not None:
+            self.say(enrollment)
 
     def _try_connect(self, directory: Path, env: Mapping[str, str] | None, retry_until: float) -> bool:
         """Connect and do the handshake.

@@ -208,13 +208,6 @@ class SendToProcess:
 
 
 @dataclass(slots=True)
-class AuthorizeKey:
-    """Authorize `key`, because an authorized peer or a local job vouches for the machine that has it."""
-
-    key: str
-
-
-@dataclass(slots=True)
 class SaveKnownHosts:
     """Save and apply the known-host records that changed when the records from `sender` were merged."""
 
@@ -410,7 +403,6 @@ Effect: TypeAlias = (
     | MessageEffect
     | StoreEffect
     | SendToProcess
-    | AuthorizeKey
     | SaveKnownHosts
     | Warn
     | LogDeparture

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, get_args
 
 from frogzmq.core import events
@@ -11,6 +11,7 @@ from frogzmq.core.collectives.bandwidth import BandwidthMessage
 from frogzmq.core.collectives.group import Group
 from frogzmq.core.collectives.groups import GroupRegistry
 from frogzmq.core.collectives.status import explain, group_snapshot
+from frogzmq.core.connections.authorization import Authorization, Grantor
 from frogzmq.core.connections.contact import BandwidthEstimate
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.connections.table import PeerTable
@@ -92,12 +93,14 @@ class PeerCore:
         settings: CoreSettings,
         rng: random.Random,
         stats: Counters | None = None,
+        authorization: Authorization | None = None,
     ) -> None:
         self.me = me
         self.id = PeerId(me.peer)
         self.settings = settings
         self.stats = stats or Counters()
-        self.peers = PeerTable(me, settings, rng)
+        self.peers = PeerTable(me, settings, rng, authorization)
+        self.authorization = self.peers.authorization
         self.flow_control = FlowControl(settings.credit_bytes, self._stamp_outgoing_chunk)
         self._groups = GroupRegistry(
             self.id, settings, self.stats, self.peers, self.flow_control, self._add_peer
@@ -128,7 +131,7 @@ class PeerCore:
             **dict.fromkeys(LOCAL_EVENT_HANDLERS, self._on_local_event),
             **self.jobs.events,
             **self.exchange.events,
-            events.RankJoined: self._groups.on_rank_joined,
+            events.RankJoined: self._on_rank_joined,
             events.UplinkSample: self._groups.on_uplink_sample,
             events.DistanceMeasured: self._groups.on_distance_measured,
             events.ChunkReceived: self._on_chunk,
@@ -282,6 +285,13 @@ class PeerCore:
         )
 
     # ---------------------------------------------------------- dispatch to groups
+    def _on_rank_joined(self, event: events.RankJoined, now: float, out: list[Effect]) -> None:
+        if event.join.authorizes:
+            self.authorization.add_process_group(
+                each.who for each in event.join.members if each.who.peer != self.id
+            )
+        self._groups.on_rank_joined(event, now, out)
+
     def _on_local_event(self, event: Any, now: float, out: list[Effect]) -> None:
         """Dispatch an event from a local rank or the driver to its group."""
         group = self.groups.get(event.gid)
@@ -365,6 +375,8 @@ class PeerCore:
     ) -> None:
         """Dispatch a control message from another machine."""
         message = event.message
+        if isinstance(event, events.Received) and self.authorization.is_withdrawn(self.me, event.peer):
+            return  # It came through the loopback port, which checks no keys.
         if isinstance(event, events.Received) and type(message) in self._message_handlers:
             self.peers.on_traffic(event.peer, now)
             if isinstance(message, (Want, MessageWant)):
@@ -437,6 +449,25 @@ class PeerCore:
         self.membership.on_identity_changed(me)
         self.hosts.on_identity_changed(me, now)
         return self.peers.on_identity_changed(me, now)
+
+    def authorize(
+        self, grantor: Grantor, keys: Mapping[PeerId, str], now: float, revoked: Iterable[PeerId] = ()
+    ) -> list[Effect]:
+        """Apply ``Authorization.replace``, and disconnect the machines that are no longer authorized."""
+        out = list[Effect]()
+        lost = self.authorization.replace(grantor, keys, revoked)
+        self._dispatch_peer_effects(self.peers.withdraw(lost, now), now, out)
+        self.jobs.authorization_changed(now, out)
+        return self.apply_flow_control(out)
+
+    def connect(self, who: Identity, now: float, *, for_job: bool = False) -> list[Effect]:
+        """Dial a newly authorized machine once, or with ``for_job`` as persistently as a job would."""
+        out = list[Effect]()
+        if for_job:
+            self._add_peer(who, now, out)
+        else:
+            self._dispatch_peer_effects(self.peers.connect_for_gossip(who, now), now, out)
+        return self.apply_flow_control(out)
 
     def deny(self, peer: PeerId, now: float, *, denied: bool) -> list[Effect]:
         """Disconnect a machine and refuse jobs that include it, or lift the ban if `denied` is False."""

@@ -22,6 +22,7 @@ from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.daemon.bandwidth.mtu import BlackHoleDetector
 from frogzmq.daemon.bandwidth.path_check import PathCheck
 from frogzmq.daemon.claim import PeerClaim
+from frogzmq.daemon.discovery.guests import Guests
 from frogzmq.daemon.discovery.known_hosts import KnownHostsSync
 from frogzmq.daemon.discovery.lan import AddressWatcher, LanDiscovery
 from frogzmq.daemon.discovery.names import MachineNames
@@ -43,6 +44,7 @@ from frogzmq.daemon.transport.network import PeerNetwork
 from frogzmq.daemon.transport.settings import FOUR_IO_THREADS, ONE_IO_THREAD, TransportSettings
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.daemon.workers import WorkerThreads
+from frogzmq.keys.enrollment import enrollment_request
 from frogzmq.keys.keys import KEY_FILE, KeyPair, load_or_create, peer_id_of, read_key
 from frogzmq.keys.known_hosts import MAX_ADDRESSES, KnownHost, KnownHosts
 from frogzmq.memory.arena import Arena, arena_directories
@@ -89,12 +91,7 @@ class Peer:
         keys = load_or_create(state_dir)
         poller = polling.create_poller()
         self._cleanups.append(poller.close)
-        # The instance id is unique to this start of the peer. It begins with the start time, so that
-        # comparing two ids shows which is older.
-        instance = f"{time.time_ns():020d}-{secrets.token_hex(4)}"
-        credentials = Credentials(
-            peer_id_of(keys.public), instance, keys.public.encode(), keys.secret.encode()
-        )
+        credentials = _new_credentials(keys)
         workers = _build_thread_pool(config)
         self._cleanups.append(workers.close)
         stats = Counters()
@@ -102,7 +99,8 @@ class Peer:
         transport = Transport(credentials, settings, stats, poller, runtime_dir, workers)
         self._cleanups += [partial(transport.close, _LINGER_MS), transport.relay.stop]
         me = _build_identity(config, keys, credentials, transport)
-        core = PeerCore(me, CoreSettings(), random.Random(instance), stats)
+        authorization = transport.allow_list.authorization
+        core = PeerCore(me, CoreSettings(), random.Random(me.instance), stats, authorization)
         arena = _build_arena(config, runtime_dir)
         self._cleanups.append(arena.close)
 
@@ -126,6 +124,7 @@ class Peer:
             BlackHoleDetector(network),
             transport.relay,
             self._names,
+            self._build_guests(ephemeral),
             self._build_store(StoreSettings.of(state_dir, config)),
         ]
         if transport.aes_port.port:
@@ -185,6 +184,14 @@ class Peer:
         self._names = MachineNames(hosts)
         hosts.run(self.driver.clock())
         return hosts
+
+    def _build_guests(self, ephemeral: bool) -> Guests:
+        guests = Guests(self.network, self.ranks)
+        self._cleanups.append(guests.close)
+        # An ephemeral peer has the variables of the rank that started it, but may outlive that rank's job.
+        if not ephemeral and (request := enrollment_request(environment())) is not None:
+            guests.enroll(None, request)
+        return guests
 
     def _build_recovery(self) -> DirectoryRecovery:
         recovery = DirectoryRecovery(self._claim, self.ranks, self.network.transport.sockets)
@@ -268,6 +275,13 @@ class Peer:
                 cleanup()
             except Exception:
                 log.exception("An error occurred while the peer was shutting down.")
+
+
+def _new_credentials(keys: KeyPair) -> Credentials:
+    # The instance id is unique to this start of the peer. It begins with the start time, so that
+    # comparing two ids shows which is older.
+    instance = f"{time.time_ns():020d}-{secrets.token_hex(4)}"
+    return Credentials(peer_id_of(keys.public), instance, keys.public.encode(), keys.secret.encode())
 
 
 def _build_thread_pool(config: PeerConfig) -> WorkerThreads:

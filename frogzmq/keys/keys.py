@@ -27,6 +27,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.files import decode, describe_os_error
 from frogzmq.platform import files
 from frogzmq.types import PeerId
+from frogzmq.wire.messages.base import Identity
 
 KEY_FILE = Path("keys") / "peer.key"
 _Z85 = frozenset("0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#")
@@ -35,7 +36,7 @@ MAX_ENDPOINTS = 6
 TOKEN_PREFIX = "frog-"
 _TOKEN_VERSION = 1
 _SECRET_BYTES = 16
-_CHECKSUM_BYTES = 3
+CHECKSUM_BYTES = 3
 _PORT = struct.Struct("<H")
 _ENDPOINT = re.compile(r"tcp://(\[?)([^\[\]\s]+)\]?:(\d+)")
 
@@ -58,6 +59,11 @@ def peer_id_of(public: str) -> PeerId:
 
 def is_key(text: str) -> bool:
     return len(text) == 40 and _Z85.issuperset(text)
+
+
+def is_genuine(who: Identity) -> bool:
+    """Whether a peer's ID belongs to its key. A peer without encryption has no key."""
+    return not who.key or (is_key(who.key) and peer_id_of(who.key) == who.peer)
 
 
 def format_key(key: str) -> str:
@@ -189,12 +195,16 @@ class Token(NamedTuple):
 
     def key_pair(self) -> KeyPair:
         """Derive the temporary key pair that the invited machine connects with."""
-        import zmq
-        from zmq.utils import z85
+        return derive_key_pair(self.secret, "frogzmq 2026 v1 invitation")
 
-        seed = blake3(self.secret, derive_key_context="frogzmq 2026 v1 invitation").digest()
-        secret = z85.encode(seed)
-        return KeyPair(zmq.curve_public(secret).decode(), secret.decode())
+
+def derive_key_pair(seed: bytes, context: str) -> KeyPair:
+    """Derive the same key pair on every machine that has ``seed``. ``context`` separates the uses."""
+    import zmq
+    from zmq.utils import z85
+
+    secret = z85.encode(blake3(seed, derive_key_context=context).digest())
+    return KeyPair(zmq.curve_public(secret).decode(), secret.decode())
 
 
 def make_token(key: str, endpoints: list[str]) -> Token:
@@ -208,7 +218,7 @@ def write_token(token: Token) -> str:
     # The body has 1 version byte, the 32-byte public key, the secret and the endpoints.
     body = bytes((_TOKEN_VERSION,)) + z85.decode(token.key) + token.secret
     body += b"".join(_encode_endpoint(endpoint) for endpoint in token.endpoints)
-    return TOKEN_PREFIX + base64.urlsafe_b64encode(body + _checksum(body)).decode().rstrip("=")
+    return TOKEN_PREFIX + base64.urlsafe_b64encode(body + checksum_of(body)).decode().rstrip("=")
 
 
 def read_token(text: str) -> Token:
@@ -222,11 +232,11 @@ def read_token(text: str) -> Token:
         raw = base64.b64decode(data + "=" * (-len(data) % 4), altchars=b"-_", validate=True)
     except ValueError:
         raw = b""
-    body = raw[:-_CHECKSUM_BYTES]
-    checksum = raw[-_CHECKSUM_BYTES:]
+    body = raw[:-CHECKSUM_BYTES]
+    checksum = raw[-CHECKSUM_BYTES:]
     has_valid_start = prefix and leading_text.strip("'\"`<") in ("", "frogzmqjoin")
     # The first 33 bytes of the body are the version byte and the 32-byte public key.
-    if not has_valid_start or len(body) < 33 + _SECRET_BYTES or checksum != _checksum(body):
+    if not has_valid_start or len(body) < 33 + _SECRET_BYTES or checksum != checksum_of(body):
         raise ConfigError(
             "This is not a complete invite token. A token is one long word that starts with "
             f"{TOKEN_PREFIX!r}. Copy it again from the output of `frogzmq invite`."
@@ -241,8 +251,8 @@ def read_token(text: str) -> Token:
     return Token(key, rest[:_SECRET_BYTES], _decode_endpoints(rest[_SECRET_BYTES:]))
 
 
-def _checksum(body: bytes) -> bytes:
-    return blake3(body).digest(_CHECKSUM_BYTES)
+def checksum_of(body: bytes) -> bytes:
+    return blake3(body).digest(CHECKSUM_BYTES)
 
 
 def _encode_endpoint(endpoint: str) -> bytes:

@@ -163,6 +163,7 @@ class MachineDriver:
             members=ranks,
             timeout_s=self.timeouts.group_formation_s,
             options=GroupOptions(site_order=True),
+            authorizes=False,
         )
 
         def watch(group: GroupHandle) -> None:

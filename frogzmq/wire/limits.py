@@ -70,6 +70,7 @@ SWEEP_LINES = 1000  #: Lines of arguments in one sweep.
 DEVICES = 64  #: Accelerators of one worker.
 LOG_BYTES = 96 << 10  #: A job's output in one reply from a worker.
 HOSTS = 4096  #: Known hosts in a peer's table, including revoked and forgotten ones.
+ENROLLMENT_ADDRESSES = 200  #: Hosts in one ``Enroll``, and addresses of others in one ``Introduction``.
 HOST_ROWS = 16  #: Host records in one ``HostRecords``.
 HOST_ENDPOINTS = 8  #: Addresses in one host record.
 HOST_NAMES = 8  #: Former names in one host record.

@@ -68,6 +68,7 @@ from frogzmq.wire.messages.jobs import (
 )
 from frogzmq.wire.messages.key_value import KeyValueReply, KeyValueRequest
 from frogzmq.wire.messages.monitoring import Peek, PeekReply, ProgressReport, WriteEvent
+from frogzmq.wire.messages.pairing import AdmitMachines, Enroll
 from frogzmq.wire.messages.point_to_point import (
     ANY_SOURCE,
     InlineMessagesRead,
@@ -167,6 +168,8 @@ DATAGRAMS: dict[int, type] = {
     58: ChunkConsumed,
     59: OfferChunks,
     60: OfferedFragment,
+    61: Enroll,
+    62: AdmitMachines,
     64: LocalWelcome,
     65: LocalJoined,
     66: LeaseReply,

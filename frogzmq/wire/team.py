@@ -20,6 +20,7 @@ from frogzmq.wire.messages.base import (
     Count,
     HexDigest,
     HexGroup,
+    Identity,
     MaybeRound,
     Name,
     PerSecond,
@@ -218,3 +219,16 @@ class OuterReport(WireModel):
     held: SampleSpans  #: Leased batches that the member continues to train on during the exchange.
     wants: U63  #: Number of batches that the member would like to have leased.
     stopped: bool = False  #: Whether the member was asked to stop and has completed its last inner step.
+
+
+Nonce = Annotated[str, Field(pattern=r"^[0-9a-f]{16}$")]
+
+
+class RankRecord(WireModel):
+    """What one rank of a launcher writes to the launcher's store when it starts a team."""
+
+    who: Identity  #: The rank's peer.
+    team: str  #: The name of its team.
+    is_chosen: bool  #: Whether the user gave that name. Default names yield to that of the lowest rank.
+    nonce: Nonce
+    echoes: Annotated[list[Nonce], Field(max_length=limits.GROUP_RANKS)]  #: The nonces that it has read.

@@ -87,7 +87,7 @@ def test_doctor_peers_and_a_waiting_job_name_the_machine(tmp_path, source, proto
     assert (finding.state, finding.message) == ("bad", other_protocol_text(protocol, "bob"))
     assert _describe_disconnected(alice, []) == [other_protocol_text(protocol, "bob")]
     host = KnownHostsData().entry(load_or_create(tmp_path).public, "by hand")
-    row = pairing._listing(NamedMachine(BOB.peer, "bob", status=alice.snapshot(0.0)[0]), host)
+    row = pairing._listing(NamedMachine(BOB.peer, "bob", host=host, status=alice.snapshot(0.0)[0]))
     assert (row["state"], row["other_protocol"]) == ("down", protocol)
     assert row["reason"] == other_protocol_text(protocol)
 

@@ -103,10 +103,17 @@ def poll_until(done: Callable[[], object], *nodes: Node) -> None:
     )
 
 
+def authorize(transport: Transport, key: str) -> None:
+    """Let a key connect to a transport that has no core."""
+    transport.allow_list.authorization.add_process_group(
+        [Identity(peer=peer_id_of(key), instance="", name="", endpoints=[], key=key)]
+    )
+
+
 def connect_nodes(one: Node, two: Node, endpoint: str = "", pub: str = "") -> None:
     """Connect ``one`` to ``two`` and subscribe it to the announcements of ``two``."""
     endpoint = endpoint or two.endpoint
-    two.transport.allow_list.allow(one.who.key)
+    authorize(two.transport, one.who.key)
     one.transport.dial(endpoint, two.who.key)
     poll_until(one.welcomed, one, two)
     one.transport.attach(two.who.peer, endpoint, pub or two.who.pub_endpoints[0])

@@ -121,6 +121,9 @@ class MemorySession(TeamSession):
         self.loses_result = False
         self.departure: tuple[bool, str] | None = None
 
+    def meeting(self, launch: Any) -> Any:
+        return super().meeting(None)
+
     def open(self, on_heartbeat: Any, on_stop: Any) -> None:
         self._on_heartbeat = on_heartbeat
         self.on_stop = on_stop

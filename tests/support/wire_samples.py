@@ -120,6 +120,7 @@ CONTROLS: tuple[base.Message, ...] = (
     point_to_point.MessageLost(gid=GID, src=1, dst=3, n=7, text="rank 1 left before it gave the bytes"),
     pairing.TokenJoin(who=IDENTITY),
     pairing.TokenJoined(who=IDENTITY),
+    pairing.Introduction(who=IDENTITY, port=29651, others=[(IDENTITY.peer, "tcp://10.0.0.3:29651")]),
     pairing.HostRecords(
         rows=[
             pairing.HostRecord(
@@ -220,6 +221,8 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
         snapshot={"peer": "0123456789abcdef", "groups": [{"seq": 7, "waits": None}], "load": 0.5}
     ),
     session.KeepRunning(permanently=True),
+    pairing.Enroll(invitation_file="/secret/invitation", hosts=["tcp://trainers:29651"]),
+    pairing.AdmitMachines(machines=[IDENTITY]),
     monitoring.WriteEvent(kind="launch", text="laptop started train.py"),
     calls.Serve(req=1, service="worker"),
     calls.StartCall(req=2, peer="0123456789abcdef", service="worker", body=PAYLOAD, timeout_s=10.0),

@@ -20,7 +20,7 @@ from frogzmq.wire.messages.heartbeats import Heartbeat
 from frogzmq.wire.messages.jobs import Participant, ParticipantState, RoundPropose
 from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOp, KeyValueOutcome
 from frogzmq.wire.messages.membership import Alive, GossipControl, Probe, TableId
-from frogzmq.wire.messages.pairing import HostRecord, HostRecords
+from frogzmq.wire.messages.pairing import HostRecord, HostRecords, Introduction
 from frogzmq.wire.messages.store import Availability, Holding
 
 HEADER = frames.encode_chunk(CHUNK)
@@ -220,6 +220,8 @@ def longest_message(cls: type[Control]) -> Control:
             endpoints=endpoints[: limits.HOST_ENDPOINTS],
         )
         return HostRecords(rows=[record] * limits.HOST_ROWS)
+    if cls is Introduction:
+        values |= {"port": 65535, "others": [(IDENTITY.peer, endpoints[0])] * limits.ENROLLMENT_ADDRESSES}
     values |= longest_job_fields(cls, text, values["who"])
     if 92 <= cls.KIND <= 97:
         values |= longest_store_fields()

@@ -62,7 +62,8 @@ def _check_tmpfs(directory: Path) -> Finding:
     if free >= MIN_SHM_BYTES:
         return Finding("ok", text)
     fix = (
-        "In Docker, use `docker run --shm-size=8g` (or --ipc=host). Otherwise, run "
+        "In Docker, use `docker run --shm-size=8g` (or --ipc=host). In Kubernetes, mount an emptyDir with "
+        "`medium: Memory` there. Otherwise, run "
         f"`mount -o remount,size=8G {directory}`."
     )
     return Finding("note", f"{text} Larger tensors are passed through a regular file, which is slower.", fix)

@@ -10,6 +10,7 @@ from frogzmq.cli.machines import NamedMachine, find_machine, list_machines
 from frogzmq.cli.query import PeerQuery
 from frogzmq.client.calls import RemoteCalls
 from frogzmq.config import state_dir
+from frogzmq.core.connections.authorization import Source
 from frogzmq.errors import ConfigError
 from frogzmq.keys.keys import load_or_create
 from frogzmq.keys.known_hosts import KnownHosts
@@ -58,7 +59,12 @@ def _read_machines(directory: Path) -> tuple[list[NamedMachine], float]:
 
 
 def _is_addressable(machine: NamedMachine) -> bool:
-    return machine.is_local or (bool(machine.key) and (machine.host is None or machine.host.trusted))
+    """A job's code and variables must not reach a machine that is only enrolled, or came with a launcher."""
+    if machine.is_local:
+        return True
+    if machine.host is not None:
+        return machine.host.trusted
+    return bool(machine.key) and machine.authorized_by not in (Source.INVITATION, Source.LAUNCHER)
 
 
 def _as_machine(machine: NamedMachine, own_key: str) -> Machine:

@@ -436,6 +436,7 @@ def unreachable_text(contact: Contact, me: Identity, now: float) -> str:
     )
 
 
+WITHDRAWN_REMOTELY_TEXT = "this machine is no longer authorized on the remote machine"
 DENIED_REMOTELY_TEXT = (
     "this machine is denied on the remote machine; run `frogzmq allow` there to authorize it again"
 )
@@ -461,6 +462,10 @@ def other_protocol_text(protocol: int, subject: str = "It") -> str:
 
 def restarted_text(old: Identity) -> str:
     return f"peer {describe_peer(old)} restarted: the state of its previous instance {old.instance} is lost"
+
+
+def unauthorized_text(who: Identity, me: Identity) -> str:
+    return f"peer {describe_peer(who)} is not authorized on {me.name}: it is neither paired nor a guest"
 
 
 def denied_text(who: Identity, me: Identity) -> str:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from random import Random
 
+from frogzmq.core.connections.authorization import Authorization
 from frogzmq.core.connections.contact import (
     ATTACHED,
     DENIED_REMOTELY_TEXT,
@@ -26,6 +27,7 @@ from frogzmq.core.connections.contact import (
     host_of,
     restarted_text,
     superseded_text,
+    unauthorized_text,
     unreachable_text,
 )
 from frogzmq.core.connections.dialer import MAX_TIMEOUT_FACTOR, Dialer, PathSearch
@@ -78,11 +80,14 @@ class PeerTable:
     at that time, so postponing a deadline, for example when a Pong arrives, costs nothing.
     """
 
-    def __init__(self, me: Identity, settings: CoreSettings, rng: Random) -> None:
+    def __init__(
+        self, me: Identity, settings: CoreSettings, rng: Random, authorization: Authorization | None = None
+    ) -> None:
         self.settings = settings
+        self.authorization = authorization or Authorization()
         # If this peer must stop because of a duplicate identity, the reason.
         self.fatal: str | None = None
-        self.denied: set[PeerId] = set()  # peers that the user has denied on this machine
+        self.denied = self.authorization.denied
         self.contacts: dict[PeerId, Contact] = {}
         self._seeds: dict[str, Seed] = {}
         self._dialer = Dialer(me, settings, rng)
@@ -127,6 +132,8 @@ class PeerTable:
             reason = "" if who.instance == self.me.instance else duplicate_text(self.me, who)
         elif who.peer in self.denied:
             reason = denied_text(who, self.me)
+        elif not self.may_connect(who):
+            reason = unauthorized_text(who, self.me)
         else:
             contact = self._get_or_create(who)
             if contact is None:
@@ -157,7 +164,7 @@ class PeerTable:
 
     def connect_for_gossip(self, who: Identity, now: float) -> list[Effect]:
         """Connect to a peer that only the membership protocol needs. A failure is not reported."""
-        contact = None if who.peer == self.me.peer or who.peer in self.denied else self._get_or_create(who)
+        contact = self._get_or_create(who) if who.peer != self.me.peer and self.may_connect(who) else None
         if contact is not None and contact.state == State.DOWN:
             contact.who = who
             self._start_dialing(contact, now)
@@ -218,12 +225,22 @@ class PeerTable:
     def deny(self, peer: PeerId, now: float, *, denied: bool) -> list[Effect]:
         """Disconnect a peer and reject jobs that include it. ``denied=False`` lifts the ban."""
         (self.denied.add if denied else self.denied.discard)(peer)
-        contact = self._touch_contact(peer)
-        if denied and contact is not None:
-            if contact.state != State.DOWN:
-                self._mark_down(contact, denied_text(contact.who, self.me), now)
-            self._remove(contact)
+        if denied:
+            self._expel(peer, denied_text, now)
         return self._finish(now)
+
+    def withdraw(self, peers: list[PeerId], now: float) -> list[Effect]:
+        """Disconnect peers that have lost their authorization."""
+        for peer in peers:
+            self._expel(peer, unauthorized_text, now)
+        return self._finish(now)
+
+    def _expel(self, peer: PeerId, explain: Callable[[Identity, Identity], str], now: float) -> None:
+        contact = self._touch_contact(peer)
+        if contact is not None:
+            if contact.state != State.DOWN:
+                self._mark_down(contact, explain(contact.who, self.me), now)
+            self._remove(contact)
 
     def release(self, peer: PeerId) -> list[Effect]:
         """Disconnect from ``peer`` for now, even if it has a configured address. See ``redial_seeds``."""
@@ -323,6 +340,10 @@ class PeerTable:
         return self._finish(now)
 
     # ---------------------------------------------------------------------- queries
+    def may_connect(self, who: Identity) -> bool:
+        """Whether ``who`` is authorized. A peer is removed from the table when it stops being so."""
+        return who.peer in self.contacts or self.authorization.allows_link(self.me, who)
+
     def is_up(self, peer: PeerId) -> bool:
         contact = self.contacts.get(peer)
         return contact is not None and contact.state in REACHABLE
@@ -330,6 +351,11 @@ class PeerTable:
     def is_up_or_connecting(self, peer: PeerId) -> bool:
         contact = self.contacts.get(peer)
         return contact is not None and contact.state != State.DOWN
+
+    def is_needed(self, peer: PeerId) -> bool:
+        """Whether a local job has asked for a link to ``peer``."""
+        contact = self.contacts.get(peer)
+        return contact is not None and not (contact.idle or contact.relaying)
 
     def is_configured(self, peer: PeerId) -> bool:
         """Whether ``peer`` is a known host or has a configured address."""

@@ -18,7 +18,7 @@ from random import Random
 from typing import Any
 
 from frogzmq.core.connections.table import PeerTable
-from frogzmq.core.effects import AuthorizeKey, Effect, ReplyOn, Send, SendOnLink
+from frogzmq.core.effects import Effect, ReplyOn, Send, SendOnLink
 from frogzmq.core.events import LinkReceived, PeerDown, PeerUp, Received
 from frogzmq.core.gossip.anti_entropy import AntiEntropy
 from frogzmq.core.gossip.dissemination import Dissemination, sanitize_reason
@@ -337,7 +337,6 @@ class Membership:
 
     def _on_notice(self, notice: Notice, now: float, out: list[Effect]) -> None:
         if isinstance(notice, MemberJoined):
-            out.append(AuthorizeKey(notice.who.key))
             # The member's records were rejected while it was unknown or dead.
             self.anti_entropy.retry(TableId.JOBS)
             self.anti_entropy.retry(TableId.HOLDINGS)

@@ -181,6 +181,8 @@ class HeartbeatRelay:
         for machine in (row.who, me):
             if machine.peer in excluded:
                 return denial_text(machine, excluded[machine.peer])
+        if not self._peers.may_connect(row.who):
+            return f"It is not paired with {me.name}. Pair them with `frogzmq invite` and `frogzmq join`."
         advice = f"Run `frogzmq doctor {row.who.name}` to check the connection."
         if not self._peers.is_up(row.who.peer):
             return f"{me.name} has no connection to it. {advice}"

@@ -25,7 +25,7 @@ from typing import Any
 
 from blake3 import blake3
 
-from frogzmq.core.effects import AuthorizeKey, Effect, Send, SendToProcess, Warn
+from frogzmq.core.effects import Effect, Send, SendToProcess, Warn
 from frogzmq.core.events import JobClosed, JobRequestReceived, PeerDown
 from frogzmq.core.gossip.swim import Membership
 from frogzmq.core.jobs.directory import ACTIVE_STATES, JobDirectory, MergeResult
@@ -463,20 +463,17 @@ class Jobs:
         )
 
     def _connect_to_owner(self, row: JobRecordMessage, now: float, out: list[Effect]) -> None:
-        """Authorize and connect to the machine that owns ``row``, if a local process is in the same job.
+        """Connect to the machine that owns ``row``, if a local process is in the same job.
 
-        That machine must have a waiting participant or a team member, and neither machine may have denied
-        the other.
+        That machine must be authorized, have a waiting participant or a team member, and not deny this one.
         """
-        denied = row.who.peer in self.peers.denied or self.id in row.denies
-        if row.who.peer == self.id or denied or not self._local_participants(row.job):
+        is_allowed = self.peers.may_connect(row.who) and self.id not in row.denies
+        if row.who.peer == self.id or not is_allowed or not self._local_participants(row.job):
             return
         if any(
             participant.state in (ParticipantState.WAITING, ParticipantState.MEMBER)
             for participant in row.participants
         ):
-            if row.who.key:
-                out.append(AuthorizeKey(row.who.key))
             self.add_peer(row.who, now, out)
 
     def _update_rounds(self, job: str, peer: PeerId, now: float, out: list[Effect], reason: str = "") -> None:
@@ -865,8 +862,14 @@ class Jobs:
         """Republish the local job records after this machine has denied or allowed another machine."""
         for job in self._local_jobs():
             self._publish(job, now, out)
+        self.authorization_changed(now, out)
+
+    def authorization_changed(self, now: float, out: list[Effect]) -> None:
+        """Connect to the machines whose job records arrived before they were authorized."""
+        for job in self._local_jobs():
             for row in self.directory.all_records(job).values():
-                self._connect_to_owner(row, now, out)
+                if not self.peers.is_needed(row.who.peer):
+                    self._connect_to_owner(row, now, out)
         self._maybe_propose_all(now, out)
 
     def _local_jobs(self) -> list[str]:

@@ -74,8 +74,10 @@ class PeerLinks:
         if self._peers.is_up_or_connecting(peer):
             if contact is not None and (contact.idle or contact.relaying):
                 self._add_peer(contact.who, now, out)
-        elif not self._members.is_gone(peer) and (who := self._identity(peer)) is not None:
-            self._add_peer(who, now, out)
+        elif not self._members.is_gone(peer):
+            who = self._identity(peer)
+            if who is not None and self._peers.may_connect(who):
+                self._add_peer(who, now, out)
 
     def _identity(self, peer: PeerId) -> Identity | None:
         """Return the peer's identity. The table may have newer addresses, and gossip a newer instance."""

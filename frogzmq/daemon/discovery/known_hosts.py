@@ -12,6 +12,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 
+from frogzmq.core.connections.authorization import Grantor, Source
 from frogzmq.core.effects import SaveKnownHosts
 from frogzmq.core.events import Received
 from frogzmq.core.gossip.hosts import merge_records
@@ -91,7 +92,7 @@ class KnownHostsSync:
         return True
 
     def _apply(self) -> None:
-        """Update the allow-list, the peer table and the replicated table from the known hosts."""
+        """Update the authorization, the peer table and the replicated table from the known hosts."""
         by_key = {
             host.key: host.model_copy() for host in (*self._configured.values(), *self._contents.machines)
         }
@@ -100,21 +101,34 @@ class KnownHostsSync:
         for key, (record, origin) in self._unsaved.items():
             by_key.setdefault(key, KnownHost(key=key, how=origin)).merge(record)
         previous, self.hosts = self.hosts, {host.peer: host for host in by_key.values()}
-        self.allow_list.known_keys = frozenset(key for key, host in by_key.items() if host.trusted)
-        self.allow_list.denied_keys = frozenset(key for key, host in by_key.items() if host.blocked)
+        self._authorize(previous)
         self.allow_list.revoked_keys = frozenset(key for key, host in by_key.items() if host.revoked)
         self._apply_invites(self._contents.invites)
         for peer, host in self.hosts.items():
             if host != previous.get(peer):
                 self._on_host_changed(host, previous.get(peer))
         for peer in previous.keys() - self.hosts.keys():  # removed from the file manually
-            self._disconnect(previous[peer])
+            self._deny(peer, denied=False)
         self.on_change()
         records = [host.record() for host in by_key.values()]
         denied = {key for key, host in by_key.items() if not host.allowed}
         trusted = {peer: host.key for peer, host in self.hosts.items() if host.trusted}
         self.driver.core.hosts.load(records, denied, trusted, self.driver.clock())
         self.driver.deadline_dirty = True  # the replicated table may have scheduled a gossip update
+
+    def _authorize(self, previous: dict[PeerId, KnownHost]) -> None:
+        """Authorize the trusted hosts. One that was just removed may return only if a new job names it."""
+        core, now = self.driver.core, self.driver.clock()
+        removed = list(previous.keys() - self.hosts.keys())
+        for peer, host in self.hosts.items():
+            if host.forgotten and not (peer in previous and previous[peer].forgotten):
+                removed.append(peer)
+            self._deny(peer, denied=host.blocked)
+        trusted = {host.peer: host.key for host in self.trusted_hosts()}
+        configured = {peer: key for peer, key in trusted.items() if key in self._configured}
+        known = {peer: key for peer, key in trusted.items() if peer not in configured}
+        self.driver.execute(core.authorize(Grantor(Source.CONFIGURATION), configured, now))
+        self.driver.execute(core.authorize(Grantor(Source.KNOWN_HOST), known, now, removed))
 
     def _apply_invites(self, invites: list[Invite]) -> None:
         allow_list = self.allow_list
@@ -131,13 +145,8 @@ class KnownHostsSync:
         )
 
     def _on_host_changed(self, host: KnownHost, old: KnownHost | None) -> None:
-        if old is None or _status_text(old) != _status_text(host):
-            if host.forgotten and not host.blocked:
-                self._disconnect(host)
-            else:
-                self._deny(host.peer, denied=host.blocked)
-            if old is not None or host.blocked:
-                log.info("Machine %s is now %s.", host.name or host.peer, _status_text(host))
+        if (host.blocked and old is None) or (old is not None and _status_text(old) != _status_text(host)):
+            log.info("Machine %s is now %s.", host.name or host.peer, _status_text(host))
         if host.trusted and (old is None or not old.trusted or old.addresses != host.addresses):
             self._keep_connected(host, host.addresses)
 
@@ -148,14 +157,8 @@ class KnownHostsSync:
         self.driver.execute(self.driver.core.add_known_host(identity, addresses, self.driver.clock()))
 
     def _deny(self, peer: PeerId, *, denied: bool) -> None:
-        self.driver.execute(self.driver.core.deny(peer, self.driver.clock(), denied=denied))
-
-    def _disconnect(self, host: KnownHost) -> None:
-        """Treat a machine as if it had never been known. A job that lists it can still authorize it."""
-        self.allow_list.allowed_keys.discard(host.key)
-        # Denying the machine closes its links. The denial is then lifted, so that it may connect again.
-        self._deny(host.peer, denied=True)
-        self._deny(host.peer, denied=False)
+        if denied != (peer in self.driver.core.authorization.denied):
+            self.driver.execute(self.driver.core.deny(peer, self.driver.clock(), denied=denied))
 
     def trusted_hosts(self) -> list[KnownHost]:
         return [host for host in self.hosts.values() if host.trusted]
@@ -181,7 +184,8 @@ class KnownHostsSync:
     # ------------------------------------------------------------ other machines
     def on_peer_up(self, identity: Identity, endpoint: str) -> None:
         """Handle a new link. The name and addresses of a known host are saved at the next poll."""
-        if identity.key in self.allow_list.known_keys:
+        host = self.hosts.get(identity.peer)
+        if host is not None and host.trusted and host.key == identity.key:
             link = [endpoint] if endpoint not in ("", identity.local_endpoint) else []
             self._seen_hosts[identity.key] = (identity.name, valid_endpoints([*link, *identity.endpoints]))
 

@@ -162,7 +162,9 @@ class LanDiscovery:
         self.deadline = now + ANNOUNCE_CHECK_INTERVAL_S
         allow_list = self.known_hosts.allow_list
         addresses = (
-            self._watcher.lan_addresses if allow_list.known_keys or allow_list.open_invite_keys else []
+            self._watcher.lan_addresses
+            if self.known_hosts.trusted_hosts() or allow_list.open_invite_keys
+            else []
         )
         busy = self._thread is not None and self._thread.is_alive()
         if addresses != self._addresses and not busy:

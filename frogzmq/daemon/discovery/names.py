@@ -9,7 +9,6 @@ from typing import Any
 from frogzmq.core.effects import SendOnLink
 from frogzmq.core.names import announced_name, distinct_names
 from frogzmq.daemon.discovery.known_hosts import POLL_INTERVAL_S, KnownHostsSync
-from frogzmq.daemon.transport.listener import key_owner
 from frogzmq.types import PeerId
 from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.messages.connections import Hello
@@ -85,19 +84,19 @@ class MachineNames:
         return names
 
     def annotate(self, snapshot: dict[str, Any]) -> dict[str, Any]:
-        """Add current names and authorized keys to the machines in a status snapshot.
+        """Add current names, and the keys and their sources, to the machines in a status snapshot.
 
         Forgotten machines are omitted. ``snapshot["swarm"]`` lists the machines known through gossip.
         """
-        allow_list = self._known_hosts.allow_list
         swarm = snapshot["swarm"]
         members = swarm.get("members", [])
         names = {row["peer"]: row["name"] for row in members if row["peer"] not in self._known_hosts.hosts}
         names = distinct_names(names | self._other_names() | {self._core.id: self._core.me.name})
-        keys = {key_owner(key): key for key in allow_list.allowed_keys | allow_list.known_keys}
         for rows in (snapshot["peers"], members):
             rows[:] = [row for row in rows if not row["peer"] or row["peer"] in names]
             for row in rows:
                 row["name"] = names.get(row["peer"], row["name"])
-                row["key"] = keys.get(row["peer"], "")
+                grant = self._core.authorization.grants.get(row["peer"])
+                row["key"] = grant.key if grant else ""
+                row["authorized_by"] = str(grant.source) if grant else ""
         return snapshot | {"former_names": list(self._core.hosts.own.other_names)}

@@ -50,7 +50,7 @@ def transport_stats(transport: Transport) -> dict[str, Any]:
         "bulk_port": transport.aes_port.port,
         "bulk": transport.aes_port.snapshot(),
         "relayed_bytes": transport.relay.forwarded_bytes,
-        "allowed_keys": len(transport.allow_list.allowed_keys),
+        "allowed_keys": len(transport.allow_list.authorization.grants),
         "denied_keys": transport.allow_list.num_rejected,
         "links": [
             {

@@ -652,8 +652,6 @@ class RankServer:
         member = GroupMembership(conn, message.handle, gid, message.rank, message.size, spans_machines)
         conn.members[message.handle] = self.members[gid, message.rank] = member
         group = message.group()
-        # A local rank is trusted to authorize the machines of its job.
-        self.driver.execute([effects.AuthorizeKey(other.who.key) for other in group.members])
         self.driver.feed(events.RankJoined(conn.id, group))
         self._early_exits.on_join(gid, message.rank, conn.reported_pid)
         missing = [m for m in group.members if m.who.peer == me.peer and (gid, m.rank) not in self.members]

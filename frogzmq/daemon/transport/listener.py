@@ -13,7 +13,8 @@ import zmq
 from zmq.utils import z85
 
 from frogzmq.addresses import DEFAULT_PORT
-from frogzmq.core.connections.contact import DENIED_REMOTELY_TEXT, INBOUND_SCHEME
+from frogzmq.core.connections.authorization import Authorization
+from frogzmq.core.connections.contact import DENIED_REMOTELY_TEXT, INBOUND_SCHEME, WITHDRAWN_REMOTELY_TEXT
 from frogzmq.core.events import Event, LinkReceived, Received
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.chunk_receiver import EncodedChunk
@@ -48,25 +49,25 @@ log = logging.getLogger("frogzmq.auth")
 # domain and skip ZAP.
 ZAP_DOMAIN = b"frogzmq"
 EVENTS_DOMAIN = b"events"  # the local event stream, if it uses TCP
+ENROLLMENT_DOMAIN = b"enrollment"  # the ports of reusable invitations
 AUTH_GRACE_S = 3.0  # A rejected key is not logged if it becomes authorized within this time.
 _MAX_REJECTED_KEYS = 256
 _MAX_CLIENT_ADDRESSES = 4096
 
 
 @lru_cache(maxsize=4096)
-def key_owner(key: str) -> str:
-    return str(peer_id_of(key))
+def key_owner(key: str) -> PeerId:
+    return peer_id_of(key)
 
 
 class AllowList:
-    """Decides which public keys (Z85 text) may connect, by acting as libzmq's ZAP handler (ZeroMQ RFC 27).
+    """Checks the public keys (Z85 text) of clients, by acting as libzmq's ZAP handler (ZeroMQ RFC 27).
 
     No message from a client is delivered until its handshake is approved here. An approved client gets its
     public key as its ZeroMQ user id, against which the claimed sender of each message is checked later.
 
-    A key is authorized if it belongs to a known host, or to a machine that a local rank has listed in its
-    job. The key of an open (unused and unexpired) invite token may connect too, but only to request pairing.
-    A denied machine is rejected in every case.
+    ``authorization``, which the core shares, decides which machines may connect. The key of an open (unused
+    and unexpired) invite token may connect too, but only to request pairing.
 
     The AES port (see ``aes_port``) has no keys. It accepts an address if an authorized machine has already
     authenticated from that address. This proves nothing about the client, but it stops unknown peers from
@@ -77,13 +78,12 @@ class AllowList:
     def __init__(self, sockets: Sockets, credentials: Credentials) -> None:
         self._peer = credentials.peer.encode()
         self._stats = sockets.stats
-        # This peer's own key, and the keys of the machines that jobs have listed.
-        self.allowed_keys = {credentials.public.decode()} if credentials.public else set[str]()
-        self.known_keys: frozenset[str] = frozenset()  # keys of the trusted known hosts
-        self.denied_keys: frozenset[str] = frozenset()  # keys of denied machines
-        self.revoked_keys: frozenset[str] = frozenset()  # the denied keys that are denied on all machines
+        self._own_key = credentials.public.decode()
+        self.authorization = Authorization()
+        self.revoked_keys: frozenset[str] = frozenset()  # keys that are denied on all machines
         self.open_invite_keys: frozenset[str] = frozenset()  # keys of open invite tokens
         self.spent_invite_keys: frozenset[str] = frozenset()  # keys of used or expired invite tokens
+        self.invitation_keys: list[str] = []  # of the reusable invitations that have an open port
         self.subscriber_key = ""  # the only key that may read the local event stream over TCP
         self.num_rejected = 0
         # client address -> keys that authenticated from it (LRU)
@@ -96,13 +96,8 @@ class AllowList:
         self._socket.bind("inproc://zeromq.zap.01")
         sockets.watch(self._socket, self._drain)
 
-    def allow(self, key: str) -> None:
-        """Authorize ``key``. Does nothing for the empty key of a peer without encryption."""
-        if key:
-            self.allowed_keys.add(key)
-
     def is_authorized(self, key: str) -> bool:
-        return (key in self.known_keys or key in self.allowed_keys) and key not in self.denied_keys
+        return self.authorization.allows_key(key_owner(key), key) or key == self._own_key
 
     def _drain(self) -> bool:
         while readable(self._socket):
@@ -130,6 +125,8 @@ class AllowList:
         key = z85.encode(frames[6]).decode()
         if frames[2] == EVENTS_DOMAIN:
             return b"200" if key == self.subscriber_key else b"400", b"", b""
+        if frames[2] == ENROLLMENT_DOMAIN:
+            return b"200" if key in self.invitation_keys else b"400", b"", key.encode()
         address = _address(frames[3])
         if frames[2] == ZAP_DOMAIN and (self.is_authorized(key) or key in self.open_invite_keys):
             if self.is_authorized(key):
@@ -171,11 +168,13 @@ class AllowList:
                 f"peer {peer} at {address} is denied on all known machines. "
                 f"Run `frogzmq allow --everywhere {peer}` to authorize it again."
             )
-        if key in self.denied_keys:
+        if peer in self.authorization.denied:
             return (
                 f"peer {peer} at {address} is denied on this machine. "
                 f"Run `frogzmq allow {peer}` to authorize it again."
             )
+        if peer in self.authorization.withdrawn:
+            return f"peer {peer} at {address} was forgotten, or was a guest and is no longer one."
         return (
             f"a client at {address} was rejected because its key {format_key(key)} (peer {peer}) is not "
             f"allowed here. If you trust that machine, run `frogzmq allow {format_key(key)}`."
@@ -433,13 +432,14 @@ class Listener:
         A join request from the holder of an invite token is answered here, and the result is False.
         """
         key = str(frames[0].get("User-Id"))
-        # Check the key again, because it may have been denied since the handshake.
+        # Check the key again, because it may have lost its authorization since the handshake.
         if key_owner(key) == peer and self.allow_list.is_authorized(key):
             return True
-        if key in self.allow_list.denied_keys:  # denied after its handshake had already succeeded
-            self._send_reply(
-                self._external_router, route, Refuse(code="PeerUnreachable", text=DENIED_REMOTELY_TEXT)
-            )
+        authorization = self.allow_list.authorization
+        is_denied = key_owner(key) in authorization.denied
+        if is_denied or key_owner(key) in authorization.withdrawn:
+            text = DENIED_REMOTELY_TEXT if is_denied else WITHDRAWN_REMOTELY_TEXT
+            self._send_reply(self._external_router, route, Refuse(code="PeerUnreachable", text=text))
         elif key_owner(key) == peer and self._handle_join_request(route, key, frames):
             return False
         self._sockets.stats.strangers += 1

@@ -68,7 +68,6 @@ class PeerNetwork:
             effects.Attach: lambda effect: transport.attach(
                 effect.peer, effect.endpoint, effect.pub_endpoint, bulk=effect.bulk
             ),
-            effects.AuthorizeKey: lambda effect: transport.allow_list.allow(effect.key),
             effects.ReplyOn: self._reply,
             effects.Hangup: lambda effect: transport.hangup(effect.endpoint),
             events.PeerUp: self._on_peer_up,

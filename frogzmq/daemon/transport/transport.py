@@ -156,7 +156,6 @@ class Transport:
             self.frames.sink(LinkDown(endpoint, *failure))
             return
         self.links[endpoint] = link
-        self.allow_list.allow(key)
         link.on_drop = self.sockets.unwatch
         link.watch_lane = lambda sock: self._watch_socket(link, sock)
         self._watch_socket(link, link.control)

@@ -118,6 +118,8 @@ class JoinGroup(WireModel):
     timeout_s: float
     options: GroupOptions
     members: Annotated[list[Member], Field(max_length=limits.GROUP_RANKS)]
+    authorizes: bool = True
+    """Whether the members' machines may connect from now on. Those of a team are authorized already."""
 
 
 class LocalNote(RankJson):

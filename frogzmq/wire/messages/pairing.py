@@ -1,4 +1,4 @@
-"""Pairs two machines with an invite token, and replicates the known hosts."""
+"""Pairs machines with an invite token, replicates the known hosts, and admits guests."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Annotated
 from pydantic import Field
 
 from frogzmq.wire import limits
-from frogzmq.wire.messages.base import U63, Control, Endpoint, Identity, WireModel
+from frogzmq.wire.messages.base import U63, Control, Endpoint, HexId, Identity, Name, RankJson, WireModel
 
 
 class TokenJoin(Control, kind=40):
@@ -43,3 +43,34 @@ class HostRecords(Control, kind=80):
     """Records of the known-hosts table, sent by anti-entropy."""
 
     rows: Annotated[list[HostRecord], Field(max_length=limits.HOST_ROWS)]
+
+
+class Introduction(Control, kind=99):
+    """Enrolls the sender. It is both the request and the reply on the port of a reusable invitation."""
+
+    who: Identity  #: Identity of the sender, with its own key.
+    port: Annotated[int, Field(ge=0, lt=1 << 16)]  #: The sender's port for this invitation.
+    others: Annotated[list[tuple[HexId, Endpoint]], Field(max_length=limits.ENROLLMENT_ADDRESSES)]
+    """``(peer ID, address)`` of machines that the sender has enrolled. The recipient asks each one itself."""
+
+
+FilePath = Annotated[str, Field(max_length=limits.PATH_CHARS)]
+
+
+class Enroll(RankJson):
+    """Has the peer enroll with a reusable invitation while this connection is open.
+
+    Problems are reported with ``JobNote``.
+    """
+
+    invitation: Name = Field(default="", repr=False)  #: The invitation, unless it is in a file.
+    invitation_file: FilePath = ""  #: A file with the invitation, which the peer keeps rereading.
+    directory: FilePath = ""  #: A shared directory in which the machines leave their addresses.
+    hosts: Annotated[list[Endpoint], Field(max_length=limits.ENROLLMENT_ADDRESSES)] = Field(default=[])
+    """Names or addresses of the machines. The peer listens on the port of the first one."""
+
+
+class AdmitMachines(RankJson):
+    """Authorizes the machines that a launcher has announced, while this connection is open."""
+
+    machines: Annotated[list[Identity], Field(max_length=limits.GROUP_RANKS)]

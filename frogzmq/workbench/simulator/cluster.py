@@ -50,6 +50,7 @@ class SimPeer:
 
     # The size in bytes above which the driver submits work instead of doing it inline.
     offload_threshold_bytes = 0
+    key = ""  # A subclass that sets a key must also model the handshake.
 
     def __init__(self, cluster: Cluster, name: str, peer: PeerId, settings: CoreSettings) -> None:
         self.cluster = cluster
@@ -82,6 +83,7 @@ class SimPeer:
             instance=instance,
             name=self.name,
             endpoints=[self.endpoint] if endpoints is None else endpoints,
+            key=self.key,
         )
         rng = self.world.rng(f"peer {self.name}.{self.starts}")
         self._work_rng = self.world.rng(f"work {self.name}.{self.starts}")
@@ -101,7 +103,6 @@ class SimPeer:
             effects.Publish: self._publish,
             events.PeerUp: self._ignore,
             events.PeerDown: self._ignore,
-            effects.AuthorizeKey: self._ignore,
             effects.SendToProcess: lambda effect: cluster.on_process_message(self, effect),
         }
         for effect_type in (effects.NotifyJoined, effects.SendNotice, effects.NotifyVerified, effects.Fail):

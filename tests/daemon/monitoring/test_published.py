@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import pytest
 import zmq
-from support.encrypted import Node
+from support.encrypted import Node, authorize
 from support.fleet import Fleet
 from support.light import LightJob, LightRank
 from support.peek_samples import full_snapshot
@@ -201,7 +201,7 @@ def test_loopback_stream_admits_only_the_key_in_the_private_file(
             other.curve_publickey = public
             other.curve_serverkey = access.server_key.encode()
             if credentials == "key of a known host":
-                harness.machine.transport.allow_list.allow(public.decode())
+                authorize(harness.machine.transport, public.decode())
         other.subscribe("")
         with other.get_monitor_socket(zmq.EVENT_DISCONNECTED) as monitor:
             other.connect(access.endpoint)

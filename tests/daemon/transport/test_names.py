@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.encrypted import Node, connect_nodes, poll_until
+from support.encrypted import Node, authorize, connect_nodes, poll_until
 from support.ports import free_port
 from support.waiting import HOUR_S
 from support.wire_samples import GID, IDENTITY
@@ -102,7 +102,7 @@ def test_next_address_is_tried_after_reaching_the_wrong_peer(resolver: FakeResol
     with closing(Node(tmp_path / "one")) as one, closing(Node(tmp_path / "two", port=port)) as two:
         endpoint = f"tcp://{NAME}:{port}"
         with closing(Node(tmp_path / "three", "::1", port)) as wrong_peer:
-            two.transport.allow_list.allow(one.who.key)
+            authorize(two.transport, one.who.key)
             one.transport.dial(endpoint, two.who.key)
             poll_until(lambda: any(isinstance(event, LinkDown) for event in one.events), one, two, wrong_peer)
             one.transport.hangup(endpoint)
