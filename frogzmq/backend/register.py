@@ -11,7 +11,8 @@ from functools import partial, wraps
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from frogzmq.backend import NAME, backend_names, caller_local, torch_version
+from frogzmq.backend import NAME, backend_names, caller_local, lone_ranks, torch_version
+from frogzmq.errors import ConfigError
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -31,6 +32,9 @@ def register() -> None:
     if not torch_version.is_supported():
         return  # `_create` reports this, so that programs that do not use frogzmq are unaffected
     _register_rendezvous()
+    env = lone_ranks.launcher_environment()
+    if "FROGZMQ_STORE" in env and env.get("WORLD_SIZE", "1") != "1":
+        lone_ranks.watch()
     if not hasattr(dist, "set_timeout"):
         _patch_barrier_and_timeout()
     if not dist.is_initialized():
@@ -111,6 +115,8 @@ def _frogzmq_url_handler(url: str, **kwargs: Any) -> Any:
 
 
 def _env_url_handler(original: Any, url: str, **kwargs: Any) -> Any:
+    if "RANK" in lone_ranks.hidden_variables and "RANK" not in os.environ and "rank=" not in url:  # noqa: TID251
+        raise ConfigError(f"init_process_group() cannot find this process's rank. {lone_ranks.HIDDEN_ADVICE}")
     # Import the rest of frogzmq only under a frogzmq launcher. This reads os.environ directly because
     # importing `config` would load pydantic.
     if "FROGZMQ_STORE" not in os.environ and "FROGZMQ_NNODES" not in os.environ:  # noqa: TID251

@@ -13,8 +13,10 @@ from collections.abc import MutableMapping
 import torch
 import torch.distributed as dist
 
+from frogzmq.backend import lone_ranks
 from frogzmq.config import mutable_environment
 from frogzmq.errors import ConfigError
+from frogzmq.runtime.schedulers import slurm_task
 
 _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "GROUP_RANK", "NODE_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
 DEVICE_COUNT_TIMEOUT_S = 120.0
@@ -27,18 +29,29 @@ def hide_launcher() -> None:
     """Remove the launcher's rank variables, and give this process the GPU of its local rank.
 
     The other GPUs are hidden, because the frameworks give a single process the first one. If they cannot be
-    hidden, this process's GPU becomes the current device, and ``selected_device`` returns it.
+    hidden, this process's GPU becomes the current device, and ``selected_device`` returns it. A script
+    that has already created a process group uses DDP, so nothing is changed for it.
 
     Raises:
         ConfigError: If the GPUs cannot be counted.
     """
     global _local_processes
     env = mutable_environment()
-    if "LOCAL_RANK" in env and int(env.get("LOCAL_WORLD_SIZE", "1")) > 1:
-        _local_processes = int(env["LOCAL_WORLD_SIZE"])
-        _use_one_device(env, int(env["LOCAL_RANK"]))
-    for name in _RANK_VARIABLES:
-        env.pop(name, None)
+    local_rank, _local_processes = _local_position()
+    if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
+        return
+    if _local_processes > 1 and _selected is None:
+        _use_one_device(env, local_rank)
+    lone_ranks.hide_variables(_RANK_VARIABLES)
+
+
+def _local_position() -> tuple[int, int]:
+    """Return this process's local rank, and the number of local ranks. Slurm may have started a launcher."""
+    env = lone_ranks.launcher_environment()
+    if "LOCAL_RANK" in env:
+        return int(env["LOCAL_RANK"]), int(env.get("LOCAL_WORLD_SIZE", "1"))
+    task = slurm_task(env)
+    return (0, 1) if task is None else (task.local_rank, task.local_tasks)
 
 
 def selected_device() -> torch.device | None:

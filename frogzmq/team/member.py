@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, cast
 
 from frogzmq.client.group import GroupHandle
@@ -15,6 +16,7 @@ from frogzmq.client.progress import progress
 from frogzmq.errors import DeadlineExceeded, FrogError, InternalError, Mismatch
 from frogzmq.team import schedule
 from frogzmq.team.driver import MachineDriver
+from frogzmq.team.launch.machines import Launch
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import Completion, MemberInfo, Reply, Request, View
 from frogzmq.team.protocol.machine import EVALUATION_ADVICE, MemberMachine, Rules
@@ -46,6 +48,7 @@ class MemberOptions:
     requirement: Requirement
     machines: tuple[int, int] | None = None
     checkpoint: Checkpoint | None = None
+    launch: Launch | None = None
 
 
 @dataclass(frozen=True)
@@ -99,25 +102,18 @@ class TeamMember:
         self._handoff = handoff
         self._plan = plan
         self._checkpoint = checkpoint = options.checkpoint
-        if checkpoint is not None:
-            checkpoint.serve_as(options.job.removeprefix("team "))
-        progress.start_run(options.job)
-        initial = plan.initial.model_copy(update={"data": plan.data})
-        self._start = start = find_start(state, plan.setup, initial, checkpoint, plan.interrupted)
+        with session.meeting(options.launch) as announced:
+            if checkpoint is not None:
+                checkpoint.serve_as(session.job.removeprefix("team "))
+            progress.start_run(session.job)
+            initial = plan.initial.model_copy(update={"data": plan.data})
+            self._start = start = find_start(state, plan.setup, initial, checkpoint, plan.interrupted)
+            rules = Rules(session.job, is_complete, options.requirement, stepping, timeouts, announced)
+            self._driver = driver = MachineDriver(session, partial(self._make_machine, options, rules))
         stopped_with = start.position.stopped_with
         self._stays_finished = stopped_with is not None and all(
             limit <= previous for limit, previous in zip(plan.limits, stopped_with, strict=True)
         )
-        rules = Rules(options.job, is_complete, options.requirement, stepping, timeouts)
-
-        def make_machine(me: MemberInfo, now: float) -> MemberMachine:
-            startup = replace(me.beat.startup, timeout_s=options.timeout_s, machines=options.machines)
-            me = MemberInfo(
-                me.who, me.beat.with_parts(replace(startup, imported=start.imported), plan.batching)
-            )
-            return MemberMachine(me, plan.setup, start.position, rules, now)
-
-        self._driver = driver = MachineDriver(session, make_machine)
         self._machine = driver.machine
         self.id = driver.id
         self._donor = Donor(driver, start.position, state.read, handoff, saves_memory=saves_memory)
@@ -133,6 +129,16 @@ class TeamMember:
             self.notify(events.StopRequested(StopRequest.FINISH, at_once=True))
         driver.start(self._on_tick, self._donor.answer)
         self._report_start()
+
+    def _make_machine(
+        self, options: MemberOptions, rules: Rules, me: MemberInfo, now: float
+    ) -> MemberMachine:
+        plan, start = self._plan, self._start
+        startup = replace(
+            me.beat.startup, timeout_s=options.timeout_s, machines=options.machines, imported=start.imported
+        )
+        me = MemberInfo(me.who, me.beat.with_parts(startup, plan.batching))
+        return MemberMachine(me, plan.setup, start.position, rules, now)
 
     def _on_tick(self) -> None:
         self._donor.update_transfers()

@@ -5,22 +5,27 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 
 from frogzmq.client.calls import Handler, RemoteCalls
 from frogzmq.client.client import Client
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.handles import PendingReply
+from frogzmq.client.jobs import derive_job_name, qualify_job_name
 from frogzmq.client.progress import progress
 from frogzmq.client.store import StoreClient
 from frogzmq.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.errors import FrogError, GroupBroken, PeerUnreachable, RankLost, ServiceUnavailable
 from frogzmq.team.departure import describe_crash
+from frogzmq.team.launch.machines import Launch
 from frogzmq.team.progress_bars import above_progress_bars
+from frogzmq.team.protocol.requirements import AnnouncedMachines
 from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.messages.groups import JoinGroup
 from frogzmq.wire.messages.heartbeats import HeartbeatReceived, LoadingSamples, SendHeartbeat
 from frogzmq.wire.messages.jobs import JobJoin
+from frogzmq.wire.messages.pairing import AdmitMachines, Enroll
 
 logger = logging.getLogger("frogzmq")
 
@@ -62,6 +67,21 @@ class TeamSession:
         self._services: dict[str, Handler] = {}
         self._wakeup = PendingReply()
         self._is_leaving = False
+        self._guest_requests: Sequence[AdmitMachines | Enroll] = ()
+
+    @contextmanager
+    def meeting(self, launch: Launch | None) -> Iterator[AnnouncedMachines]:
+        """Start connecting to the launch's machines, which may change ``job``. Call ``open`` in the block."""
+        if launch is None:
+            yield AnnouncedMachines()
+            return
+        with closing(Client()) as client:  # it keeps the peer running whose identity the others learn
+            meeting = launch.meet(client, self.log)
+            self.job = derive_job_name("team", qualify_job_name(meeting.name))
+            self._guest_requests = meeting.requests
+            for request in meeting.requests:
+                client.say(request)
+            yield meeting.announced
 
     def open(self, on_heartbeat: Callable[[HeartbeatReceived], None], on_stop: Callable[[str], None]) -> None:
         """Join the job. ``receive`` passes all heartbeats, and the requester of a stop, to the callbacks."""
@@ -80,6 +100,8 @@ class TeamSession:
         self._control.jobs.on_heartbeat = self._deliver
         self._control.jobs.on_note = self.log
         self._control.jobs.on_stop = self._on_stop
+        for request in self._guest_requests:
+            self._control.say(request)
         self._control.say(
             JobJoin(
                 job=self.job,

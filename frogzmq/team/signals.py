@@ -16,6 +16,7 @@ DEFERRAL_S = 20.0  # how long a signal waits for the current step to be applied
 # Without a checkpoint, Ctrl-C waits only this long, so that a notebook can continue the loop exactly.
 SHORT_DEFERRAL_S = 2.0
 LEAVE_TIMEOUT_S = 2.0
+CONTAINER_INIT_PID = 1  # the kernel discards the signals for which this process has no handler
 REPEAT_S = 1.0  # an earlier second Ctrl-C is the same one, forwarded by a launcher
 
 
@@ -48,6 +49,7 @@ class SignalGuard:
             previous = signal.getsignal(signum)
             # A Python handler does not run while C code blocks, so SIGTERM is wrapped only if necessary.
             is_needed = self._member.has_checkpoint or self._member.under_worker or callable(previous)
+            is_needed |= self._pid == CONTAINER_INIT_PID
             if is_needed and previous not in (signal.SIG_IGN, None):
                 self._previous[signum] = signal.signal(signum, self._handle)
 
@@ -131,3 +133,5 @@ class SignalGuard:
             self._member.wait_for_checkpoint()
         signal.signal(signum, signal.SIG_DFL)
         signal.raise_signal(signum)
+        if os.getpid() == CONTAINER_INIT_PID:
+            os._exit(signals.exit_status(-signum))

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import os
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any, Literal, Protocol, runtime_checkable
 from weakref import WeakKeyDictionary, WeakSet
 
 from torch import Tensor, nn
 
 from frogzmq.algorithms.diloco.settings import OuterSettings
+from frogzmq.backend import lone_ranks
 from frogzmq.client.jobs import derive_job_name, qualify_job_name
 from frogzmq.config import as_range, environment
 from frogzmq.errors import ConfigError
@@ -28,6 +27,8 @@ from frogzmq.team.diloco.loop import DiLoCoLoop
 from frogzmq.team.division import BatchSizes, Division, as_division, check_integer
 from frogzmq.team.evaluation import UNNAMED, Evaluation
 from frogzmq.team.gradients.loop import GradientLoop
+from frogzmq.team.launch.machines import Launch
+from frogzmq.team.launch.names import team_name
 from frogzmq.team.loop import NOT_JOINED, LoopPlan, TrainingLoop
 from frogzmq.team.member import MemberOptions
 from frogzmq.team.metrics import as_weight
@@ -81,9 +82,10 @@ class Team:
     """Elastic, fault-tolerant data-parallel training on machines of different speeds.
 
     A `Team` replaces `init_process_group`, `DistributedDataParallel` and the `DataLoader`. Every process that
-    runs the same job, on this machine or a paired one, is a *member*, and members can join, leave or fail at
-    any time. A joining member fetches the training state from the others. If a member fails, the survivors
-    finish the step and its samples are rescheduled. Faster members get a larger part of each batch.
+    runs the same job, on this machine, a paired one or another node of its launch, is a *member*, and
+    members can join, leave or fail at any time. A joining member fetches the training state from the others.
+    If a member fails, the survivors finish the step and its samples are rescheduled. Faster members get a
+    larger part of each batch.
 
     The process joins the team when it starts iterating over `batches`. Every member holds the whole model and
     needs the whole dataset. Sparse gradients and FSDP are not supported.
@@ -95,7 +97,8 @@ class Team:
             a scheduler or a `GradScaler`. Their checkpoint keys are `part3`, `part4` and so on. They are not
             allowed with DiLoCo.
         job: The name by which members find each other. Defaults to the launcher's `--job` or `--rdzv-id`, and
-            otherwise to the script's file name.
+            otherwise to the script's file name. Under torchrun, Slurm and Ray, the default also identifies
+            the launch.
         nnodes: The number of machines, or a range such as `"2:8"`. With fewer, the team waits. Machines
             beyond the maximum wait on standby. Defaults to the launcher's `--nnodes`, then to that of the
             other members, and otherwise to any number.
@@ -180,13 +183,15 @@ class Team:
         machine_range = None
         if machines or nnodes is not None:
             machine_range = as_range(machines or "", "FROGZMQ_NNODES" if nnodes is None else "Team: nnodes")
-        job = str(job or env.get("TORCHELASTIC_RUN_ID") or Path(sys.argv[0]).name)
+        name = team_name(job)
+        lone_ranks.on_team_created()
         self._options = MemberOptions(
-            job=derive_job_name("team", qualify_job_name(job)),
+            job=derive_job_name("team", qualify_job_name(name.text)),
             timeout_s=float(timeout),
             requirement=MachineRange(majority=alone == "wait"),
             machines=machine_range,
             checkpoint=Checkpoint(checkpoint) if isinstance(checkpoint, str | os.PathLike) else checkpoint,
+            launch=Launch(name, float(timeout)),
         )
         if self._options.checkpoint is not None:
             CheckpointFiles(self._options.checkpoint.folder).claim()

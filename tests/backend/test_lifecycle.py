@@ -171,6 +171,7 @@ def test_torch_autoloads_only_the_registration_of_the_backend() -> None:
             "frogzmq",
             "frogzmq.errors",
             "frogzmq.backend",
+            "frogzmq.backend.lone_ranks",
             "frogzmq.backend.register",
             "frogzmq.backend.torch_version",
         }

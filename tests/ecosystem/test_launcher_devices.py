@@ -9,6 +9,7 @@ import pytest
 import torch
 from support.gpu_driver import VARIABLES, GpuDriver
 
+from frogzmq.backend import lone_ranks
 from frogzmq.integrations import launchers
 
 pytestmark = pytest.mark.torch
@@ -27,6 +28,9 @@ def launch(monkeypatch):
         return driver
 
     monkeypatch.setattr(launchers, "_selected", None)
+    monkeypatch.setattr(launchers, "_local_processes", 1)
+    monkeypatch.setattr(lone_ranks, "hidden_variables", {})
+    monkeypatch.setattr(lone_ranks, "watch", lambda: None)
     with mock.patch.dict(os.environ, clear=True):
         yield launch
 
@@ -75,3 +79,20 @@ def test_a_single_process_keeps_all_gpus_and_can_still_choose_among_them(launch)
     os.environ["LOCAL_WORLD_SIZE"] = "1"
     launchers.hide_launcher()
     assert (driver.gpus, driver.visible(), launchers.selected_device()) == (None, [0, 1, 2, 3], None)
+
+
+SRUN = {"SLURM_JOB_ID": "1", "SLURM_STEP_TASKS_PER_NODE": "1,3", "SLURM_NODEID": "1", "SLURM_LOCALID": "2"}
+
+
+def test_slurms_variables_select_the_gpu(launch):
+    driver = launch("nvidia", **SRUN)
+    del os.environ["LOCAL_RANK"], os.environ["LOCAL_WORLD_SIZE"]
+    launchers.hide_launcher()
+    assert (driver.gpus, launchers.local_process_count()) == ([2], 3)
+
+
+def test_a_launcher_under_slurm_selects_the_gpu_also_for_a_second_integration(launch):
+    driver = launch("nvidia", **SRUN)
+    launchers.hide_launcher()
+    launchers.hide_launcher()
+    assert (driver.gpus, launchers.local_process_count()) == ([1], 6)

@@ -242,6 +242,7 @@ def test_a_large_project_names_its_largest_entries(root, monkeypatch):
     ("files", "expected"),
     [
         ({"train.py": "import frogzmq as f\nf.Team()"}, "train.py uses frogzmq.Team"),
+        ({"train.py": "from frogzmq.integrations.transformers import load_model, merge_adapter"}, ""),
         ({"train.py": "from frogzmq import *\nTeam()"}, "train.py uses frogzmq.Team"),
         (
             {"train.py": "def f():\n import frogzmq.integrations.transformers"},

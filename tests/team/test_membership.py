@@ -10,7 +10,7 @@ import pytest
 
 from frogzmq.team.protocol.agreement import Agreement, CatchUp, KeepWaiting
 from frogzmq.team.protocol.events import MemberInfo, View
-from frogzmq.team.protocol.requirements import MachineRange
+from frogzmq.team.protocol.requirements import AnnouncedMachines, MachineRange
 from frogzmq.team.protocol.roster import Roster
 from frogzmq.team.protocol.setups import SetupRegistry
 from frogzmq.team.protocol.timeouts import Timeouts
@@ -40,7 +40,7 @@ class Process(Roster):
         super().__init__(me, SetupRegistry(), Timeouts(), 0.0)
         digests = {each.settings["dataset"]: self.setups.add(each) for each in (DIGITS, LETTERS)}
         self.update(Experiment(setup=digests[setup.settings["dataset"]]))
-        self.agreement = Agreement(self, MachineRange(), 0.0)
+        self.agreement = Agreement(self, MachineRange(), AnnouncedMachines(), 0.0)
         self.effects: list[Any] = []
 
     def decide(self, now: float) -> Any:

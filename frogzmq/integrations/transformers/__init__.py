@@ -3,6 +3,8 @@
 Import this module before you create the `TrainingArguments`. The import removes a launcher's rank variables,
 such as `RANK` and `WORLD_SIZE`, from the environment, so that Transformers creates no process group. It
 also makes the `TrainingArguments` use one GPU, so that the Trainer does not use `DataParallel`.
+
+A DDP script that needs only `load_model` or `merge_adapter` imports them after its process group exists.
 """
 
 from __future__ import annotations

@@ -11,6 +11,8 @@ from frogzmq.remote.launcher.sources import module_files, walk_sources
 __all__ = ["find_elastic_api", "module_files"]
 
 ELASTIC_APIS = ("frogzmq.Team", "frogzmq.team", "frogzmq.integrations")
+# These need no team, so a DDP script may import them.
+MODEL_FUNCTIONS = (".transformers.load_model", ".transformers.merge_adapter")
 ELASTIC_INIT_METHOD = "frogzmq://"  # such a script does its own rendezvous, and needs no ranks
 
 
@@ -40,6 +42,7 @@ def _elastic_api(nodes: list[ast.AST]) -> str:
             used.append("frogzmq.Team")
         elif isinstance(node, ast.Constant) and _is_elastic_url(node.value):
             return f"a {ELASTIC_INIT_METHOD} rendezvous with a range of sizes"
+    used = [name for name in used if not name.endswith(MODEL_FUNCTIONS)]
     return next((api for api in ELASTIC_APIS for name in used if f"{name}.".startswith(f"{api}.")), "")
 
 

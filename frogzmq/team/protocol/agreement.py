@@ -17,7 +17,7 @@ from typing import TypeAlias
 from frogzmq.errors import Mismatch
 from frogzmq.team.protocol.connectivity import Connectivity, clique_score
 from frogzmq.team.protocol.events import Finish, MemberInfo, View, names_of
-from frogzmq.team.protocol.requirements import Requirement
+from frogzmq.team.protocol.requirements import AnnouncedMachines, Requirement
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, PRESENT_PHASES, Roster, seniority
 from frogzmq.team.protocol.setups import Conflict
 from frogzmq.team.schedule import name_of
@@ -69,12 +69,16 @@ def _mismatch(member: MemberInfo, conflict: Conflict, resumed: bool) -> Mismatch
 class Agreement:
     """Makes one member's decisions about views. They change its heartbeat in ``roster``."""
 
-    def __init__(self, roster: Roster, requirement: Requirement, now: float) -> None:
+    def __init__(
+        self, roster: Roster, requirement: Requirement, announced: AnnouncedMachines, now: float
+    ) -> None:
+        self._announced = announced
         self._roster = roster
         self._requirement = requirement
         self._timeouts = timeouts = roster.timeouts
         self._connectivity = Connectivity(timeouts.broken_link_s)
         self._discovery_ends_at = now + (timeouts.discovery_s if requirement.is_elastic else 0.0)
+        self._announced_by = now + min(timeouts.announced_nodes_s, roster.beat.startup.timeout_s / 2)
         self._outscored_at = math.inf
         self.has_trained = False  # whether this process has been in a view
 
@@ -135,6 +139,10 @@ class Agreement:
             self._check_admission()
             if self._is_discovering(active, now):
                 return KeepWaiting("Looking for other members.")
+            is_running = any(member.status.since >= 0 for member in active)
+            shortage = self._announced.shortage(roster)
+            if shortage and now < self._announced_by and not is_running:
+                return KeepWaiting(f"Waiting for the other nodes. {shortage}")
         else:
             self._requirement.check_not_left_behind(roster)
         clique = sorted(self._clique(), key=seniority)

@@ -19,7 +19,7 @@ from frogzmq.team.protocol.agreement import Agreement, CatchUp, KeepWaiting
 from frogzmq.team.protocol.catchup import Backlog
 from frogzmq.team.protocol.crashes import add_bad_sample, merge_crash_reports
 from frogzmq.team.protocol.events import Effect, Event, Log, MemberInfo, Payload, Reply, Task, View
-from frogzmq.team.protocol.requirements import Requirement
+from frogzmq.team.protocol.requirements import AnnouncedMachines, Requirement
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster, describe_rollback
 from frogzmq.team.protocol.setups import SetupRegistry
 from frogzmq.team.protocol.stalls import StallDetector
@@ -54,6 +54,7 @@ class Rules:
     requirement: Requirement
     stepping: Stepping = field(default_factory=Stepping)
     timeouts: Timeouts = field(default_factory=Timeouts)
+    announced: AnnouncedMachines = field(default_factory=AnnouncedMachines)
 
 
 class MemberMachine:
@@ -72,7 +73,7 @@ class MemberMachine:
         self.roster = Roster(me, setups, rules.timeouts, now)
         self.roster.update(Experiment(setup=setups.add(setup)), Crashes(bad_samples=position.bad_samples))
         self.backlog = Backlog(self.roster)
-        self._agreement = Agreement(self.roster, rules.requirement, now)
+        self._agreement = Agreement(self.roster, rules.requirement, rules.announced, now)
         self._stalls = StallDetector(rules.timeouts.loading_grace_s)
         self.state = State.APPLYING
         self.view: View | None = None
@@ -222,6 +223,9 @@ class MemberMachine:
     def _on_group_formed(self, event: events.GroupFormed, now: float, out: list[Effect]) -> None:
         assert self.view is not None
         step = self.position.step
+        announced = self._rules.announced
+        if not self._agreement.has_trained and (shortage := announced.shortage(self.roster)):
+            out.append(Log(f"Warning: {shortage} It trains without the others. {announced.advice}"))
         self._agreement.has_trained = True
         self._view_is_new = True
         if self.roster.status.since < 0:

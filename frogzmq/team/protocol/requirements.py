@@ -11,6 +11,23 @@ from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster
 from frogzmq.wire.messages.heartbeats import GONE_PHASES, TeamPhase
 
 
+@dataclass(frozen=True)
+class AnnouncedMachines:
+    """The number of machines on which a launcher has started members, and what to do if some are missing."""
+
+    count: int = 1
+    advice: str = ""
+
+    def shortage(self, roster: Roster) -> str:
+        """Describe how many were found, or return "" if all were. One that has left again was found."""
+        found = len({member.who.peer for member in [roster.me, *roster.others.values()]})
+        return (
+            f"The launcher announced {self.count} nodes, but this member has found {found}."
+            if found < self.count
+            else ""
+        )
+
+
 class Requirement(Protocol):
     """Decides which sets of members may take steps."""
 

@@ -11,6 +11,7 @@ class Timeouts:
 
     Attributes:
         discovery_s: How long a process listens for other members before it starts a team.
+        announced_nodes_s: How long it waits instead for the nodes that a launcher has announced.
         heartbeat_interval_s: The time between two heartbeats if nothing changes.
         heartbeat_timeout_s: How long a member can be silent before it counts as lost. This is shorter than in
             a fixed-size job, because a member that is excluded by mistake only has to catch up.
@@ -29,6 +30,7 @@ class Timeouts:
     """
 
     discovery_s: float = 2.0
+    announced_nodes_s: float = 60.0
     heartbeat_interval_s: float = 0.5
     heartbeat_timeout_s: float = 10.0
     loading_grace_s: float = 60.0

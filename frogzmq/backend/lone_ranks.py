@@ -1,0 +1,79 @@
+"""Warns if one of a launcher's several processes trains with neither a process group nor a team.
+
+Each would then train its own copy of the model, and exit with code 0. This module is cheap to import.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Iterable
+
+logger = logging.getLogger("frogzmq")
+
+HIDDEN_ADVICE = (
+    "Importing frogzmq.integrations has hidden the launcher's ranks, as a team needs it. To train as a team, "
+    "use prepare_trainer(), TeamAccelerator or TeamStrategy. To use DDP, move that import below "
+    "init_process_group(), or below the creation of the TrainingArguments or the Accelerator."
+)
+_NO_GROUP_ADVICE = (
+    'Call init_process_group("frogzmq"), or use a Team. On CPUs, Accelerate uses a process group only '
+    "with ACCELERATE_USE_CPU=1, and the Trainer only with use_cpu=True."
+)
+
+hidden_variables: dict[str, str] = {}
+"""The launcher's variables that an integration has removed from the environment."""
+_is_watching = False
+_is_settled = False
+
+
+def launcher_environment() -> dict[str, str]:
+    """Return the environment variables, including the hidden ones."""
+    return hidden_variables | dict(os.environ)  # noqa: TID251  importing `config` would load pydantic
+
+
+def hide_variables(names: Iterable[str]) -> None:
+    """Remove a launcher's variables from the environment. If it has started several processes, watch."""
+    environ = os.environ  # noqa: TID251
+    hidden_variables.update({name: environ.pop(name) for name in names if name in environ})
+    env = launcher_environment()
+    counts = [env.get(name, "") for name in ("WORLD_SIZE", "LOCAL_WORLD_SIZE", "FROGZMQ_NNODES")]
+    if hidden_variables and any(count.rpartition(":")[2] not in ("", "1") for count in counts):
+        watch()
+
+
+def watch() -> None:
+    """Check before the first optimizer step that this process trains together with others."""
+    global _is_watching
+    if not _is_watching:
+        from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+        _is_watching = True
+        register_optimizer_step_pre_hook(_check)
+
+
+def on_team_created() -> None:
+    global _is_settled
+    _is_settled = True
+
+
+def _uses_process_group() -> bool:
+    """On CPUs, Accelerate can create a process group and still act as a single process."""
+    import torch.distributed as dist
+
+    accelerate = sys.modules.get("accelerate.state")
+    if accelerate is not None and accelerate.is_initialized():
+        return bool(accelerate.PartialState().num_processes > 1)
+    return dist.is_initialized()
+
+
+def _check(*_: object) -> None:
+    global _is_settled
+    if not _is_settled and not _uses_process_group():
+        logger.warning(
+            "frogzmq: Warning: The launcher has started several processes, but this one uses neither a "
+            "process group nor a team, so it trains alone on an independent copy of the model. %s",
+            HIDDEN_ADVICE if hidden_variables else _NO_GROUP_ADVICE,
+        )
+    _is_settled = True

@@ -1,0 +1,88 @@
+"""What the tasks of one Slurm job or array share: an invitation in the home directory, and a run's ID."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from frogzmq.config import environment, xdg_dir
+from frogzmq.errors import ConfigError
+from frogzmq.files import describe_os_error, write_atomic
+from frogzmq.keys.enrollment_directory import prepare_directory
+from frogzmq.keys.invitations import make_invitation
+from frogzmq.platform import files
+from frogzmq.runtime.schedulers import SlurmTask, slurm_task
+from frogzmq.team.launch.names import TeamName, command_name, team_name
+from frogzmq.team.schedule import name_of
+from frogzmq.wire.messages.pairing import Enroll
+
+INVITATION_LIFETIME_S = 365 * 86400.0
+RETENTION_S = 7 * 86400.0  # of a job's directory, after its last member has left
+
+_runs_by_directory: Counter[Path] = Counter()
+
+
+def enrollment_of_job(task: SlurmTask, name: TeamName) -> Enroll:
+    """Return an enrollment whose invitation the first task creates. Raises ``ConfigError`` if it cannot."""
+    state = xdg_dir("XDG_STATE_HOME", ".local/state")
+    if state is None:
+        raise ConfigError("The home directory is not writable.")
+    directory = state / "frogzmq" / "slurm" / f"{name.slurm_scope(task)}-{name_of(name.text)[:8]}"
+    prepare_directory(directory)
+    path = directory / "invitation"
+    if not path.exists():
+        _create_invitation(path)
+        _remove_unused(directory.parent)
+    return Enroll(invitation_file=os.fspath(path), directory=os.fspath(directory))
+
+
+def _create_invitation(path: Path) -> None:
+    draft = path.with_name(f"draft-{os.urandom(4).hex()}")
+    invitation = make_invitation(time.time() + INVITATION_LIFETIME_S)
+    write_atomic(draft, invitation.encode(), "invitation of the Slurm job", private=True)
+    try:
+        with suppress(FileExistsError):  # another task was first
+            files.rename_unless_exists(draft, path)
+    except OSError as error:
+        raise ConfigError(f"Cannot create {path}: {describe_os_error(error, path)}.") from None
+    finally:
+        files.remove(draft)
+
+
+def _remove_unused(parent: Path) -> None:
+    for directory in parent.iterdir():
+        with suppress(OSError):
+            last_use = max(path.stat().st_mtime for path in [directory, *directory.iterdir()])
+            if last_use < time.time() - RETENTION_S:
+                files.remove_tree(directory)
+
+
+class SlurmRun(NamedTuple):
+    """One experiment of a Slurm job or array.
+
+    Attributes:
+        id: Equal in all tasks of the experiment, also after a requeue.
+        spans_array: Whether the tasks of an array share it, so that one may start after the end.
+    """
+
+    id: str
+    spans_array: bool
+
+
+def claim_slurm_run(job: object, directory: Path) -> SlurmRun | None:
+    """Identify the run that begins to use ``directory``, or return None outside Slurm.
+
+    ``job`` is the argument of ``Team``. Each call is another run, as for the folds of a cross-validation.
+    """
+    task = slurm_task(environment())
+    if task is None:
+        return None
+    _runs_by_directory[directory] += 1
+    name = team_name(job)
+    spans_array = bool(task.array) and name.is_chosen
+    digest = name_of(name.text, "" if spans_array else command_name(), _runs_by_directory[directory])
+    return SlurmRun(f"slurm-{name.slurm_scope(task)}-{digest[:8]}", spans_array)
