@@ -19,7 +19,7 @@ logger = logging.getLogger("frogzmq")
 
 # What a team sets or reads, by the path from the Trainer. `overridden` checks the methods that it replaces.
 _INTERNALS = {
-    "_accelerator_connector": ("_layer_sync", "_cluster_environment_flag"),
+    "_accelerator_connector": ("_layer_sync", "_cluster_environment_flag", "cluster_environment"),
     "_logger_connector": (
         "_first_loop_iter",
         "_callback_metrics",

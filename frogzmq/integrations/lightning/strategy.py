@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from frogzmq.integrations.launchers import reject_process_group, selected_device
-from frogzmq.integrations.lightning import checks
+from frogzmq.integrations.lightning import checks, requeue
 from frogzmq.integrations.lightning.checkpoints import ModelFiles
 from frogzmq.integrations.lightning.cli import ConfigFiles
 from frogzmq.integrations.lightning.diloco import DiLoCoFitLoop
@@ -35,6 +35,7 @@ _REPLACED_METHODS = (
     "backward",
     "lightning_module_state_dict",
     "load_model_state_dict",
+    "save_checkpoint",
     "remove_checkpoint",
 )
 
@@ -119,6 +120,7 @@ class TeamStrategy:
     def setup_environment(self) -> None:
         self._base.setup_environment()
         trainer = self.lightning_module.trainer
+        requeue.ignore_hpc_checkpoints(trainer)
         known = [each.logger for each in self._loggers] + [each.callback for each in self._files]
         is_new = partial(_is_absent, known)
         self._loggers += [LeaderLogger(trainer, each) for each in filter(is_new, trainer.loggers)]
@@ -148,6 +150,7 @@ class TeamStrategy:
         options = self._options
         checks.check_optimization(trainer, options.uses_diloco)
         checks.warn_about_data_module(trainer)
+        requeue.provide_checkpoint(trainer, options)
         loop_class = DiLoCoFitLoop if options.uses_diloco else FitLoop
         self._loop = loop_class(trainer, options, self._loggers, self._files, configs)
         self.team = self._loop.team
@@ -169,6 +172,10 @@ class TeamStrategy:
     def load_model_state_dict(self, checkpoint: Any, *args: Any, **kwargs: Any) -> None:
         restore_streamed(checkpoint["state_dict"], self.lightning_module.state_dict())
         self._base.load_model_state_dict(checkpoint, *args, **kwargs)
+
+    def save_checkpoint(self, checkpoint: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
+        if not requeue.is_hpc_checkpoint(filepath):
+            self._base.save_checkpoint(checkpoint, filepath, *args, **kwargs)
 
     def remove_checkpoint(self, filepath: Any) -> None:
         with suppress(FileNotFoundError):  # another member on this machine may be removing it too

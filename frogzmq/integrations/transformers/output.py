@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -14,9 +15,10 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoin
 from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE, environment, path_for_user
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.integrations.names import TEAM_MARKER
-from frogzmq.platform.files import remove_tree
+from frogzmq.platform.files import remove, remove_tree
 from frogzmq.store.checkpoint_owner import claim_for_sweep_line
 from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
+from frogzmq.team.launch.slurm import SlurmRun, claim_slurm_run
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
 
@@ -47,10 +49,16 @@ class OutputDirectory:
         self._path = Path(path).absolute()
         self._checkpoint_path = self._path / CHECKPOINT_DIRECTORY
         self._write_lock = FileLock(self._path / "_write.lock")
-        self._run_lock = FileLock(self._path / "_run.lock")  # held by one of the members that are training
+        self._run_lock = FileLock(self._path / f"_run-{secrets.token_hex(4)}.lock")  # held while training
+        self._slurm_run: SlurmRun | None = None
 
-    def claim(self) -> None:
-        """In a line of a sweep, raise ``ConfigError`` unless the directory is or becomes that line's own."""
+    def claim(self, job: object) -> None:
+        """Begin a run of the team that has this ``job`` argument.
+
+        Raises:
+            ConfigError: In a line of a sweep, unless the directory is or becomes that line's own.
+        """
+        self._slurm_run = claim_slurm_run(job, self._path)
         team_files = CheckpointFiles(self._checkpoint_path)
         claim_for_sweep_line(
             self._path, lambda: team_files.has_checkpoints() or self._latest_trainer_checkpoint() is not None
@@ -128,6 +136,17 @@ class OutputDirectory:
             return False
         return marker.exists() and self._checkpoint_path.is_dir()
 
+    @property
+    def is_shared_by_slurm_array(self) -> bool:
+        return self._slurm_run is not None and self._slurm_run.spans_array
+
+    def continues_slurm_run(self) -> bool:
+        """Whether a task of this Slurm job or array has saved the checkpoint, for this same experiment."""
+        path = self._checkpoint_path
+        if self._slurm_run is None or not (path / self._slurm_run.id).exists():
+            return False
+        return CheckpointFiles(path).has_checkpoints()
+
     def _worker_marker(self) -> Path | None:
         """Under a worker, return the file that shows that this job has opened the checkpoint before."""
         directory = environment().get(WORKER_JOB_VARIABLE)
@@ -138,11 +157,10 @@ class OutputDirectory:
         path = self._checkpoint_path
         with self.locked():
             CheckpointFiles(path).claim()
-            with suppress(Timeout):
-                self._run_lock.acquire(blocking=False)
-            is_first_member = self._run_lock.is_locked
+            is_first_member = not self._has_other_members()
+            self._run_lock.acquire(blocking=False)
             has_state = CheckpointFiles(path).has_checkpoints()
-            if is_first_member and has_state and not resume:
+            if is_first_member and has_state and not resume and not self.continues_slurm_run():
                 self._move_checkpoint_aside()
             if resume and not has_state and environment().get(RESTARTED_VARIABLE) != "1":
                 logger.warning(
@@ -150,10 +168,25 @@ class OutputDirectory:
                 )
             if marker := self._worker_marker():
                 marker.touch()
+            if self._slurm_run is not None:
+                path.mkdir(exist_ok=True)
+                (path / self._slurm_run.id).touch()
         return TrainerCheckpoint(path)
+
+    def _has_other_members(self) -> bool:
+        """Return whether another member holds its lock, and delete the locks of those that were killed."""
+        for path in self._path.glob("_run*.lock"):
+            try:
+                FileLock(path).acquire(blocking=False).lock.release()
+            except Timeout:
+                return True
+            remove(path)
+        return False
 
     def close(self) -> None:
         self._run_lock.release(force=True)
+        with suppress(OSError):
+            remove(Path(self._run_lock.lock_file))
 
     def _latest_trainer_checkpoint(self) -> str | None:
         latest: str | None = get_last_checkpoint(self._path) if self._path.is_dir() else None

@@ -72,7 +72,7 @@ class TeamTrainer(Trainer):
         if trial is not None:
             raise ConfigError(f"{CALLER}: hyperparameter_search() is not supported. Run one job per trial.")
         directory = OutputDirectory(self.args.output_dir)
-        directory.claim()
+        directory.claim(self.team_options.values.get("job"))
         resume = self._choose_checkpoint(directory, resume_from_checkpoint)
         if self._imported is not None:
             kwargs["resume_from_checkpoint"] = self._imported
@@ -86,7 +86,9 @@ class TeamTrainer(Trainer):
         self.callback_handler.callbacks.insert(0, join)
         try:
             self._team_checkpoint = self.team_options.values.get("checkpoint")
-            if "checkpoint" not in self.team_options.values and (resume or self.args.save_strategy != "no"):
+            # A task of an array that starts after the end needs the final state.
+            is_needed = resume or self.args.save_strategy != "no" or directory.is_shared_by_slurm_array
+            if "checkpoint" not in self.team_options.values and is_needed:
                 self._team_checkpoint = directory.open_checkpoint(resume)
             return super().train(ignore_keys_for_eval=ignore_keys_for_eval, **kwargs)
         finally:
@@ -103,6 +105,13 @@ class TeamTrainer(Trainer):
         """Set ``_imported``, and return whether to resume from the team's checkpoint instead."""
         self._imported = None
         if self.team is None and directory.was_paused():
+            return True
+        if directory.continues_slurm_run():
+            logger.warning(
+                "Continuing the run that this Slurm job has begun in %s. For a new run, use another "
+                "output_dir.",
+                self.args.output_dir,
+            )
             return True
         if not resume_from_checkpoint:
             return False

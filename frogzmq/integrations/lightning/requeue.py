@@ -1,0 +1,49 @@
+"""Makes Lightning's automatic requeue under Slurm use the team's checkpoint.
+
+Lightning would save and load a file ``hpc_ckpt_N.ckpt``, which lacks the team's position in the data. The
+team saves its own checkpoint when Slurm sends SIGTERM, which follows the requeue.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from pathlib import Path
+from typing import Any
+
+from frogzmq.integrations.options import TeamOptions
+from frogzmq.team.launch.slurm import claim_slurm_run
+from frogzmq.team.state.checkpoint import Checkpoint
+
+logger = logging.getLogger("frogzmq")
+
+_NEVER_S = 1e9
+
+
+def is_hpc_checkpoint(path: object) -> bool:
+    return re.fullmatch(r"hpc_ckpt_\d+\.ckpt", Path(str(path)).name) is not None
+
+
+def ignore_hpc_checkpoints(trainer: Any) -> None:
+    """Keep the trainer from loading such a file, which it does by itself if it finds one."""
+    connector = trainer._checkpoint_connector
+
+    def resume_start(checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> None:
+        if is_hpc_checkpoint(checkpoint_path):
+            logger.warning(
+                "TeamStrategy: Ignoring %s. A team resumes from its own checkpoint.", checkpoint_path
+            )
+            checkpoint_path = None
+        type(connector).resume_start(connector, checkpoint_path, *args, **kwargs)
+
+    connector.resume_start = resume_start
+
+
+def provide_checkpoint(trainer: Any, options: TeamOptions) -> None:
+    """If the job can be requeued, give a team without a checkpoint one that is saved only when it exits."""
+    is_requeued = getattr(trainer._accelerator_connector.cluster_environment, "auto_requeue", False)
+    if "checkpoint" in options.values or not is_requeued or "://" in trainer.default_root_dir:
+        return
+    root = Path(trainer.default_root_dir).absolute()
+    if (run := claim_slurm_run(options.values.get("job"), root)) is not None:
+        options.values["checkpoint"] = Checkpoint(root / f"_team-{run.id}", seconds=_NEVER_S)
