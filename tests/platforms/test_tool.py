@@ -22,7 +22,7 @@ def test_an_unknown_job_is_rejected() -> None:
     result = python(TOOL, "amiga")
     assert result.returncode == 2
     assert (
-        "There is no job 'amiga'. The jobs are arm64, windows, versions, lowest, transformers."
+        "There is no job 'amiga'. The jobs are arm64, windows, versions, lowest, transformers, slurm, ray."
         in result.stderr
     )
 

@@ -1,6 +1,6 @@
-"""``make platforms``: test the checkout on other architectures, operating systems and versions.
+"""``make platforms``: test the checkout on other architectures, systems, versions and schedulers.
 
-Each job runs in a sandbox that has only a loopback network. The exit code is 1 if a job fails or cannot run.
+Each job runs in a sandbox that has no route out. The exit code is 1 if a job fails or cannot run.
 """
 
 from __future__ import annotations
@@ -16,10 +16,12 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from environments import Arm64, Environment, Host, Newest, Oldest, OldestTransformers, Windows
+from environments import Arm64, Environment, Host, Newest, Oldest, OldestTransformers, Ray, Slurm, Windows
 from filelock import FileLock, Timeout
 from hatchling.builders.wheel import WheelBuilder
 from lowest import LowestTransformers, LowestVersions
+from on_ray import OnRay
+from on_slurm import OnSlurm
 from processes import JobError, isolated, run
 from requirements import ROOT
 from scenario import Scenario
@@ -30,9 +32,11 @@ JOBS: dict[str, tuple[type[Environment], ...]] = {
     "versions": (Oldest, Newest),
     "lowest": (Oldest,),
     "transformers": (OldestTransformers,),
+    "slurm": (Slurm,),
+    "ray": (Ray,),
 }
 # These jobs test one environment. The others run the scenario, with one machine for each environment.
-SINGLE_CHECKS = {"lowest": LowestVersions, "transformers": LowestTransformers}
+SINGLE_CHECKS = {"lowest": LowestVersions, "transformers": LowestTransformers, "slurm": OnSlurm, "ray": OnRay}
 JOB_TIMEOUT_S = 3600.0
 INTERRUPTED = 130  # exit code
 INSTALL_HINTS = {
@@ -41,6 +45,11 @@ INSTALL_HINTS = {
     "ip": "On Debian: apt install iproute2",
     "ld": "On Debian: apt install binutils",
     "micromamba": "See https://mamba.readthedocs.io for how to install it.",
+    "nsenter": "On Debian: apt install util-linux",
+    **dict.fromkeys(
+        ("slurmctld", "slurmd", "sbatch", "munged"),
+        "On Debian: apt install slurmctld slurmd slurm-client munge. Their services need not run.",
+    ),
     "setpriv": "On Debian: apt install util-linux",
     "unshare": "On Debian: apt install util-linux",
     "wine": "On Debian: apt install --no-install-recommends wine wine64",

@@ -143,23 +143,43 @@ class Newest(Environment):
         return self.directory / f"python/lib/python{requirements.NEWEST_PYTHON}/site-packages"
 
 
-class OldestTransformers(Environment):
-    """The lowest Transformers that ``pyproject.toml`` allows, in front of the host's packages."""
+class Slurm(Host):
+    """The host's Python, with the system's Slurm."""
 
-    name = "transformers"
+    programs = ("slurmctld", "slurmd", "sbatch", "munged", "nsenter")
+
+
+class _Overlay(Environment):
+    """A virtual environment that puts ``packages`` in front of the host's."""
+
+    packages: tuple[str, ...]
 
     def recipe(self) -> Recipe:
-        # Transformers would import the host's newer `kernels`. The other dependencies must also suit TRL.
-        packages = [f"transformers[kernels]=={requirements.OLDEST_TRANSFORMERS}", "trl", "peft"]
         link = [sysconfig.get_path("purelib"), self.site_packages() / "host.pth"]
         return [
             [sys.executable, "-m", "venv", "--without-pip", "python"],
             ["sh", "-ec", 'echo "$1" > "$2"', "sh", *link],
-            [*self.python(), "-m", "pip", "install", "--only-binary=:all:", *packages],
+            [*self.python(), "-m", "pip", "install", "--only-binary=:all:", *self.packages],
         ]
 
     def site_packages(self) -> Path:
         return self.directory / f"python/lib/python{sysconfig.get_python_version()}/site-packages"
+
+
+class OldestTransformers(_Overlay):
+    """The lowest Transformers that ``pyproject.toml`` allows."""
+
+    name = "transformers"
+    # Transformers would import the host's newer `kernels`. The other dependencies must also suit TRL.
+    packages = (f"transformers[kernels]=={requirements.OLDEST_TRANSFORMERS}", "trl", "peft")
+
+
+class Ray(_Overlay):
+    """The release of Ray whose contacts with other hosts ``on_ray`` knows how to turn off."""
+
+    name = "ray"
+    programs = ("nsenter",)
+    packages = ("ray==2.61.0",)
 
 
 def _cross_install(target: Path, platforms: Sequence[str], torch: str, pins: Sequence[str]) -> Recipe:
