@@ -69,6 +69,7 @@ nav:
       - guides/launching.md
       - guides/remote-launch.md
       - guides/experiments.md
+      - guides/schedulers.md
       - guides/networking.md
       - guides/fault-tolerance.md
       - guides/training-loop.md
@@ -96,6 +97,7 @@ nav:
           - reference/streaming.md
       - Jobs:
           - reference/launching.md
+          - reference/schedulers.md
           - reference/remote-jobs.md
           - reference/dependencies.md
           - reference/workers.md
