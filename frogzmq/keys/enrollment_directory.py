@@ -1,7 +1,7 @@
 """A shared directory in which enrolling machines leave their addresses.
 
 Each address is an empty file that is named ``PEER@ADDRESS.peer``, so one listing finds them all. An address
-is only a hint: whoever answers there must still prove that it has the invitation.
+is only a hint: the machine there must still prove that it has the invitation.
 """
 
 from __future__ import annotations

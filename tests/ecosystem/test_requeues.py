@@ -62,7 +62,7 @@ def run(members, function, *arguments, **options):
     return member
 
 
-def test_a_requeued_trainer_resumes_and_another_job_starts_anew(members, tmp_path):
+def test_a_requeued_trainer_resumes_and_another_job_starts_a_new_run(members, tmp_path):
     stock = run(members, train, tmp_path / "stock", {}, is_member=False)
     assert run(members, train, tmp_path, JOB, terminate).notes == [1, 2, 3]
     requeued = run(members, train, tmp_path, JOB | {"SLURM_RESTART_COUNT": "1"})

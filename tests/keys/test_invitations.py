@@ -128,7 +128,7 @@ def test_invite_keeps_other_files_and_needs_a_future_expiry(tmp_path):
     assert "would expire at once" in frogzmq(tmp_path, "invite", "--reusable", "--for", "0d", code=2)
 
 
-def test_the_two_kinds_of_invitation_are_told_apart(tmp_path):
+def test_the_two_kinds_of_invitation_are_distinguished(tmp_path):
     token = write_token(make_token(load_or_create(tmp_path).public, []))
     with pytest.raises(ConfigError, match="single-use token"):
         enrollment_request({"FROGZMQ_INVITATION": token} | HOSTS)

@@ -258,7 +258,7 @@ def test_a_member_waits_for_the_announced_nodes(scripted):
 
 
 @pytest.mark.usefixtures("two_announced")
-def test_a_member_says_so_if_it_trains_without_them(scripted):
+def test_a_member_warns_if_it_trains_without_them(scripted):
     (alone,) = scripted.start(train)
     scripted.advance_until(lambda: "Warning" in alone.log)
     scripted.finish()

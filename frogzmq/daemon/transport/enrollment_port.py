@@ -91,7 +91,7 @@ class EnrollmentPort:
             self._on_request(request)
 
     def ask(self, address: str, now: float) -> None:
-        """Send an introduction to ``address``, unless that is under way or too many requests are open."""
+        """Send an introduction to ``address``, unless that is in flight or too many requests are open."""
         if address in self._requests or len(self._requests) >= MAX_REQUESTS:
             return
         public, secret = self._keys

@@ -92,7 +92,7 @@ def test_one_address_leads_to_all_guests_and_expiry_keeps_them(fleet, tmp_path):
         peer.wait_for_log("The invitation expired")
     assert set(guests_of(a)) == {"b", "c"}
 
-    # A machine whose clock is behind considers the invitation valid, but finds nobody to answer it.
+    # A machine whose clock is behind considers the invitation valid, but finds the port closed.
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", port), DEADLINE_S)
 
