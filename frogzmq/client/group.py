@@ -34,7 +34,7 @@ from frogzmq.wire import limits, local
 from frogzmq.wire.frames import MESSAGE_SEQ
 from frogzmq.wire.messages.base import FINAL, INLINE, MAPPED, NODATA
 from frogzmq.wire.messages.collectives import ExplainReply, Freed, LocalVerified, Result
-from frogzmq.wire.messages.groups import Failed, JoinGroup
+from frogzmq.wire.messages.groups import Failed, JoinGroup, LocalSites
 
 logger = logging.getLogger("frogzmq")
 
@@ -126,10 +126,23 @@ class GroupHandle:
         self._explain_requests: dict[int, tuple[Handle, float]] = {}
         self.left = False
         self._members = {member.rank: member for member in join.members}
+        self._site_changes: list[LocalSites] = []  # oldest first
         self.messages = RankMessages(self)
         self.intranode: IntranodeOps | None = None  # the fast path, if all ranks are on this machine
         self._polled_at = 0.0
         self._ddp_hold_s = DDP_HOLD_S if join.size >= processes.usable_cpu_count() else 0.0
+
+    @property
+    def sites(self) -> tuple[int, ...]:
+        """Each rank's site number, or () if the group has no sites or they are still unknown.
+
+        The peers can find other sites at any time. These are the sites of the latest collective, so they are
+        equal on all ranks once that collective is done, and also directly after the group has formed.
+        """
+        for change in reversed(self._site_changes):
+            if change.seq <= self.seq:
+                return tuple(change.sites)
+        return ()
 
     # ------------------------------------------------------------------- posting
     def post(
@@ -511,6 +524,8 @@ class GroupHandle:
                 self._segments.in_flight.pop(message.seq, None)
             case LocalVerified():
                 self.on_verified(message.seq)
+            case LocalSites():
+                self._site_changes.append(message)
             case ExplainReply():
                 self.on_explained(message)
             case Failed():

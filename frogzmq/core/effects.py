@@ -173,6 +173,16 @@ class NotifyJoined:
 
 
 @dataclass(slots=True)
+class NotifySites:
+    """Notify a local rank of each rank's site, starting with operation `seq`."""
+
+    gid: GroupId
+    rank: int
+    seq: int
+    sites: tuple[int, ...]
+
+
+@dataclass(slots=True)
 class SendNotice:
     """Send a local rank a notice to log for the user, such as which machines the group is waiting for."""
 
@@ -395,6 +405,7 @@ Effect: TypeAlias = (
     | NotifyVerified
     | CloseOp
     | NotifyJoined
+    | NotifySites
     | SendNotice
     | Fail
     | CloseGroup

@@ -50,6 +50,7 @@ from frogzmq.wire.messages.groups import (
     LocalJoin,
     LocalJoined,
     LocalNote,
+    LocalSites,
 )
 from frogzmq.wire.messages.heartbeats import HeartbeatReceived, LoadingSamples, SendHeartbeat
 from frogzmq.wire.messages.jobs import (
@@ -211,6 +212,7 @@ DATAGRAMS: dict[int, type] = {
     127: FetchDone,
     128: OfferAccepted,
     129: OfferedChunkRequest,
+    130: LocalSites,
 }
 """Datagram classes by kind byte. Ranks send kinds 1 to 63, and the peer sends 64 and above. Append-only."""
 KINDS = {cls: kind for kind, cls in DATAGRAMS.items()}

@@ -41,7 +41,7 @@ from frogzmq.types import Descriptor, OpKind, Order, ReduceOp
 from frogzmq.wire import local as w
 from frogzmq.wire.limits import OPS_IN_FLIGHT
 from frogzmq.wire.messages.collectives import Consumed, Post, Ready
-from frogzmq.wire.messages.groups import Leave
+from frogzmq.wire.messages.groups import Leave, LocalSites
 from frogzmq.wire.messages.session import LocalBye
 
 
@@ -87,6 +87,18 @@ def post_all_reduce(group: GroupHandle, n: int, value: float, **options: object)
     data = np.full(n, value, np.float32)
     out = np.zeros(n, np.float32)
     return group.post(all_reduce(n), data.view(np.uint8), [out.view(np.uint8)], **options), out
+
+
+def test_new_sites_apply_from_their_first_operation(runtime_dir: Path, peer: FakePeer) -> None:
+    groups = join_all(runtime_dir, 3)
+    group = groups[0]
+    for seq, sites in ((2, [0, 0, 1]), (3, [])):
+        group.heard(LocalSites(handle=group.handle, seq=seq, sites=sites))
+    for expected in ((), (0, 0, 1), ()):
+        for op, _ in [post_all_reduce(rank, 1, 1.0) for rank in groups]:
+            op.wait()
+        assert group.sites == expected
+    close_all(groups)
 
 
 @pytest.mark.parametrize("n", [0, 1, 7, 1000, 100_003, 5_000_000])

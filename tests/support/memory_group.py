@@ -116,6 +116,7 @@ class MemoryRank:
         self.group = group
         self.rank = rank
         self.size = group.size
+        self.sites: tuple[int, ...] = ()
         self.messages = self
         self.loses_result = loses_result
         self.left = False

@@ -249,6 +249,7 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
     connections.PathCheckReply(report={"there": {"bytes": 1024, "way": "direct"}, "back": {"bytes": 1024}}),
     session.Error(code="StoreFull", text="no room for 1048576 bytes", req=1),
     collectives.LocalVerified(9, 7),
+    groups.LocalSites(handle=9, seq=12, sites=[0, 0, 1]),
     groups.LocalNote(handle=9, text="node-b is slow: 120 ms"),
     point_to_point.SendMessage(9, 7, base.INLINE, 3, 5, len(PAYLOAD), "float32", PAYLOAD),
     point_to_point.MessageBytes(9, 8, 0, 3, 1, 1 << 21, 4096),

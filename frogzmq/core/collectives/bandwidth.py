@@ -10,7 +10,8 @@ size (see `plan.split_spans`). The group's first machine (host 0) coordinates ea
 4. The coordinator announces the first operation that uses the new table (`BandwidthStart`).
 
 If the machines form several sites, the table also lists those, and has one rate per site. A change of the
-sites (`SiteReport`) takes effect in the same way.
+sites (`SiteReport`) takes effect in the same way. The ranks can read the sites, so such a change holds back
+small operations too: all ranks then learn of it before the same result.
 """
 
 from __future__ import annotations
@@ -169,6 +170,7 @@ class GroupPlans:
         # Whether measurements can change the table. With one or two machines, shares make no difference.
         self.adaptive = 2 < len(declared) <= limits.BANDWIDTH_ROWS
         self.hold_from: float = math.inf  # The first operation that must wait for the next table.
+        self._offered_sites: tuple[int, ...] = ()  # The sites of that table.
         self.deadline = math.inf
         self._offer: TableOffer | None = None  # On the coordinator, the proposal in progress.
         # On the other machines, the proposal in progress.
@@ -186,6 +188,8 @@ class GroupPlans:
         site_of = self.sites.site_of(neighbors)
         if site_of and self.tables[0].version == 0:
             self.tables[0] = BandwidthTable(0, 0, self._restart_rates(site_of), site_of)
+        for table in self.tables:
+            self.sites.announce(table.site_of, table.first_seq, out)
         self.refresh_sites(now, out)
         if self.group.my_host == 0 and self.sites.neighbors != neighbors:
             self._schedule_evaluation(now)
@@ -248,6 +252,8 @@ class GroupPlans:
         """Return whether an operation must wait until the next table takes effect."""
         if seq < self.hold_from:
             return False
+        if self._offered_sites != self.tables[-1].site_of:
+            return True
         mode = self.group.options.mode
         small_bytes = self.group.settings.small_bytes
         if uses_sites(descriptor, mode, small_bytes):
@@ -288,7 +294,7 @@ class GroupPlans:
         if isinstance(message, BandwidthProposal):
             self._on_offer(message, now, out)
             return False
-        return self._on_start(message)
+        return self._on_start(message, out)
 
     def _record_rate(self, host: int, rate: float, now: float) -> None:
         """Record a measured uplink. Downlinks cannot be measured, so a declared one still applies."""
@@ -343,7 +349,7 @@ class GroupPlans:
 
     def _propose(self, rates: list[float], site_of: tuple[int, ...], now: float, out: list[Effect]) -> None:
         self._worthwhile_since = math.inf
-        self._offer = TableOffer(self.tables[-1].version + 1, rates, site_of, {0: self._start_hold()})
+        self._offer = TableOffer(self.tables[-1].version + 1, rates, site_of, {0: self._start_hold(site_of)})
         self._send_pending(now, out)
 
     def _measured_rates(self) -> list[float]:
@@ -384,8 +390,9 @@ class GroupPlans:
             return True
         return gains_enough(rates, current.shares, shares)
 
-    def _start_hold(self) -> int:
+    def _start_hold(self, site_of: tuple[int, ...]) -> int:
         """Start holding back operations that depend on the table, and return the first number affected."""
+        self._offered_sites = site_of
         self.hold_from = first_seq = max(self.group.next_seq_by_rank.values(), default=1)
         return first_seq
 
@@ -416,7 +423,7 @@ class GroupPlans:
             return
         if self._received_offer is None and message.version > self.tables[-1].version:
             self._received_offer = message
-            self._start_hold()
+            self._start_hold(tuple(message.sites))
         # This machine may have missed the `BandwidthStart` of an older proposal. It then repeats its response
         # to that proposal, and the coordinator replies with the missing `BandwidthStart`.
         self._send_pending(now, out)
@@ -448,18 +455,18 @@ class GroupPlans:
         start = BandwidthStart(gid=group.gid_hex, version=offer.version, first=first_seq)
         out.extend(Send(other.peer, start) for other in group.hosts[1:])
         self._next_table_at = now + MIN_TABLE_INTERVAL_S
-        self._activate(BandwidthTable(offer.version, first_seq, offer.rates, offer.site_of))
+        self._activate(BandwidthTable(offer.version, first_seq, offer.rates, offer.site_of), out)
         return True
 
-    def _on_start(self, message: BandwidthStart) -> bool:
+    def _on_start(self, message: BandwidthStart, out: list[Effect]) -> bool:
         """Handle a `BandwidthStart` from the coordinator. Returns True if the table took effect."""
         offer = self._received_offer
         if offer is None or offer.version != message.version or message.first < self.hold_from:
             return False
-        self._activate(BandwidthTable(offer.version, message.first, offer.rates, tuple(offer.sites)))
+        self._activate(BandwidthTable(offer.version, message.first, offer.rates, tuple(offer.sites)), out)
         return True
 
-    def _activate(self, table: BandwidthTable) -> None:
+    def _activate(self, table: BandwidthTable, out: list[Effect]) -> None:
         """Make `table` the current table, and drop the tables that no operation can still use."""
         successors = [*self.tables[1:], table]
         kept = [
@@ -468,6 +475,7 @@ class GroupPlans:
             if new.first_seq > self.group.watermark
         ]
         self.tables = [*kept, table]
+        self.sites.announce(table.site_of, table.first_seq, out)
         self._release_hold()
         if self.group.my_host == 0:  # Reports may have arrived during the proposal.
             self.deadline = self._next_table_at

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from frogzmq.core.connections.sites import SiteFinder, number_sites
-from frogzmq.core.effects import Effect, Send, SendNotice
+from frogzmq.core.effects import Effect, NotifySites, Send, SendNotice
 from frogzmq.core.group_state import GroupState
 from frogzmq.core.plan import Plan, Router, Sites
 from frogzmq.types import OpKind
@@ -28,6 +28,7 @@ class GroupSites:
         self._machines = [group.members[host.ranks[0]].who for host in group.hosts]
         self._may_have_sites = 2 < len(group.hosts) <= limits.BANDWIDTH_ROWS
         self.neighbors: dict[int, list[int] | None] = {}
+        self._announced: tuple[int, ...] = ()
         self._has_formed = self._has_advised = False
 
     def own_neighbors(self) -> list[int] | None:
@@ -63,6 +64,18 @@ class GroupSites:
             return ()
         site_of = number_sites([set(row) for row in known])
         return site_of if 1 < len(set(site_of)) < len(site_of) else ()
+
+    def announce(self, site_of: tuple[int, ...], first_seq: int, out: list[Effect]) -> None:
+        """Tell the local ranks if a table that starts with operation `first_seq` changes the sites."""
+        if not self._has_formed or site_of == self._announced:
+            return
+        self._announced = site_of
+        group = self._group
+        by_rank = {
+            rank: site for host, site in zip(group.hosts, site_of, strict=False) for rank in host.ranks
+        }
+        sites = tuple(by_rank[rank] for rank in sorted(by_rank))
+        out.extend(NotifySites(group.gid, rank, first_seq, sites) for rank in group.live_ranks)
 
     def advise_on_order(self, plan: Plan, sites: Sites, out: list[Effect]) -> None:
         """Tell rank 0 once if an all_reduce is expensive because the ranks alternate between sites."""

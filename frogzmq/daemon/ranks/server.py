@@ -52,7 +52,7 @@ from frogzmq.wire.messages.collectives import (
     Post,
     Ready,
 )
-from frogzmq.wire.messages.groups import Failed, Leave, LocalJoin, LocalJoined, LocalNote
+from frogzmq.wire.messages.groups import Failed, Leave, LocalJoin, LocalJoined, LocalNote, LocalSites
 from frogzmq.wire.messages.jobs import JobJoin, JobJson
 from frogzmq.wire.messages.monitoring import ProgressReport
 from frogzmq.wire.messages.session import (
@@ -362,6 +362,7 @@ class RankServer:
         }
         driver.effects |= {
             effects.NotifyJoined: self._notify_joined,
+            effects.NotifySites: self._notify_sites,
             effects.SendNotice: self._send_note,
             effects.NotifyVerified: self._notify_verified,
             effects.SendToProcess: self._send_to_process,
@@ -854,6 +855,12 @@ class RankServer:
             member.joined = True
             member.buffer = self.buffers.open(effect.gid)
             self.send_json(member.conn, LocalJoined(handle=member.handle))
+
+    def _notify_sites(self, effect: effects.NotifySites) -> None:
+        member = self.members.get((effect.gid, effect.rank))
+        if member is not None:
+            message = LocalSites(handle=member.handle, seq=effect.seq, sites=list(effect.sites))
+            self.send_json(member.conn, message)
 
     def _send_note(self, effect: effects.SendNotice) -> None:
         member = self.members.get((effect.gid, effect.rank))

@@ -159,6 +159,15 @@ class LocalJoined(RankJson):
     handle: U32
 
 
+class LocalSites(RankJson):
+    """The group's sites, starting with operation ``seq``. It precedes that operation's result."""
+
+    handle: U32
+    seq: U63  #: 0 for the sites with which the group has formed.
+    sites: Annotated[list[Rank], Field(max_length=limits.GROUP_RANKS)]
+    """The site of each rank; empty if the group no longer has sites."""
+
+
 class Leave(RankJson):
     """The rank leaves a group."""
 

@@ -44,6 +44,10 @@ WORK_DURATION_S = 2e-5  # The average virtual time needed to reduce or hash one 
 RECONNECT_INTERVAL_S = 0.2  # The delay before a failed connection is dialed again.
 EPOCH_S = 1_700_000_000  # The Unix time at which every simulation starts.
 
+RankNotification = (
+    effects.NotifyJoined | effects.NotifySites | effects.SendNotice | effects.NotifyVerified | effects.Fail
+)
+
 
 class SimPeer:
     """One simulated machine. It serves as its driver's worker pool, network and rank server."""
@@ -105,7 +109,7 @@ class SimPeer:
             events.PeerDown: self._ignore,
             effects.SendToProcess: lambda effect: cluster.on_process_message(self, effect),
         }
-        for effect_type in (effects.NotifyJoined, effects.SendNotice, effects.NotifyVerified, effects.Fail):
+        for effect_type in get_args(RankNotification):
             self.driver.effects[effect_type] = partial(cluster.on_rank_notification, self)
         for effect_type in get_args(effects.MessageEffect):
             self.driver.effects.setdefault(effect_type, partial(messages.on_effect, self))
@@ -395,6 +399,7 @@ class Cluster:
         self.gid = GroupId(blake3(f"group {seed}".encode()).digest()[:16])
         self.results: dict[int, dict[int, bytes | None]] = {rank: {} for rank in self.host_of}
         self.verified: dict[int, list[int]] = {}
+        self.sites: dict[int, dict[int, tuple[int, ...]]] = {}  # By rank, and then by first operation.
         """For each rank, the operations whose results were verified to match on all machines."""
         self.errors: dict[int, FrogError] = {}
         self.joined: dict[int, bool] = {}
@@ -503,15 +508,13 @@ class Cluster:
                 peer.schedule(self.consume_s, lambda: peer.event(events.RankConsumed(gid, rank, seq)))
         self.results[rank][seq] = data
 
-    def on_rank_notification(
-        self,
-        peer: SimPeer,
-        effect: effects.NotifyJoined | effects.SendNotice | effects.NotifyVerified | effects.Fail,
-    ) -> None:
+    def on_rank_notification(self, peer: SimPeer, effect: RankNotification) -> None:
         """Record a notification that a peer sent to one of its ranks."""
         match effect:
             case effects.NotifyJoined():
                 self.joined[effect.rank] = True
+            case effects.NotifySites():
+                self.sites.setdefault(effect.rank, {})[effect.seq] = effect.sites
             case effects.SendNotice():
                 self.notes.append(effect.text)
             case effects.NotifyVerified():
