@@ -67,9 +67,11 @@ def _directory_of(path: str) -> str | None:
 def plan_merge(versions: Sequence[Version], base: Digests, local: Mapping[str, LocalFile]) -> Merge:
     """Decide how to merge at least one version into the local files."""
 
-    def rank(version: Version) -> tuple[bool, int, str]:
-        changes = sum(base.get(path) != digest for path, digest in version.files.items())
-        return not version.is_finished, -changes, version.machine
+    def rank(version: Version) -> tuple[bool, int, int, str]:
+        # A follower that has ended by itself may be many steps behind the others.
+        changed = [path for path, digest in version.files.items() if base.get(path) != digest]
+        step = max(map(_step, changed), default=-1)
+        return not version.is_finished, -step, -len(changed), version.machine
 
     ranked = sorted(versions, key=rank)
     merge = Merge()
