@@ -125,7 +125,7 @@ def run_rank(args):
         trainer = Trainer(model, arguments, train_dataset=train, eval_dataset=held_out, callbacks=[Clock])
         if system not in DDP_SYSTEMS:
             exchange = DiLoCo(model, every=args.every) if system == "diloco" else None
-            prepare_trainer(trainer, nnodes=machines, timeout=TIMEOUT_S, exchange=exchange)
+            prepare_trainer(trainer, nnodes=machines, timeout=TIMEOUT_S, exchange=exchange, follow=False)
         started_at = time.time()
         trainer.train()
         result = {"started_at": started_at, "ended_at": time.time(), "first": ends[0], "sent": bytes_sent()}

@@ -49,6 +49,11 @@ class Accumulator:
         self._loss_sum: Tensor | float | None = None
         self._watched: list[tuple[nn.Parameter, Tensor, int]] = []  # with their gradients and versions
 
+    def reopen(self, samples: int) -> None:
+        """Expect parts with this many further samples, although the last one has had its backward pass."""
+        self._samples += samples
+        self.is_complete = False
+
     def start_part(self, spans: Spans) -> None:
         self.part = spans
         self.in_part = True

@@ -91,15 +91,20 @@ class MicroBatches:
 
     Attributes:
         loop: The loop that they belong to, for the integrations.
-        sizes: The number of samples in each.
+        parts: The samples of each. They change during the step if a member is overdue.
         is_whole: Whether they are micro-batches of a single process.
     """
 
     def __init__(self, batches: Iterator[Any], loop: Loop) -> None:
         self._batches = batches
         self.loop = loop
-        self.sizes = [count(part) for part in loop.feed.parts]
+        self.parts = loop.feed.parts
         self.is_whole = loop.feed.batcher.is_whole
+
+    @property
+    def sizes(self) -> list[int]:
+        """The number of samples in each."""
+        return [count(part) for part in self.parts]
 
     @property
     def total(self) -> int:
@@ -113,7 +118,7 @@ class MicroBatches:
         return len(loop.feed.batcher.micro_batches(loop.epoch, spans))
 
     def __len__(self) -> int:
-        return len(self.sizes)
+        return len(self.parts)
 
     def __bool__(self) -> bool:
         return True  # even an empty step must be iterated over

@@ -289,17 +289,24 @@ class TrainingLoop(ABC):
         return self._load(0)
 
     def _micro_batches(self, accumulator: Accumulator, parts: list[Spans]) -> Iterator[Any]:
-        for index, part in enumerate(parts):
+        """Yield the micro-batches. ``parts`` can change meanwhile, if a member is overdue."""
+        index = 0
+        while not accumulator.is_complete:
             self._check_is_current(accumulator)
-            self._is_last_part = index == len(parts) - 1
-            accumulator.start_part(part)
-            yield self._load(index)
-            accumulator.end_part()
-        if not parts:
-            self._check_is_current(accumulator)
-            self._loss_scaling.initialize()
-        if not accumulator.is_complete:  # no backward pass has ended the step
-            self._complete_gradient()
+            if index < len(parts):
+                self._is_last_part = index == len(parts) - 1
+                accumulator.start_part(parts[index])
+                yield self._load(index)
+                accumulator.end_part()
+                index += 1
+                self._after_micro_batch(index)
+            else:  # no backward pass has ended the step
+                if not parts:
+                    self._loss_scaling.initialize()
+                self._complete_gradient()
+
+    def _after_micro_batch(self, computed: int) -> None:  # noqa: B027  most loops have nothing to do
+        """Called with the number of micro-batches that the script has had in this step."""
 
     def _check_is_current(self, accumulator: Accumulator) -> None:
         if accumulator is not self._accumulator or not self.is_running:

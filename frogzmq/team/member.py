@@ -32,10 +32,10 @@ from frogzmq.team.state.content import Content, StateChunk
 from frogzmq.team.state.transfer.donor import Donor
 from frogzmq.team.state.transfer.fetcher import StateFetcher
 from frogzmq.tensors.handoff import Handoff
-from frogzmq.wire.messages.heartbeats import Batching, LoadingSamples, StopRequest
+from frogzmq.wire.messages.heartbeats import Batching, LoadingSamples, StopRequest, TeamPhase
 from frogzmq.wire.team import UNBOUNDED_END, Position, Setup
 
-ExchangeFunction = Callable[[View, GroupHandle], Content | None]
+ExchangeFunction = Callable[[View, GroupHandle], Content | events.SamplesAdded | None]
 """Computes a result together with the members of a view, or returns None to leave the view."""
 
 
@@ -49,6 +49,7 @@ class MemberOptions:
     machines: tuple[int, int] | None = None
     checkpoint: Checkpoint | None = None
     launch: Launch | None = None
+    may_follow: bool = True
 
 
 @dataclass(frozen=True)
@@ -108,7 +109,15 @@ class TeamMember:
             progress.start_run(session.job)
             initial = plan.initial.model_copy(update={"data": plan.data})
             self._start = start = find_start(state, plan.setup, initial, checkpoint, plan.interrupted)
-            rules = Rules(session.job, is_complete, options.requirement, stepping, timeouts, announced)
+            rules = Rules(
+                session.job,
+                is_complete,
+                options.requirement,
+                stepping,
+                timeouts,
+                announced,
+                options.may_follow,
+            )
             self._driver = driver = MachineDriver(session, partial(self._make_machine, options, rules))
         stopped_with = start.position.stopped_with
         self._stays_finished = stopped_with is not None and all(
@@ -192,6 +201,19 @@ class TeamMember:
         return self._machine.state == State.COMPUTING
 
     @property
+    def is_overdue(self) -> bool:
+        """Whether the others have taken over this member's samples in the current step."""
+        return self._machine.roster.status.phase == TeamPhase.STALLED and self._machine.roster.status.overdue
+
+    @property
+    def may_follow(self) -> bool:
+        return self._machine.follower.may_follow
+
+    @property
+    def uplink(self) -> float:
+        return self._machine.uplink
+
+    @property
     def stop_request(self) -> StopRequest:
         return self._machine.stop_request
 
@@ -219,6 +241,11 @@ class TeamMember:
         view = self._machine.view
         members = self.active_members() if view is None or self.finishers else view.members
         return [each.beat.id for each in members].index(self.id), len(members)
+
+    def suffices(self, members: list[MemberInfo]) -> bool:
+        """Return whether these members may work while all others follow."""
+        with self._driver.lock:
+            return self._machine.suffices(members)
 
     def view_holds(self) -> bool:
         with self._driver.lock:
@@ -258,7 +285,10 @@ class TeamMember:
         return reply
 
     def step_result(self, request: events.ResultRequested, exchange: ExchangeFunction) -> Content | None:
-        """Return the result of the current step, which the caller must apply, or None if there is none."""
+        """Return the result of the current step, which the caller must apply, or None if there is none.
+
+        If ``exchange`` has added samples, the member ``is_computing`` again.
+        """
         return self._result(request, exchange)
 
     def evaluation_result(self, exchange: ExchangeFunction) -> Content | None:
@@ -307,7 +337,10 @@ class TeamMember:
         checkpoint = self._checkpoint
         # A checkpoint from before two runs merged would be refused as another run's, so it is replaced.
         merged = self._saved.origin not in ("", position.origin)
-        self._is_save_due |= checkpoint is not None and (checkpoint.is_due(position.step) or merged)
+        # A stop may not leave the time to wait for a follower first.
+        beat = self._machine.roster.beat
+        is_urgent = merged or (beat.status.done and beat.progress.followers > 0)
+        self._is_save_due |= checkpoint is not None and (checkpoint.is_due(position.step) or is_urgent)
         if self._is_save_due:
             self._handoff.submit(self._save_if_stable)  # waiting for it would hold up DiLoCo's exchanges
         self.on_publish()
@@ -381,6 +414,8 @@ class TeamMember:
             return events.GroupFailed(str(error))
         if result is None:
             return events.GroupFailed("the team's membership is changing")
+        if isinstance(result, events.SamplesAdded):
+            return result
         self._retried_internal_error = False
         return events.Exchanged(result)
 

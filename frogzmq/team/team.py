@@ -52,7 +52,7 @@ class OuterExchange(Protocol):
     def for_team(self, model: nn.Module) -> OuterSettings: ...
 
 
-def _check_choice(name: str, value: object, first: str, second: str) -> None:
+def _check_choice(name: str, value: object, first: object, second: object) -> None:
     if value not in (first, second):
         raise ConfigError(f"Team: {name}={value!r} is not allowed. It must be {first!r} or {second!r}.")
 
@@ -121,6 +121,9 @@ class Team:
             ones is refused. Adapters, newly initialized layers of a Transformers model, and parameters that
             are frozen, unfrozen or modified later are always shared. The default is `"verify"` for a model
             from `load_model`, and `"share"` for any other.
+        follow: Whether this member may become a *follower* if its link or its slowness costs the team more
+            time than its work saves. No step waits for a follower. It replays the results, and works again
+            when the team needs it. This does not change the training result, and does not apply to DiLoCo.
         **named: Like `more`, with the keyword as the checkpoint key.
 
     Attributes:
@@ -155,6 +158,7 @@ class Team:
         config: Any = None,
         resume_settings: Literal["checkpoint", "script"] = "checkpoint",
         frozen: Literal["share", "verify"] | None = None,
+        follow: bool = True,
         **named: Any,
     ) -> None:
         _check_options(alone, timeout, checkpoint, exchange)
@@ -165,10 +169,13 @@ class Team:
             named["resume_settings"], resume_settings = resume_settings, "checkpoint"
         if _has_state(frozen):
             named["frozen"], frozen = frozen, None
+        if _has_state(follow):
+            named["follow"], follow = follow, True
         if frozen is None:
             frozen = "verify" if isinstance(model, nn.Module) and is_streamable(model) else "share"
         _check_choice("resume_settings", resume_settings, "checkpoint", "script")
         _check_choice("frozen", frozen, "share", "verify")
+        _check_choice("follow", follow, True, False)
         if isinstance(exchange, OuterExchange) and (more or named):
             raise ConfigError(
                 "Team: With DiLoCo, each member steps at its own pace, so schedulers and other state cannot "
@@ -192,6 +199,7 @@ class Team:
             machines=machine_range,
             checkpoint=Checkpoint(checkpoint) if isinstance(checkpoint, str | os.PathLike) else checkpoint,
             launch=Launch(name, float(timeout)),
+            may_follow=follow,
         )
         if self._options.checkpoint is not None:
             CheckpointFiles(self._options.checkpoint.folder).claim()

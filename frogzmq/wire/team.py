@@ -179,6 +179,8 @@ class StepReport(MetricsModel):
     pace: StreamingPace | None = None  #: If it is set, the plans follow it instead of ``speed``.
     step_s: float = 0.0  #: The duration of its previous step; 0 if there is none.
     waited_s: float = 0.0  #: The part of ``step_s`` that it spent in the exchange.
+    uplink: PerSecond = 0.0  #: Its machine's upload bandwidth in bits per second; 0 if unknown.
+    may_follow: bool = True  #: Whether the team may make it a follower.
     weight: float = 0.0  #: The weight of the member's gradient, such as its number of samples or tokens.
     loss: float | None = None  #: Its loss times ``weight``; None if it did not call ``Team.backward``.
     skipped: SampleSpans = Field(default=[])  #: The samples of its share that did not contribute.

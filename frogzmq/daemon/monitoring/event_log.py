@@ -131,8 +131,8 @@ class EventLog:
             last_seen = ", last seen" if kind == "lost" else ""
             text = f"{member}{last_seen} at step {heartbeat.progress.step}"
             self._write_if_changed(heartbeat.id, kind, f"{text}: {status.text}" if status.text else text)
-        elif kind == "stalled":
-            text = f"{member} is stalled at step {heartbeat.progress.step}: {status.text}"
+        elif kind in ("stalled", "following"):
+            text = f"{member} is {kind} at step {heartbeat.progress.step}: {status.text}"
             self._write_if_changed(heartbeat.id, "warning", text)
 
     def _on_internal_error(self, effect: effects.Fault) -> None:

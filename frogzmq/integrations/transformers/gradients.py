@@ -76,7 +76,7 @@ class StepGradients:
         trainer = self._trainer
         if index == 0:
             self._count_step(step, inputs)
-        inputs = self._own_batches.pop(index, inputs)
+        inputs = self._step_batches.pop(step.parts[index][0][0], inputs)
         trainer.current_gradient_accumulation_steps = self._batches
         self._metrics.start_micro_batch(step, index, inputs)
         training_step = partial(trainer.training_step, self._model, inputs, self._items)
@@ -96,21 +96,23 @@ class StepGradients:
     def _count_step(self, step: MicroBatches, first: Any) -> None:
         """Count the batches and labels of the whole step. The labels need the other members' batches."""
         trainer = self._trainer
-        self._own_batches: dict[int, Any] = {}
+        self._step_batches: dict[int, Any] = {}  # by the position of their first samples
         self._batches = step.total
         if not self._has_own_count:
             self._items = self._count_items(first)
             if self._items is None or self._batches == 1:
                 return
-        loaded, own = step.loop.feed.load_step(first)
-        batches, self._items = trainer.get_batch_samples(iter(loaded), len(loaded), trainer.args.device)
+        loaded = step.loop.feed.load_step(first)
+        batches, self._items = trainer.get_batch_samples(
+            iter(loaded.values()), len(loaded), trainer.args.device
+        )
         if len(batches) != len(loaded):
             raise ConfigError(
                 f"{type(trainer).__name__}.get_batch_samples() returned {len(batches)} batches instead of "
                 f"{len(loaded)}, so a team cannot divide them. Form the batches in the DataLoader."
             )
         self._batches = len(batches)
-        self._own_batches = {index: batches[position] for index, position in enumerate(own)}
+        self._step_batches = dict(zip(loaded, batches, strict=True))
 
     def _count_items(self, inputs: Any) -> Any:
         return self._trainer.get_batch_samples(iter([inputs]), 1, self._trainer.args.device)[1]

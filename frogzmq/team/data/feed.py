@@ -46,6 +46,15 @@ class BatchFeed:
         self.parts = self.batcher.micro_batches(batch.epoch, batch.spans)
         self._forecast = (load for each in upcoming for load in self._loads(each))
 
+    def add_parts(self, spans: Spans) -> None:
+        """Append micro-batches with these samples to the current step."""
+        self.parts += self.batcher.micro_batches(self._current.epoch, spans)
+
+    def drop_parts(self, start: int) -> Spans:
+        """Remove the micro-batches from the index ``start`` on, and return the samples that remain."""
+        del self.parts[start:]
+        return schedule.union(chain(*self.parts))
+
     def _loads(self, batch: LocalBatch) -> list[Batch]:
         """Return the loader's batches for a step, in the order of loading."""
         parts = self.batcher.micro_batches(batch.epoch, batch.spans)
@@ -67,8 +76,8 @@ class BatchFeed:
         self._seed_by_position("compute", self.parts[index])
         return batch
 
-    def load_step(self, first: Any) -> tuple[list[Any], list[int]]:
-        """Return the whole micro-batches of all members in order, and the indices of this member's.
+    def load_step(self, first: Any) -> dict[int, Any]:
+        """Return the whole micro-batches of all members in order, by the position of their first samples.
 
         ``first`` is this member's first one, which has been loaded but not computed.
         """
@@ -81,8 +90,7 @@ class BatchFeed:
             with suppress(Exception):  # a bad sample must cost only the member that trains on it
                 batches[index] = self._load(parts, index)
         self._seed_by_position("compute", parts[0])
-        order = sorted(batches, key=lambda index: parts[index])
-        return [batches[index] for index in order], [order.index(index) for index in range(len(self.parts))]
+        return {parts[index][0][0]: batches[index] for index in sorted(batches, key=parts.__getitem__)}
 
     def _load(self, parts: list[Spans], index: int) -> Any:
         def rest() -> Iterator[Batch]:

@@ -54,11 +54,14 @@ class GradientLoop(TrainingLoop):
         super().__init__(plan)
         self._replica = Replica(plan.state, use_script_settings, quantized=bool(bits))
         self._quantizer = Quantizer(bits) if bits else None
+        trainable = (each for each in self._model.parameters() if each.requires_grad)
+        self._bits = bits or 8 * max((each.element_size() for each in trainable), default=4)
         self._began = Position()  # the position before the current step
         self._view_steps: ViewSteps | None = None
         self._exchange: GradientExchange | None = None
         self._held: Spans = []  # the samples that this member is responsible for in the current step
         self._has_placeholder = False
+        self._has_taken_over = False  # samples of an overdue member, in the current step
         self._step_without_idle: int | None = None
         self._diverged = False
         self._timer = StepTimer(plan.context, self._streams, plan.batcher.micro_batch_size)
@@ -154,6 +157,7 @@ class GradientLoop(TrainingLoop):
         self.loaded = []
         self.counted = {}
         self.skipped = []
+        self._has_taken_over = False
         self.plan.state.extend_schedules()
         self._replica.save_buffers()
         step = self.member.next_step()
@@ -165,7 +169,9 @@ class GradientLoop(TrainingLoop):
         """Divide the current step among the members of ``view``."""
         steps = self._view_steps
         if steps is None or steps.view is not view:
-            steps = self._view_steps = ViewSteps(view, group, self.plan.batcher)
+            steps = self._view_steps = ViewSteps(
+                view, group, self.plan.batcher, self.member.suffices, self._bits
+            )
             self.feed.batcher = steps.batcher
             self._logger.log_division(steps)
         steps.assigned = steps.planner.assign(self.position.epoch, self._selector.pool(self.position))
@@ -213,6 +219,21 @@ class GradientLoop(TrainingLoop):
                 self._placeholder_weights.enter_context(stream.placeholders())
         return self._start_batch(batch, self._selector.forecast_replays(self.member.results_to_replay), 1.0)
 
+    def _after_micro_batch(self, computed: int) -> None:
+        """End an overdue member's step early. What it has computed is enough to measure its speed."""
+        if self._awaits_backward and self.member.is_overdue:
+            self._held = self.loaded = self.feed.drop_parts(computed)
+
+    def _take_over(self, spans: Spans) -> events.SamplesAdded:
+        """Continue the step with samples of an overdue member."""
+        usable = self._loader.usable(self.epoch, spans)
+        self._has_taken_over = True
+        self._held = schedule.union(self._held + spans)
+        self.loaded = schedule.union(self.loaded + usable)
+        self._accumulator.reopen(count(usable))
+        self.feed.add_parts(usable)
+        return events.SamplesAdded()
+
     # ---------------------------------------------------------------------------------- in the backward
     def _check_backward_allowed(self) -> None:
         if self.is_running and not self._awaits_backward:
@@ -251,7 +272,7 @@ class GradientLoop(TrainingLoop):
 
     def _complete_gradient(self) -> None:
         self._accumulator.is_complete = True
-        if self._held:
+        if self._held and not self._has_taken_over:
             if self._exchange is not None:
                 self._exchange.send_copied_buckets()  # the device may still be computing the later ones
             self._replica.synchronize()  # to time the device's work
@@ -262,6 +283,8 @@ class GradientLoop(TrainingLoop):
             )
             self._timer.end_work(batcher.cost(self.epoch, self.loaded), samples)
         result = self._obtain_result(skipped=False)
+        if self._awaits_backward:  # it has taken over samples
+            return
         if result is None:  # the state will be replaced, so this iteration has no effect
             self.loss = self._accumulator.mean_loss()
         elif not result["updates"]:  # the team skipped this step, but this loop will run the optimizer
@@ -285,10 +308,12 @@ class GradientLoop(TrainingLoop):
         """Exchange or fetch the result of the current step, and apply it if this iteration can."""
         self._placeholder_weights.close()
 
-        def exchange(view: View, group: GroupHandle) -> Content | None:
+        def exchange(view: View, group: GroupHandle) -> Content | events.SamplesAdded | None:
             steps = self._view_steps
             if steps is None or steps.view is not view:
                 steps = self._plan_step(view, group)
+                if added := schedule.without(steps.assigned[view.rank], self._held):
+                    return self._take_over(added)
             try:
                 return self._run_exchange(skipped)
             except Mismatch:
@@ -301,6 +326,8 @@ class GradientLoop(TrainingLoop):
         member = self.member
         content = member.step_result(events.ResultRequested(self._held, skipped), exchange)
         self._exchange = None
+        if member.is_computing:
+            return None
         self._metrics.pending = {}
         if content is None:
             return None
@@ -310,17 +337,26 @@ class GradientLoop(TrainingLoop):
         self.skipped = result["skipped"]
         self.loss = result["loss"]
         self._skipped_samples += count(self.skipped)
-        share = count(self.counted.get(member.id, []))
-        estimate = self._view_steps.speedup.estimate if self._view_steps and member.has_view else None
-        speedup = estimate.factor if estimate else 0.0
-        # A new view would leave a member idle because of its slow first step.
-        is_known = self._timer.measurements >= FIRST_MEASUREMENTS or not self.plan.batcher.allows_idle
-        speed = self._timer.speed if is_known else 0.0
-        member.notify(events.StatusChanged(speed=speed, share=share, speedup=speedup, metrics=b""))
+        self._report_performance()
         if result["stop"]:
             member.notify(events.StopRequested(StopRequest(result["stop"]), at_once=True))
         self._report_progress(result)
         return result
+
+    def _report_performance(self) -> None:
+        member = self.member
+        share = count(self.counted.get(member.id, []))
+        speedup = step_s = 0.0
+        if self._view_steps and member.has_view:
+            estimate = self._view_steps.speedup.estimate
+            speedup = estimate.factor if estimate else 0.0
+            step_s = self._view_steps.payoff.step_s
+        # A new view would leave a member idle because of its slow first step.
+        is_known = self._timer.measurements >= FIRST_MEASUREMENTS or not self.plan.batcher.allows_idle
+        speed = self._timer.speed if is_known else 0.0
+        member.notify(
+            events.StatusChanged(speed=speed, share=share, speedup=speedup, step_s=step_s, metrics=b"")
+        )
 
     def _contributed(self, skipped: bool) -> Spans:
         """Return the samples of this member's share that its gradient covers."""
@@ -374,6 +410,8 @@ class GradientLoop(TrainingLoop):
             "probe": probe.values,
             "step_s": self._timer.step_s,
             "waited_s": self._timer.waited_s,
+            "uplink": self.member.uplink,
+            "may_follow": self.member.may_follow,
         }
         exchanged = self._start_exchange(skipped).finish(steps.gatherer(has_probe), fields)
         if any(report.check != check for report in exchanged.reports):
@@ -392,6 +430,8 @@ class GradientLoop(TrainingLoop):
     def _inspect_reports(
         self, steps: ViewSteps, reports: list[StepReport], next_step: int, probe: Probe
     ) -> None:
+        if choice := steps.choose_followers(reports):
+            self.member.notify(events.FollowersChosen(choice))
         self._logger.log_shares(steps, next_step)
         self._logger.log_speed(steps, reports)
         self._logger.log_skipped(

@@ -15,8 +15,10 @@ from frogzmq.team.gradients.exchange import Exchanged
 from frogzmq.team.gradients.speedup import SpeedupMeter
 from frogzmq.team.gradients.timing import reported_paces
 from frogzmq.team.metrics import means
-from frogzmq.team.protocol.events import View
+from frogzmq.team.protocol.events import Choice, View
+from frogzmq.team.protocol.payoff import Payoff, Suffices, Timing
 from frogzmq.team.schedule import Spans
+from frogzmq.wire.team import StepReport
 
 # The peer gets the gradients in a few small segments at a time. Otherwise the shared memory and the peer
 # would each hold further copies of them.
@@ -40,12 +42,16 @@ class StepResult(TypedDict):
 class ViewSteps:
     """What the members of a view have learned from its steps. It is equal on all of them.
 
+    See ``Payoff`` for ``suffices`` and ``bits``.
+
     Attributes:
         assigned: Each rank's samples in the current step.
         weight_per_sample: The ratio in the last step, which estimates the next step's total weight.
     """
 
-    def __init__(self, view: View, group: GroupHandle, batcher: Batcher) -> None:
+    def __init__(
+        self, view: View, group: GroupHandle, batcher: Batcher, suffices: Suffices, bits: int
+    ) -> None:
         self.view = view
         self.group = group
         group.segment_bytes = SEGMENT_BYTES
@@ -54,6 +60,7 @@ class ViewSteps:
         self.batcher = batcher.for_view(view)
         self.planner = self.batcher.planner(view)
         self.speedup = SpeedupMeter(len(view.members))
+        self.payoff = Payoff(view, self.batcher.typical_sizes(), suffices, bits)
         self.assigned: list[Spans] = []
         self.weight_per_sample = 1.0
         # Reports with a probe are larger, and would make all reports as large if they shared a capacity.
@@ -93,3 +100,11 @@ class ViewSteps:
             stop=int(max(report.stop for report in reports)),
         )
         return dict(result)
+
+    def choose_followers(self, reports: list[StepReport]) -> Choice | None:
+        """Return the members that should follow after the current step, if any."""
+        timings = [
+            Timing(pace.top_speed, report.step_s, report.waited_s, report.uplink, report.may_follow)
+            for pace, report in zip(reported_paces(reports), reports, strict=True)
+        ]
+        return self.payoff.record(timings, self.group.sites)

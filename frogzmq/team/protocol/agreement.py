@@ -3,8 +3,9 @@
 Members take steps together in a *view*. When the membership changes, they leave the view and become *ready*.
 A member that is behind catches up first. Once all ready members have the same lineage, each proposes the
 digest of their heartbeats as the next view, and starts it when all propose the same one (as in Totem, Amir et
-al. 1995). There is no coordinator that could fail. A view that some member does not start is harmless: its
-process group never forms, and that member's next heartbeat shows that the view is broken.
+al. 1995). They agree on the end of the run in the same way. There is no coordinator that could fail. A view
+that some member does not start is harmless: its process group never forms, and that member's next heartbeat
+shows that the view is broken.
 """
 
 from __future__ import annotations
@@ -22,7 +23,15 @@ from frogzmq.team.protocol.roster import ACTIVE_PHASES, PRESENT_PHASES, Roster, 
 from frogzmq.team.protocol.setups import Conflict
 from frogzmq.team.schedule import name_of
 from frogzmq.wire.limits import NAME_CHARS, TEAM_DONORS, clip
-from frogzmq.wire.messages.heartbeats import GONE_PHASES, Heartbeat, TeamPhase
+from frogzmq.wire.messages.heartbeats import GONE_PHASES, Heartbeat, StopRequest, TeamPhase
+
+# After the last step, the members wait this long for a follower, but at most half of their timeout.
+FOLLOWER_WAIT_S = 300.0
+FOLLOWER_STOP_WAIT_S = 60.0  # after `frogzmq stop`, whose launchers end the processes soon
+# They wait for an overdue member, which is still computing its first batch, for this fraction of the time
+# that they have trained, within the same limit.
+OVERDUE_WAIT_FRACTION = 0.25
+MIN_OVERDUE_WAIT_S = 5.0
 
 
 @dataclass(frozen=True)
@@ -35,6 +44,8 @@ class CatchUp:
 
 @dataclass(frozen=True)
 class KeepWaiting:
+    """``reason`` is empty if the wait is normal however long it takes."""
+
     reason: str
 
 
@@ -48,7 +59,8 @@ def _progress(member: MemberInfo) -> tuple[int, int]:
 def _view_row(member: MemberInfo) -> tuple[object, ...]:
     """Return what the members of a view must agree on about this one."""
     status, measured = member.status, member.beat.performance
-    return member.who.instance, member.beat.id, status.attempt, status.held, measured.speed, measured.uplink
+    work = status.held, status.overdue, status.takes_over
+    return member.who.instance, member.beat.id, status.attempt, work, measured.speed, measured.uplink
 
 
 def _mismatch(member: MemberInfo, conflict: Conflict, resumed: bool) -> Mismatch:
@@ -80,6 +92,8 @@ class Agreement:
         self._discovery_ends_at = now + (timeouts.discovery_s if requirement.is_elastic else 0.0)
         self._announced_by = now + min(timeouts.announced_nodes_s, roster.beat.startup.timeout_s / 2)
         self._outscored_at = math.inf
+        self._started_at = now
+        self._done_at = math.inf
         self.has_trained = False  # whether this process has been in a view
 
     def tick(self, now: float) -> None:
@@ -92,6 +106,10 @@ class Agreement:
     def _clique(self) -> list[MemberInfo]:
         """Return this member and the active teammates with which it should form a view."""
         return self._connectivity.best_clique(self._roster.me, self._roster.teammates(*ACTIVE_PHASES))
+
+    def working_members(self) -> list[MemberInfo]:
+        """Return the active teammates that this member reaches, and that reach each other."""
+        return self._clique()[1:]
 
     # ----------------------------------------------------------------------------------- during a view
     def view_problem(self, view: View) -> str:
@@ -120,6 +138,12 @@ class Agreement:
         return any(_progress(member) > mine for member in self._roster.teammates(*ACTIVE_PHASES))
 
     # ----------------------------------------------------------------------------------- between views
+    def follow(self, donors: list[MemberInfo]) -> CatchUp | KeepWaiting:
+        """Decide what a follower does next."""
+        mine = _progress(self._roster.me)
+        ahead = [member for member in donors if _progress(member) > mine]
+        return self._catch_up(ahead) or KeepWaiting("")
+
     def decide(self, now: float, *, needs_quorum: bool, can_donate: bool) -> Decision:
         """Decide what to do next.
 
@@ -135,6 +159,7 @@ class Agreement:
         roster = self._roster
         roster.update(replace(roster.status, view="", text=""))
         active = roster.teammates(*ACTIVE_PHASES)
+        self._done_at = min(self._done_at, now) if roster.status.done else math.inf
         if not self.has_trained:
             self._check_admission()
             if self._is_discovering(active, now):
@@ -163,6 +188,8 @@ class Agreement:
             clique = [
                 each for each in clique if each.progress.lineage == lineage or not each.beat.download.id
             ]
+        if roster.status.done:
+            return self._end_together(clique, now)
         return self._propose(clique, needs_quorum and can_donate)
 
     def _is_discovering(self, active: list[MemberInfo], now: float) -> bool:
@@ -256,23 +283,18 @@ class Agreement:
         donors.sort(key=lambda each: (each.beat.id != best.id, each.who.peer != me.who.peer))
         return CatchUp(donors[:TEAM_DONORS], ahead)
 
-    def _propose(self, members: list[MemberInfo], needs_quorum: bool) -> View | KeepWaiting | Finish:
+    def _propose(self, members: list[MemberInfo], needs_quorum: bool) -> View | KeepWaiting:
         roster = self._roster
         mine, lineage = roster.beat, roster.beat.progress.lineage
         late = [member for member in members if member.progress.lineage != lineage]
-        if mine.status.done:  # all members end together
-            late = [each for each in roster.teammates(*ACTIVE_PHASES) if each.progress.lineage != lineage]
-            late += roster.teammates(TeamPhase.JOINING, TeamPhase.SPARE)
-        elif needs_quorum and all(member.status.since < 0 for member in members):  # and they start together
-            late += roster.teammates(TeamPhase.JOINING)
+        if needs_quorum and all(member.status.since < 0 for member in members):  # all members start together
+            late += roster.teammates(TeamPhase.JOINING, TeamPhase.FOLLOWING)
             # Members that leave standby at the same moment would otherwise each start a team.
             spares = roster.teammates(TeamPhase.SPARE)
             late += [member for member in spares if seniority(member) < seniority(members[0])]
         if late:
             return KeepWaiting(f"Waiting for {names_of(late)} to reach step {mine.progress.step}.")
-        if mine.status.done:
-            return self._finish(members)
-        inactive = roster.teammates(TeamPhase.JOINING, TeamPhase.SPARE)
+        inactive = roster.teammates(TeamPhase.JOINING, TeamPhase.SPARE, TeamPhase.FOLLOWING)
         if ahead := [member for member in inactive if member.progress.step > mine.progress.step]:
             return KeepWaiting(
                 f"Waiting for the more advanced state of {names_of(ahead)}. If this persists, check the "
@@ -291,12 +313,40 @@ class Agreement:
         roster.update(replace(roster.status, phase=TeamPhase.TRAINING))
         return View(view_id, members, [member.beat.id for member in members].index(mine.id))
 
-    def _finish(self, members: list[MemberInfo]) -> Finish:
-        """Elect the most senior member that has the final state, unless one has already claimed the role."""
+    def _end_together(self, members: list[MemberInfo], now: float) -> KeepWaiting | Finish:
+        """Wait until the others have the final state, or until the deadlines of the slow ones have passed."""
+        roster = self._roster
+        mine = roster.beat.progress
+        late = [each for each in roster.teammates(*ACTIVE_PHASES) if each.progress.lineage != mine.lineage]
+        late += roster.teammates(TeamPhase.JOINING, TeamPhase.SPARE, TeamPhase.FOLLOWING)
+        late += [member for member in roster.teammates(TeamPhase.STALLED) if member.status.overdue]
+        if awaited := [member for member in late if now - self._done_at < self._final_wait_s(member)]:
+            return KeepWaiting(f"Waiting for {names_of(awaited)} to reach step {mine.step}.")
+        finishing = [member for member in members if member.progress.lineage == mine.lineage]
+        # A member that still waits for another one may yet get a more advanced state from it.
+        proposal = name_of(mine.lineage, "end")
+        roster.update(replace(roster.status, view=proposal))
+        if awaited := [
+            each for each in finishing if each.beat.id != roster.beat.id and each.status.view != proposal
+        ]:
+            return KeepWaiting(f"Waiting for {names_of(awaited)} to finish together with all other members.")
+        return Finish(self._elect_leader(finishing), late)
+
+    def _final_wait_s(self, member: MemberInfo) -> float:
+        is_paused = self._roster.status.stop == StopRequest.PAUSE
+        limit_s = FOLLOWER_STOP_WAIT_S if is_paused else FOLLOWER_WAIT_S
+        limit_s = min(limit_s, self._roster.beat.startup.timeout_s / 2)
+        if member.status.phase == TeamPhase.STALLED:
+            trained_s = self._done_at - self._started_at
+            return min(limit_s, max(MIN_OVERDUE_WAIT_S, OVERDUE_WAIT_FRACTION * trained_s))
+        return limit_s if member.status.followed_at >= 0 else math.inf
+
+    def _elect_leader(self, members: list[MemberInfo]) -> list[MemberInfo]:
+        """Return all members with the final state. The most senior leads, unless one has claimed the role."""
         roster = self._roster
         mine = roster.beat.progress
         gone = [each for each in roster.teammates(*GONE_PHASES) if each.progress.lineage == mine.lineage]
         exited = [each for each in gone if each.status.phase == TeamPhase.LEFT or each.status.leader]
         finished = sorted([*members, *exited], key=lambda each: (not each.status.leader, seniority(each)))
         roster.update(replace(roster.status, leader=finished[0].beat.id == roster.beat.id))
-        return Finish(finished)
+        return finished

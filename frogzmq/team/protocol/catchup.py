@@ -52,9 +52,14 @@ class Backlog:
     def add_results(self, results: Sequence[Payload], donors: frozenset[str]) -> None:
         self._set_connected(donors)
         if results and self._last_fetch_size and len(results) >= GAINING_FACTOR * self._last_fetch_size:
-            self._roster.update(replace(self._roster.status, phase=TeamPhase.READY))
+            self.set_phase(TeamPhase.READY)
         self._last_fetch_size = len(results) or self._last_fetch_size
         self.results.extend(results)
+
+    def set_phase(self, phase: TeamPhase) -> None:
+        """Choose whether the team waits for this member to catch up. It never waits for a follower."""
+        if self._roster.status.phase != TeamPhase.FOLLOWING:
+            self._roster.update(replace(self._roster.status, phase=phase))
 
     def set_state(self, state: Payload | None, donors: frozenset[str]) -> None:
         self.state = state
@@ -84,13 +89,14 @@ class Backlog:
 
     def donor_problem(self, transfer: Transfer, donor: MemberInfo) -> str:
         """Return why this member can no longer fetch from ``donor``, or an empty string."""
-        active = {(beat.id, who.instance) for who, beat in self._roster.teammates(*ACTIVE_PHASES)}
-        if transfer is self.transfer and (donor.beat.id, donor.who.instance) in active:
+        members = self._roster.teammates(*ACTIVE_PHASES, TeamPhase.FOLLOWING)
+        available = {(beat.id, who.instance) for who, beat in members}
+        if transfer is self.transfer and (donor.beat.id, donor.who.instance) in available:
             return ""
         return "the member that was sending the state is no longer available"
 
     def requests(self) -> dict[str, MemberInfo]:
         """Return the teammates that want to fetch from this member, by transfer ID."""
-        members = self._roster.teammates(TeamPhase.JOINING, TeamPhase.READY)
+        members = self._roster.teammates(TeamPhase.JOINING, TeamPhase.FOLLOWING, TeamPhase.READY)
         my_id = self._roster.beat.id
         return {each.beat.download.id: each for each in members if my_id in each.beat.download.donors}

@@ -56,6 +56,23 @@ class Transfer:
     donors: list[MemberInfo]
 
 
+@dataclass(frozen=True)
+class Choice:
+    """The members of a view that become followers.
+
+    Attributes:
+        followers: The members in rank order, in one list for each link to the others.
+        step_s: The measured duration of a step with them.
+        saving_s: How much shorter a step is estimated to be without them.
+        reason: Why they follow, and what would make them useful.
+    """
+
+    followers: list[list[MemberInfo]]
+    step_s: float
+    saving_s: float
+    reason: str
+
+
 class Payload(Protocol):
     """A training state, or the result of a step or an evaluation. The protocol sees only its position."""
 
@@ -134,6 +151,11 @@ class Exchanged:
 
 
 @dataclass(frozen=True)
+class SamplesAdded:
+    """Completes ``Exchange`` before it begins, because this member takes over samples of an overdue one."""
+
+
+@dataclass(frozen=True)
 class ResultsFetched:
     """Completes ``FetchResults``.
 
@@ -193,7 +215,15 @@ class StatusChanged:
     speed: float | None = None
     share: int | None = None
     speedup: float | None = None
+    step_s: float | None = None
     metrics: bytes | None = None
+
+
+@dataclass(frozen=True)
+class FollowersChosen:
+    """The view ends after the current step, and some of its members become followers."""
+
+    choice: Choice
 
 
 @dataclass(frozen=True)
@@ -275,9 +305,10 @@ class ReplayStep:
 
 @dataclass(frozen=True)
 class Finish:
-    """All ``members`` have the final state. The first of them is the leader."""
+    """All ``members`` have the final state. The first is the leader. Those ``left_behind`` were too slow."""
 
     members: list[MemberInfo]
+    left_behind: list[MemberInfo]
 
 
 @dataclass(frozen=True)
@@ -331,6 +362,7 @@ Completion: TypeAlias = (
     | GroupFormed
     | GroupFailed
     | Exchanged
+    | SamplesAdded
     | ResultsFetched
     | StateObtained
     | StateLoaded
@@ -346,6 +378,7 @@ Event: TypeAlias = (
     | BusyChanged
     | SampleFailed
     | StatusChanged
+    | FollowersChosen
     | Exiting
     | StateDiverged
 )

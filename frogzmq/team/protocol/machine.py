@@ -15,12 +15,24 @@ from typing import Any, ClassVar
 from frogzmq.errors import ConfigError, DeadlineExceeded, Mismatch
 from frogzmq.team import schedule
 from frogzmq.team.protocol import events
-from frogzmq.team.protocol.agreement import Agreement, CatchUp, KeepWaiting
+from frogzmq.team.protocol.agreement import Agreement, CatchUp, Decision, KeepWaiting
 from frogzmq.team.protocol.catchup import Backlog
 from frogzmq.team.protocol.crashes import add_bad_sample, merge_crash_reports
-from frogzmq.team.protocol.events import Effect, Event, Log, MemberInfo, Payload, Reply, Task, View
+from frogzmq.team.protocol.events import (
+    Choice,
+    Effect,
+    Event,
+    Log,
+    MemberInfo,
+    Payload,
+    Reply,
+    Task,
+    View,
+    names_of,
+)
+from frogzmq.team.protocol.following import Follower
 from frogzmq.team.protocol.requirements import AnnouncedMachines, Requirement
-from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster, describe_rollback
+from frogzmq.team.protocol.roster import ACTIVE_PHASES, PRESENT_PHASES, Roster, describe_rollback
 from frogzmq.team.protocol.setups import SetupRegistry
 from frogzmq.team.protocol.stalls import StallDetector
 from frogzmq.team.protocol.states import ACCEPTED_EVENTS, NEXT_STATE, USER_STATES, Goal, State
@@ -55,6 +67,7 @@ class Rules:
     stepping: Stepping = field(default_factory=Stepping)
     timeouts: Timeouts = field(default_factory=Timeouts)
     announced: AnnouncedMachines = field(default_factory=AnnouncedMachines)
+    may_follow: bool = True
 
 
 class MemberMachine:
@@ -65,6 +78,7 @@ class MemberMachine:
     Attributes:
         position: The position after the last result that the member has applied.
         view: The view that the member is in, if any.
+        uplink: The machine's measured upload bandwidth.
     """
 
     def __init__(self, me: MemberInfo, setup: Setup, position: Position, rules: Rules, now: float) -> None:
@@ -74,6 +88,7 @@ class MemberMachine:
         self.roster.update(Experiment(setup=setups.add(setup)), Crashes(bad_samples=position.bad_samples))
         self.backlog = Backlog(self.roster)
         self._agreement = Agreement(self.roster, rules.requirement, rules.announced, now)
+        self.follower = Follower(self.roster, rules.requirement, rules.may_follow)
         self._stalls = StallDetector(rules.timeouts.loading_grace_s)
         self.state = State.APPLYING
         self.view: View | None = None
@@ -81,12 +96,13 @@ class MemberMachine:
         self._request = events.ResultRequested([])
         self._view_is_new = False  # no step has completed in it, so it is not left for a joining member
         self._view_has_quorum = True
+        self._choice: Choice | None = None  # of followers, which takes effect before the next step
         self._previous_members: set[str] = set()
         self._published = False
         self._is_stuck = False
         self._stops_at_once = False
         self._last_failure = ""
-        self._uplink = 0.0
+        self.uplink = 0.0
         self._deadline = math.inf
         self._notice_at = math.inf
         self._move_to(position.model_copy(update={"bad_samples": [], "stopped_with": None}))
@@ -100,10 +116,14 @@ class MemberMachine:
         """Return why the view's process group must be closed, or an empty string."""
         return self._agreement.view_problem(view)
 
+    def suffices(self, members: list[MemberInfo]) -> bool:
+        """Return whether these members may work while all others follow."""
+        return self._rules.requirement.suffices(self.roster, members)
+
     def view_holds(self) -> bool:
         """Return whether to start another step in the current view."""
         view = self.view
-        if view is None or not self._view_has_quorum or self.view_problem(view):
+        if view is None or self._choice or not self._view_has_quorum or self.view_problem(view):
             return False
         return self._view_is_new or not self._agreement.others_want_to_join(view)
 
@@ -149,16 +169,29 @@ class MemberMachine:
     def _on_tick(self, event: events.Tick, now: float, out: list[Effect]) -> None:
         roster = self.roster
         roster.me = MemberInfo(event.who, roster.beat)
-        self._uplink = event.uplink
+        self.uplink = event.uplink
         roster.tick(now, out)
         self._agreement.tick(now)
-        waiting = [member for member in roster.teammates(*ACTIVE_PHASES) if member.beat.envelope.waiting]
-        reason = self._stalls.check(waiting, now)
+        active = roster.teammates(*ACTIVE_PHASES)
+        reason = self._stalls.check([member for member in active if member.beat.envelope.waiting], now)
+        if not reason and self._may_be_overdue and (reason := self._stalls.check_overdue(active, now)):
+            roster.update(replace(roster.status, overdue=True))
         if reason and roster.status.phase != TeamPhase.STALLED:
             self._is_stuck = True
             roster.update(replace(roster.status, phase=TeamPhase.STALLED, view="", text=reason))
             roster.send_if_changed(now, out, waiting=False)
             out.append(Log(f"The team continues without this member until it recovers, because {reason}"))
+
+    @property
+    def _may_be_overdue(self) -> bool:
+        """Whether the member computes a share before its speed is known, and others could take over."""
+        beat = self.roster.beat
+        if self.view is None or self.state != State.COMPUTING or self.backlog.results:
+            return False
+        if beat.performance.speed or beat.status.overdue or beat.status.phase != TeamPhase.TRAINING:
+            return False
+        members = [self.roster.me, *self.roster.teammates(*ACTIVE_PHASES)]
+        return all(member.beat.batching.allows_idle for member in members)
 
     def _on_stop(self, event: events.StopRequested, now: float, out: list[Effect]) -> None:
         self._stops_at_once |= event.at_once
@@ -179,6 +212,9 @@ class MemberMachine:
     def _on_status(self, event: events.StatusChanged, now: float, out: list[Effect]) -> None:
         changes = {name: value for name, value in vars(event).items() if value is not None}
         self.roster.update(replace(self.roster.beat.performance, **changes))
+
+    def _on_followers_chosen(self, event: events.FollowersChosen, now: float, out: list[Effect]) -> None:
+        self._choice = event.choice
 
     def _on_exiting(self, event: events.Exiting, now: float, out: list[Effect]) -> None:
         self.roster.send_if_changed(now, out, waiting=False)
@@ -202,12 +238,19 @@ class MemberMachine:
         self._begin(Goal.NEXT_STEP, now)
         if not self.backlog.results and not (self.backlog.can_replay and self.view_holds()):
             self._leave_view(out)
+        if self._choice is not None and self.view is None:
+            if not (self.stop_request or self._rules.is_complete(self.position)):
+                self.follower.apply(self._choice, now, out)
+            self._choice = None
 
     def _on_result_request(
         self, event: events.ResultRequested, now: float, out: list[Effect]
     ) -> Action | None:
         self._begin(Goal.STEP_RESULT, now)
         self._request = event
+        status = self.roster.status
+        if event.held and not (event.skipped or status.overdue or status.takes_over):
+            self.roster.update(replace(self.roster.beat.performance, work_s=self._stalls.busy_for(now)))
         if event.skipped and self.backlog.results:
             self.backlog.skip_replay()
             return events.NoResult()
@@ -228,8 +271,9 @@ class MemberMachine:
             out.append(Log(f"Warning: {shortage} It trains without the others. {announced.advice}"))
         self._agreement.has_trained = True
         self._view_is_new = True
+        self.follower.on_view(self.view, out)
         if self.roster.status.since < 0:
-            self.roster.update(replace(self.roster.status, since=step))
+            self.roster.update(replace(self.roster.status, since=step, followed_at=-1))
         for member in self.view.members:
             is_new = member.status.since < 0 or (
                 self._previous_members and member.beat.id not in self._previous_members
@@ -240,7 +284,8 @@ class MemberMachine:
         # All members take the run's identity from rank 0. Before the first step, that is its own setup.
         first = self.view.members[0].beat.experiment
         setup = self.roster.setups.get(first.run_setup if first.origin and first.run_setup else first.setup)
-        self._move_to(self.position.model_copy(update={"setup": setup, "resumed": first.resumed}))
+        self._set_position(self.position.model_copy(update={"setup": setup, "resumed": first.resumed}))
+        self.roster.update(replace(self.roster.status, held=[]))
 
     def _on_group_failed(self, event: events.GroupFailed, now: float, out: list[Effect]) -> Action | None:
         self._last_failure = event.reason
@@ -251,16 +296,21 @@ class MemberMachine:
         self._view_is_new &= self._goal != Goal.STEP_RESULT
         self.backlog.results.append(event.result)
 
+    def _on_samples_added(self, event: events.SamplesAdded, now: float, out: list[Effect]) -> Action:
+        assert self.view is not None
+        return events.RunStep(self.view)
+
     def _on_results_fetched(
         self, event: events.ResultsFetched, now: float, out: list[Effect]
     ) -> Action | None:
         if event.results is not None and not self.backlog.can_replay:
             # The team waits, so that there is nothing to replay.
-            self.roster.update(replace(self.roster.status, phase=TeamPhase.READY))
+            self.backlog.set_phase(TeamPhase.READY)
             return events.FetchState()
         if event.results is None:
             was_member = self.roster.status.since >= 0
-            self.roster.update(replace(self.roster.status, phase=TeamPhase.JOINING, since=-1))
+            self.roster.update(replace(self.roster.status, since=-1))
+            self.backlog.set_phase(TeamPhase.JOINING)
             if not was_member:  # otherwise it first checks again that it is admitted, like any joining member
                 return events.FetchState()
         self.backlog.add_results(event.results or [], event.donors)
@@ -365,6 +415,9 @@ class MemberMachine:
         """Return whether to stop at this position. In a view, the members first agree on the step."""
         if not self.stop_request or self._rules.stepping.is_draining(self.stop_request):
             return False
+        working = self.roster.teammates(*ACTIVE_PHASES)
+        if self.follower.is_following and not all(member.status.done for member in working):
+            return False  # they may complete another step
         return (self._stops_at_once or self.view is None) and not self._agreement.is_behind()
 
     def _regroup(self, now: float, out: list[Effect]) -> Action:
@@ -375,13 +428,10 @@ class MemberMachine:
             return events.Wait()
         if roster.status.phase == TeamPhase.STALLED:
             roster.update(replace(roster.status, phase=TeamPhase.JOINING, attempt=roster.status.attempt + 1))
-        held = self._request.held if self._goal == Goal.STEP_RESULT else []
-        roster.update(replace(roster.status, held=held))
-        decision = self._agreement.decide(
-            now,
-            needs_quorum=not self._rules.stepping.is_draining(self.stop_request),
-            can_donate=self._goal != Goal.EVALUATION_RESULT,  # the state is stable only after the iteration
-        )
+        decision = self._decide(now, out)
+        if decision == KeepWaiting(""):
+            self._extend_deadline(now)  # the working members enforce theirs
+            return events.Wait()
         self._check_deadline(decision.reason if isinstance(decision, KeepWaiting) else "", now)
         if isinstance(decision, KeepWaiting):
             if now >= self._notice_at:
@@ -394,10 +444,33 @@ class MemberMachine:
         self.backlog.end_transfer(out)
         self.backlog.skipped_replays = 0
         if isinstance(decision, events.Finish):
+            if decision.left_behind:
+                out.append(
+                    Log(f"Finishing without {names_of(decision.left_behind)}, which is too far behind.")
+                )
             return decision
         self.view = decision
         self._view_has_quorum = self._goal != Goal.EVALUATION_RESULT
         return events.FormGroup(decision)
+
+    def _decide(self, now: float, out: list[Effect]) -> Decision:
+        roster = self.roster
+        if self.follower.is_following:
+            self.follower.review(self._agreement.working_members(), now, out)
+        if self.follower.is_following:
+            return self._agreement.follow(self.follower.donors())
+        held = self._request.held if self._goal == Goal.STEP_RESULT else []
+        members = [roster.me, *roster.teammates(*PRESENT_PHASES)]
+        is_any_overdue = any(
+            each.status.overdue and each.progress.step == self.position.step for each in members
+        )
+        takes_over = is_any_overdue and bool(held) and not self._request.skipped
+        roster.update(replace(roster.status, held=held, takes_over=takes_over))
+        return self._agreement.decide(
+            now,
+            needs_quorum=not self._rules.stepping.is_draining(self.stop_request),
+            can_donate=self._goal != Goal.EVALUATION_RESULT,  # the state is stable only after the iteration
+        )
 
     def _check_deadline(self, reason: str, now: float) -> None:
         if now <= self._deadline:
@@ -419,16 +492,24 @@ class MemberMachine:
             )
 
     # ---------------------------------------------------------------------------------------- helpers
-    def _move_to(self, position: Position) -> None:
+    def _set_position(self, position: Position) -> None:
         self.position = position
-        beat = self.roster.beat
-        run_setup = self.roster.setups.add(position.setup)
+        experiment, run_setup = self.roster.beat.experiment, self.roster.setups.add(position.setup)
+        self.roster.update(
+            replace(experiment, origin=position.origin, run_setup=run_setup, resumed=position.resumed)
+        )
+
+    def _move_to(self, position: Position) -> None:
+        """Adopt the position of another state, and tell the others of its progress."""
+        self._set_position(position)
+        roster = self.roster
         last_view = position.views[-1][0] if position.views else ""
         results = position.step, position.evaluations, position.lineage
-        self.roster.update(
-            Progress(*results, last_view=last_view, size=position.members, dropped=beat.progress.dropped),
-            replace(beat.experiment, origin=position.origin, run_setup=run_setup, resumed=position.resumed),
-            replace(beat.status, held=[], done=False),
+        members = [roster.me, *roster.teammates(*PRESENT_PHASES)]
+        followers = sum(0 <= member.status.followed_at < position.step for member in members)
+        roster.update(
+            Progress(*results, last_view, position.members, followers, roster.beat.progress.dropped),
+            replace(roster.status, held=[], overdue=False, takes_over=False, done=False),
         )
 
     def _unpublish(self, result: Payload | None, out: list[Effect]) -> None:
@@ -442,7 +523,7 @@ class MemberMachine:
         beat = self.roster.beat
         if beat.status.phase == TeamPhase.TRAINING:
             status = replace(beat.status, phase=TeamPhase.READY, view="", attempt=beat.status.attempt + 1)
-            self.roster.update(status, replace(beat.performance, uplink=self._uplink))
+            self.roster.update(status, replace(beat.performance, uplink=self.uplink, step_s=0.0))
         out.append(events.LeaveGroup())
 
     _NOTICES: ClassVar[dict[type, Callable[[MemberMachine, Any, float, list[Effect]], None]]] = {
@@ -453,6 +534,7 @@ class MemberMachine:
         events.BusyChanged: _on_busy,
         events.SampleFailed: _on_sample_failed,
         events.StatusChanged: _on_status,
+        events.FollowersChosen: _on_followers_chosen,
         events.Exiting: _on_exiting,
         events.StateDiverged: _on_diverged,
     }
@@ -465,6 +547,7 @@ class MemberMachine:
         events.GroupFormed: _on_group_formed,
         events.GroupFailed: _on_group_failed,
         events.Exchanged: _on_exchanged,
+        events.SamplesAdded: _on_samples_added,
         events.ResultsFetched: _on_results_fetched,
         events.StateObtained: _on_state_obtained,
         events.StateLoaded: _on_state_loaded,

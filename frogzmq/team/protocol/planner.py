@@ -80,6 +80,7 @@ class PiecePlanner(Planner):
         self._speeds: Speeds = [member.beat.performance.speed for member in view.members]
         self._measured: Speeds = self._speeds  # the plans follow these only if that helps
         self._held = [member.status.held for member in view.members]
+        self._statuses = [member.status for member in view.members]
         self._ranks = range(len(view.members))
         self._missing_measurements = [0 if speed else FIRST_MEASUREMENTS for speed in self._speeds]
         self._idle_steps = [0] * len(self._ranks)
@@ -111,7 +112,8 @@ class PiecePlanner(Planner):
     def _resume(self, pool: Spans, pieces: list[Spans], owners: list[int]) -> list[Spans]:
         """Plan an interrupted step. Members keep the samples whose gradients they have, unless those overlap.
 
-        The others get their usual number of pieces. Whatever remains stays in the pool.
+        The others get their usual number of pieces. Whatever remains stays in the pool, unless members take
+        over from an overdue one.
         """
         assigned: list[Spans] = [[] for _ in self._ranks]
         for rank in sorted(self._ranks, key=lambda rank: -schedule.count(self._held[rank])):
@@ -121,7 +123,27 @@ class PiecePlanner(Planner):
             if not schedule.without(spans, pool):
                 assigned[rank] = spans
                 pool = schedule.without(pool, spans)
+        if any(status.takes_over for status in self._statuses):
+            self._take_over(
+                [rest for piece in pieces if (rest := schedule.intersection(piece, pool))], assigned
+            )
         return assigned
+
+    def _take_over(self, pieces: list[Spans], assigned: list[Spans]) -> None:
+        """Add the remaining pieces to ``assigned``, so that the step keeps its full size."""
+        # A member whose samples went to another one has a gradient that must not count.
+        ranks = [
+            rank
+            for rank, status in enumerate(self._statuses)
+            if not status.held or (status.takes_over and assigned[rank])
+        ]
+        ranks = [rank for rank in ranks if not self._statuses[rank].overdue] or ranks
+        if not ranks:
+            return
+        costs = [schedule.count(piece) for piece in pieces]
+        owners = schedule.distribute(costs, self._size, [self._speeds[rank] for rank in ranks])
+        for piece, owner in zip(pieces, owners, strict=True):
+            assigned[ranks[owner]] = schedule.union(assigned[ranks[owner]] + piece)
 
     def _step_time(self, owners: Sequence[int]) -> float:
         """Return how long the current step would take if its pieces had these owners."""

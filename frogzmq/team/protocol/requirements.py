@@ -10,6 +10,8 @@ from frogzmq.team.protocol.events import MemberInfo, names_of
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster
 from frogzmq.wire.messages.heartbeats import GONE_PHASES, TeamPhase
 
+MIN_WORKING_MACHINES = 2  # if a team has followers; one failure then loses no step
+
 
 @dataclass(frozen=True)
 class AnnouncedMachines:
@@ -36,13 +38,16 @@ class Requirement(Protocol):
     def shortage(self, roster: Roster, members: list[MemberInfo]) -> str:
         """Return why these members are too few to take a step, or an empty string."""
 
+    def suffices(self, roster: Roster, members: list[MemberInfo]) -> bool:
+        """Return whether these members may work while all others follow."""
+
     def check_not_left_behind(self, roster: Roster) -> None:
         """Raise ``RankLost`` if the others have finished without this member."""
 
 
 @dataclass(frozen=True)
 class MachineRange:
-    """Requires the minimum of ``nnodes``, and optionally a majority of the last step's members."""
+    """Requires the minimum of ``nnodes``, and optionally a majority of the members and followers."""
 
     majority: bool = False
     is_elastic: ClassVar[bool] = True
@@ -59,7 +64,8 @@ class MachineRange:
             )
         mine = roster.beat.progress
         withdrawn = roster.teammates(TeamPhase.LEFT, TeamPhase.STALLED)
-        voters = mine.size - sum(member.progress.last_view == mine.last_view for member in withdrawn)
+        voters = mine.size + mine.followers
+        voters -= sum(member.progress.last_view == mine.last_view for member in withdrawn)
         if self.majority and 2 * len(members) <= voters:
             return (
                 f'Waiting for more than half of the {voters} members, because alone="wait". '
@@ -67,13 +73,20 @@ class MachineRange:
             )
         return ""
 
+    def suffices(self, roster: Roster, members: list[MemberInfo]) -> bool:
+        machines = len({member.who.peer for member in members})
+        if machines < max(MIN_WORKING_MACHINES, roster.machine_range()[0]):
+            return False
+        mine = roster.beat.progress
+        return not self.majority or 2 * len(members) > mine.size + mine.followers
+
     def check_not_left_behind(self, roster: Roster) -> None:
         step = roster.beat.progress.step
         for member in [] if roster.teammates(*ACTIVE_PHASES) else roster.teammates(TeamPhase.LEFT):
             if member.status.done and member.progress.step > step:
                 raise RankLost(
-                    f"The team ended at step {member.progress.step} while this member was stalled or "
-                    f"unreachable at step {step}. Use the model or the checkpoint of {member}."
+                    f"The team ended at step {member.progress.step} while this member was stalled, "
+                    f"unreachable or far behind, at step {step}. Use the model or the checkpoint of {member}."
                 )
 
 
@@ -94,6 +107,9 @@ class FixedRanks:
             raise RankLost(f"DiLoCo needs a quorum of {quorum} of its {size} ranks, but lost {reasons}")
         enough = len(members) >= quorum and (roster.beat.progress.step or len(members) + len(gone) >= size)
         return "" if enough else f"Waiting for more of the {size} ranks. Present: {names_of(members)}."
+
+    def suffices(self, roster: Roster, members: list[MemberInfo]) -> bool:
+        return False
 
     def check_not_left_behind(self, roster: Roster) -> None:
         if not roster.status.done and any(each.status.done for each in roster.teammates(TeamPhase.LEFT)):

@@ -8,6 +8,10 @@ from frogzmq.team.protocol.events import MemberInfo
 
 # Loading starts slightly after the step's other work. If both limits are equal, it is still the reason given.
 LOADING_PRECEDENCE_S = 3.0
+# A member whose speed is unknown is *overdue* once it has needed longer than the others by both of these.
+OVERDUE_FACTOR = 2.0  # a multiple of their time
+MIN_OVERDUE_S = 3.0
+UNCOMPARED_OVERDUE_S = 10.0  # applies instead if it is the only member that has had work
 
 
 class StallDetector:
@@ -25,6 +29,9 @@ class StallDetector:
     @property
     def is_busy(self) -> bool:
         return self._busy_since < math.inf
+
+    def busy_for(self, now: float) -> float:
+        return max(now - self._busy_since, 0.0)
 
     def set_busy(self, busy: bool, now: float) -> None:
         """Record that control has passed to the user's loop, or back to the team."""
@@ -44,3 +51,18 @@ class StallDetector:
         if now - max(self._busy_since, self._awaited_since) > timeout_s + extra_s:
             return f"it has been busy in the training script for more than the timeout of {timeout_s:g} s."
         return ""
+
+    def check_overdue(self, active: list[MemberInfo], now: float) -> str:
+        """Return why the ``active`` teammates should take over this member's samples, or an empty string."""
+        waiting = [member for member in active if member.beat.envelope.waiting and not member.status.overdue]
+        times = [member.beat.performance.work_s for member in waiting if member.beat.performance.work_s]
+        busy = 1 + sum(not member.beat.envelope.waiting for member in active)
+        if times:  # a few fast members need long to take over from many slow ones
+            limit_s = max(times) + max(MIN_OVERDUE_S, OVERDUE_FACTOR * max(times) * max(busy / len(times), 1))
+        elif waiting and busy == 1:
+            limit_s = UNCOMPARED_OVERDUE_S
+        else:
+            return ""
+        if self.busy_for(now) <= limit_s:
+            return ""
+        return f"it has needed over {limit_s:.0f} s for one of its first batches. Others compute its samples."

@@ -38,7 +38,7 @@ USER_STATES = (State.APPLYING, State.COMPUTING)
 ACCEPTED_EVENTS: dict[State, tuple[type, ...]] = {
     State.COMPUTING: (events.ResultRequested,),
     State.APPLYING: (events.NextStepRequested, events.EvaluationRequested),
-    State.EXCHANGING: (events.Exchanged, events.GroupFailed),
+    State.EXCHANGING: (events.Exchanged, events.SamplesAdded, events.GroupFailed),
     State.WAITING: (events.WaitEnded,),
     State.FORMING: (events.GroupFormed, events.GroupFailed),
     State.FETCHING_RESULTS: (events.ResultsFetched,),

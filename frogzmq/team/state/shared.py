@@ -83,7 +83,7 @@ class SharedState:
                 raise ConfigError(
                     f"Team: The argument {key} ({type(part).__name__}) must have state_dict() and "
                     "load_state_dict() methods, or be one of the options job, nnodes, checkpoint, alone, "
-                    "timeout, exchange, config, resume_settings and frozen."
+                    "timeout, exchange, config, resume_settings, frozen and follow."
                 )
             reject_offloaded(key, part)
             check_round_trip(name, part, self._load_own_model if key == "model" else None, verify_frozen)

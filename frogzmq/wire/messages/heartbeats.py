@@ -42,6 +42,7 @@ class TeamPhase(StrEnum):
 
     JOINING = "joining"  #: Catching up with the training state. The other members do not wait for it.
     SPARE = "spare"  #: Waiting on standby, because the team is full or some members are unreachable.
+    FOLLOWING = "following"  #: Replaying results, because its work would slow the team down. No step waits.
     READY = "ready"  #: Waiting for a new view (agreed membership). The other members wait for it.
     TRAINING = "training"
     STALLED = "stalled"  #: Stuck in its data loader or in user code. The other members do not wait for it.
@@ -108,11 +109,15 @@ class Status:
     """A member's part in the agreement on views. A *view* is one agreed membership of the team."""
 
     phase: Annotated[TeamPhase, Field(strict=False)] = TeamPhase.JOINING
-    text: Name = ""  #: Why the member has left, failed or stalled, or why it is on standby.
-    view: MaybeRound = ""  #: The view in which it trains, or that it proposes while it is ``ready``.
+    text: Name = ""  #: Why the member has left, failed or stalled, or why it is on standby or follows.
+    view: MaybeRound = ""  #: The view in which it trains, or the view or end that it proposes.
     attempt: U63 = 0  #: Number of views that the member has left. It ensures that no view is repeated.
     since: Annotated[int, Field(ge=-1, lt=1 << 63)] = -1  #: The first step that it took part in; -1 for none.
     held: SampleSpans = field(default_factory=list)  #: Samples of an interrupted step whose gradient it has.
+    followed_at: Annotated[int, Field(ge=-1, lt=1 << 63)] = -1
+    """The step at which the member became a follower; -1 if it has been in a view since, or never was one."""
+    overdue: bool = False  #: Whether it has withdrawn from the current step, because it is far too slow.
+    takes_over: bool = False  #: Whether it can add the samples of an overdue member to those in ``held``.
     stop: Annotated[StopRequest, Field(strict=False)] = StopRequest.NONE
     done: bool = False  #: Whether the member has finished the last step.
     leader: bool = False  #: Whether the member has finished as the leader.
@@ -127,6 +132,7 @@ class Progress:
     lineage: MaybeRound = ""  #: Digest of those steps and evaluations. Equal lineages imply equal states.
     last_view: MaybeRound = ""  #: The view in which the member finished its last step.
     size: Count = 0  #: Number of members in that view.
+    followers: Count = 0  #: Number of followers at that time.
     dropped: U63 = 0  #: Total steps that the member rolled back to adopt the state of another partition.
 
 
@@ -138,6 +144,8 @@ class Performance:
     speed: PerSecond = 0.0  #: Samples per second; 0 if unknown.
     speedup: PerSecond = 0.0  #: The team's speed as a multiple of its fastest member's alone; 0 if unknown.
     uplink: PerSecond = 0.0  #: Upload bandwidth in bits per second.
+    work_s: float = 0.0  #: How long the member took to compute its latest share; 0 if it has had none.
+    step_s: float = 0.0  #: The duration of a step in its current view; 0 if unknown.
     metrics: Annotated[bytes, MaxLen(limits.TEAM_METRICS_BYTES)] = b""
     """JSON of the logged metrics that no step carries to the other members."""
 

@@ -75,6 +75,7 @@ def train(config: TrainingConfig, host: int, runtime_dir: Path, report: ReportEv
         nnodes=f"{config.least}:64",
         checkpoint=checkpoint,
         alone=config.alone,
+        follow=False,  # the faults must hit members that work
     )
     report("begins", None)
     for x, y, index in team.batches(dataset, config.batch, config.epochs):

@@ -43,6 +43,9 @@ LARGE_RESULT_BYTES = 16 << 20  # see ``Donor``
 # If the results kept for a joining member exceed both limits, the team waits for that member.
 MAX_KEPT_STEPS = 8
 MAX_KEPT_BYTES = 128 << 20
+# If those kept for a follower would exceed both of these, it fetches a newer state instead.
+MAX_FOLLOWER_STEPS = 4
+MAX_FOLLOWER_BYTES = 16 << 20
 RESULT_OVERHEAD_BYTES = 64 << 10  # the memory that a result takes besides its tensors
 MAX_OFFERED_RESULTS = 64
 SNAPSHOT_WAIT_S = 2.0  # how long a donor waits to reach the step whose state was requested
@@ -125,6 +128,7 @@ class Donor:
         self._awaited: dict[str, _AwaitedSnapshot] = {}  # by transfer
         self._snapshots: weakref.WeakValueDictionary[str, Content] = weakref.WeakValueDictionary()
         self._transfers: dict[str, _Transfer] = {}  # by ID; guarded by the driver's lock
+        self._of_followers: frozenset[str] = frozenset()  # the IDs of those whose receivers follow
         self._transfer_started = threading.Condition(driver.lock)
         self._cleanup_threads: list[threading.Thread] = []
         self._step_times: deque[float] = deque(maxlen=16)
@@ -202,7 +206,12 @@ class Donor:
     def _trim_log(self) -> None:
         is_large = self._saves_memory and any(entry.nbytes > LARGE_RESULT_BYTES for entry in self._log)
         kept_steps = 1 if is_large else MIN_KEPT_STEPS
-        oldest_step = min([self._position.step - kept_steps, *self._needed_after.values()])
+        largest = max((entry.nbytes for entry in self._log), default=1)
+        follower_limit = self._position.step - max(MAX_FOLLOWER_STEPS, MAX_FOLLOWER_BYTES // largest)
+        oldest_step = self._position.step - kept_steps
+        for transfer_id, step in self._needed_after.items():
+            needed_after = max(step, follower_limit) if transfer_id in self._of_followers else step
+            oldest_step = min(oldest_step, needed_after)
         while self._log and self._log[0].result.position.step <= oldest_step:
             self._log.popleft()
 
@@ -211,6 +220,11 @@ class Donor:
         """Start and end transfers according to the other members' heartbeats. Hold the driver's lock."""
         requests = {} if self._driver.failure else self._driver.machine.backlog.requests()
         self._end_transfers(self._transfers.keys() - requests.keys())
+        self._of_followers = frozenset(
+            transfer_id
+            for transfer_id, member in requests.items()
+            if member.status.phase == TeamPhase.FOLLOWING
+        )
         for transfer_id in requests.keys() - self._transfers.keys():
             self._transfers[transfer_id] = _Transfer(transfer_id, requests[transfer_id])
             self._transfer_started.notify_all()

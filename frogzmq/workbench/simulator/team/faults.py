@@ -8,6 +8,7 @@ from itertools import combinations
 from frogzmq.errors import DeadlineExceeded, RankLost
 from frogzmq.team.protocol import events
 from frogzmq.wire.messages.heartbeats import StopRequest
+from frogzmq.workbench.simulator.team.member import SimMember
 from frogzmq.workbench.simulator.team.records import require
 from frogzmq.workbench.simulator.team.scenario import TeamScenario
 from frogzmq.workbench.simulator.team.team import SimTeam
@@ -23,6 +24,8 @@ FAULT_WEIGHTS = {
     "stall": 1,
     "stop": 0.5,
 }
+UNEQUAL_FAULT_WEIGHTS = FAULT_WEIGHTS | {"rate": 5, "workers": 2, "stop": 1.5}
+LINKS_S = (0.1, 2.0, 6.0)
 OUTAGES_S = (0.5, 3.0, 12.0, 25.0)
 STALL_S = 70.0
 LIMIT_S = 3000.0
@@ -36,8 +39,18 @@ def _inject(team: SimTeam, fault: str, rng: random.Random) -> None:
         team.cut([(a, b) for a in side for b in hosts if b not in side], rng.choice(OUTAGES_S))
     elif fault == "link":
         team.cut([rng.choice(list(combinations(hosts, 2)))], rng.choice(OUTAGES_S) + 10)
+    elif fault == "workers":  # only followers and joining members remain
+        for working in [each for each in team.running() if each.machine.view is not None]:
+            team.kill(working, with_machine=rng.random() < 0.3)
     elif member is None:
         team.start(host)
+    else:
+        _inject_into(member, team, fault, rng)
+
+
+def _inject_into(member: SimMember, team: SimTeam, fault: str, rng: random.Random) -> None:
+    if fault == "rate":
+        member.link_s = rng.choice(LINKS_S)
     elif fault in ("kill", "power"):
         team.kill(member, with_machine=fault == "power")
     elif fault == "pause":
@@ -50,20 +63,27 @@ def _inject(team: SimTeam, fault: str, rng: random.Random) -> None:
         member.run(lambda: member.notify(events.StopRequested(StopRequest.PAUSE, at_once=False)))
 
 
-def run_with_faults(seed: str) -> SimTeam:
+def run_with_faults(seed: str, *, unequal: bool = False) -> SimTeam:
     """Run a team until all members have exited, and check the invariants.
+
+    With ``unequal``, the machines have slow and changing links, and the faults are far enough apart that the
+    team chooses followers.
 
     Raises:
         InvariantViolation: If a check fails.
         DeadlineExceeded: If the team hangs.
     """
     rng = World(seed).rng("faults")
-    team = SimTeam(TeamScenario.draw(rng), seed)
+    scenario = TeamScenario.draw(rng)
+    team = SimTeam(scenario.with_unequal_machines(rng) if unequal else scenario, seed)
+    weights, gaps_s = FAULT_WEIGHTS, [0.05, 0.5, 3.0]
+    if unequal:
+        weights, gaps_s = UNEQUAL_FAULT_WEIGHTS, [0.5, 3.0, 15.0, 30.0]
     for host in team.scenario.hosts:
         team.start(host)
         team.world.advance(rng.choice([0.0, 0.5, 3.0]))
-    for fault in rng.choices(list(FAULT_WEIGHTS), list(FAULT_WEIGHTS.values()), k=rng.randint(2, 12)):
-        team.world.advance(rng.choice([0.05, 0.5, 3.0]) * rng.uniform(0.5, 1.5))
+    for fault in rng.choices(list(weights), list(weights.values()), k=rng.randint(2, 12)):
+        team.world.advance(rng.choice(gaps_s) * rng.uniform(0.5, 1.5))
         _inject(team, fault, rng)
     for host in team.scenario.hosts:
         if team.running() and team.on_host(host) is None:
@@ -71,7 +91,7 @@ def run_with_faults(seed: str) -> SimTeam:
     team.world.run(lambda: not team.running(), LIMIT_S)
     team.check_finished()
     # A member may time out only if it needs others, and the team finished while it was away.
-    may_wait = team.scenario.majority or team.scenario.machines == (2, 8)
+    may_wait = team.scenario.majority or team.scenario.machines in ((2, 8), (3, 8))
     for member in team.members.values():
         allowed = (type(None), events.Finish, RankLost, *[DeadlineExceeded] * may_wait)
         require(isinstance(member.outcome, allowed), f"{member.host} failed: {member.outcome!r}")

@@ -12,13 +12,14 @@ from frogzmq.team import schedule
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import MemberInfo, Transfer, View
 from frogzmq.team.protocol.machine import MemberMachine, Rules
-from frogzmq.team.protocol.planner import PiecePlanner, Planner, SharePlanner
+from frogzmq.team.protocol.payoff import Payoff, Timing
+from frogzmq.team.protocol.planner import FIRST_MEASUREMENTS, PiecePlanner, Planner, SharePlanner
 from frogzmq.team.protocol.requirements import MachineRange
 from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.team.schedule import Spans, name_of
 from frogzmq.types import PeerId
 from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.heartbeats import Heartbeat, Startup, StopRequest
+from frogzmq.wire.messages.heartbeats import Batching, Heartbeat, Startup, StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, Position, Setup
 from frogzmq.workbench.simulator.team.records import Contribution, History, Snapshot, require
 from frogzmq.workbench.simulator.team.scenario import TeamScenario
@@ -27,6 +28,12 @@ from frogzmq.workbench.simulator.world import World
 TICK_INTERVAL_S = 0.25
 FORMATION_TIMEOUT_S = 30.0
 KEPT_RESULTS = 4
+RESULTS_AFTER_STATE = 64  # kept for a joining member that has fetched the state, but not for a follower
+STATE_RESULTS = 3  # the size of a state, in results
+DOWNLINK_FACTOR = 5  # how much faster a link receives than it sends
+SLOW_HOST_FACTOR = 100
+GRADIENT_BITS = 1e6
+FAST_UPLINK = 1e9
 
 T = TypeVar("T")
 Activity: TypeAlias = Generator[Callable[[], object] | float, None, T]
@@ -55,6 +62,7 @@ class SimMember:
     Attributes:
         inbox: The values that have arrived for each (view, operation number), by sender.
         stall_s: How long the next batch takes to load.
+        link_s: How long its machine's link takes to carry the gradients.
         outcome: The final reply or error, once the member has exited.
     """
 
@@ -67,8 +75,11 @@ class SimMember:
         self.id = f"{number:016x}"
         self.who = Identity(peer=PeerId(name_of(host)[:16]), instance=str(number), name=host, endpoints=[])
         startup = Startup(started_at=team.world.now, timeout_s=scenario.timeout_s, machines=scenario.machines)
-        beat = Heartbeat(id=self.id, pid=number, startup=startup)
-        rules = Rules("sim", scenario.is_complete, MachineRange(majority=scenario.majority))
+        batching = Batching(scenario.whole_size, allows_idle=scenario.whole_size > 0)
+        beat = Heartbeat(id=self.id, pid=number, startup=startup, batching=batching)
+        rules = Rules(
+            "sim", scenario.is_complete, MachineRange(scenario.majority), may_follow=scenario.follow
+        )
         setup = Setup(settings={"lr": "0.1"}, seed=number % 2)
         self.machine = MemberMachine(MemberInfo(self.who, beat), setup, start.position, rules, team.world.now)
         self.history = start.history
@@ -83,13 +94,20 @@ class SimMember:
         self.fetched_at = -math.inf  # when it last received results or a state from a donor
         self.outcome: events.Finish | FrogError | None = None
         self.stable: Snapshot | None = None
-        self._results: deque[tuple[str, Snapshot]] = deque(maxlen=KEPT_RESULTS)  # with the parent's lineage
+        self._results: deque[tuple[str, Snapshot]] = deque(maxlen=RESULTS_AFTER_STATE)  # by parent lineage
         self._published = start.position
         self._speed = self._rng.choice([10.0, 20.0, 40.0])
+        if host == scenario.slow_host:
+            self._speed /= SLOW_HOST_FACTOR
+        self._measurements = 0
+        self.link_s = scenario.links_s[scenario.hosts.index(host)] if scenario.links_s else 0.0
+        self._exchanged_at = self._step_s = self._waited_s = 0.0  # as in ``StepTimer``
+        self._payoff: Payoff | None = None
         self._operations = 0  # in the current view
         self._planner: Planner | None = None
         self._planned_view: View | None = None
         self._transfer: Transfer | None = None
+        self._state_transfer: Transfer | None = None  # the last one in which it has requested a state
         self._deferred: list[Callable[[], None]] | None = None  # a list while the process is suspended
         self._heartbeats = 0
         self._condition: Callable[[], object] | None = None
@@ -158,13 +176,11 @@ class SimMember:
             self._results.append((self._published.lineage, result))
             self._published = result.position
 
-    def results_after(self, lineage: str) -> list[Snapshot] | None:
-        lineages = [*(parent for parent, _ in self._results), self._published.lineage]
-        return (
-            [result for _, result in self._results][lineages.index(lineage) :]
-            if lineage in lineages
-            else None
-        )
+    def results_after(self, lineage: str, kept: int) -> list[Snapshot] | None:
+        """Return the results that follow ``lineage``, if they are among the last ``kept`` ones."""
+        log = list(self._results)[-kept:]
+        lineages = [*(parent for parent, _ in log), self._published.lineage]
+        return [result for _, result in log][lineages.index(lineage) :] if lineage in lineages else None
 
     def _tick(self) -> None:
         self.dispatch(events.Tick(self.who, 0.0))
@@ -207,10 +223,11 @@ class SimMember:
                     yield from self._request(events.ResultRequested([], skipped=True))  # it is idle
                     continue
                 held = held or schedule.first(self._pool(), 1)
-            if runs_loop:
+            if runs_loop and (held or not scenario.whole_size):
                 yield from self._compute(schedule.count(held) or 1)
+                self._measurements += bool(held)
             skipped = runs_loop and self._rng.random() < scenario.skip_probability
-            reply = yield from self._request(events.ResultRequested(held, skipped))
+            reply = yield from self._request_result(held, skipped)
             if isinstance(reply, events.ApplyResult):
                 self._apply(cast(Snapshot, reply.result))
             if skipped or not runs_loop:
@@ -221,6 +238,15 @@ class SimMember:
                 self.dispatch(events.StopRequested(StopRequest.FINISH, at_once=True))
             yield self._rng.uniform(0.0, 0.05)
 
+    def _request_result(self, held: Spans, skipped: bool) -> Activity[Any]:
+        reply = yield from self._request(events.ResultRequested(held, skipped))
+        while isinstance(reply, events.RunStep):  # it takes over samples of an overdue member
+            added = schedule.without(self._assign(reply.view)[reply.view.rank], held)
+            yield from self._compute(schedule.count(added))
+            held = schedule.union(held + added)
+            reply = yield from self._request(events.ResultRequested(held))
+        return reply
+
     def _compute(self, samples: int) -> Activity[None]:
         self.dispatch(events.LoadingChanged(True))
         while self.stall_s:
@@ -228,12 +254,17 @@ class SimMember:
             self.stalled_until = self._world.now + stall_s
             yield stall_s
         self.dispatch(events.LoadingChanged(False))
-        yield samples / self._speed * self._rng.uniform(0.8, 1.2)
+        seconds = samples / self._speed * self._rng.uniform(0.8, 1.2)
+        if self.host == self._scenario.slow_host:  # the others may continue without it
+            self.stalled_until = self._world.now + seconds
+        yield seconds
 
     def _apply(self, result: Snapshot) -> None:
         require(result.history.parent is self.history, f"{self.host} applied a step to the wrong state.")
         self.history = result.history
-        self.dispatch(events.StatusChanged(speed=self._speed))
+        is_known = self._measurements >= FIRST_MEASUREMENTS or not self._scenario.whole_size
+        step_s = self._payoff.step_s if self._payoff and self.machine.view else 0.0
+        self.dispatch(events.StatusChanged(speed=self._speed if is_known else 0.0, step_s=step_s))
         if result.stop:
             self.dispatch(events.StopRequested(StopRequest(result.stop), at_once=True))
 
@@ -244,6 +275,7 @@ class SimMember:
         scenario = self._scenario
         if self._planner is None or self._planned_view is not view:
             self._planned_view = view
+            self._payoff = Payoff(view, scenario.typical_sizes(), self.machine.suffices, bits=32)
             is_whole = scenario.whole_size > 0
             self._planner = (
                 PiecePlanner(view, scenario) if is_whole else SharePlanner(view, scenario.batch_size, 1)
@@ -273,19 +305,25 @@ class SimMember:
             case events.FetchResults(transfer, _):
                 self._transfer = transfer
                 donors = yield from self._reach_donors(lambda donor: True)
+                is_awaited = transfer is self._state_transfer and not self.machine.follower.is_following
+                kept = RESULTS_AFTER_STATE if is_awaited else KEPT_RESULTS
                 offers = [
-                    each for donor in donors if (each := donor.results_after(position.lineage)) is not None
+                    each
+                    for donor in donors
+                    if (each := donor.results_after(position.lineage, kept)) is not None
                 ]
                 results = None if donors and not offers else max(offers, key=len, default=[])
+                yield self._download_s(donors) * len(results or ())
                 return events.ResultsFetched(results, frozenset(donor.id for donor in donors))
             case events.FetchState():
+                self._state_transfer = self._transfer
                 donors = yield from self._reach_donors(lambda donor: donor.stable is not None)
                 states = [
                     each.stable
                     for each in donors
                     if each.stable and each.stable.position.step >= position.step
                 ]
-                yield self._rng.uniform(0.0, 1.5)
+                yield self._rng.uniform(0.0, 1.5) + STATE_RESULTS * self._download_s(donors)
                 return events.StateObtained(next(iter(states), None), frozenset(donor.id for donor in donors))
             case events.CopyState():
                 return events.StateObtained(Snapshot(position, self.history))
@@ -344,14 +382,40 @@ class SimMember:
             raise DeadlineExceeded("An exchange timed out.")
         return None
 
+    # ---------------------------------------------------------------------------------------- the links
+    def _site_of(self, host: str) -> int:
+        index = self._scenario.hosts.index(host)
+        return self._scenario.sites[index] if self._scenario.sites else index
+
+    def _sites(self, view: View) -> list[int]:
+        """Return what ``GroupHandle.sites`` would."""
+        sites = [self._site_of(member.who.name) for member in view.members]
+        return sites if 1 < len(set(sites)) < len(sites) else []
+
+    def _upload_s(self, view: View) -> float:
+        is_one_site = len({self._site_of(member.who.name) for member in view.members}) == 1
+        return 0.0 if is_one_site else max(self._team.members[each.beat.id].link_s for each in view.members)
+
+    def _download_s(self, donors: list[SimMember]) -> float:
+        is_local = any(self._site_of(donor.host) == self._site_of(self.host) for donor in donors)
+        return 0.0 if is_local else self.link_s / DOWNLINK_FACTOR
+
+    def _timing(self) -> Timing:
+        speed = self._speed if self._measurements else 0.0
+        uplink = GRADIENT_BITS / self.link_s if self.link_s else FAST_UPLINK
+        return Timing(speed, self._step_s, self._waited_s, uplink, self.machine.follower.may_follow)
+
+    # ------------------------------------------------------------------------------------- the exchange
     def _exchange(self, view: View, request: events.Request) -> Activity[events.Completion]:
         position = self.machine.position
         step = request if isinstance(request, events.ResultRequested) else events.ResultRequested([])
+        if step.held and schedule.without(self._assign(view)[view.rank], step.held):
+            return events.SamplesAdded()
+        started_at = self._world.now
         stop = self.machine.stop_request
-        own = Contribution(self.history, step is not request, step.held, step.skipped, self._speed, stop)
-        gathered = yield from self._all_gather(
-            view, own, self._scenario.timeout_s + Timeouts.withdrawal_margin_s
-        )
+        own = Contribution(self.history, step is not request, step.held, step.skipped, self._timing(), stop)
+        timeout_s = self._scenario.timeout_s + Timeouts.withdrawal_margin_s
+        gathered = yield from self._all_gather(view, own, timeout_s)
         if gathered is None:
             return events.GroupFailed("a member was lost")
         for each in gathered:
@@ -373,7 +437,18 @@ class SimMember:
         history = self._team.record_step(
             view, after, History(self.history, position.epoch, counted, skipped, after.lineage)
         )
-        assert self._planner is not None
-        self._planner.complete_step([each.speed for each in gathered])
+        if upload_s := self._upload_s(view):
+            yield upload_s
+        self._complete_step(view, [each.timing for each in gathered], started_at)
         updates = not all(each.skipped for each in gathered)
         return events.Exchanged(Snapshot(after, history, updates, max(each.stop for each in gathered)))
+
+    def _complete_step(self, view: View, timings: list[Timing], exchange_started_at: float) -> None:
+        assert self._planner is not None
+        assert self._payoff is not None
+        now = self._world.now
+        self._step_s, self._waited_s = now - self._exchanged_at, now - exchange_started_at
+        self._exchanged_at = now
+        self._planner.complete_step([timing.speed for timing in timings])
+        if choice := self._payoff.record(timings, self._sites(view)):
+            self.dispatch(events.FollowersChosen(choice))

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from frogzmq.errors import InternalError
 from frogzmq.team import schedule
+from frogzmq.team.protocol.payoff import Timing
 from frogzmq.team.schedule import Spans
 from frogzmq.wire.team import Position
 
@@ -55,7 +56,7 @@ class Contribution(NamedTuple):
     is_evaluation: bool
     computed: Spans
     skipped: bool
-    speed: float
+    timing: Timing
     stop: int
 
 

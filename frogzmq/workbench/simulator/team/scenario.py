@@ -9,6 +9,8 @@ from frogzmq.compat import Self
 from frogzmq.team.schedule import Spans, count, first, split
 from frogzmq.wire.team import Position
 
+UNEQUAL_STEPS = 150  # enough for followers to be chosen several times
+
 
 @dataclass(frozen=True)
 class TeamScenario:
@@ -20,6 +22,10 @@ class TeamScenario:
         evaluates: Whether the loop calls ``Team.evaluate`` after each epoch.
         skip_probability: How often a loop skips its batch.
         whole_size: The size of the micro-batches that stay whole, so that members can be idle; 0 for none.
+        links_s: How long each machine's link takes to carry the gradients; empty if all are fast.
+        sites: The site of each machine; empty if there are none.
+        slow_host: A machine that computes 100 times as slowly as the others, if any.
+        follow: The option of ``Team``.
     """
 
     hosts: str = "ABC"
@@ -34,6 +40,10 @@ class TeamScenario:
     evaluates: bool = False
     skip_probability: float = 0.0
     whole_size: int = 0
+    links_s: tuple[float, ...] = ()
+    sites: tuple[int, ...] = ()
+    slow_host: str = ""
+    follow: bool = True
 
     @classmethod
     def draw(cls, rng: random.Random) -> Self:
@@ -53,6 +63,21 @@ class TeamScenario:
         # Another random number would change the faults of every seed.
         return replace(scenario, whole_size=(0, 0, 4, 8)[scenario.samples % 4])
 
+    def with_unequal_machines(self, rng: random.Random) -> Self:
+        """Return a longer run of at least three machines, some of which are worth leaving out."""
+        hosts = "ABCDEF"[: rng.randint(3, 6)]
+        sites = (0, 0, *sorted(rng.choices(range(3), k=len(hosts) - 3)), 2)
+        site_links_s = [0.1, rng.choice([0.1, 2.0]), rng.choice([2.0, 4.0])]
+        return replace(
+            self,
+            hosts=hosts,
+            epochs=UNEQUAL_STEPS * self.batch_size // self.samples,
+            machines=rng.choice([None, None, (2, 8), (3, 8), (1, 3)]),
+            links_s=tuple(site_links_s[site] for site in sites),
+            sites=rng.choice([sites, ()]),
+            slow_host=rng.choice(["", "", rng.choice(hosts)]) if self.whole_size else "",
+        )
+
     def is_complete(self, position: Position) -> bool:
         return position.epoch >= self.epochs
 
@@ -61,7 +86,8 @@ class TeamScenario:
         return split(first(pool, sum(self.typical_sizes())), self.whole_size)
 
     def typical_sizes(self) -> list[int]:
-        return [self.whole_size] * max(self.batch_size // self.whole_size, 1)
+        size = self.whole_size or 1
+        return [size] * max(self.batch_size // size, 1)
 
     def cost(self, epoch: int, spans: Spans) -> float:
         return count(spans)

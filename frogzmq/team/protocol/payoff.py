@@ -1,0 +1,200 @@
+"""Estimates from the timing of a view's steps which of its members cost more time than their work saves.
+
+All members of a view give a ``Payoff`` the same measurements, so they choose the same followers after the
+same step. The estimate need not be exact, because a follower returns if the team is no faster without it.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from frogzmq.team.protocol.events import Choice, MemberInfo, View
+
+# Members follow only if that is estimated to save both this fraction of a step and this many seconds.
+MIN_SAVING_FRACTION = 0.25
+MIN_SAVING_S = 1.0
+WARM_UP_STEPS = 2  # the reports of a view's first steps include the time that it took to form
+MEASURED_STEPS = 3  # each duration is the shortest of this many steps, so a short disturbance has no effect
+LEADER_BONUS = 0.9  # of two similar choices, the one that keeps the leader wins
+QUANTIZED_BITS = (8, 4)
+
+Suffices = Callable[[list[MemberInfo]], bool]
+
+
+class Timing(NamedTuple):
+    """A member's measurements in one step. See ``StepReport``."""
+
+    speed: float
+    step_s: float
+    waited_s: float
+    uplink: float
+    may_follow: bool
+
+
+class _Estimate(NamedTuple):
+    """The parts of a step. ``other_s`` is the time that the slowest member needs besides its ideal share."""
+
+    compute_s: float
+    network_s: float
+    other_s: float
+
+    @property
+    def step_s(self) -> float:
+        return self.compute_s + self.network_s + self.other_s
+
+
+class Payoff:
+    """Chooses the followers of one view.
+
+    Args:
+        sizes: The number of samples in each piece of a typical step.
+        suffices: Returns whether these members may work without the others.
+        bits: The size of each value of a gradient as it is sent.
+
+    Attributes:
+        step_s: The measured duration of a step, or 0 until it is known.
+    """
+
+    def __init__(self, view: View, sizes: Sequence[int], suffices: Suffices, bits: int) -> None:
+        self._members = view.members
+        self._sizes = sizes
+        self._suffices = suffices
+        self._bits = bits
+        self._steps = 0
+        self._window: list[Sequence[Timing]] = []
+        self.step_s = 0.0
+
+    def record(self, timings: Sequence[Timing], sites: Sequence[int]) -> Choice | None:
+        """Add a step, given each rank's timing and site. ``sites`` is empty if there are none."""
+        self._steps += 1
+        if self._steps > WARM_UP_STEPS:
+            self._window.append(timings)
+        if len(self._window) < MEASURED_STEPS:
+            return None
+        window, self._window = self._window, []
+        self.step_s = min(step[0].step_s for step in window)
+        if self.step_s <= MIN_SAVING_S or not all(timing.speed for timing in timings):
+            return None
+        machines = [member.who.peer for member in self._members]
+        return self._choose(_StepModel(window, machines, sites, self._sizes), timings)
+
+    def _choose(self, model: _StepModel, timings: Sequence[Timing]) -> Choice | None:
+        ranks = range(len(timings))
+        needed_s = max(MIN_SAVING_S, MIN_SAVING_FRACTION * self.step_s)
+        options = []
+        for followers in model.candidates():
+            working = [rank for rank in ranks if rank not in followers]
+            is_allowed = followers and working and all(timings[rank].may_follow for rank in followers)
+            if not is_allowed:
+                continue
+            estimate = model.estimate(working)
+            members = [self._members[rank] for rank in working]
+            if self.step_s - estimate.step_s >= needed_s and self._suffices(members):
+                score = estimate.step_s * LEADER_BONUS if 0 in working else estimate.step_s
+                options.append((score, len(followers), sorted(followers), estimate))
+        if not options:
+            return None
+        *_, chosen, without = min(options)
+        by_link = _groups(chosen, model.link_of)
+        return Choice(
+            [[self._members[rank] for rank in link] for link in by_link],
+            self.step_s,
+            self.step_s - without.step_s,
+            _explain(model.estimate(ranks), without, self._bits),
+        )
+
+
+class _StepModel:
+    """Predicts the duration of a step for any subset of the ranks, from a few steps with all of them."""
+
+    def __init__(
+        self,
+        window: list[Sequence[Timing]],
+        machines: Sequence[str],
+        sites: Sequence[int],
+        sizes: Sequence[int],
+    ) -> None:
+        latest = window[-1]
+        self._ranks = ranks = range(len(latest))
+        self._sizes = sizes
+        self._speeds = [timing.speed for timing in latest]
+        self._machine_of = [machines.index(machine) for machine in machines]
+        self.link_of = list(sites) or self._machine_of
+        self._links = _groups(ranks, self.link_of)
+        # Only one machine of a site measures the shared uplink. The others see the LAN.
+        fastest = max(timing.uplink for timing in latest) or 1.0
+        self._rates = {
+            self.link_of[link[0]]: min(latest[rank].uplink or fastest for rank in link)
+            for link in self._links
+        }
+        # The last member to reach the exchange has waited only for the network.
+        self._network_s = min(timing.waited_s for step in window for timing in step)
+        self._busy_s = [min(step[rank].step_s - step[rank].waited_s for step in window) for rank in ranks]
+        self._ideal_s = self._compute_s(ranks)
+
+    def candidates(self) -> Iterator[set[int]]:
+        """Yield the sets of ranks that may be worth leaving out. The ranks of a machine stay together."""
+        machines = _groups(self._ranks, self._machine_of)
+        by_rate = sorted(self._links, key=lambda link: (self._rates[self.link_of[link[0]]], -link[0]))
+        by_time = sorted(machines, key=lambda machine: -max(self._busy_s[rank] for rank in machine))
+        for order in (by_rate, by_time):
+            slowest: set[int] = set()
+            for group in order:
+                slowest = slowest.union(group)
+                yield slowest
+        for link in self._links:
+            yield set(link)
+            yield set(self._ranks).difference(link)
+
+    def estimate(self, ranks: Sequence[int]) -> _Estimate:
+        traffic = self._traffic(self._ranks)
+        network_s = self._network_s * self._traffic(ranks) / traffic if traffic else self._network_s
+        other_s = max(self._busy_s[rank] for rank in ranks) - self._ideal_s
+        return _Estimate(self._compute_s(ranks), network_s, max(other_s, 0.0))
+
+    def _compute_s(self, ranks: Sequence[int]) -> float:
+        """Return the time to compute a step, if each piece goes to the rank that would finish it first."""
+        size = sum(self._sizes) / len(self._sizes)
+        ends = sorted((size / self._speeds[rank], rank) for rank in ranks)
+        for _ in self._sizes[1:]:
+            end_s, rank = ends[0]
+            heapq.heapreplace(ends, (end_s + size / self._speeds[rank], rank))
+        return ends[0][0]
+
+    def _traffic(self, ranks: Sequence[int]) -> float:
+        """Return the time per bit of an all-reduce. The time within a site counts as 0."""
+        rates = [self._rates[link] for link in {self.link_of[rank] for rank in ranks}]
+        if len(rates) == 1:
+            return 0.0
+        return max(1 / min(rates), 2 * (len(rates) - 1) / math.fsum(rates))
+
+
+def _groups(ranks: Sequence[int], key_of: Sequence[int]) -> list[list[int]]:
+    groups: dict[int, list[int]] = {}
+    for rank in ranks:
+        groups.setdefault(key_of[rank], []).append(rank)
+    return list(groups.values())
+
+
+def _explain(together: _Estimate, without: _Estimate, bits: int) -> str:
+    """Return why the members follow, and what would make them useful."""
+    network_s = together.network_s - without.network_s
+    delay_s = together.other_s - without.other_s
+    saved_s = without.compute_s - together.compute_s
+    if network_s >= delay_s:
+        text = f"The link adds {network_s:.1f} s to a step, and the work saves only {saved_s:.1f} s."
+    else:
+        text = f"Slow computing adds {delay_s:.1f} s to a step, and the work saves only {saved_s:.1f} s."
+    if not saved_s:
+        return f"{text} Only a step with more batches to divide could use another member."
+    factor = math.ceil((network_s + delay_s) / saved_s)
+    limit = without.compute_s / together.compute_s
+    text += f" With over {factor} times the samples per step, working would gain up to {limit - 1:.0%}."
+    for fewer_bits in QUANTIZED_BITS:
+        gain = without.step_s / (together.step_s - together.network_s * (1 - fewer_bits / bits)) - 1
+        if fewer_bits < bits and gain >= 0.1:
+            return f"{text} The lossy exchange=QuantizedState(bits={fewer_bits}) would gain about {gain:.0%}."
+    return text
