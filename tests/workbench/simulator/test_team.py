@@ -3,29 +3,38 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import pairwise
 from typing import Any
 
 import pytest
 
 from frogzmq.team import schedule
-from frogzmq.team.protocol import agreement, events
-from frogzmq.wire.messages.heartbeats import TeamPhase
+from frogzmq.team.protocol import agreement, events, following
+from frogzmq.team.protocol.states import State
+from frogzmq.wire.messages.heartbeats import StopRequest, TeamPhase
 from frogzmq.workbench.simulator.team.faults import run_with_faults
+from frogzmq.workbench.simulator.team.member import SimMember
 from frogzmq.workbench.simulator.team.records import InvariantViolation
 from frogzmq.workbench.simulator.team.scenario import TeamScenario
 from frogzmq.workbench.simulator.team.team import SimTeam
 
 
-def run_seeds(seeds: range) -> None:
+def log_of(team: SimTeam) -> list[str]:
+    return [line for member in team.members.values() for line in member.log]
+
+
+def run_seeds(seeds: range, unequal: bool = False) -> None:
     totals = Counter[str]()
     for seed in seeds:
         try:
-            team = run_with_faults(str(seed))
+            team = run_with_faults(str(seed), unequal=unequal)
         except Exception:
             print(f"Seed {seed} failed.")
             raise
         totals["forks"] += team.forks
         totals["finished"] += sum(isinstance(each.outcome, events.Finish) for each in team.members.values())
+        totals["followed"] += any("the team continues with" in line for line in log_of(team))
+    assert totals["followed"] > len(seeds) / 3 or not unequal
     assert totals["forks"]  # the faults are severe enough to make the team repeat steps
     assert totals["finished"] > 2 * len(seeds)
 
@@ -39,6 +48,17 @@ def test_random_faults() -> None:
 @pytest.mark.parametrize("first", range(0, 1000, 250))
 def test_a_thousand_seeds(first: int) -> None:
     run_seeds(range(first, first + 250))
+
+
+def test_random_faults_with_followers() -> None:
+    run_seeds(range(4), unequal=True)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("first", range(0, 1000, 250))
+def test_a_thousand_seeds_with_followers(first: int) -> None:
+    run_seeds(range(first, first + 250), unequal=True)
 
 
 def test_a_seed_reproduces_its_run() -> None:
@@ -114,3 +134,84 @@ def test_a_stuck_loader_is_dropped_after_a_minute_and_rejoins() -> None:
     team.world.advance(25)
     assert view_of(team, "B") == "ABC"
     finish(team)
+
+
+def test_a_joining_member_does_not_finish_while_another_may_still_get_a_later_step() -> None:
+    team = start_team("ABCD", machines=(1, 2))
+    a, b, spare = (team.on_host(host) for host in "ABC")
+    team.kill(team.on_host("D"))
+    # A is suspended after it has contributed, so it alone completes the step, once it continues.
+    team.world.run(
+        lambda: a.machine.state == State.COMPUTING and any(b.id in each for each in a.inbox.values())
+    )
+    team.pause(a, 14)
+    b.run(lambda: b.notify(events.StopRequested(StopRequest.PAUSE, at_once=False)))
+    team.world.advance(6)
+    team.kill(spare, with_machine=True)  # B waits for it, but the next member never learns of it
+    late = team.start("D")
+    team.world.run(lambda: b.machine.roster.status.done)
+    step = b.machine.position.step
+    team.world.run(lambda: not team.running(), 3000)
+    team.check_finished()
+    assert [member.machine.position.step for member in (a, b, late)] == [step + 1] * 3
+
+
+# ------------------------------------------------------------------------------------------- followers
+def start_with_followers(**options: Any) -> SimTeam:
+    scenario = {"hosts": "ABC", "links_s": (0.1, 0.1, 4.0), "epochs": 10**6} | options
+    team = SimTeam(TeamScenario(**scenario))
+    for host in team.scenario.hosts:
+        team.start(host)
+    team.world.run(lambda: any(member.machine.follower.is_following for member in team.running()))
+    team.world.advance(1)
+    return team
+
+
+def test_a_follower_works_again_once_its_link_is_fast(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(following, "TRIAL_TIME_FRACTION", 0.5)
+    team = start_with_followers()
+    follower = team.on_host("C")
+    team.world.run(lambda: sum("as a follower" in line for line in follower.log) == 2, 120)
+    follower.link_s = 0.1
+    team.world.advance(100)
+    assert view_of(team, "A") == "ABC"
+    assert sum("to measure whether" in line for line in follower.log) == 2
+
+
+def test_a_follower_that_saves_nothing_follows_less_and_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SimMember, "_upload_s", lambda *_: 2.0)  # the link of C only seems to be the cause
+    team = start_with_followers()
+    team.world.advance(500)
+    log = team.on_host("C").log
+    times = [float(line.split()[0]) for line in log if "works again, because a step takes" in line]
+    gaps = [later - earlier for earlier, later in pairwise(times)]
+    assert len(gaps) >= 2
+    assert all(later > 1.4 * earlier for earlier, later in pairwise(gaps))
+
+
+def test_only_one_follower_of_a_site_fetches_over_its_link() -> None:
+    team = start_with_followers(hosts="ABCD", links_s=(0.1, 0.1, 4.0, 4.0), sites=(0, 0, 1, 1))
+    team.world.advance(20)
+    first, second = (member for member in team.running() if member.machine.follower.is_following)
+    donors = [{member.who.name for member in each.machine.follower.donors()} for each in (first, second)]
+    assert donors == [set("ABCD") - {first.host, second.host}, {first.host}]
+    assert second.machine.position.step > 20
+
+
+def test_with_a_required_majority_most_members_work() -> None:
+    links = {"hosts": "ABCD", "links_s": (0.1, 0.1, 4.0, 4.0), "sites": (0, 0, 1, 1)}
+    team = SimTeam(TeamScenario(**links, epochs=10, majority=True))
+    for host in "ABCD":
+        team.start(host)
+    finish(team)
+    assert not any("follower" in line for line in log_of(team))
+
+
+def test_followers_do_not_outvote_the_members_that_work() -> None:
+    links = {"links_s": (0.1, 0.1, 4.0, 4.0, 0.1), "sites": (0, 0, 1, 1, 0)}
+    team = start_with_followers(hosts="ABCDE", majority=True, **links)
+    team.world.advance(10)
+    team.cut([(one, other) for one in "ACD" for other in "BE"], 40)
+    team.world.advance(35)
+    assert view_of(team, "A") == "ACD"
+    assert team.on_host("B").machine.view is None
