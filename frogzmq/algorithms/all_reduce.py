@@ -1,6 +1,6 @@
 """A quantized all-reduce with error feedback, and the transports that it runs on.
 
-The DDP hook, a ``Team`` with quantized gradients, and streaming DiLoCo all use this algorithm:
+The DDP hook and streaming DiLoCo use this algorithm, which ``site_all_reduce`` extends for a ``Team``:
 
 1. Each rank quantizes its input and sends one shard of it to each rank.
 2. Each rank sums the shards that it received, quantizes the sum, and sends it to all ranks.

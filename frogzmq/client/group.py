@@ -82,6 +82,7 @@ class GroupHandle:
         job: The name of the job that the group belongs to.
         rank: This process's rank in the group.
         size: The number of ranks in the group.
+        machines: The peer ID of each rank's machine.
         handle: The number that identifies the group on this connection.
         timeout_s: The default timeout of an operation, in seconds.
         seq: The sequence number of the latest collective. The first one is number 1.
@@ -126,6 +127,7 @@ class GroupHandle:
         self._explain_requests: dict[int, tuple[Handle, float]] = {}
         self.left = False
         self._members = {member.rank: member for member in join.members}
+        self.machines = tuple(self._members[rank].who.peer for rank in sorted(self._members))
         self._site_changes: list[LocalSites] = []  # oldest first
         self.messages = RankMessages(self)
         self.intranode: IntranodeOps | None = None  # the fast path, if all ranks are on this machine

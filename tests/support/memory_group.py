@@ -117,6 +117,7 @@ class MemoryRank:
         self.rank = rank
         self.size = group.size
         self.sites: tuple[int, ...] = ()
+        self.machines = tuple(map(str, range(group.size)))
         self.messages = self
         self.loses_result = loses_result
         self.left = False

@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from frogzmq.algorithms.all_reduce import GroupTransport, QuantizedAllReduce
 from frogzmq.algorithms.buffers import share_buffers
 from frogzmq.algorithms.diloco.non_finite import became_non_finite
 from frogzmq.algorithms.quantize import decode_into
+from frogzmq.algorithms.site_all_reduce import SiteAllReduce, summing_sites
 from frogzmq.backend.buffers import dtype_name
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.handles import OpHandle
@@ -49,19 +49,16 @@ class Quantizer:
 
     def __init__(self, bits: int) -> None:
         self._bits = bits
-        self._all_reduces: dict[tuple[str, ...], QuantizedAllReduce] = {}
+        self._all_reduces: dict[tuple[str, ...], SiteAllReduce] = {}
 
     def all_reduce(self, group: GroupHandle, buckets: Buckets) -> None:
         self._all_reduces = {
-            names: self._all_reduces.get(names) or QuantizedAllReduce(len(flat), self._bits)
+            names: self._all_reduces.get(names) or SiteAllReduce(len(flat), self._bits)
             for names, flat in buckets.items()
         }
-        weights = dict.fromkeys(range(group.size), 1.0)
+        sites = summing_sites(group)
         for flat, all_reduce in zip(buckets.values(), self._all_reduces.values(), strict=True):
-            all_reduce.input.add_(flat)
-            decode_into(
-                flat, all_reduce.run(GroupTransport(group), all_reduce.quantize(), weights), self._bits
-            )
+            decode_into(flat, all_reduce.run(group, sites, flat), self._bits)
 
 
 class _PendingBucket(NamedTuple):
