@@ -64,13 +64,16 @@ def estimate_costs(nbytes: int, links: Sequence[Link], compute_s: float) -> list
     weighted_shards_s = compression_ratio * max(
         nbytes * HEADER_OVERHEAD / min(rates), len(links) * exact_bytes / sum(rates)
     )
+    quantized = []
+    for bits, ratio in QUANTIZATION_RATIO.items():
+        name = f"QuantizedState(bits={bits})"
+        quantized.append((name, equal_shards_bytes * ratio, equal_shards_s * ratio))
+        if len(links) < machine_count:  # A team sums inside each site, and gives all sites equal shares.
+            quantized.append((f"Team with {name}", exact_bytes * ratio, exact_bytes * ratio / min(rates)))
     blocking = [
         ("DDP over Gloo", ring_bytes, ring_bytes / min(rates)),
         ("DDP", exact_bytes * compression_ratio, weighted_shards_s),
-        *(
-            (f"QuantizedState(bits={bits})", equal_shards_bytes * ratio, equal_shards_s * ratio)
-            for bits, ratio in QUANTIZATION_RATIO.items()
-        ),
+        *quantized,
         (
             f"DiLoCo(every={DILOCO_INNER_STEPS})",
             exact_bytes * compression_ratio / DILOCO_INNER_STEPS,
@@ -97,8 +100,8 @@ def estimate_costs(nbytes: int, links: Sequence[Link], compute_s: float) -> list
 def _equal_shards_cost(nbytes: int, links: Sequence[Link]) -> tuple[float, float]:
     """Return the mean bytes per link and the seconds that the quantized all-reduce would need for float32.
 
-    It does not sum inside a site. Each machine sends one shard to every other machine, and then each reduced
-    shard enters every other site once.
+    The DDP hook and DiLoCo do not sum inside a site. Each machine sends one shard to every other machine, and
+    then each reduced shard enters every other site once.
     """
     machine_count = sum(link.machines for link in links)
     total_shards = 0

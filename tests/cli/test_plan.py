@@ -51,7 +51,7 @@ def test_error_names_the_invalid_argument(tmp_path: Path, arguments: str, expect
     assert expected in frogzmq(tmp_path, "plan", *arguments.split(), code=2)
 
 
-def test_only_the_exact_all_reduce_treats_a_site_as_one_machine() -> None:
+def test_exact_all_reduce_treats_a_site_as_one_machine_but_the_quantized_hook_does_not() -> None:
     sites = [Link("a", 8e6, 8e7, machines=3), Link("b", 8e7, 4e6, machines=2)]
     gloo, ddp, quantized, *_ = estimate_costs(1_000_000, sites, 1.0)
     assert ddp == estimate_costs(1_000_000, [site._replace(machines=1) for site in sites], 1.0)[1]
@@ -61,6 +61,18 @@ def test_only_the_exact_all_reduce_treats_a_site_as_one_machine() -> None:
     shard_bytes = copy_bytes * QUANTIZATION_RATIO[8] / 5
     assert quantized.sent == pytest.approx((9 + 8) / 2 * shard_bytes)
     assert quantized.line_s == pytest.approx(9 * shard_bytes * 8 / sites[1].down)
+
+
+@pytest.mark.parametrize("bits", [8, 4])
+def test_quantized_team_treats_a_site_as_one_machine(bits: int) -> None:
+    sites = [Link("a", 8e6, 8e7, machines=3), Link("b", 8e7, 4e6, machines=2), Link("c", 2e7, 2e7)]
+    machines = [site._replace(machines=1) for site in sites]
+    with_sites, without_sites = (
+        {cost.name: cost[1:] for cost in estimate_costs(1_000_000, links, 1.0)} for links in (sites, machines)
+    )
+    name = f"QuantizedState(bits={bits})"
+    assert with_sites[f"Team with {name}"] == pytest.approx(without_sites[name])
+    assert f"Team with {name}" not in without_sites
 
 
 def test_layout_with_shared_uplinks_equals_its_list_of_sites(tmp_path: Path) -> None:
