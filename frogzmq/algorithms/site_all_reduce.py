@@ -6,12 +6,16 @@
 
 The last two stages use error feedback, and all ranks decode the same bytes. If each rank is alone in its
 site, the result is that of ``QuantizedAllReduce``.
+
+Two sites need no shards. They upload just as much if they send their quantized sections to all ranks, which
+saves one exchange and one quantization.
 """
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
 from fractions import Fraction
+from functools import reduce
 from itertools import accumulate, pairwise
 
 import torch
@@ -70,7 +74,7 @@ class SiteLayout:
     Attributes:
         members: The ranks of each site.
         sections: By rank, the blocks that it sums for its site.
-        shards: By rank, the blocks that it sums over all sites.
+        shards: By rank, the blocks that it sums over all sites. It is empty if there are no shards.
     """
 
     def __init__(self, sites: Sequence[Hashable], blocks: int) -> None:
@@ -80,7 +84,9 @@ class SiteLayout:
         self.sections: dict[int, slice] = {}
         for ranks in self.members.values():
             self.sections.update(zip(ranks, _divide(blocks, [Fraction(1)] * len(ranks)), strict=True))
-        self.shards = _divide(blocks, [Fraction(1, len(self.members[site])) for site in sites])
+        self.shards: list[slice] = []
+        if len(self.members) > 2 or len(self.members) == len(sites):
+            self.shards = _divide(blocks, [Fraction(1, len(self.members[site])) for site in sites])
 
 
 class SiteAllReduce:
@@ -95,10 +101,10 @@ class SiteAllReduce:
         self._shard = slice(0, 0)  # the shard that this rank summed last
         self._shard_error = self._error[:0]
 
-    def run(self, group: GroupHandle, sites: Sequence[Hashable], values: Tensor) -> Tensor:
-        """Return the encoded sum of all ranks' flat ``values``. ``sites`` must be equal on all ranks."""
+    def run(self, group: GroupHandle, sites: Sequence[Hashable], values: Tensor) -> None:
+        """Replace the flat ``values`` with their sum over all ranks. ``sites`` must be equal on all ranks."""
         layout = SiteLayout(sites, len(self._error))
-        shard = layout.shards[group.rank]
+        shard = layout.shards[group.rank] if layout.shards else slice(0, 0)
         blocks = self._error.clone()
         blocks.view(-1)[: len(values)].add_(values)
         if shard == self._shard:
@@ -109,12 +115,19 @@ class SiteAllReduce:
 
         sections = {rank: blocks[layout.sections[rank]] for rank in layout.members[sites[group.rank]]}
         self._sum_in_site(group, sections)
-        self._sum_over_sites(group, layout, encode(sections[group.rank], self._bits), shard_sum)
-        rows = GroupTransport(group).all_gather(encode(shard_sum, self._bits), layout.shards)()
+        rows = encode(sections[group.rank], self._bits)
+        if layout.shards:
+            self._sum_over_sites(group, layout, rows, shard_sum)
+            terms = [GroupTransport(group).all_gather(encode(shard_sum, self._bits), layout.shards)()]
+        else:
+            terms = self._gather_sections(group, layout, rows)
+        for block_slice in block_slices(blocks):
+            total = reduce(torch.add, (decode(term[block_slice], self._bits) for term in terms))
+            part = values[block_slice.start * BLOCK : block_slice.stop * BLOCK]
+            part.copy_(total.view(-1)[: len(part)])
         self._error = blocks
         self._shard = shard
         self._shard_error = shard_sum
-        return rows
 
     def _sum_in_site(self, group: GroupHandle, sections: Mapping[int, Tensor]) -> None:
         """Move the values of each section to the rank that sums it, and leave zeros in their place."""
@@ -125,6 +138,13 @@ class SiteAllReduce:
         for rank, section in outgoing.items():
             own.add_(incoming[rank])
             section.zero_()
+
+    def _gather_sections(self, group: GroupHandle, layout: SiteLayout, rows: Tensor) -> list[Tensor]:
+        """Send this rank's encoded section to all ranks, and return the encoded sum of each site."""
+        sizes = [layout.sections[rank].stop - layout.sections[rank].start for rank in range(group.size)]
+        ranges = [slice(start, stop) for start, stop in pairwise([0, *accumulate(sizes)])]
+        gathered = GroupTransport(group).all_gather(rows, ranges)()
+        return [torch.cat([gathered[ranges[rank]] for rank in ranks]) for ranks in layout.members.values()]
 
     def _sum_over_sites(self, group: GroupHandle, layout: SiteLayout, rows: Tensor, total: Tensor) -> None:
         """Send this rank's encoded section, and add every site's sum of this rank's shard to ``total``."""

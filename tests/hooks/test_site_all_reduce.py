@@ -37,12 +37,12 @@ def run_ranks(size, function):
 
 
 def exchange(all_reduces, sites, values):
-    """Return the encoded sum, which must be equal on all ranks."""
-    results = run_ranks(
-        len(sites), lambda group: all_reduces[group.rank].run(group, sites, values[group.rank])
-    )
-    assert all(torch.equal(rows, results[0]) for rows in results)
-    return results[0]
+    """Return the sum, which must have the same bytes on all ranks."""
+    sums = values[: len(sites)].clone()
+    errors = run_ranks(len(sites), lambda group: all_reduces[group.rank].run(group, sites, sums[group.rank]))
+    assert not any(errors)
+    assert len({total.numpy().tobytes() for total in sums}) == 1
+    return sums[0]
 
 
 def random_values(size, count=COUNT, seed=0):
@@ -53,23 +53,24 @@ def random_values(size, count=COUNT, seed=0):
 @pytest.mark.parametrize("count", [0, 1, 2 * BLOCK, COUNT])
 def test_unquantized_sum_is_that_of_one_process(sites, count):
     values = random_values(len(sites), count).mul(100).round()
-    rows = exchange([SiteAllReduce(count, 32) for _ in sites], sites, values)
-    assert torch.equal(decode(rows, 32).flatten()[:count], values.sum(0))
+    assert torch.equal(exchange([SiteAllReduce(count, 32) for _ in sites], sites, values), values.sum(0))
 
 
 @pytest.mark.parametrize("bits", [8, 4])
-def test_separate_machines_get_the_bytes_of_the_flat_all_reduce(bits):
-    flat = [QuantizedAllReduce(COUNT, bits) for _ in range(3)]
-    by_site = [SiteAllReduce(COUNT, bits) for _ in range(3)]
+@pytest.mark.parametrize("size", [2, 3])
+def test_separate_machines_get_the_bytes_of_the_flat_all_reduce(bits, size):
+    flat = [QuantizedAllReduce(COUNT, bits) for _ in range(size)]
+    by_site = [SiteAllReduce(COUNT, bits) for _ in range(size)]
 
     def run_flat(group):
         own = flat[group.rank]
         own.input.add_(values[group.rank])
-        return own.run(GroupTransport(group), own.quantize(), dict.fromkeys(range(3), 1.0))
+        rows = own.run(GroupTransport(group), own.quantize(), dict.fromkeys(range(size), 1.0))
+        return decode(rows, bits).flatten()[:COUNT]
 
     for step in range(4):
-        values = random_values(3, seed=step)
-        assert torch.equal(exchange(by_site, "abc", values), run_ranks(3, run_flat)[0])
+        values = random_values(size, seed=step)
+        assert torch.equal(exchange(by_site, range(size), values), run_ranks(size, run_flat)[0])
 
 
 @pytest.mark.parametrize(("bits", "levels"), [(8, LEVELS), (4, 6)])
@@ -81,11 +82,10 @@ def test_error_feedback_loses_nothing_even_if_the_sites_change(layouts, bits, le
     all_reduces = [SiteAllReduce(COUNT, bits) for _ in range(4)]
     total = torch.zeros(COUNT)
     for step in range(steps):
-        rows = exchange(all_reduces, layouts[step % len(layouts)], values)
-        total += decode(rows, bits).flatten()[:COUNT]
+        total += exchange(all_reduces, layouts[step % len(layouts)], values)
     # The errors are sent with the next values, so an exchange of zeros delivers nearly all that remains.
     for _ in range(4):
-        total += decode(exchange(all_reduces, layouts[0], 0 * values), bits).flatten()[:COUNT]
+        total += exchange(all_reduces, layouts[0], 0 * values)
     torch.testing.assert_close(total, steps * values.sum(0), rtol=1e-3, atol=1e-4)
 
 
@@ -116,13 +116,14 @@ def test_quantized_copies_that_each_site_uploads(sites, copies, monkeypatch):
     assert uploads == dict.fromkeys(sites, round(copies * blocks * row_bytes(8)))
 
 
-@pytest.mark.parametrize("operations", range(5))
-def test_failed_exchange_has_no_effect_on_the_next_view(operations):
-    """Rank 3 fails at each of its four messages and at the all-gather in turn."""
+@pytest.mark.parametrize("sites", ["abab", "abca"])
+@pytest.mark.parametrize("operations", range(3))
+def test_failed_exchange_has_no_effect_on_the_next_view(sites, operations):
+    """Rank 3 fails before, during and after the sum inside its site."""
     values = random_values(4)
     disturbed, undisturbed = ([SiteAllReduce(COUNT, 4) for _ in range(4)] for _ in range(2))
     for all_reduces in (disturbed, undisturbed):
-        exchange(all_reduces, "aabb", values)
+        exchange(all_reduces, "aabc", values)
 
     def fail(group):
         start = group._start
@@ -134,20 +135,21 @@ def test_failed_exchange_has_no_effect_on_the_next_view(operations):
             return start(*sinks)
 
         group._start = start_or_fail
-        return disturbed[group.rank].run(group, "abab", values[group.rank])
+        return disturbed[group.rank].run(group, sites, values[group.rank].clone())
 
     assert all(isinstance(result, RankLost) for result in run_ranks(4, fail))
     assert torch.equal(exchange(disturbed, "aab", values), exchange(undisturbed, "aab", values))
 
 
 @pytest.mark.parametrize("bits", [8, 4])
-def test_infinite_value_reaches_all_ranks_and_does_not_affect_later_sums(bits):
+@pytest.mark.parametrize("sites", ["aabb", "aabc"])
+def test_infinite_value_reaches_all_ranks_and_does_not_affect_later_sums(bits, sites):
     all_reduces = [SiteAllReduce(COUNT, bits) for _ in range(4)]
     values = random_values(4)
     overflowed = values.clone()
     overflowed[1, 5] = math.inf
-    assert decode(exchange(all_reduces, "aabb", overflowed), bits)[0].isnan().all()
-    assert decode(exchange(all_reduces, "aabb", values), bits).isfinite().all()
+    assert exchange(all_reduces, sites, overflowed)[:BLOCK].isnan().all()
+    assert exchange(all_reduces, sites, values).isfinite().all()
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,6 @@ from torch import Tensor
 
 from frogzmq.algorithms.buffers import share_buffers
 from frogzmq.algorithms.diloco.non_finite import became_non_finite
-from frogzmq.algorithms.quantize import decode_into
 from frogzmq.algorithms.site_all_reduce import SiteAllReduce, summing_sites
 from frogzmq.backend.buffers import dtype_name
 from frogzmq.client.group import GroupHandle
@@ -58,7 +57,7 @@ class Quantizer:
         }
         sites = summing_sites(group)
         for flat, all_reduce in zip(buckets.values(), self._all_reduces.values(), strict=True):
-            decode_into(flat, all_reduce.run(group, sites, flat), self._bits)
+            all_reduce.run(group, sites, flat)
 
 
 class _PendingBucket(NamedTuple):
