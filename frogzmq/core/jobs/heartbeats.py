@@ -41,6 +41,31 @@ class _LocalMember:
     partners: set[tuple[str, int]] = field(default_factory=set)
 
 
+class HeartbeatQueue:
+    """The heartbeats that wait for a process to read them: only the newest one of each member."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[str, HeartbeatReceived] = {}
+
+    def put(self, message: HeartbeatReceived) -> None:
+        """Add a heartbeat. It takes the position of the one that it replaces, and keeps that one's setups."""
+        beat = message.beat
+        previous = self._waiting.get(beat.id)
+        if previous is not None:
+            if beat.order < previous.beat.order:
+                return
+            if previous.beat.envelope.setups and not beat.envelope.setups:
+                envelope = replace(beat.envelope, setups=previous.beat.envelope.setups)
+                message = HeartbeatReceived(who=message.who, beat=beat.with_parts(envelope))
+        self._waiting[beat.id] = message
+        if len(self._waiting) > limits.TEAM_MEMBERS:
+            self.pop()
+
+    def pop(self) -> HeartbeatReceived | None:
+        """Remove and return the first heartbeat, or return None if there is none."""
+        return self._waiting.pop(next(iter(self._waiting))) if self._waiting else None
+
+
 class HeartbeatRelay:
     """Relays heartbeats between the local team members and the other machines of their teams.
 

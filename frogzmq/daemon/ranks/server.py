@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from frogzmq.core import effects, events
+from frogzmq.core.jobs.heartbeats import HeartbeatQueue
 from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.ranks.intranode import SharedBuffers
 from frogzmq.daemon.ranks.progress import RunProgress
@@ -53,6 +54,7 @@ from frogzmq.wire.messages.collectives import (
     Ready,
 )
 from frogzmq.wire.messages.groups import Failed, Leave, LocalJoin, LocalJoined, LocalNote, LocalSites
+from frogzmq.wire.messages.heartbeats import HeartbeatReceived
 from frogzmq.wire.messages.jobs import JobJoin, JobJson
 from frogzmq.wire.messages.monitoring import ProgressReport
 from frogzmq.wire.messages.session import (
@@ -142,6 +144,7 @@ class RankConnection:
         self.assembler = Assembler(local.FROM_RANK)
         self.outbox: deque[bytes] = deque()
         self._outbox_bytes = 0
+        self._heartbeats = HeartbeatQueue()  # not yet encoded, because the outbox is not empty
         self._writing = False
         self.is_stalled = False  # it is not reading, and is about to be dropped
         sock.settimeout(0.0)
@@ -197,6 +200,9 @@ class RankConnection:
 
     def send_json(self, message: Json) -> bool:
         """Send a JSON message. Return False if the process is not reading."""
+        if self.outbox and isinstance(message, HeartbeatReceived):
+            self._heartbeats.put(message)
+            return True
         return all([self.send(datagram) for datagram in local.encode_json(message)])
 
     def flush(self) -> None:
@@ -210,7 +216,9 @@ class RankConnection:
                 break
             self._outbox_bytes -= len(self.outbox.popleft())
         self._outbox_bytes = 0
-        if self._writing:
+        while not self.outbox and (heartbeat := self._heartbeats.pop()) is not None:
+            self.send_json(heartbeat)
+        if self._writing and not self.outbox:
             self._writing = False
             self._poller.modify(self.fd, polling.READ)
 

@@ -69,7 +69,7 @@ class Envelope:
     age_s: float = 0.0  #: Seconds since ``started_at``. Members use it to correct that for clock errors.
     waiting: bool = False  #: Whether the member is waiting for other members.
     setups: Annotated[list[EncodedSetup], MaxLen(2)] = field(default_factory=list)
-    """The JSON of ``setup`` or ``run_setup``, if another member has listed it in ``missing_setups``."""
+    """The JSON of ``setup`` or ``run_setup``, if another member is new or lists it in ``missing_setups``."""
 
 
 @dataclass(frozen=True)
@@ -212,6 +212,11 @@ class Heartbeat(WireModel):
     download: Download = Download()
     connections: Connections = Connections()
     crashes: Crashes = Crashes()
+
+    @property
+    def order(self) -> tuple[int, bool]:
+        """Sort key of one member's heartbeats. A final heartbeat repeats the serial of the one before it."""
+        return self.envelope.serial, self.status.phase in GONE_PHASES
 
     def with_parts(self, *parts: HeartbeatPart) -> Heartbeat:
         """Return a copy in which these parts are replaced."""
