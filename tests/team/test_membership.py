@@ -179,11 +179,23 @@ def test_reported_failure_holds_until_the_member_sends_a_new_heartbeat() -> None
     assert b.agreement.view_problem(view) == ""
 
 
+def test_silence_is_tolerated_for_longer_while_this_machines_peer_is_late() -> None:
+    one, _ = team = [member(1), member(2)]
+    view = converge(team, random.Random(1))[0]
+    assert not one.receive(one.me, NOW, [])  # the last heartbeat that the peer has returned
+    for second in range(50):
+        one.tick(NOW + second, [])
+    assert one.agreement.view_problem(view) == ""
+    for second in range(50, 70):
+        one.tick(NOW + second, [])
+    assert one.agreement.view_problem(view) == "m2 (pid 2) was lost"
+
+
 def test_heartbeat_timeout_excludes_the_time_that_the_observer_was_suspended() -> None:
     team = [member(1), member(2)]
     view = converge(team, random.Random(1))[0]
-    for second in range(30, 41):
+    for second in range(30, 40):  # the pause before the first of these ticks counts as one second
         team[0].tick(NOW + second, [])
     assert team[0].agreement.view_problem(view) == ""
-    team[0].tick(NOW + 41, [])
+    team[0].tick(NOW + 40, [])
     assert team[0].agreement.view_problem(view) == "m2 (pid 2) was lost"

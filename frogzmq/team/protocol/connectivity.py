@@ -7,6 +7,7 @@ advertises a higher score, because it cannot be part of that better clique.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
 from frogzmq.team.protocol.events import MemberInfo
@@ -32,17 +33,17 @@ class Connectivity:
         self.broken_links: list[Link] = []
         self._missing_since: dict[Link, float] = {}
 
-    def update(self, members: list[MemberInfo], now: float) -> None:
+    def update(self, members: list[MemberInfo], now: float, delay_s: float) -> None:
+        """Find the broken links. ``delay_s`` is how much later than in a small team heartbeats may be."""
         ids = {member.beat.id for member in members}
         missing = {
             (min(beat.id, other), max(beat.id, other))
             for _, beat in members
             for other in ids.difference(beat.connections.reaches, [beat.id])
         }
-        self._missing_since = {link: self._missing_since.get(link, now) for link in sorted(missing)}
-        self.broken_links = [
-            link for link, at in self._missing_since.items() if now - at >= self._broken_after_s
-        ]
+        self._missing_since = {link: self._missing_since.get(link, now) for link in missing}
+        limit_s = self._broken_after_s + delay_s
+        self.broken_links = sorted(link for link, at in self._missing_since.items() if now - at >= limit_s)
 
     def best_clique(self, me: MemberInfo, others: list[MemberInfo]) -> list[MemberInfo]:
         """Return the best clique of ``me`` and some of ``others``."""
@@ -64,8 +65,8 @@ def _vertex_covers(links: list[Link]) -> Iterator[set[str]]:
     if not links:
         yield set()
         return
-    ends = [end for link in links for end in link]
-    choices = links[0] if len(links) <= MAX_EXACT_LINKS else (max(sorted(set(ends)), key=ends.count),)
+    ends = Counter(end for link in links for end in link)
+    choices = links[0] if len(links) <= MAX_EXACT_LINKS else (max(sorted(ends), key=ends.__getitem__),)
     for excluded in choices:
         for cover in _vertex_covers([link for link in links if excluded not in link]):
             yield cover | {excluded}

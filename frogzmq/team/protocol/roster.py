@@ -6,6 +6,7 @@ import math
 from dataclasses import replace
 
 from frogzmq.team.protocol.events import Effect, Log, MemberInfo, SendHeartbeat
+from frogzmq.team.protocol.pacing import ListeningClock, Pacer
 from frogzmq.team.protocol.setups import Conflict, SetupRegistry
 from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.wire.limits import TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS
@@ -18,7 +19,6 @@ from frogzmq.wire.messages.heartbeats import (
     TeamPhase,
 )
 
-SUSPENDED_AFTER_S = 2.0  # a longer gap between two ticks means that this process itself was suspended
 OUTSIDER_REPORT_DELAY_S = 5.0  # a member that stays outside the team for this long is reported
 AGE_MARGIN_S = 1.0  # a member that is older by more than this certainly started first
 ACTIVE_PHASES = (TeamPhase.READY, TeamPhase.TRAINING)
@@ -49,13 +49,13 @@ class Roster:
         self.timeouts = timeouts
         self.setups = setups
         self.others: dict[str, MemberInfo] = {}
-        self._last_seen: dict[str, float] = {}
+        self.pacer = Pacer(timeouts.heartbeat_interval_s)
+        self.clock = ListeningClock(now)
+        self._last_seen: dict[str, float] = {}  # on ``clock``
         self._outsiders: dict[tuple[str, str], float] = {}  # when to report each (member, reason)
         self._created_at = now
-        self._ticked_at = now
         self._sent: Heartbeat | None = None
         self._serial = 0
-        self._send_at = now
 
     @property
     def beat(self) -> Heartbeat:
@@ -98,23 +98,26 @@ class Roster:
         return next(filter(None, ranges), (1, TEAM_MEMBERS))
 
     def silent_for(self, member: MemberInfo) -> float:
-        return self._ticked_at - self._last_seen[member.beat.id]
+        return self.clock.elapsed_s - self._last_seen[member.beat.id]
 
     # -------------------------------------------------------------------------------------- receiving
     def receive(self, member: MemberInfo, now: float, out: list[Effect]) -> bool:
-        """Record a heartbeat. Return False if it is outdated."""
+        """Record a heartbeat. Return False if it is outdated or this member's own."""
         beat = member.beat
+        if beat.id == self.beat.id:
+            self.clock.on_echo(self._created_at + beat.envelope.age_s)
+            return False
         previous = self.others.get(beat.id)
-        if previous is not None and _order(beat) <= _order(previous.beat):
+        if previous is not None and beat.order <= previous.beat.order:
             return False
         self.others[beat.id] = member
-        self._last_seen[beat.id] = now
+        self._last_seen[beat.id] = self.clock.elapsed_s
         if len(self.others) > TEAM_MEMBERS:
             oldest = min(self._last_seen, key=self._last_seen.__getitem__)
             del self.others[oldest], self._last_seen[oldest]
         self._receive_setups(beat, now)
         if previous is None:
-            self._send_at = now  # answer a new member at once
+            self.pacer.on_new_member()
         else:
             self._log_changes(previous, member, out)
         is_older = beat.envelope.age_s > now - self._created_at + AGE_MARGIN_S
@@ -137,7 +140,7 @@ class Roster:
             self.setups.retain(each.beat.experiment for each in [self.me, *self.others.values()])
         mine = self.beat.experiment
         if {mine.setup, mine.run_setup}.intersection(beat.experiment.missing_setups):
-            self._send_at = now
+            self.pacer.on_setups_requested(now)
 
     def _log_changes(self, previous: MemberInfo, member: MemberInfo, out: list[Effect]) -> None:
         status, step = member.status, self.beat.progress.step
@@ -159,20 +162,22 @@ class Roster:
     # ----------------------------------------------------------------------------------------- timers
     def tick(self, now: float, out: list[Effect]) -> None:
         """Detect silent members, and update the fields of the heartbeat that depend on the others."""
-        if now - self._ticked_at > SUSPENDED_AFTER_S:  # do not blame others for this process's own pause
-            self._last_seen = dict.fromkeys(self._last_seen, now)
-        self._ticked_at = now
+        self.clock.tick(now, self.pacer.interval_s)
         timeout_s = self.timeouts.heartbeat_timeout_s
         for member in self.present():
             if self.silent_for(member) > timeout_s:
                 reason = f"no heartbeat for {timeout_s:g} s; it is suspended or the network is down"
                 self._declare_lost(member, reason, now, out)
         self._report_outsiders(now, out)
-        reaches = [member.beat.id for member in self.teammates(*PRESENT_PHASES)]
-        unknown = {digest for each in self.present() for digest in self.setups.missing(each.beat.experiment)}
+        present = self.present()
+        self.pacer.team_size = 1 + len(present)
+        # A member whose setups are still on their way is reachable.
+        reaches = [member.beat.id for member in present if self.conflict(member) is None]
+        unknown = {digest for each in present for digest in self.setups.missing(each.beat.experiment)}
         missing_setups = sorted(unknown)[:TEAM_DONORS]
         if missing_setups != self.beat.experiment.missing_setups:
-            self._send_at = now
+            if missing_setups:
+                self.pacer.request()
             self.update(replace(self.beat.experiment, missing_setups=missing_setups))
         if reaches != self.beat.connections.reaches:
             self.update(replace(self.beat.connections, reaches=reaches))
@@ -196,24 +201,26 @@ class Roster:
 
     # ---------------------------------------------------------------------------------------- sending
     def send_if_due(self, now: float, out: list[Effect], *, waiting: bool) -> None:
-        if now >= self._send_at:
+        if self.pacer.is_due(now):
             self._send(now, out, waiting)
 
     def send_if_changed(self, now: float, out: list[Effect], *, waiting: bool) -> None:
+        """Send any change now, or with a later tick if the last heartbeat was too recent."""
         if self.beat != self._sent:
-            self._send(now, out, waiting)
+            self.pacer.request()
+            self.send_if_due(now, out, waiting=waiting)
+
+    def send_before_exit(self, now: float, out: list[Effect]) -> None:
+        if self.beat != self._sent:
+            self._send(now, out, waiting=False)
 
     def _send(self, now: float, out: list[Effect], waiting: bool) -> None:
         beat = self._sent = self.beat
         self._serial += 1
-        self._send_at = now + self.timeouts.heartbeat_interval_s
-        requested = {digest for member in self.present() for digest in member.beat.experiment.missing_setups}
-        requested &= {beat.experiment.setup, beat.experiment.run_setup}
-        setups = [self.setups.encoded(digest) for digest in sorted(requested)]
+        setups = []
+        if self.pacer.are_setups_due(now):
+            digests = {beat.experiment.setup, beat.experiment.run_setup} - {""}
+            setups = [self.setups.encoded(digest) for digest in sorted(digests)]
+        self.pacer.on_sent(now)
         envelope = Envelope(self._serial, now - self._created_at, waiting, setups)
         out.append(SendHeartbeat(beat.with_parts(envelope)))
-
-
-def _order(beat: Heartbeat) -> tuple[int, bool]:
-    """Order the heartbeats of one member. A final heartbeat repeats the serial of the one before it."""
-    return beat.envelope.serial, beat.status.phase in GONE_PHASES

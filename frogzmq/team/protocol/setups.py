@@ -1,7 +1,8 @@
 """Decides whether two members belong to the same experiment and the same run, and explains any difference.
 
 A *setup* describes what a script trains. A *run* is identified by its initial state and the setup with which
-it began. Heartbeats carry only digests of setups, and a member asks for those that it does not know.
+it began. Heartbeats carry only digests of setups. A member attaches its setups when it sees a new
+member, and again if one asks for them.
 """
 
 from __future__ import annotations
@@ -168,6 +169,8 @@ def _frozen_differences(ours: Setup, theirs: Setup) -> list[str]:
 
 
 def _close(ours: Sequence[float], theirs: Sequence[float]) -> bool:
+    if ours == theirs:
+        return True
     return len(ours) == len(theirs) and all(
         abs(a - b) <= PROBE_ABSOLUTE_TOLERANCE + PROBE_RELATIVE_TOLERANCE * max(abs(a), abs(b))
         for a, b in zip(ours, theirs, strict=True)
@@ -276,7 +279,7 @@ class SetupRegistry:
         used = {digest for each in experiments for digest in (each.setup, each.run_setup)}
         for digest in self._setups.keys() - used:
             del self._setups[digest], self._encoded[digest]
-        self._differences.clear()
+        self._differences = {key: found for key, found in self._differences.items() if used >= {*key[:2]}}
 
     def conflict(self, ours: Experiment, theirs: Experiment) -> Conflict | None:
         """Compare two members whose setups are known.
