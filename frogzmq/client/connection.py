@@ -121,13 +121,13 @@ class PeerConnection:
             raise copy_error(reply.error)
         return reply.value
 
-    def pump(self) -> None:
-        """Process the datagrams that have already arrived, unless another thread is the leader."""
+    def pump(self, limit: float = math.inf) -> None:
+        """Process up to ``limit`` datagrams that have arrived, unless another thread is the leader."""
         if self.lost is not None or not self._leader_lock.acquire(blocking=False):
             return
         try:
-            while self._receive(local_socket.DONT_WAIT):
-                pass
+            while limit > 0 and self._receive(local_socket.DONT_WAIT):
+                limit -= 1
         finally:
             self._release_leadership()
 

@@ -25,7 +25,7 @@ class MachineDriver:
     Attributes:
         machine: The state machine. Hold ``lock`` to query it.
         timeout_s: The user's timeout.
-        heartbeat_arrived: Set whenever another member's heartbeat has been handled.
+        heartbeat_arrived: Set whenever a batch of other members' heartbeats has been handled.
         failure: Why heartbeats have stopped, if they have.
     """
 
@@ -39,6 +39,7 @@ class MachineDriver:
         self.failure: Exception | None = None
         self._uplink = 0.0
         self._closed = False
+        self._has_news = False
         self._watched: dict[GroupHandle, Callable[[], str]] = {}
         self._script = main_script_digest()
         self._reported_scripts: set[tuple[str, str]] = set()  # (peer, digest)
@@ -89,10 +90,10 @@ class MachineDriver:
     def _on_heartbeat(self, message: HeartbeatReceived) -> None:
         if message.beat.id == self.id:
             self._uplink = message.who.uplink
-            return
-        self._compare_scripts(message)
+        else:
+            self._compare_scripts(message)
+            self._has_news = True
         self.dispatch(events.HeartbeatReceived(MemberInfo(message.who, message.beat)))
-        self.heartbeat_arrived.set()
 
     def _on_stop(self, requester: str) -> None:
         if not self.machine.stop_request:
@@ -115,6 +116,10 @@ class MachineDriver:
         try:
             while not self._closed and not session.has_left:
                 self._tick(on_tick)
+                if self._has_news:
+                    self._has_news = False
+                    self.heartbeat_arrived.set()
+                    self._let_heartbeats_collect()
                 session.receive(self.timeouts.poll_interval_s)
         except Exception as error:  # the training thread raises it
             self.failure = error
@@ -123,6 +128,11 @@ class MachineDriver:
             with self.lock:
                 on_tick()
             session.calls.close()
+
+    def _let_heartbeats_collect(self) -> None:
+        """In a large team, handle heartbeats in batches, because a tick and a decision check every member."""
+        if gap_s := self.machine.roster.pacer.gap_s:
+            time.sleep(min(gap_s / 4, self.timeouts.poll_interval_s))
 
     def _tick(self, on_tick: Callable[[], None]) -> None:
         self.dispatch(events.Tick(self.session.who, self._uplink))

@@ -21,6 +21,7 @@ from frogzmq.team.departure import describe_crash
 from frogzmq.team.launch.machines import Launch
 from frogzmq.team.progress_bars import above_progress_bars
 from frogzmq.team.protocol.requirements import AnnouncedMachines
+from frogzmq.wire.limits import TEAM_MEMBERS
 from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.messages.groups import JoinGroup
 from frogzmq.wire.messages.heartbeats import HeartbeatReceived, LoadingSamples, SendHeartbeat
@@ -134,10 +135,12 @@ class TeamSession:
         self._control.say(message)
 
     def receive(self, timeout_s: float) -> None:
-        """Handle messages until a heartbeat has arrived, or for at most ``timeout_s``."""
+        """Wait up to ``timeout_s`` for a heartbeat, and handle all messages that have arrived."""
         control, steps = self._control, self._steps
         self._wakeup = PendingReply()
         control.connection.wait_for(self._wakeup, time.monotonic() + timeout_s)
+        if self._wakeup.done:
+            control.connection.pump(TEAM_MEMBERS)
         lost = control.connection.lost or steps.connection.lost or self.calls.lost
         if lost and not (self._is_leaving or control.departed or steps.departed):
             self._reconnect(lost)
