@@ -15,6 +15,7 @@ from frogzmq.wire.messages.heartbeats import Heartbeat, TeamPhase
 from frogzmq.wire.team import Position
 from frogzmq.workbench.simulator.network import LinkModel, SimNetwork
 from frogzmq.workbench.simulator.team.member import SimMember
+from frogzmq.workbench.simulator.team.processing import BusyMember, ProcessingCost
 from frogzmq.workbench.simulator.team.records import History, Snapshot, check_samples, require
 from frogzmq.workbench.simulator.team.scenario import TeamScenario
 from frogzmq.workbench.simulator.world import World
@@ -26,15 +27,16 @@ HEALING_S = 3.0
 
 
 class SimTeam:
-    """The members of one job, at most one on each machine.
+    """The members of one job, at most one on each machine. Without a ``cost``, heartbeats take no time.
 
     Attributes:
         members: All processes that were ever started, by ID.
         forks: How often a step was taken from a state that already had a successor.
     """
 
-    def __init__(self, scenario: TeamScenario, seed: str = "0") -> None:
+    def __init__(self, scenario: TeamScenario, seed: str = "0", cost: ProcessingCost | None = None) -> None:
         self.scenario = scenario
+        self._cost = cost
         self.world = World(seed)
         self.network = SimNetwork(self.world, LinkModel(delay_s=0.005, jitter_s=0.03))
         self.members: dict[str, SimMember] = {}
@@ -65,7 +67,10 @@ class SimTeam:
             lineage = name_of("initial", 0 if self.scenario.seeded_alike else number)
             history = self._initial_states.setdefault(lineage, History(None, 0, [], [], lineage))
             start = Snapshot(Position(lineage=lineage, sealed=True), history)
-        member = SimMember(self, host, number, start)
+        if self._cost is None:
+            member = SimMember(self, host, number, start)
+        else:
+            member = BusyMember(self, host, number, start, self._cost)
         self.members[member.id] = member
         return member
 
