@@ -26,6 +26,7 @@ from frogzmq.core.connections.contact import (
     duplicate_text,
     host_of,
     restarted_text,
+    route_type_of,
     superseded_text,
     unauthorized_text,
     unreachable_text,
@@ -594,6 +595,9 @@ class PeerTable:
             owner.pings.clear()
             if owner.challenger is not None:
                 self._take_over(owner, owner.challenger, now)
+            elif route_type_of(endpoint) == "called" and not owner.idle:
+                # The transport cannot reopen the other peer's connection, and that peer may not do so either.
+                self._dialer.dial_replacements(owner, now)
         elif failure.fault == LinkFault.REFUSED:
             self._on_closed_permanently(
                 owner, "nothing is listening there anymore, so the peer has stopped", now

@@ -774,6 +774,20 @@ def test_inbound_connection_takes_over_if_the_outbound_one_stalls_permanently():
     alice.check()
 
 
+def test_peer_is_dialed_at_once_if_its_inbound_connection_was_the_link_and_closes():
+    """Two busy peers can switch to each other's connections at the same moment, which closes both."""
+    alice = attached()
+    inbound = f"from://{BOB_ID}"
+    advance_with_inbound_traffic(alice, 1, 8)
+    alice.handle(LinkUp(inbound), 8.0)
+    alice.handle(LinkReceived(inbound, Welcome(who=BOB)), 8.1)
+    (dial,) = of_type(alice.handle(LinkDown(inbound, "its inbound connection is closed"), 8.2), Dial)
+    alice.handle(LinkUp(dial.endpoint), 8.3)
+    out = alice.handle(LinkReceived(dial.endpoint, Welcome(who=BOB)), 8.4)
+    assert of_type(out, PeerUp) == [PeerUp(BOB_ID, 3)]
+    assert not of_type(out + advance(alice, 8.4, 11.0), PeerDown)
+
+
 def test_attempts_to_replace_a_stalled_link_back_off():
     dials = of_type(advance_with_inbound_traffic(attached(), 1, 600), Dial)
     assert len(dials) < 300
