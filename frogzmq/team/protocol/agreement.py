@@ -98,7 +98,8 @@ class Agreement:
 
     def tick(self, now: float) -> None:
         roster = self._roster
-        self._connectivity.update([roster.me, *roster.teammates(*PRESENT_PHASES)], now)
+        members = [roster.me, *roster.teammates(*PRESENT_PHASES)]
+        self._connectivity.update(members, roster.clock.elapsed_s, roster.pacer.delay_s)
         score = clique_score(self._clique()) if self._connectivity.broken_links else ""
         if score != roster.beat.connections.clique_score:
             roster.update(replace(roster.beat.connections, clique_score=score))
@@ -205,6 +206,8 @@ class Agreement:
         roster = self._roster
         # A process that is about to exit may be the previous experiment of the same script.
         others = [each for each in roster.present() if roster.is_identified(each) and not each.status.done]
+        if not any(map(roster.conflict, others)):  # the usual case, which needs no comparison of all pairs
+            return
         admitted: list[MemberInfo] = []
         for member in sorted([roster.me, *others], key=seniority):
             own = member.beat.experiment
@@ -239,7 +242,7 @@ class Agreement:
             each for each in active if each.beat.connections.clique_score > score and not each.status.done
         ]
         self._outscored_at = min(self._outscored_at, now) if better else math.inf
-        if now - self._outscored_at < self._timeouts.outscored_s:
+        if now - self._outscored_at < self._timeouts.outscored_s + self._roster.pacer.delay_s:
             return ""
         return (
             f"Cannot reach all members that train with {better[0]}, so they continue without this one. "

@@ -12,9 +12,12 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol, TypeAlias
 
 from frogzmq.team.schedule import Spans
+from frogzmq.text import list_some
 from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.messages.heartbeats import Heartbeat, Progress, Status, StopRequest
 from frogzmq.wire.team import Position
+
+LISTED_MEMBERS = 3
 
 
 class MemberInfo(NamedTuple):
@@ -36,7 +39,10 @@ class MemberInfo(NamedTuple):
 
 
 def names_of(members: list[MemberInfo]) -> str:
-    return ", ".join(map(str, members))
+    """List the members, or give their number and the first few if there are many."""
+    if len(members) <= LISTED_MEMBERS:
+        return list_some(members)
+    return f"{len(members)} members ({list_some(members, LISTED_MEMBERS)})"
 
 
 @dataclass(frozen=True)

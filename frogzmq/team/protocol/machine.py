@@ -217,7 +217,7 @@ class MemberMachine:
         self._choice = event.choice
 
     def _on_exiting(self, event: events.Exiting, now: float, out: list[Effect]) -> None:
-        self.roster.send_if_changed(now, out, waiting=False)
+        self.roster.send_before_exit(now, out)
 
     def _on_diverged(self, event: events.StateDiverged, now: float, out: list[Effect]) -> None:
         out.append(events.RecordResult(None))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from frogzmq.compat import Self
@@ -28,7 +29,7 @@ class TeamScenario:
         follow: The option of ``Team``.
     """
 
-    hosts: str = "ABC"
+    hosts: Sequence[str] = "ABC"
     samples: int = 60
     batch_size: int = 16
     epochs: int = 12
