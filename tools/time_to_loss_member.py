@@ -1,6 +1,5 @@
 """The training loops that time_to_loss.py runs on each emulated machine. Each prints its result as JSON."""
 
-import inspect
 import json
 import os
 import sys
@@ -38,9 +37,8 @@ def make_team(model: nn.Module, optimizer: torch.optim.Optimizer, args: SimpleNa
         exchange = None
     else:
         exchange = QuantizedState(bits=int(args.method.removesuffix("-bit")))
-    options = {"follow": False} if "follow" in inspect.signature(frogzmq.Team).parameters else {}
     return frogzmq.Team(
-        model, optimizer, job="time-to-loss", nnodes=MEMBERS, exchange=exchange, frozen="verify", **options
+        model, optimizer, job="time-to-loss", nnodes=MEMBERS, exchange=exchange, frozen="verify", follow=False
     )
 
 
