@@ -10,6 +10,7 @@ from frogzmq.team.gradients.speedup import Speedup, slow_member
 from frogzmq.team.gradients.timing import reported_paces
 from frogzmq.team.gradients.view import ViewSteps
 from frogzmq.team.loop import format_indices
+from frogzmq.team.protocol.events import LISTED_MEMBERS
 from frogzmq.team.schedule import Spans
 from frogzmq.text import list_some
 from frogzmq.wire.team import StepReport
@@ -24,7 +25,7 @@ SKIP_INTERVAL_S = 10.0
 # The speedup is logged for each membership, and at most this often if it has changed by this fraction.
 SPEEDUP_INTERVAL_S = 300.0
 SPEEDUP_MIN_CHANGE = 0.2
-LISTED_MEMBERS = 3
+LISTED_SHARES = 8
 
 
 def _slowdown_advice(speedup: Speedup, names: list[str]) -> str:
@@ -135,7 +136,7 @@ class StepLogger:
             self._logged_shares = shares
             # The first steps of a new member are slow, so its share changes again soon.
             self._shares_due_at = now + SHARES_INTERVAL_S / (10 if members_changed else 1)
-            listed = ", ".join(f"{share} on {name}" for name, share in shares.items())
+            listed = list_some([f"{share} on {name}" for name, share in shares.items()], LISTED_SHARES)
             self._log(f"Local batch sizes from step {step}: {listed}.")
 
     def log_skipped(

@@ -19,6 +19,7 @@ from frogzmq.team.protocol.agreement import Agreement, CatchUp, Decision, KeepWa
 from frogzmq.team.protocol.catchup import Backlog
 from frogzmq.team.protocol.crashes import add_bad_sample, merge_crash_reports
 from frogzmq.team.protocol.events import (
+    LISTED_MEMBERS,
     Choice,
     Effect,
     Event,
@@ -274,12 +275,15 @@ class MemberMachine:
         self.follower.on_view(self.view, out)
         if self.roster.status.since < 0:
             self.roster.update(replace(self.roster.status, since=step, followed_at=-1))
-        for member in self.view.members:
-            is_new = member.status.since < 0 or (
-                self._previous_members and member.beat.id not in self._previous_members
-            )
-            if is_new and (step or self._rules.requirement.is_elastic):
-                out.append(Log(f"{member} joined at step {step}."))
+        previous = self._previous_members
+        joined = [
+            member
+            for member in self.view.members
+            if member.status.since < 0 or (previous and member.beat.id not in previous)
+        ]
+        if step or self._rules.requirement.is_elastic:
+            subjects = [names_of(joined)] if len(joined) > LISTED_MEMBERS else map(str, joined)
+            out.extend(Log(f"{subject} joined at step {step}.") for subject in subjects)
         self._previous_members = {member.beat.id for member in self.view.members}
         # All members take the run's identity from rank 0. Before the first step, that is its own setup.
         first = self.view.members[0].beat.experiment
