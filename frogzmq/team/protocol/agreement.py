@@ -44,8 +44,6 @@ class CatchUp:
 
 @dataclass(frozen=True)
 class KeepWaiting:
-    """``reason`` is empty if the wait is normal however long it takes."""
-
     reason: str
 
 
@@ -139,11 +137,11 @@ class Agreement:
         return any(_progress(member) > mine for member in self._roster.teammates(*ACTIVE_PHASES))
 
     # ----------------------------------------------------------------------------------- between views
-    def follow(self, donors: list[MemberInfo]) -> CatchUp | KeepWaiting:
-        """Decide what a follower does next."""
+    def follow(self, donors: list[MemberInfo]) -> CatchUp | None:
+        """Return what a follower fetches next, or None if it is up to date."""
         mine = _progress(self._roster.me)
         ahead = [member for member in donors if _progress(member) > mine]
-        return self._catch_up(ahead) or KeepWaiting("")
+        return self._catch_up(ahead)
 
     def decide(self, now: float, *, needs_quorum: bool, can_donate: bool) -> Decision:
         """Decide what to do next.
@@ -329,9 +327,8 @@ class Agreement:
         # A member that still waits for another one may yet get a more advanced state from it.
         proposal = name_of(mine.lineage, "end")
         roster.update(replace(roster.status, view=proposal))
-        if awaited := [
-            each for each in finishing if each.beat.id != roster.beat.id and each.status.view != proposal
-        ]:
+        others = [member for member in finishing if member.beat.id != roster.beat.id]
+        if awaited := [member for member in others if member.status.view != proposal]:
             return KeepWaiting(f"Waiting for {names_of(awaited)} to finish together with all other members.")
         return Finish(self._elect_leader(finishing), late)
 

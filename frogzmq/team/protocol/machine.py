@@ -433,8 +433,8 @@ class MemberMachine:
         if roster.status.phase == TeamPhase.STALLED:
             roster.update(replace(roster.status, phase=TeamPhase.JOINING, attempt=roster.status.attempt + 1))
         decision = self._decide(now, out)
-        if decision == KeepWaiting(""):
-            self._extend_deadline(now)  # the working members enforce theirs
+        if decision is None:  # a follower waits for the next result, which has the working members' deadlines
+            self._extend_deadline(now)
             return events.Wait()
         self._check_deadline(decision.reason if isinstance(decision, KeepWaiting) else "", now)
         if isinstance(decision, KeepWaiting):
@@ -449,15 +449,14 @@ class MemberMachine:
         self.backlog.skipped_replays = 0
         if isinstance(decision, events.Finish):
             if decision.left_behind:
-                out.append(
-                    Log(f"Finishing without {names_of(decision.left_behind)}, which is too far behind.")
-                )
+                names = names_of(decision.left_behind)
+                out.append(Log(f"Finishing without {names}, because catching up is taking too long."))
             return decision
         self.view = decision
         self._view_has_quorum = self._goal != Goal.EVALUATION_RESULT
         return events.FormGroup(decision)
 
-    def _decide(self, now: float, out: list[Effect]) -> Decision:
+    def _decide(self, now: float, out: list[Effect]) -> Decision | None:
         roster = self.roster
         if self.follower.is_following:
             self.follower.review(self._agreement.working_members(), now, out)
