@@ -105,7 +105,7 @@ class Follower:
         """Return why the team needs this member, or an empty string."""
         roster = self._roster
         mine = roster.beat.progress
-        if not working:
+        if all(member.status.since < 0 for member in working):  # new members wait to start with this one
             return "This follower has lost all working members."
         # The heartbeats of members that train lag by some steps.
         if all(each.progress.step < mine.step and each.status.view != mine.last_view for each in working):

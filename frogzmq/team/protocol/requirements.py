@@ -77,8 +77,8 @@ class MachineRange:
         machines = len({member.who.peer for member in members})
         if machines < max(MIN_WORKING_MACHINES, roster.machine_range()[0]):
             return False
-        mine = roster.beat.progress
-        return not self.majority or 2 * len(members) > mine.size + mine.followers
+        voters = max(member.progress.size + member.progress.followers for member in [roster.me, *members])
+        return not self.majority or 2 * len(members) > voters
 
     def check_not_left_behind(self, roster: Roster) -> None:
         step = roster.beat.progress.step

@@ -189,6 +189,16 @@ def test_a_follower_that_saves_nothing_follows_less_and_less_often(monkeypatch: 
     assert all(later > 1.4 * earlier for earlier, later in pairwise(gaps))
 
 
+def test_a_follower_starts_again_together_with_members_that_were_restarted() -> None:
+    team = start_with_followers(checkpoint_steps=1)
+    team.world.advance(5)
+    for host in "AB":
+        team.kill(team.on_host(host), with_machine=True)
+        team.start(host)
+    team.world.advance(20)
+    assert view_of(team, "A") == "ABC"
+
+
 def test_only_one_follower_of_a_site_fetches_over_its_link() -> None:
     team = start_with_followers(hosts="ABCD", links_s=(0.1, 0.1, 4.0, 4.0), sites=(0, 0, 1, 1))
     team.world.advance(20)
