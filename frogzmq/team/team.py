@@ -468,7 +468,8 @@ class Team:
         """End the run on all members after the current step, and write a final checkpoint.
 
         Any member can call this. Let the loop end by itself afterward, without `break`. When the script is
-        started again, the run stays finished unless `epochs` or `steps` was raised.
+        started again, the run stays finished unless `epochs` or `steps` was raised. A call is ignored in a
+        step that this member discards because the team took it without this member.
 
         Raises:
             ConfigError: If the loop has not started.

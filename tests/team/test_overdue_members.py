@@ -30,6 +30,8 @@ def train(is_slow=False, micro_batch_size=2, **options):
         trainer.update()
         if team.global_indices:
             assert sorted(team.global_indices) == EXPECTED[team.step]
+        else:
+            team.stop()  # as if this member's own loss had ended the run early
     return trainer.result()
 
 
@@ -49,6 +51,16 @@ def test_the_others_compute_its_samples_in_the_same_step(scripted):
     assert len(slow.notes) == 1  # of its two micro-batches
     scripted.finish()
     check_result(a, b, slow)
+
+
+def test_a_step_that_an_overdue_member_discards_cannot_stop_the_run(scripted):
+    a, slow = scripted.start(train, partial(train, is_slow=True))
+    scripted.run_until(lambda: slow.is_held and len(a.notes) == 3)
+    scripted.advance_until(lambda: a.step == STEPS - 1, a, limit=STEPS - 1)
+    slow.release()
+    scripted.run_until(lambda: "Ignoring team.stop() in step 0" in slow.log, slow)
+    scripted.finish()
+    check_result(a, slow)
 
 
 def test_an_idle_member_takes_over_a_step_of_one_batch(scripted):

@@ -61,6 +61,7 @@ class GradientLoop(TrainingLoop):
         self._exchange: GradientExchange | None = None
         self._held: Spans = []  # the samples that this member is responsible for in the current step
         self._has_placeholder = False
+        self._is_discarded = False  # the current iteration, because the state will be replaced
         self._has_taken_over = False  # samples of an overdue member, in the current step
         self._step_without_idle: int | None = None
         self._diverged = False
@@ -132,6 +133,15 @@ class GradientLoop(TrainingLoop):
             )
         super()._leave(clean, reason)
 
+    def stop(self) -> None:
+        if self._is_discarded and not self.member.stop_request:
+            self.member.log(
+                f"Ignoring team.stop() in step {self.step}, which the team took without this member. Its "
+                "loss and evaluations were not the team's."
+            )
+            return
+        super().stop()
+
     def _iterate(self) -> Iterator[Any]:
         member = self.member
         member.on_publish = self._deliver_signal
@@ -157,7 +167,7 @@ class GradientLoop(TrainingLoop):
         self.loaded = []
         self.counted = {}
         self.skipped = []
-        self._has_taken_over = False
+        self._has_taken_over = self._is_discarded = False
         self.plan.state.extend_schedules()
         self._replica.save_buffers()
         step = self.member.next_step()
@@ -220,7 +230,7 @@ class GradientLoop(TrainingLoop):
         return self._start_batch(batch, self._selector.forecast_replays(self.member.results_to_replay), 1.0)
 
     def _after_micro_batch(self, computed: int) -> None:
-        """End an overdue member's step early. What it has computed is enough to measure its speed."""
+        """End an overdue member's step early. What it has computed counts as a measurement."""
         if self._awaits_backward and self.member.is_overdue:
             self._held = self.loaded = self.feed.drop_parts(computed)
 
@@ -287,6 +297,7 @@ class GradientLoop(TrainingLoop):
             return
         if result is None:  # the state will be replaced, so this iteration has no effect
             self.loss = self._accumulator.mean_loss()
+            self._is_discarded = True
         elif not result["updates"]:  # the team skipped this step, but this loop will run the optimizer
             self._diverged = True
         if result is not None:
