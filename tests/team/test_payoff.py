@@ -93,8 +93,9 @@ def test_no_member_follows_without_a_clear_saving(uplinks, work_s, network_s, op
 def test_the_reason_estimates_the_gain_from_larger_steps_and_from_quantization():
     sites = (0, 0, 0, 1, 1, 1)
     assert choose([20] * 6, 24, 8, sites).reason == (
-        "The link adds 8.0 s to a step, and the work saves only 4.0 s. With over 2 times the samples per "
-        "step, working would gain up to 100%. The lossy exchange=QuantizedState(bits=8) would gain about 33%."
+        "The link adds 8.0 s to a step, and the work saves only 4.0 s. Working would pay with over 2 times "
+        "the samples per step, and gain at most 100%. The lossy exchange=QuantizedState(bits=8) would gain "
+        "about 33%."
     )
     assert "bits=4" not in choose([20] * 6, 24, 8, sites, bits=8).reason
     assert "bits=4" in choose([20] * 6, 24, 16, sites).reason

@@ -58,7 +58,7 @@ class Follower:
             Log(
                 f"From step {step}, the team continues with {names_of(followers)} as {role}, for which no "
                 f"step waits. That should shorten a step from {choice.step_s:.1f} s to {shorter_s:.1f} s. "
-                f"{choice.reason} To prevent this, pass follow=False."
+                f"{choice.reason} To prevent this, pass follow=False with the team's options."
             )
         )
         for link in choice.followers:

@@ -20,6 +20,7 @@ WARM_UP_STEPS = 2  # the reports of a view's first steps include the time that i
 MEASURED_STEPS = 3  # each duration is the shortest of this many steps, so a short disturbance has no effect
 LEADER_BONUS = 0.9  # of two similar choices, the one that keeps the leader wins
 QUANTIZED_BITS = (8, 4)
+MIN_ADVISED_GAIN = 0.1  # for which the reason names quantization
 
 Suffices = Callable[[list[MemberInfo]], bool]
 
@@ -103,8 +104,29 @@ class Payoff:
             [[self._members[rank] for rank in link] for link in by_link],
             self.step_s,
             self.step_s - without.step_s,
-            _explain(model.estimate(ranks), without, self._bits),
+            self._explain(model.estimate(ranks), without),
         )
+
+    def _explain(self, together: _Estimate, without: _Estimate) -> str:
+        """Return why the members follow, and what would make them useful."""
+        saved_s = without.compute_s - together.compute_s
+        added_s = self.step_s - without.step_s + saved_s
+        if together.network_s - without.network_s >= together.other_s - without.other_s:
+            text = f"The link adds {added_s:.1f} s to a step"
+        else:
+            text = f"Slow computing adds {added_s:.1f} s to a step"
+        if not saved_s:
+            return f"{text}, and the others can compute it just as fast alone."
+        limit = without.compute_s / together.compute_s - 1
+        text += (
+            f", and the work saves only {saved_s:.1f} s. Working would pay with over "
+            f"{math.ceil(added_s / saved_s)} times the samples per step, and gain at most {limit:.0%}."
+        )
+        for bits in QUANTIZED_BITS:
+            gain = without.step_s / (self.step_s - together.network_s * (1 - bits / self._bits)) - 1
+            if bits < self._bits and gain >= MIN_ADVISED_GAIN:
+                return f"{text} The lossy exchange=QuantizedState(bits={bits}) would gain about {gain:.0%}."
+        return text
 
 
 class _StepModel:
@@ -177,24 +199,3 @@ def _groups(ranks: Sequence[int], key_of: Sequence[int]) -> list[list[int]]:
     for rank in ranks:
         groups.setdefault(key_of[rank], []).append(rank)
     return list(groups.values())
-
-
-def _explain(together: _Estimate, without: _Estimate, bits: int) -> str:
-    """Return why the members follow, and what would make them useful."""
-    network_s = together.network_s - without.network_s
-    delay_s = together.other_s - without.other_s
-    saved_s = without.compute_s - together.compute_s
-    if network_s >= delay_s:
-        text = f"The link adds {network_s:.1f} s to a step, and the work saves only {saved_s:.1f} s."
-    else:
-        text = f"Slow computing adds {delay_s:.1f} s to a step, and the work saves only {saved_s:.1f} s."
-    if not saved_s:
-        return f"{text} Only a step with more batches to divide could use another member."
-    factor = math.ceil((network_s + delay_s) / saved_s)
-    limit = without.compute_s / together.compute_s
-    text += f" With over {factor} times the samples per step, working would gain up to {limit - 1:.0%}."
-    for fewer_bits in QUANTIZED_BITS:
-        gain = without.step_s / (together.step_s - together.network_s * (1 - fewer_bits / bits)) - 1
-        if fewer_bits < bits and gain >= 0.1:
-            return f"{text} The lossy exchange=QuantizedState(bits={fewer_bits}) would gain about {gain:.0%}."
-    return text
