@@ -62,6 +62,7 @@ def start_with_follower(scripted, script=train, follower=None):
     a, b, c = scripted.start(script, script, follower or script)
     c.set_limit(CHOSEN_AT + 1)
     scripted.run_to(CHOSEN_AT + 2, a, b)
+    scripted.run_until(lambda: len(steps_of(c)) == CHOSEN_AT + 2, c)
     assert f"From step {CHOSEN_AT}, the team continues with {c} as a follower" in a.log
     return a, b, c
 
@@ -87,7 +88,7 @@ def test_the_log_has_the_reason_and_what_would_help(scripted):
     a, *_ = scripted.run(train, train, train, speeds=[2] * 3)
     (line,) = (line for line in a.log.splitlines() if "follower" in line)
     assert "shorten a step from 8.0 s to 3.1 s. The link adds 5.9 s to a step" in line
-    assert "the work saves only 1.0 s. With over 6 times the samples per step" in line
+    assert "the work saves only 1.0 s. Working would pay with over 6 times the samples" in line
     assert "pass follow=False" in line
 
 
@@ -120,7 +121,6 @@ def test_a_follower_gets_the_values_of_shared_evaluations(scripted):
 
 
 def test_a_follower_that_falls_behind_fetches_a_newer_state(scripted, monkeypatch):
-    monkeypatch.setattr(donor, "MAX_FOLLOWER_BYTES", 0)
     monkeypatch.setattr(donor, "MAX_KEPT_BYTES", 0)  # at which the team would wait for a joining member
     a, b, c = start_with_follower(scripted, follower=partial(train, holds_at=CHOSEN_AT + 1))
     scripted.run_until(lambda: c.is_held, c)
@@ -128,7 +128,8 @@ def test_a_follower_that_falls_behind_fetches_a_newer_state(scripted, monkeypatc
     kept = [len(member.teams[0]._loop.member._donor._log) for member in (a, b)]
     assert max(kept) == donor.MAX_FOLLOWER_STEPS
     c.release()
-    scripted.run_until(lambda: "has the state of step 25" in c.log, c)
+    scripted.run_until(lambda: c.teams[0]._loop.position.step == 25, c)
+    assert len(steps_of(c)) == CHOSEN_AT + 2
     scripted.finish()
     check_equals_single_process(check_finished(a, b, c), global_batches(a))
     assert set(sizes(a)[CHOSEN_AT:]) == {2}

@@ -222,7 +222,8 @@ class Agreement:
         """Keep a joining member from interrupting a team whose members it cannot all reach."""
         me = self._roster.me
         best = max(active, key=lambda member: member.progress.step, default=None)
-        if best is None or me.status.since >= 0 or me.beat.download.id:
+        has_been_member = me.status.since >= 0 or me.status.followed_at >= 0
+        if best is None or has_been_member or me.beat.download.id:
             return ""
         if not best.status.view or best.status.view != best.progress.last_view:
             return ""

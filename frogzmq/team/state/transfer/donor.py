@@ -43,9 +43,7 @@ LARGE_RESULT_BYTES = 16 << 20  # see ``Donor``
 # If the results kept for a joining member exceed both limits, the team waits for that member.
 MAX_KEPT_STEPS = 8
 MAX_KEPT_BYTES = 128 << 20
-# If those kept for a follower would exceed both of these, it fetches a newer state instead.
-MAX_FOLLOWER_STEPS = 4
-MAX_FOLLOWER_BYTES = 16 << 20
+MAX_FOLLOWER_STEPS = 4  # a follower that is further behind fetches the state, which is then smaller
 RESULT_OVERHEAD_BYTES = 64 << 10  # the memory that a result takes besides its tensors
 MAX_OFFERED_RESULTS = 64
 SNAPSHOT_WAIT_S = 2.0  # how long a donor waits to reach the step whose state was requested
@@ -206,8 +204,7 @@ class Donor:
     def _trim_log(self) -> None:
         is_large = self._saves_memory and any(entry.nbytes > LARGE_RESULT_BYTES for entry in self._log)
         kept_steps = 1 if is_large else MIN_KEPT_STEPS
-        largest = max((entry.nbytes for entry in self._log), default=1)
-        follower_limit = self._position.step - max(MAX_FOLLOWER_STEPS, MAX_FOLLOWER_BYTES // largest)
+        follower_limit = self._position.step - MAX_FOLLOWER_STEPS
         oldest_step = self._position.step - kept_steps
         for transfer_id, step in self._needed_after.items():
             needed_after = max(step, follower_limit) if transfer_id in self._of_followers else step

@@ -114,6 +114,8 @@ class StateFetcher:
         self._salvaged = assembly.found if assembly.missing else {}
         if assembly.missing:
             return None
+        if self._driver.machine.follower.is_following:  # it may do this every few steps
+            return assembly.contents()[0]
         unit, unit_bytes = ("MB", 1e6) if total_bytes >= 1e5 else ("kB", 1e3)
         self._session.log(
             f"This member has the state of step {best.position.step}. It downloaded "

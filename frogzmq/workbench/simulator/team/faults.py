@@ -96,6 +96,8 @@ def run_with_faults(seed: str, *, unequal: bool = False) -> SimTeam:
         allowed = (type(None), events.Finish, RankLost, *[DeadlineExceeded] * may_wait)
         require(isinstance(member.outcome, allowed), f"{member.host} failed: {member.outcome!r}")
         if isinstance(member.outcome, DeadlineExceeded):
-            text = str(member.outcome)
+            # The deadline can pass just as the missing machine arrives, so the last notice counts too.
+            notices = [line for line in member.log if "Waiting for" in line]
+            text = " ".join([*notices[-1:], str(member.outcome)])
             require("more machines" in text or "more than half" in text, f"{member.host} failed: {text}")
     return team
