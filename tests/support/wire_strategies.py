@@ -118,7 +118,8 @@ def _scalar(kind: Any, metadata: list[Any]) -> st.SearchStrategy[Any]:
             strings = st.from_regex(pattern.replace("$", r"\Z"), fullmatch=True)
             return strings.filter(lambda text: max_length is None or len(text) <= max_length)
         assert max_length, "every string on the wire must have a maximum length"
-        return st.text(TEXT, max_size=min(max_length, 40))
+        min_length = next((item.min_length for item in metadata if isinstance(item, at.MinLen)), 0)
+        return st.text(TEXT, min_size=min_length, max_size=min(max_length, 40))
     raise AssertionError(f"no strategy for {kind}")
 
 
