@@ -324,7 +324,7 @@ def longest_job_fields(cls: type[Control], text: str, identity: object) -> dict[
         status=heartbeats.Status(
             text=name, view=GID, attempt=u63, since=u63, held=[(u63, u63)] * limits.TEAM_SPANS
         ),
-        progress=heartbeats.Progress(u63, u63, GID, GID, limits.GROUP_RANKS, u63),
+        progress=heartbeats.Progress(u63, u63, GID, GID, limits.GROUP_RANKS, limits.GROUP_RANKS, u63),
         performance=heartbeats.Performance(u32, seconds, seconds),
         download=heartbeats.Download(GID, [IDENTITY.peer] * limits.TEAM_DONORS),
         connections=heartbeats.Connections(lost=[(IDENTITY.peer, u63)] * limits.TEAM_LOSSES),

@@ -65,9 +65,8 @@ def train(config: TrainingConfig, host: int, runtime_dir: Path, report: ReportEv
     # This extra parameter has one element per sample. Its gradient is 1/n for each of the n samples in the
     # global batch, so the averaged gradient itself shows which samples contributed.
     tally = model.tally = nn.Parameter(torch.zeros(samples))
-    checkpoint = (
-        Checkpoint(runtime_dir / "checkpoint", steps=config.checkpoint) if config.checkpoint else None
-    )
+    directory = runtime_dir / "checkpoint"
+    checkpoint = Checkpoint(directory, steps=config.checkpoint) if config.checkpoint else None
     team = Team(
         model,
         optimizer,
