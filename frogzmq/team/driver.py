@@ -39,7 +39,7 @@ class MachineDriver:
         self.failure: Exception | None = None
         self._uplink = 0.0
         self._closed = False
-        self._has_news = False
+        self._has_new_heartbeats = False
         self._watched: dict[GroupHandle, Callable[[], str]] = {}
         self._script = main_script_digest()
         self._reported_scripts: set[tuple[str, str]] = set()  # (peer, digest)
@@ -92,7 +92,7 @@ class MachineDriver:
             self._uplink = message.who.uplink
         else:
             self._compare_scripts(message)
-            self._has_news = True
+            self._has_new_heartbeats = True
         self.dispatch(events.HeartbeatReceived(MemberInfo(message.who, message.beat)))
 
     def _on_stop(self, requester: str) -> None:
@@ -116,8 +116,8 @@ class MachineDriver:
         try:
             while not self._closed and not session.has_left:
                 self._tick(on_tick)
-                if self._has_news:
-                    self._has_news = False
+                if self._has_new_heartbeats:
+                    self._has_new_heartbeats = False
                     self.heartbeat_arrived.set()
                     self._let_heartbeats_collect()
                 session.receive(self.timeouts.poll_interval_s)

@@ -123,7 +123,7 @@ class Team:
             from `load_model`, and `"share"` for any other.
         follow: Whether this member may become a *follower* if its link or its slowness costs the team more
             time than its work saves. No step waits for a follower. It replays the results, and works again
-            when the team needs it. This does not change the training result, and does not apply to DiLoCo.
+            when the team needs it. This does not change the global batches, and does not apply to DiLoCo.
         **named: Like `more`, with the keyword as the checkpoint key.
 
     Attributes:

@@ -156,7 +156,7 @@ def test_infinite_value_reaches_all_ranks_and_does_not_affect_later_sums(bits, s
     ("sites", "machines", "expected"),
     [((0, 0, 0, 1), "xxyz", [0, 0, 0, 1]), ((), "xxyz", list("xxyz")), ((), "xxxx", [0, 1, 2, 3])],
 )
-def test_machines_stand_in_for_missing_sites(sites, machines, expected):
+def test_without_sites_the_ranks_of_a_machine_sum_first(sites, machines, expected):
     group = MemoryRank(MemoryGroup(4), 0, lambda: False)
     group.sites = sites
     group.machines = tuple(machines)

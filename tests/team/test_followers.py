@@ -30,20 +30,20 @@ CHOSEN_AT = 5
 
 @pytest.fixture(autouse=True)
 def slow_link(monkeypatch):
-    """Give the durations of the steps: the exchange takes 6 s while machine c takes part."""
+    """Set the durations of the steps: the exchange takes 6 s while machine c takes part."""
     choose_followers = ViewSteps.choose_followers
 
-    def with_given_times(steps, reports):
+    def with_scripted_times(steps, reports):
         machines = [member.who.name for member in steps.view.members]
         waited_s = 6.0 if "c" in machines else 0.1
         times = {"waited_s": waited_s, "step_s": waited_s + BATCH / sum(each.speed for each in reports)}
-        given = [
+        scripted = [
             report.model_copy(update=times | {"uplink": 1e7 if machine == "c" else 1e9})
             for machine, report in zip(machines, reports, strict=True)
         ]
-        return choose_followers(steps, given)
+        return choose_followers(steps, scripted)
 
-    monkeypatch.setattr(ViewSteps, "choose_followers", with_given_times)
+    monkeypatch.setattr(ViewSteps, "choose_followers", with_scripted_times)
 
 
 def train(holds_at=None, evaluates=False, **options):

@@ -21,7 +21,7 @@ def test_ranks_know_the_sites_with_which_their_group_has_formed():
     assert cluster.sites == {rank: {0: (0, 1, 0, 0, 1)} for rank in range(5)}
 
 
-def test_ranks_of_a_group_without_sites_are_told_nothing():
+def test_ranks_of_a_group_without_sites_receive_no_message():
     cluster = make_sites("aaa")
     guess(cluster, "aaa")
     cluster.join()
