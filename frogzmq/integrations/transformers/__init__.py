@@ -22,7 +22,7 @@ from frogzmq.integrations.versions import require_version
 
 __all__ = ["load_model", "merge_adapter", "prepare_trainer"]
 
-require_version("transformers", (5, 10), "transformers")
+require_version("transformers", (5, 6), "transformers")
 hide_launcher()
 limit_arguments_to_one_gpu()
 
