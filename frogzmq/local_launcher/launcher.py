@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import FrameType
 
@@ -40,6 +40,7 @@ from frogzmq.local_launcher.processes import (
     handle_signals,
 )
 from frogzmq.local_launcher.queries import peer_snapshot
+from frogzmq.local_launcher.scripts import resolve_command
 from frogzmq.local_launcher.stragglers import Straggler, describe_stragglers, local_wait_shares
 from frogzmq.platform import signals, terminal
 from frogzmq.platform.network import free_port
@@ -88,6 +89,7 @@ class LaunchSpec:
 
 def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
     """Run this machine's part of the job, and return the exit code."""
+    spec = replace(spec, command=resolve_command(spec.command))
     if spec.max_nodes is None:
         return Launcher(spec, runtime).run()
     env = _rank_environment(spec, runtime) | {"FROGZMQ_NNODES": f"{spec.nnodes}:{spec.max_nodes}"}
