@@ -121,6 +121,11 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "integration then resumes from its checkpoint.",
         "off",
     ),
+    "FROGZMQ_HOOKS": (
+        "The hooks that the processes of an unedited program install. Launchers set this from `--team` and "
+        "`--as-backend`.",
+        "none",
+    ),
     "FROGZMQ_MAX_MEMORY": (
         "The memory that `load_model` may use for weights on this machine: one size for the training device, "
         "such as `8GiB`, or sizes by GPU index and `cpu`, such as `0=8GiB,cpu=24GiB`. If the script also "
@@ -144,6 +149,7 @@ QUEUED_JOB_VARIABLE = "FROGZMQ_QUEUED_JOB"
 SWEEP_LINE_VARIABLE = "FROGZMQ_SWEEP_LINE"
 JOB_OUTPUT_VARIABLE = "FROGZMQ_JOB_OUTPUT"
 RESTARTED_VARIABLE = "FROGZMQ_RESTARTED"
+HOOKS_VARIABLE = "FROGZMQ_HOOKS"  # `programs.hooks` repeats it, because importing this module is slow
 MAX_MEMORY_VARIABLE = "FROGZMQ_MAX_MEMORY"
 
 LogLevel = Literal["debug", "info", "warning", "error"]

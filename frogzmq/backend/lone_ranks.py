@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 logger = logging.getLogger("frogzmq")
 
@@ -19,13 +19,15 @@ HIDDEN_ADVICE = (
 )
 _NO_GROUP_ADVICE = (
     'Call init_process_group("frogzmq"), or use a Team. On CPUs, Accelerate uses a process group only '
-    "with ACCELERATE_USE_CPU=1, and the Trainer only with use_cpu=True."
+    "with ACCELERATE_USE_CPU=1, and the Trainer only with use_cpu=True. For an unedited program, add --team "
+    "or --as-backend to `frogzmq run`."
 )
 
 hidden_variables: dict[str, str] = {}
 """The launcher's variables that an integration has removed from the environment."""
 _is_watching = False
 _is_settled = False
+_strict_check: Callable[[], None] | None = None
 
 
 def launcher_environment() -> dict[str, str]:
@@ -43,9 +45,13 @@ def hide_variables(names: Iterable[str]) -> None:
         watch()
 
 
-def watch() -> None:
-    """Check before the first optimizer step that this process trains together with others."""
-    global _is_watching
+def watch(strict_check: Callable[[], None] | None = None) -> None:
+    """Check before the first optimizer step that this process trains together with others.
+
+    Unless the process has a team by then, ``strict_check`` is called instead of logging a warning.
+    """
+    global _is_watching, _strict_check
+    _strict_check = strict_check or _strict_check
     if not _is_watching:
         from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -58,7 +64,7 @@ def on_team_created() -> None:
     _is_settled = True
 
 
-def _uses_process_group() -> bool:
+def uses_process_group() -> bool:
     """On CPUs, Accelerate can create a process group and still act as a single process."""
     import torch.distributed as dist
 
@@ -70,7 +76,11 @@ def _uses_process_group() -> bool:
 
 def _check(*_: object) -> None:
     global _is_settled
-    if not _is_settled and not _uses_process_group():
+    if _is_settled:
+        return
+    if _strict_check is not None:
+        _strict_check()
+    elif not uses_process_group():
         logger.warning(
             "frogzmq: Warning: The launcher has started several processes, but this one uses neither a "
             "process group nor a team, so it trains alone on an independent copy of the model. %s",

@@ -14,7 +14,7 @@ from typing import Annotated
 import typer
 
 from frogzmq import platform
-from frogzmq.cli import options
+from frogzmq.cli import hook_options, options
 from frogzmq.cli.jobs.commands import jobs, logs
 from frogzmq.cli.options import RuntimeDir
 from frogzmq.commands import EXIT_CHECK_FAILED, new_app, report_unknown_variables, show_version
@@ -107,7 +107,10 @@ def peer(
 def run(  # noqa: PLR0913  one parameter per option
     script: Annotated[
         str,
-        typer.Argument(metavar="SCRIPT", help="The Python script that each rank runs, or a module with -m."),
+        typer.Argument(
+            metavar="SCRIPT",
+            help="The Python script or installed command that each rank runs, or a module with -m.",
+        ),
     ],
     arguments: Annotated[
         list[str] | None,
@@ -138,7 +141,7 @@ def run(  # noqa: PLR0913  one parameter per option
         str,
         typer.Option(
             help="Job name. Machines that use the same name join the same job. Default: the script's "
-            "file name."
+            "file name, and with --team also a digest of its arguments."
         ),
     ] = "",
     node_rank: Annotated[
@@ -161,6 +164,14 @@ def run(  # noqa: PLR0913  one parameter per option
             "is queued.",
         ),
     ] = 1800,
+    team: hook_options.Team = False,
+    as_backend: hook_options.AsBackend = False,
+    checkpoint: hook_options.CheckpointDir = None,
+    exchange: hook_options.Exchange = None,
+    sync_every: hook_options.SyncEvery = None,
+    whole_batches: hook_options.WholeBatches = None,
+    alone: hook_options.Alone = None,
+    no_follow: hook_options.NoFollow = False,
     on: options.Workers = None,
     share: options.Shares = None,
     output: options.OutputDir = None,
@@ -187,6 +198,16 @@ def run(  # noqa: PLR0913  one parameter per option
     exits with 0 if the job has finished. Ctrl-C stops the job, but a closed terminal does not.
     """
     report_unknown_variables()
+    flags = {"checkpoint": checkpoint, "exchange": exchange, "sync_every": sync_every, "alone": alone}
+    hooks = hook_options.read_hooks(
+        team,
+        as_backend,
+        nnodes,
+        flags | {"whole_batches": whole_batches, "follow": False if no_follow else None},
+    )
+    if team and nnodes is not None and ":" not in nnodes:
+        count = as_range(nnodes, "--nnodes")[0]
+        nnodes = f"{count}:{count}"
     if on:
         if node_rank >= 0:
             raise ConfigError("--node-rank cannot be combined with --on, which assigns the ranks by itself.")
@@ -198,7 +219,8 @@ def run(  # noqa: PLR0913  one parameter per option
         how = LaunchOptions(
             ",".join(on), job, nnodes, nproc_per_node or 0, timeout, detach, runtime, max_restarts
         )
-        raise typer.Exit(launch(line, how._replace(gpus=gpus or 0, queue=queue, sweep=sweep, rerun=rerun)))
+        how = how._replace(gpus=gpus or 0, queue=queue, sweep=sweep, rerun=rerun, hooks=hooks)
+        raise typer.Exit(launch(line, how))
     given: dict[str, object] = {
         "--share": share,
         "--output": output,
@@ -213,24 +235,10 @@ def run(  # noqa: PLR0913  one parameter per option
                 f"{option} requires --on, as in `frogzmq run --on all`. If the option is meant for the "
                 "script, put it after the script's name."
             )
-    from frogzmq.local_launcher import launcher, scripts
+    from frogzmq.cli.run_locally import LocalRun, run_locally
 
-    if not module:
-        scripts.require_python_script(Path(script), script)
-    nnodes = "1" if nnodes is None else nnodes
-    command = [sys.executable, *(["-m"] if module else []), script, *(arguments or [])]
-    name = job or Path(script).name
-    min_nodes, max_nodes = as_range(nnodes, "--nnodes")
-    is_elastic = ":" in nnodes
-    if is_elastic and node_rank >= 0:
-        raise ConfigError(
-            f"--node-rank cannot be combined with --nnodes {nnodes}, because a Team has no fixed ranks."
-        )
-    maximum = max_nodes if is_elastic else None
-    spec = launcher.LaunchSpec(
-        command, name[:64], min_nodes, nproc_per_node or 1, node_rank, timeout, maximum
-    )
-    raise typer.Exit(launcher.launch(spec, runtime))
+    local = LocalRun(script, arguments or [], module, job, nnodes, nproc_per_node or 1, node_rank, timeout)
+    raise typer.Exit(run_locally(local, hooks, runtime))
 
 
 def _last_output(outputs: list[str] | None) -> str | None:

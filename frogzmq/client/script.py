@@ -13,11 +13,12 @@ import sys
 from collections.abc import Iterable, Sequence
 from importlib.machinery import PathFinder
 
-from frogzmq.config import environment
+from frogzmq.config import HOOKS_VARIABLE, environment
 from frogzmq.text import list_some
 
 DIGEST_CHARS = 12
 MAX_NAMED_MACHINES = 8
+_CONFIGURATION_SUFFIXES = (".yaml", ".yml", ".toml", ".json")
 
 
 def command_digest(command: Sequence[str]) -> str:
@@ -29,8 +30,24 @@ def command_digest(command: Sequence[str]) -> str:
 
 
 def main_script_digest() -> str:
-    """Digest of this process's main script. Empty if there is none, as in a notebook."""
-    return _file_digest(getattr(sys.modules.get("__main__"), "__file__", None))
+    """Digest of this process's main script. Empty if there is none, as in a notebook.
+
+    For an unedited program, it also covers the configuration files among the arguments.
+    """
+    digest = _file_digest(getattr(sys.modules.get("__main__"), "__file__", None))
+    if HOOKS_VARIABLE in environment():
+        return digest_words([digest, *configuration_digests(sys.argv[1:])])
+    return digest
+
+
+def configuration_digests(arguments: Sequence[str]) -> list[str]:
+    """Return the digests of the configuration files that a program's arguments name."""
+    paths = [argument.rpartition("=")[2] for argument in arguments]
+    return [_file_digest(path) for path in paths if path.endswith(_CONFIGURATION_SUFFIXES)]
+
+
+def digest_words(words: Sequence[str]) -> str:
+    return hashlib.sha256(ascii(list(words)).encode()).hexdigest()[:DIGEST_CHARS]
 
 
 def describe_difference(own_digest: str, others: Iterable[tuple[str, str]]) -> str:
@@ -46,8 +63,9 @@ def describe_difference(own_digest: str, others: Iterable[tuple[str, str]]) -> s
     if not own_digest or not different:
         return ""
     names = list_some(different, MAX_NAMED_MACHINES)
+    subject = "program or its configuration" if HOOKS_VARIABLE in environment() else "script"
     return (
-        f"The script here (digest {own_digest}) differs from the script on {names}. "
+        f"The {subject} here (digest {own_digest}) differs from the {subject} on {names}. "
         "If this is not intended, copy the same version to every machine and restart the job."
     )
 

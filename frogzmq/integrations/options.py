@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from inspect import Parameter, signature
 from typing import Any
 
 from torch import nn
 
+from frogzmq.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.loaders import LoaderParts
+from frogzmq.integrations.run_directory import ProgramRun
 from frogzmq.team.division import Division
 from frogzmq.team.team import OuterExchange, Team
+
+logger = logging.getLogger("frogzmq")
 
 TEAM_OPTIONS = (
     *(name for name, each in signature(Team).parameters.items() if each.kind == Parameter.KEYWORD_ONLY),
@@ -30,14 +35,16 @@ class TeamOptions:
         values: The options of ``Team`` by name.
         whole_batches: The script's choice, or None if it has made none.
         uses_diloco: Whether members take their own steps, so that only the model is shared.
+        program_run: The training that the options are for, if they come from ``frogzmq run --team``.
     """
 
-    def __init__(self, caller: str, values: Mapping[str, Any]) -> None:
+    def __init__(self, caller: str, values: Mapping[str, Any], program_run: ProgramRun | None = None) -> None:
         for name in sorted(values.keys() - set(TEAM_OPTIONS)):
             raise ConfigError(
                 f"{caller}: There is no option {name}. The options of a team are {', '.join(TEAM_OPTIONS)}."
             )
         self._caller = caller
+        self.program_run = program_run
         self.values = {"frozen": "verify", **values}
         self.whole_batches: bool | None = self.values.pop("whole_batches", None)
         if not isinstance(self.whole_batches, bool | None):
@@ -45,6 +52,21 @@ class TeamOptions:
                 f"{caller}: whole_batches={self.whole_batches!r} is not allowed. Pass True or False."
             )
         self.uses_diloco = isinstance(values.get("exchange"), OuterExchange)
+
+    def announce_batch(self, data: LoaderParts, accumulation: str, batches: int) -> None:
+        """Log the global batch of an unedited program, whose settings may be meant for several GPUs."""
+        if self.program_run is None:
+            return
+        if data.batch_size is None:
+            size = f"{batches} of the batch sampler's batches ({accumulation})"
+        else:
+            size = f"{data.batch_size * batches} samples ({data.batch_size} times {accumulation}={batches})"
+        logger.warning(
+            "The global batch is %s, on any number of members. If the settings are meant for N GPUs, "
+            "multiply %s by N.",
+            size,
+            accumulation,
+        )
 
     def division(self, data: LoaderParts, accumulation: str, reason: str | None = None) -> Division:
         """Decide how the steps are divided.
@@ -57,21 +79,20 @@ class TeamOptions:
         Raises:
             ConfigError: If the script asks to split the batches of a batch sampler.
         """
+        whole, split = option("whole_batches=True"), option("whole_batches=False")
         advice = f"To use all members, raise {accumulation}"
         if data.batch_size is None:
             if self.whole_batches is False:
                 raise ConfigError(
                     f"{self._caller}: The training DataLoader has a custom batch_sampler, whose batches "
-                    "cannot be split. Pass whole_batches=True."
+                    f"cannot be split. Pass {whole}."
                 )
             return Division(True, True, idle_advice=f"The batch sampler's batches cannot be split. {advice}.")
-        advice += (
-            f". If the loss is a plain mean, you can pass whole_batches=False to {self._caller} instead."
-        )
+        advice += f". If the loss is a plain mean, you can pass {split} to {self._caller} instead."
         if self.whole_batches is not None:
             return Division(self.whole_batches, self.whole_batches, idle_advice=advice)
         if reason is None:
-            remedy = f"Pass whole_batches=True to {self._caller} for those, or False to hide this warning."
+            remedy = f"Pass {whole} to {self._caller} for those, or False to hide this warning."
             return Division(split_warning=f"{_SPLIT_WARNING} {remedy}")
         if not reason or self.uses_diloco:
             return Division()
@@ -80,7 +101,7 @@ class TeamOptions:
             split_warning=f"{_SPLIT_WARNING} Batches should stay whole because {reason}, but the members' "
             "batch sizes differ. The gradient is now the mean over the global batch, even if the framework "
             "would add up accumulated batches. Use the same batch size on all members, or pass "
-            "whole_batches=False to hide this warning.",
+            f"{split} to hide this warning.",
             idle_advice=f"Batches are not split because {reason}. {advice}",
         )
 

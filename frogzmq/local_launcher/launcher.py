@@ -22,7 +22,7 @@ from types import FrameType
 
 from frogzmq.client.client import Client
 from frogzmq.client.jobs import qualify_job_name, validate_job_name
-from frogzmq.client.script import command_digest, describe_difference
+from frogzmq.client.script import command_digest, configuration_digests, describe_difference, digest_words
 from frogzmq.commands import EXIT_INTERRUPTED
 from frogzmq.config import environment, store_variable
 from frogzmq.core.connections.contact import host_of
@@ -39,18 +39,18 @@ from frogzmq.local_launcher.processes import (
     Shutdown,
     handle_signals,
 )
-from frogzmq.local_launcher.queries import peer_snapshot
+from frogzmq.local_launcher.queries import member_pids, peer_snapshot
 from frogzmq.local_launcher.scripts import resolve_command
 from frogzmq.local_launcher.stragglers import Straggler, describe_stragglers, local_wait_shares
 from frogzmq.platform import signals, terminal
 from frogzmq.platform.network import free_port
 from frogzmq.platform.processes import usable_cpu_count
+from frogzmq.programs.hooks import Hooks
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import VALUE_BYTES
 from frogzmq.wire.messages.jobs import JobFormed, JobJoin, ParticipantGone
 from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOp
 
-MEMBER_QUERY_TIMEOUT_S = 2.0
 MEMBER_QUERY_INTERVAL_S = 5.0  # between checks whether the ranks have created a Team
 PROGRESS_INTERVAL_S = 30.0  # between messages that another machine is still running
 # timeout for storing the local outcomes; also the delay before the first "still running" message
@@ -74,6 +74,7 @@ class LaunchSpec:
     rendezvous. ``max_nodes`` is None unless the job is elastic. ``nnodes`` is then the minimum, and
     each process that crashes is restarted up to ``max_restarts`` times while its team is running. With
     ``for_worker``, the output is a worker's log, and the launching machine announces the start and the end.
+    ``hooks`` is empty, or the encoded ``Hooks`` of an unedited program.
     """
 
     command: Sequence[str]
@@ -85,11 +86,12 @@ class LaunchSpec:
     max_nodes: int | None = None
     max_restarts: int = 0
     for_worker: bool = False
+    hooks: str = ""
 
 
 def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
     """Run this machine's part of the job, and return the exit code."""
-    spec = replace(spec, command=resolve_command(spec.command))
+    spec = replace(spec, command=resolve_command(spec.command), hooks=_complete_hooks(spec))
     if spec.max_nodes is None:
         return Launcher(spec, runtime).run()
     env = _rank_environment(spec, runtime) | {"FROGZMQ_NNODES": f"{spec.nnodes}:{spec.max_nodes}"}
@@ -104,29 +106,27 @@ def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
     ).run()
 
 
+def _complete_hooks(spec: LaunchSpec) -> str:
+    """Add what depends on this machine's files and working directory."""
+    if not spec.hooks:
+        return ""
+    hooks = Hooks.decode(spec.hooks)
+    words = spec.command[1:]
+    checkpoint = hooks.checkpoint and os.path.abspath(os.path.expanduser(hooks.checkpoint))
+    command = digest_words([*words, *configuration_digests(words)])
+    return hooks._replace(checkpoint=checkpoint, command=command).encode()
+
+
 def _rank_environment(spec: LaunchSpec, runtime: Path | None) -> dict[str, str]:
     threads = max(1, usable_cpu_count() // spec.nproc)
     env = {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": str(threads), **terminal.UTF8_ENVIRONMENT}
     env |= environment()
     env |= {"LOCAL_WORLD_SIZE": str(spec.nproc), "TORCHELASTIC_RUN_ID": spec.job}
+    if spec.hooks:
+        env |= Hooks.decode(spec.hooks).variables(env)
     if runtime is not None:
         env["FROGZMQ_RUNTIME_DIR"] = os.fspath(runtime.absolute())
     return env
-
-
-def _has_team_member(ranks: RankProcesses, runtime: Path | None) -> bool:
-    """Ask this machine's peer whether a rank, or a process that it has started, is a member of a Team."""
-    try:
-        snapshot = peer_snapshot(runtime, MEMBER_QUERY_TIMEOUT_S)
-    except FrogError:
-        return False
-    return any(
-        participant["pid"] in rank_process.group
-        for row in snapshot["jobs"]
-        for participant in row["parties"]
-        if row["machine"] == snapshot["me"]["name"] and participant["state"] == "member"
-        for rank_process in ranks.all
-    )
 
 
 class Interrupted(BaseException):
@@ -278,7 +278,7 @@ class Launcher:
         # end the peer or make the members leave their team before the launcher could ask.
         had_team = False
         query_at = time.monotonic() + MEMBER_QUERY_INTERVAL_S
-        shutdown = Shutdown(ranks, lambda: had_team or _has_team_member(ranks, self.runtime))
+        shutdown = Shutdown(ranks, lambda: ranks.note_members(member_pids(self.runtime)) or had_team)
         wait = KeyValueCall(op=KeyValueOp.GET, key=FAILURE_KEY, wait_s=1e9)
         self._poll_failure = self.client.jobs.store_async(self._formed.round, wait)
         while ranks.running:
@@ -288,7 +288,7 @@ class Launcher:
                 shutdown.begin()
             shutdown.escalate()
             if not (had_team or self._cause) and time.monotonic() >= query_at:
-                had_team = _has_team_member(ranks, self.runtime)
+                had_team = ranks.note_members(member_pids(self.runtime))
                 query_at = time.monotonic() + MEMBER_QUERY_INTERVAL_S
         ranks.drain(1.0)
         if not self._cause:

@@ -23,7 +23,7 @@ from frogzmq.local_launcher.processes import (
     Shutdown,
     handle_signals,
 )
-from frogzmq.local_launcher.queries import peer_snapshot, read_teams
+from frogzmq.local_launcher.queries import member_pids, peer_snapshot, read_teams
 from frogzmq.platform import signals
 
 LEFTOVER_TIMEOUT_S = 30.0  # a killed process can be stuck in a driver
@@ -63,7 +63,7 @@ class MemberLauncher:
     def run(self) -> int:
         """Run the members until all have ended, and return the exit code."""
         ranks = self._ranks
-        shutdown = Shutdown(ranks, lambda: True)
+        shutdown = Shutdown(ranks, self._find_members)
         received: deque[int] = deque()
         with handle_signals(lambda signum, _: received.append(signum)), closing(ranks):
             for rank in range(self._nproc):
@@ -86,6 +86,11 @@ class MemberLauncher:
             if not self._for_worker or (each.process.returncode and not has_announced_crashes):
                 print_status(f"{self._name(each)}: {each.describe()}.")
         return EXIT_INTERRUPTED if shutdown.was_signaled else signals.exit_status(self._policy.exit_code)
+
+    def _find_members(self) -> bool:
+        """Note which processes are members. The job counts as a team even before any of them has joined."""
+        self._ranks.note_members(member_pids(self._runtime))
+        return True
 
     def _name(self, rank_process: RankProcess) -> str:
         return f"Process {rank_process.process.pid} of team {self._job!r}"
@@ -127,6 +132,7 @@ class MemberLauncher:
             self._queried_at = time.monotonic()
         for rank, each in self._watched.items():  # the member can be a child of the process, as of a shell
             self._pids[rank] |= {member.pid for member in teams.local if member.pid in each.group}
+        self._ranks.note_members({member.pid for member in teams.local})
         return restarts.Observed(teams, self._pids)
 
     def _handle(self, event: restarts.Observed | restarts.Exited | restarts.Signaled) -> None:

@@ -6,7 +6,7 @@ import functools
 import math
 import signal
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from types import FrameType
 
@@ -18,7 +18,11 @@ POLL_INTERVAL_S = 0.1
 
 
 class RankProcess:
-    """A rank's process. It has its own group of processes, so that signals also reach its children."""
+    """A rank's process. It has its own group of processes, so that signals also reach its children.
+
+    If a Team's member is a child of the process, a terminating signal goes to that member first, and to the
+    group once the member has exited. Its parent might otherwise kill it before it has saved a checkpoint.
+    """
 
     def __init__(self, rank: int, command: Sequence[str], files: RankFiles) -> None:
         self.rank = rank
@@ -26,6 +30,9 @@ class RankProcess:
         self.process = self.group.process
         self.stopped_by_launcher = False
         self.exited_at = math.inf
+        self.child_members: set[int] = set()
+        self._postponed_signal: int | None = None
+        self._members_deadline = math.inf
 
     def exit_code(self) -> int | None:
         """Return the exit code, the negated signal number if it was killed, or None if it is still running.
@@ -33,6 +40,13 @@ class RankProcess:
         The first call that sees a failure also kills the processes that the rank had started.
         """
         code = self.process.poll()
+        if code in signals.STOPPED_EXIT_CODES and self._members_deadline == math.inf:
+            self._signal_child_members(signal.SIGTERM)  # Slurm and systemd signal all processes at once
+        if self._postponed_signal is not None:
+            if self._live_child_members() and time.monotonic() < self._members_deadline:
+                return None
+            self.group.send_signal(self._postponed_signal)
+            self._postponed_signal = None
         if code is not None and self.exited_at == math.inf:
             self.exited_at = time.monotonic()
             if code:
@@ -40,14 +54,28 @@ class RankProcess:
             self.group.close()
         return code
 
+    def _live_child_members(self) -> list[int]:
+        return [pid for pid in self.child_members if pid in self.group and processes.is_alive(pid)]
+
+    def _signal_child_members(self, signum: int) -> bool:
+        """Signal the members among the children, and return whether there were any."""
+        members = self._live_child_members()
+        for pid in members:
+            signals.send(pid, signum)
+            self._postponed_signal = signum
+        self._members_deadline = min(self._members_deadline, time.monotonic() + CHECKPOINT_GRACE_S)
+        return bool(members)
+
     def has_leftovers(self) -> bool:
         """Return whether a process that the exited rank had started, such as a DataLoader worker, remains."""
         return any(pid in self.group and processes.is_alive(pid) for pid in processes.all_pids())
 
     def signal(self, signum: int, *, by_launcher: bool = False) -> None:
         """Signal the rank and its children, unless it has exited. See ``RankProcesses.signal``."""
-        if self.exit_code() is None:
-            self.stopped_by_launcher |= by_launcher
+        if self.exit_code() is not None:
+            return
+        self.stopped_by_launcher |= by_launcher
+        if signum not in TERMINATING_SIGNALS or not self._signal_child_members(signum):
             self.group.send_signal(signum)
 
     def describe(self) -> str:
@@ -80,6 +108,16 @@ class RankProcesses:
     @property
     def running(self) -> list[RankProcess]:
         return [rank_process for rank_process in self.all if rank_process.exit_code() is None]
+
+    def note_members(self, pids: Set[int]) -> bool:
+        """Note the members of teams among the ranks and their children. Return whether there are any."""
+        has_members = False
+        for rank_process in self.all:
+            members = {pid for pid in pids if pid in rank_process.group}
+            has_members |= bool(members)
+            if rank_process.process.pid not in members:
+                rank_process.child_members |= members
+        return has_members
 
     def drain(self, timeout_s: float) -> None:
         """Print the remaining output of the exited ranks.

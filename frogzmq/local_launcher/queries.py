@@ -11,10 +11,26 @@ from frogzmq.errors import FrogError
 from frogzmq.local_launcher.restarts import LocalMember, MemberKey, Teams
 from frogzmq.runtime.control import ANSWER_TIMEOUT_S, ControlConnection
 
+MEMBER_QUERY_TIMEOUT_S = 2.0
+
 
 def peer_snapshot(runtime: Path | None, timeout_s: float = ANSWER_TIMEOUT_S) -> dict[str, Any]:
     with ControlConnection(locate_runtime_dir(explicit=runtime)[0], environment(), timeout_s) as peer:
         return peer.peek()
+
+
+def member_pids(runtime: Path | None) -> set[int]:
+    """Return the pids of this machine's team members. The set is empty if the peer does not answer."""
+    try:
+        snapshot = peer_snapshot(runtime, MEMBER_QUERY_TIMEOUT_S)
+    except FrogError:
+        return set()
+    return {
+        participant["pid"]
+        for row in snapshot["jobs"]
+        for participant in row["parties"]
+        if row["machine"] == snapshot["me"]["name"] and participant["state"] == "member"
+    }
 
 
 def read_teams(snapshot: dict[str, Any]) -> Teams:

@@ -133,7 +133,7 @@ class RestartPolicy:
         live = [rank for rank in self._ranks if rank.state is not State.ENDED]
         if any(rank.state is not State.RUNNING for rank in live):
             return JOIN_QUERY_INTERVAL_S
-        is_unknown = self._may_restart and any(rank.member is None for rank in live)
+        is_unknown = any(rank.member is None for rank in live)
         return IDLE_QUERY_INTERVAL_S if is_unknown else float("inf")
 
     def handle(self, event: Observed | Exited | Signaled, now: float) -> list[Effect]:

@@ -100,6 +100,7 @@ class JobSpec(WireModel):
     keeper: HexId | None = None  #: Set if the job is queued. Only this worker may assign it.
     sweep: SweepLine | None = None
     keeps_log: bool = False  #: Whether its log stays until a ``RecordedRequest``, like a queued job's.
+    hooks: Text = ""  #: For ``--team`` and ``--as-backend``, the mode and its flags as JSON. Otherwise empty.
 
     @property
     def full_name(self) -> str:

@@ -56,17 +56,17 @@ for x in batches:
 # This launcher would kill any other job's ranks after 0.2 s. It creates "detected" when it finds the Team.
 LAUNCHER = """
 from frogzmq.cli import main
-from frogzmq.local_launcher import launcher, processes
+from frogzmq.local_launcher import processes, queries
 
-def has_team_member(*arguments, query=launcher._has_team_member):
-    found = query(*arguments)
+def note_members(ranks, pids, note=processes.RankProcesses.note_members):
+    found = note(ranks, pids)
     if found:
         open("detected", "w").close()
     return found
 
-launcher._has_team_member = has_team_member
+processes.RankProcesses.note_members = note_members
 processes.EXIT_GRACE_S = processes.TERMINATE_GRACE_S = 0.1
-launcher.MEMBER_QUERY_TIMEOUT_S = 60.0
+queries.MEMBER_QUERY_TIMEOUT_S = 60.0
 processes.CHECKPOINT_GRACE_S = {grace_s}
 main.app()
 """

@@ -15,6 +15,7 @@ from frogzmq.cli.jobs.fetching import fetch_previous_results
 from frogzmq.cli.options import DEFAULT_MAX_RESTARTS
 from frogzmq.client.store import StoreClient
 from frogzmq.config import as_range
+from frogzmq.programs.hooks import Hooks
 from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.contents import CommandLine, Contents, output_directory
 from frogzmq.remote.launcher.listing import launch_name
@@ -42,6 +43,11 @@ class LaunchOptions(NamedTuple):
     queue: bool = False
     sweep: str | None = None
     rerun: str | None = None
+    hooks: Hooks | None = None
+
+    @property
+    def is_team(self) -> bool:
+        return self.hooks is not None and self.hooks.mode == "team"
 
     @property
     def is_all(self) -> bool:
@@ -86,6 +92,7 @@ def draft_spec(command: CommandLine, contents: Contents, options: LaunchOptions,
         workers=[],
         gpus=options.gpus,
         keeps_log=True,
+        hooks=options.hooks.encode() if options.hooks else "",
     )
     check_spec(spec)
     return spec

@@ -6,6 +6,7 @@ import math
 import sys
 import time
 from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from pathlib import Path
 
 from frogzmq.cli.jobs.connect import find_machines, open_cluster
@@ -76,6 +77,8 @@ def _launch(command: CommandLine, options: LaunchOptions, records: Records) -> i
         awaited_id = catch_up(command, options, records, display)
         here = Surroundings(Path.cwd(), environment(), store, records.result_directories())
         contents = check_contents(command, here, display.say)
+        if options.is_team:
+            contents = replace(contents, elastic_api="it runs with --team")
         is_elastic = bool(contents.elastic_api) if options.nnodes is None else ":" in options.nnodes
         demand = Demand(is_elastic, not options.is_all, nnodes, contents.largest_bytes, options.gpus)
         spec = draft_spec(command, contents, options, is_elastic)

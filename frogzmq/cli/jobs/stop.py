@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterable
 from contextlib import closing
@@ -137,6 +138,10 @@ def _find_team(client: Client, name: str, find_on_workers: Callable[[], Job | Sw
         for team in team_names:
             if team in teams:
                 return team
+        # By default, the name of a team under --team or torchrun ends with a digest of its arguments.
+        matches = [team for team in teams if re.fullmatch(rf"team {re.escape(names[2])}-[0-9a-f]{{6}}", team)]
+        if len(matches) == 1:
+            return matches[0]
         if snapshot["uptime_s"] >= DISCOVERY_S or not snapshot["peers"]:
             break
         time.sleep(RESEND_INTERVAL_S)

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
+from frogzmq.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.lightning.packages import lookup, require
 from frogzmq.integrations.options import TeamOptions
@@ -45,7 +46,7 @@ _UNSUPPORTED_CALLBACKS = {
 
 
 def unsupported(feature: str, advice: str) -> ConfigError:
-    return ConfigError(f"TeamStrategy does not support {feature}. {advice}")
+    return ConfigError(f"{option('TeamStrategy')} does not support {feature}. {advice}")
 
 
 def check_devices(devices: int, nodes: int) -> None:
@@ -56,10 +57,8 @@ def check_devices(devices: int, nodes: int) -> None:
             f"`frogzmq run --nproc-per-node {devices}`.",
         )
     if nodes > 1:
-        raise unsupported(
-            f"num_nodes={nodes}",
-            f"Remove it. To wait for that many machines, use TeamStrategy(nnodes={nodes}).",
-        )
+        nnodes = option(f"TeamStrategy(nnodes={nodes})", f"--nnodes {nodes}")
+        raise unsupported(f"num_nodes={nodes}", f"Remove it. To wait for that many machines, use {nnodes}.")
 
 
 def check_trainer(trainer: Any) -> None:
@@ -67,9 +66,10 @@ def check_trainer(trainer: Any) -> None:
     for path, names in _INTERNALS.items():
         require(attrgetter(path)(trainer), names)
     if trainer.ckpt_path is not None:
+        resume = option('use TeamStrategy(checkpoint="DIRECTORY")', "repeat the command without that file")
         raise unsupported(
             "fit(ckpt_path=...), because such a file lacks the team's position in the data",
-            'To resume automatically, use TeamStrategy(checkpoint="DIRECTORY"). To start a new run from the '
+            f"To resume automatically, {resume}. To start a new run from the "
             "file's weights, create the module with load_from_checkpoint().",
         )
     if trainer.reload_dataloaders_every_n_epochs:

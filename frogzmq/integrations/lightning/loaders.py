@@ -8,6 +8,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from frogzmq.advice import option
 from frogzmq.config import environment
 from frogzmq.integrations.lightning.checks import sync_batch_norm_reason, unsupported
 from frogzmq.integrations.loaders import take_apart
@@ -29,7 +30,8 @@ def batches_arguments(trainer: Any, options: TeamOptions) -> dict[str, Any]:
         batches = trainer.limit_train_batches
     steps = None if trainer.max_steps == -1 else trainer.max_steps
     unlimited_epochs = None if steps else sys.maxsize
-    data = take_apart(loader, "TeamStrategy", batches)
+    data = take_apart(loader, option("TeamStrategy"), batches)
+    options.announce_batch(data, "accumulate_grad_batches", trainer.accumulate_grad_batches)
     division = options.division(data, "accumulate_grad_batches", sync_batch_norm_reason(trainer, options))
     return data.batches_arguments(trainer.accumulate_grad_batches, division) | {
         "epochs": unlimited_epochs if trainer.max_epochs == -1 else trainer.max_epochs,

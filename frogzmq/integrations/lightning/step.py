@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from frogzmq.advice import option
 from frogzmq.integrations.lightning.checks import unsupported
 from frogzmq.integrations.lightning.metrics import TrainingMetrics
 from frogzmq.integrations.lightning.packages import overridden
@@ -23,7 +24,8 @@ WEIGHT_KEY = "loss_weight"
 _MEAN_OF_MEANS = (
     "TeamStrategy: Stock Lightning divides each batch's loss by accumulate_grad_batches, although the last "
     "step of an epoch has fewer samples. The team uses the mean over the global batch, as Lightning does "
-    "with one large batch. For the stock weights, pass whole_batches=True to TeamStrategy."
+    f"with one large batch. For the stock weights, pass {option('whole_batches=True')} to "
+    f"{option('TeamStrategy')}."
 )
 
 

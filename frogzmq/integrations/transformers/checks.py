@@ -7,11 +7,13 @@ from typing import Any
 from packaging.version import Version
 from transformers import Trainer, __version__
 
+from frogzmq.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.launchers import reject_process_group, selected_device
 from frogzmq.integrations.versions import require_attributes, warn_if_untested
 
-CALLER = "prepare_trainer()"
+CALLER = option("prepare_trainer()")
+_BACKEND = option("DDP with the frogzmq backend", "--as-backend")
 # Whether the Trainer's summary covers only the steps since ``_initial_global_step``, and not all steps.
 HAS_INITIAL_STEP = Version(__version__).release >= (5, 19)
 
@@ -75,25 +77,39 @@ def _check_releases(trainer: Any) -> None:
         require_attributes(CALLER, "trl", trainer, _TRL_ATTRIBUTES)
 
 
+def _has_own_loop(trainer: Any, name: str) -> bool:
+    """Return whether a subclass replaces a loop of the Trainer. axolotl's usually wraps the stock one."""
+    classes = type(trainer).__mro__
+    for kind in classes[: classes.index(Trainer)]:
+        if vars(kind).get(name) in (None, getattr(Trainer, name)):
+            continue
+        is_wrapper = name == "_run_epoch" and kind.__module__ == "axolotl.core.trainers.base"
+        if not is_wrapper or getattr(trainer.args, "balance_labels", False):
+            return True
+    return False
+
+
 def _class_problem(trainer: Any) -> str:
     kind = type(trainer)
     if hasattr(trainer, "team_options"):
         return "This trainer has already been prepared. Call it once, with all options."
     for name in _LOOP_METHODS:
-        if getattr(kind, name) is not getattr(Trainer, name):
+        if _has_own_loop(trainer, name):
+            remedy = option(
+                "Move your changes to compute_loss(), training_step() or a callback.", "Use --as-backend."
+            )
             return (
-                f"{kind.__name__} has its own training loop ({name}), which the team would replace. Move "
-                "your changes to compute_loss(), training_step() or a callback."
+                f"{kind.__name__} has its own training loop ({name}), which the team would replace. {remedy}"
             )
     if hasattr(trainer, "num_generations"):
         return (
             f"{kind.__name__} compares generations within a batch, but a team divides batches among its "
-            "members. Use DDP with the frogzmq backend for this trainer."
+            f"members. Use {_BACKEND} for this trainer."
         )
     if hasattr(trainer, "_buffered_inputs") and trainer.args.gradient_accumulation_steps > 1:
         return (
             f"{kind.__name__} generates completions once for several batches, but a team gives those batches "
-            "to different members. Set gradient_accumulation_steps=1, or use DDP with the frogzmq backend."
+            f"to different members. Set gradient_accumulation_steps=1, or use {_BACKEND}."
         )
     return ""
 
@@ -101,9 +117,8 @@ def _class_problem(trainer: Any) -> str:
 def _argument_problem(trainer: Any) -> str:
     args = trainer.args
     if args.deepspeed or args.fsdp or trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
-        return (
-            "FSDP and DeepSpeed are not supported, because every member holds the whole model. Remove them."
-        )
+        remedy = option("Remove them.", "Remove them, or use --as-backend for FSDP.")
+        return f"FSDP and DeepSpeed are not supported, because every member holds the whole model. {remedy}"
     if args.auto_find_batch_size:
         return (
             "auto_find_batch_size is not supported, because it would change the global batch. On a machine "

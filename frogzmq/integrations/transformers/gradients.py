@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from frogzmq.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.labels import count_labels, has_loss_per_sample
 from frogzmq.integrations.transformers.losses import Loss, is_overridden
@@ -33,7 +34,7 @@ _SUM_OF_MEANS = (
 _MEAN_OF_MEANS = (
     "The stock Trainer gives accumulated batches equal weights, although they have different numbers of %s. "
     "The team uses the mean over the global batch, as the stock Trainer does with one large batch. For the "
-    "stock weights, pass whole_batches=True to prepare_trainer()."
+    f"stock weights, pass {option('whole_batches=True')} to {option('prepare_trainer()')}."
 )
 
 

@@ -17,11 +17,12 @@ from frogzmq.client.progress import record_evaluation
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.loaders import take_apart
 from frogzmq.integrations.options import TeamOptions
+from frogzmq.integrations.run_directory import TrainerCheckpoint
 from frogzmq.integrations.transformers.checks import CALLER, check_training_attributes
 from frogzmq.integrations.transformers.devices import disable_data_parallel
 from frogzmq.integrations.transformers.evaluation import SharedEvaluation
 from frogzmq.integrations.transformers.loop import TrainerLoop
-from frogzmq.integrations.transformers.output import OutputDirectory, TrainerCheckpoint
+from frogzmq.integrations.transformers.output import OutputDirectory
 from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.integrations.transformers.trackers import LeaderCallbackHandler
 from frogzmq.team.team import Team
@@ -71,7 +72,8 @@ class TeamTrainer(Trainer):
     ) -> Any:
         if trial is not None:
             raise ConfigError(f"{CALLER}: hyperparameter_search() is not supported. Run one job per trial.")
-        directory = OutputDirectory(self.args.output_dir)
+        program_run = self.team_options.program_run
+        directory = OutputDirectory(self.args.output_dir, program_run)
         directory.claim(self.team_options.values.get("job"))
         resume = self._choose_checkpoint(directory, resume_from_checkpoint)
         if self._imported is not None:
@@ -88,9 +90,11 @@ class TeamTrainer(Trainer):
             self._team_checkpoint = self.team_options.values.get("checkpoint")
             # A task of an array that starts after the end needs the final state.
             is_needed = resume or self.args.save_strategy != "no" or directory.is_shared_by_slurm_array
-            if "checkpoint" not in self.team_options.values and is_needed:
+            if "checkpoint" not in self.team_options.values and (is_needed or program_run):
                 self._team_checkpoint = directory.open_checkpoint(resume)
-            return super().train(ignore_keys_for_eval=ignore_keys_for_eval, **kwargs)
+            output = super().train(ignore_keys_for_eval=ignore_keys_for_eval, **kwargs)
+            directory.end_run(self.team)
+            return output
         finally:
             self.args.eval_on_start = eval_on_start
             self.callback_handler.callbacks.remove(join)
@@ -104,7 +108,7 @@ class TeamTrainer(Trainer):
     def _choose_checkpoint(self, directory: OutputDirectory, resume_from_checkpoint: Any) -> bool:
         """Set ``_imported``, and return whether to resume from the team's checkpoint instead."""
         self._imported = None
-        if self.team is None and directory.was_paused():
+        if (self.team is None and directory.was_paused()) or directory.continues_command():
             return True
         if directory.continues_slurm_run():
             logger.warning(
@@ -134,6 +138,7 @@ class TeamTrainer(Trainer):
             loader, CALLER, len(loader) if has_batch_sampler and has_length(loader) else math.inf
         )
         options = self.team_options
+        options.announce_batch(data, "gradient_accumulation_steps", self.args.gradient_accumulation_steps)
         config = {name: str(getattr(self.args, name)) for name in _COMPARED_ARGUMENTS}
         if data.batch_size is not None:
             # The team compares what follows from these too, but its messages would not name them.

@@ -24,6 +24,7 @@ from frogzmq.config import (
 from frogzmq.errors import FrogError
 from frogzmq.local_launcher.queries import needs_other_machines
 from frogzmq.platform import children, processes, signals, terminal
+from frogzmq.programs.hooks import Hooks
 from frogzmq.runtime.control import ANSWER_TIMEOUT_S
 from frogzmq.runtime.directories import is_listening
 from frogzmq.wire.launch import JobSpec
@@ -51,6 +52,9 @@ def launcher_arguments(spec: JobSpec, nproc: int) -> list[str]:
     fields = {"job": spec.full_name, "nproc": nproc, "node_rank": -1, "timeout_s": max(spec.timeout_s, 1)}
     fields |= {"nnodes": spec.min_nodes, "max_nodes": spec.max_nodes if spec.elastic else None}
     fields |= {"max_restarts": spec.max_restarts}
+    if spec.hooks:
+        hooks = Hooks.decode(spec.hooks)
+        fields["hooks"] = hooks._replace(checkpoint=hooks.checkpoint or spec.output).encode()
     script = f"./{spec.script}" if spec.script.startswith("-") else spec.script
     return [json.dumps(fields), *["-m"] * spec.module, script, *spec.arguments]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from frogzmq.advice import option
 from frogzmq.team.division import Division
 from frogzmq.team.gradients.speedup import Speedup, slow_member
 from frogzmq.team.gradients.timing import reported_paces
@@ -29,12 +30,15 @@ LISTED_SHARES = 8
 
 
 def _slowdown_advice(speedup: Speedup, names: list[str]) -> str:
+    exchange = option("exchange=")
     if speedup.bottleneck is not None:
         return (
             f"The others wait for {names[speedup.bottleneck]}. Accumulate more batches per step, stop that "
-            "member, or pass exchange= to use DiLoCo."
+            f"member, or pass {exchange} to use DiLoCo."
         )
-    remedy = "Accumulate more batches per step, or pass exchange= to quantize the gradients or to use DiLoCo."
+    remedy = (
+        f"Accumulate more batches per step, or pass {exchange} to quantize the gradients or to use DiLoCo."
+    )
     if len(speedup.idle) == len(names) - 1:
         idle = list_some([names[rank] for rank in speedup.idle], LISTED_MEMBERS)
         return f"There is no work for {idle}, but the gradients still cross the network. {remedy}"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from frogzmq.advice import option
 from frogzmq.team.protocol.events import Choice, Effect, Log, MemberInfo, View, names_of
 from frogzmq.team.protocol.payoff import MEASURED_STEPS, WARM_UP_STEPS
 from frogzmq.team.protocol.requirements import Requirement
@@ -58,7 +59,7 @@ class Follower:
             Log(
                 f"From step {step}, the team continues with {names_of(followers)} as {role}, for which no "
                 f"step waits. That should shorten a step from {choice.step_s:.1f} s to {shorter_s:.1f} s. "
-                f"{choice.reason} To prevent this, pass follow=False with the team's options."
+                f"{choice.reason} To prevent this, pass {option('follow=False')} with the team's options."
             )
         )
         for link in choice.followers:

@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
+from frogzmq.advice import option
 from frogzmq.team.protocol.events import Choice, MemberInfo, View
 
 # Members follow only if that is estimated to save both this fraction of a step and this many seconds.
@@ -125,7 +126,8 @@ class Payoff:
         for bits in QUANTIZED_BITS:
             gain = without.step_s / (self.step_s - together.network_s * (1 - bits / self._bits)) - 1
             if bits < self._bits and gain >= MIN_ADVISED_GAIN:
-                return f"{text} The lossy exchange=QuantizedState(bits={bits}) would gain about {gain:.0%}."
+                exchange = option(f"exchange=QuantizedState(bits={bits})")
+                return f"{text} The lossy {exchange} would gain about {gain:.0%}."
         return text
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
+from frogzmq.advice import option
 from frogzmq.errors import RankLost
 from frogzmq.team.protocol.events import MemberInfo, names_of
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster
@@ -67,8 +68,9 @@ class MachineRange:
         voters = mine.size + mine.followers
         voters -= sum(member.progress.last_view == mine.last_view for member in withdrawn)
         if self.majority and 2 * len(members) <= voters:
+            cause = option('alone="wait"', "of --alone wait")
             return (
-                f'Waiting for more than half of the {voters} members, because alone="wait". '
+                f"Waiting for more than half of the {voters} members, because {cause}. "
                 f"Present: {names_of(members)}."
             )
         return ""

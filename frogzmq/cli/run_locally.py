@@ -1,0 +1,63 @@
+"""``frogzmq run`` without ``--on``: starts this machine's part of a job."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+from frogzmq.client.script import digest_words
+from frogzmq.config import as_range
+from frogzmq.errors import ConfigError
+from frogzmq.local_launcher import launcher, scripts
+from frogzmq.programs.hooks import Hooks
+from frogzmq.wire.limits import TEAM_MEMBERS
+
+NAME_CHARS = 64
+DIGEST_CHARS = 6
+
+
+class LocalRun(NamedTuple):
+    """The arguments and options, as the user typed them."""
+
+    script: str
+    arguments: list[str]
+    module: bool
+    job: str
+    nnodes: str | None
+    nproc: int
+    node_rank: int
+    timeout_s: float
+
+
+def run_locally(run: LocalRun, hooks: Hooks | None, runtime: Path | None) -> int:
+    """Run the job, and return the command's exit code."""
+    if run.module:
+        command = [sys.executable, "-m", run.script, *run.arguments]
+    else:
+        scripts.require_python_script(Path(run.script), run.script)
+        command = [sys.executable, run.script, *run.arguments]
+    name, nnodes = Path(run.script).name, "1"
+    if hooks is not None and hooks.mode == "team":
+        nnodes = f"1:{TEAM_MEMBERS}"
+        if run.arguments:  # all experiments with a program would otherwise join one team
+            name = f"{name[: NAME_CHARS - DIGEST_CHARS - 1]}-{digest_words(run.arguments)[:DIGEST_CHARS]}"
+    if run.nnodes is not None:
+        nnodes = run.nnodes
+    min_nodes, max_nodes = as_range(nnodes, "--nnodes")
+    is_elastic = ":" in nnodes
+    if is_elastic and run.node_rank >= 0:
+        raise ConfigError(
+            f"--node-rank cannot be combined with --nnodes {nnodes}, because a Team has no fixed ranks."
+        )
+    spec = launcher.LaunchSpec(
+        command,
+        (run.job or name)[:NAME_CHARS],
+        min_nodes,
+        run.nproc,
+        run.node_rank,
+        run.timeout_s,
+        max_nodes if is_elastic else None,
+        hooks=hooks.encode() if hooks else "",
+    )
+    return launcher.launch(spec, runtime)

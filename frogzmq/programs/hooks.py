@@ -1,0 +1,36 @@
+"""Which hooks a program gets. This travels from the command line to all of its processes, as JSON."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+HOOKS_VARIABLE = "FROGZMQ_HOOKS"
+
+
+class Hooks(NamedTuple):
+    """The option ``--team`` with its flags, or ``--as-backend``."""
+
+    mode: Literal["team", "backend"]
+    checkpoint: str = ""  #: The directory that holds the team's checkpoint. Empty for the program's own.
+    exchange: str = "exact"
+    sync_every: int = 0  #: With DiLoCo, the steps in a round.
+    whole_batches: bool | None = None
+    alone: str = "continue"
+    follow: bool = True
+    command: str = ""  #: A digest of the program, its arguments and its configuration files.
+
+    @classmethod
+    def decode(cls, text: str) -> Hooks:
+        return cls(**json.loads(text))
+
+    def encode(self) -> str:
+        return json.dumps(self._asdict())
+
+    def variables(self, env: Mapping[str, str]) -> dict[str, str]:
+        """Return what must be added to ``env`` for a process and its children to install the hooks."""
+        search_path = [os.fspath(Path(__file__).with_name("site")), env.get("PYTHONPATH", "")]
+        return {HOOKS_VARIABLE: self.encode(), "PYTHONPATH": os.pathsep.join(filter(None, search_path))}

@@ -1,0 +1,55 @@
+"""Gives the Lightning Trainer of an unedited program a ``TeamStrategy``."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Any
+
+from frogzmq.errors import ConfigError
+from frogzmq.integrations.lightning import TeamStrategy
+from frogzmq.integrations.lightning.cli import ConfigFiles
+from frogzmq.integrations.run_directory import RunDirectory
+from frogzmq.programs.hooks import Hooks
+from frogzmq.programs.trainings import next_options, warn_about_own_team
+
+_DATA_PARALLEL_STRATEGIES = ("auto", "ddp", "single")  # the beginnings of their names and class names
+
+
+class ProgramStrategy(TeamStrategy):
+    """A ``TeamStrategy`` that takes its options from the flags of ``--team``, and always has a checkpoint."""
+
+    def __init__(self, hooks: Hooks) -> None:
+        super().__init__()
+        self._hooks = hooks
+
+    def _fit(self, trainer: Any, configs: ConfigFiles) -> None:
+        options = self._options = next_options(self._hooks, self.lightning_module, trainer.default_root_dir)
+        if options.whole_batches is None and not options.uses_diloco:
+            options.whole_batches = True  # nothing is known about the loss
+        with closing(RunDirectory(trainer.default_root_dir, options.program_run)) as directory:
+            directory.claim(job=None)
+            options.values["checkpoint"] = directory.open_checkpoint(directory.continues_command())
+            super()._fit(trainer, configs)
+            directory.end_run(self.team)
+
+
+def with_team_strategy(hooks: Hooks, arguments: dict[str, Any]) -> dict[str, Any]:
+    """Return the Trainer's arguments with a team's strategy in place of the program's.
+
+    Raises:
+        ConfigError: If the program's strategy does more than data parallelism.
+    """
+    strategy = arguments.get("strategy", "auto")
+    name = strategy if isinstance(strategy, str) else type(strategy).__name__
+    if isinstance(strategy, TeamStrategy) or name.endswith(TeamStrategy.__name__):
+        warn_about_own_team()
+        return arguments
+    if not name.lower().startswith(_DATA_PARALLEL_STRATEGIES):
+        raise ConfigError(
+            f"--team cannot replace Lightning's strategy {name}, because every member holds the whole model. "
+            'Choose the strategy "auto", or use --as-backend.'
+        )
+    replaced: dict[str, Any] = {"strategy": ProgramStrategy(hooks)}
+    if arguments.get("devices", "auto") in ("auto", -1, "-1"):
+        replaced["devices"] = 1
+    return arguments | replaced

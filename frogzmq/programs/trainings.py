@@ -1,0 +1,59 @@
+"""Turns the flags of ``--team`` into the options of each training that a program starts."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from frogzmq.advice import option
+from frogzmq.diloco import DiLoCo
+from frogzmq.hooks import QuantizedState
+from frogzmq.integrations.options import TeamOptions
+from frogzmq.integrations.run_directory import CHECKPOINT_DIRECTORY, ProgramRun
+from frogzmq.programs.hooks import Hooks
+
+logger = logging.getLogger("frogzmq")
+
+_QUANTIZED_BITS = {"int8": 8, "fp4": 4}
+_runs: list[ProgramRun] = []
+
+
+def next_options(hooks: Hooks, model: nn.Module, program_directory: str) -> TeamOptions:
+    """Return the options of the program's next training. Exit if the previous one was stopped."""
+    if _runs and _runs[-1].was_stopped:
+        logger.warning("The team was stopped, so the program's next training does not begin.")
+        sys.exit(0)
+    number = len(_runs) + 1
+    values: dict[str, Any] = {
+        "whole_batches": hooks.whole_batches,
+        "alone": hooks.alone,
+        "follow": hooks.follow,
+        "config": {"number of the training in the program": number},
+    }
+    if hooks.exchange == "diloco":
+        values["exchange"] = DiLoCo(model, every=hooks.sync_every)
+    elif hooks.exchange in _QUANTIZED_BITS:
+        values["exchange"] = QuantizedState(bits=_QUANTIZED_BITS[hooks.exchange])
+    name = CHECKPOINT_DIRECTORY if number == 1 else f"{CHECKPOINT_DIRECTORY}-{number}"
+    _runs.append(ProgramRun(Path(hooks.checkpoint or program_directory, name).absolute(), hooks.command))
+    return TeamOptions(option("prepare_trainer()"), values, _runs[-1])
+
+
+def warn_about_own_team() -> None:
+    logger.warning("The script sets up its team itself, so the flags of --team do not apply to it.")
+
+
+def prepare_training(hooks: Hooks, trainer: Any) -> None:
+    """Make the next ``train()`` of a Hugging Face Trainer run in a team."""
+    from frogzmq.integrations.transformers import prepare_trainer
+
+    if not hasattr(trainer, "team_options"):
+        prepare_trainer(trainer)
+    elif trainer.team_options.program_run is None:
+        warn_about_own_team()
+        return
+    trainer.team_options = next_options(hooks, trainer.model, trainer.args.output_dir)
