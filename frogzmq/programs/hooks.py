@@ -32,5 +32,5 @@ class Hooks(NamedTuple):
 
     def variables(self, env: Mapping[str, str]) -> dict[str, str]:
         """Return what must be added to ``env`` for a process and its children to install the hooks."""
-        search_path = [os.fspath(Path(__file__).with_name("site")), env.get("PYTHONPATH", "")]
+        search_path = [os.fspath(Path(__file__).with_name("startup")), env.get("PYTHONPATH", "")]
         return {HOOKS_VARIABLE: self.encode(), "PYTHONPATH": os.pathsep.join(filter(None, search_path))}

@@ -1,0 +1,28 @@
+"""Runs the ``sitecustomize`` that this one hides when Python starts, and then installs frogzmq's hooks."""
+
+import os
+import sys
+from importlib.machinery import PathFinder
+from importlib.util import find_spec, module_from_spec
+
+
+def _install_hooks() -> None:
+    if find_spec("frogzmq") is not None:  # the program may also start a tool that has another interpreter
+        from frogzmq.programs.install import install
+
+        install()
+
+
+def _run_hidden_module() -> None:
+    others = [path for path in sys.path if path != os.path.dirname(__file__)]
+    spec = PathFinder.find_spec("sitecustomize", others)
+    if spec is not None and spec.loader is not None:
+        sys.modules["sitecustomize"] = module = module_from_spec(spec)
+        spec.loader.exec_module(module)
+
+
+if __name__ == "sitecustomize":
+    try:
+        _run_hidden_module()
+    finally:
+        _install_hooks()
