@@ -53,6 +53,12 @@ for x in batches:
     optimizer.step()
     optimizer.zero_grad()
 """
+# After Ctrl-C, subprocess.run() kills its child. The parent must not continue with other work either.
+PARENT = """
+import subprocess, sys, time
+subprocess.run([sys.executable, "train.py"])
+time.sleep(600)
+"""
 # This launcher would kill any other job's ranks after 0.2 s. It creates "detected" when it finds the Team.
 LAUNCHER = """
 from frogzmq.cli import main
@@ -79,12 +85,13 @@ def runtime(tmp_path_factory):
 
 
 @contextmanager
-def launch(runtime, directory, *options, grace_s=600.0):
+def launch(runtime, directory, *options, grace_s=600.0, script="train.py"):
     """Start a launcher, and wait until the team trains."""
     (directory / "train.py").write_text(SCRIPT)
+    (directory / "parent.py").write_text(PARENT)
     code = LAUNCHER.format(grace_s=grace_s)
     env = os.environ | {"FROGZMQ_RUNTIME_DIR": os.fspath(runtime), "PYTHONPATH": os.fspath(ROOT)}
-    command = [sys.executable, "-c", code, "run", *options, "train.py"]
+    command = [sys.executable, "-c", code, "run", *options, script]
     with subprocess.Popen(command, cwd=directory, env=env) as launcher:
         try:
             wait_until((directory / "training").exists)
@@ -112,6 +119,22 @@ def test_a_slow_checkpoint_is_completed(runtime, tmp_path, options, signum, code
             launcher.wait(1)
         (tmp_path / "written").touch()
         assert launcher.wait(60) == code
+    assert frogzmq.Checkpoint(tmp_path / "run").load().position.step == 3
+
+
+@pytest.mark.parametrize("sender", ["terminal", "scheduler"])
+def test_a_member_that_is_a_child_completes_its_checkpoint(runtime, tmp_path, sender):
+    with launch(runtime, tmp_path, "--nnodes", "1:4", script="parent.py") as launcher:
+        if sender == "scheduler":  # it signals all processes, and the parent is the first to exit
+            wait_until((tmp_path / "detected").exists)
+            os.killpg(os.getpgid(int((tmp_path / "pid").read_text())), signal.SIGTERM)
+            wait_until((tmp_path / "writing").exists)
+        launcher.send_signal(signal.SIGTERM if sender == "scheduler" else signal.SIGINT)
+        wait_until((tmp_path / "writing").exists)
+        with pytest.raises(subprocess.TimeoutExpired):
+            launcher.wait(1)
+        (tmp_path / "written").touch()
+        assert launcher.wait(60) == EXIT_INTERRUPTED
     assert frogzmq.Checkpoint(tmp_path / "run").load().position.step == 3
 
 

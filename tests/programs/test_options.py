@@ -1,0 +1,98 @@
+"""The options of ``frogzmq run`` for unedited programs, and the names that follow from them."""
+
+from __future__ import annotations
+
+import ast
+import re
+
+import pytest
+from typer.testing import CliRunner
+
+from frogzmq import advice, config
+from frogzmq.cli.main import app
+from frogzmq.client.script import main_script_digest
+from frogzmq.local_launcher import launcher
+from frogzmq.programs.hooks import HOOKS_VARIABLE, Hooks
+
+
+@pytest.fixture
+def launched(monkeypatch, tmp_path):
+    """Return a function that returns what ``frogzmq run`` would launch."""
+    monkeypatch.chdir(tmp_path)
+
+    def run(line):
+        specs = []
+        monkeypatch.setattr(launcher, "launch", lambda spec, _: specs.append(spec) or 0)
+        result = CliRunner().invoke(app, ["run", *line.split()])
+        assert result.exit_code == 0, result.output
+        return specs[0]
+
+    return run
+
+
+def test_a_team_is_elastic_and_named_after_the_program_and_its_arguments(launched):
+    spec = launched("--team trl sft --config a.yaml")
+    assert (spec.nnodes, spec.max_nodes) == (1, 256)
+    assert re.fullmatch(r"trl-[0-9a-f]{6}", spec.job)
+    assert launched("--team --exchange int8 trl sft --config a.yaml").job == spec.job
+    assert launched("--team trl sft --config b.yaml").job != spec.job
+    assert launched("--team --job mine trl sft").job == "mine"
+    assert launched("--team --nnodes 3 trl sft").max_nodes == 3
+
+
+def test_the_flags_reach_the_program(launched):
+    line = "--team --exchange diloco --sync-every 9 --split-batches --alone wait --no-follow --checkpoint out"
+    hooks = Hooks.decode(launched(f"{line} train.py").hooks)
+    assert hooks == Hooks("team", "out", "diloco", 9, whole_batches=False, alone="wait", follow=False)
+
+
+def test_without_the_options_there_are_no_hooks(launched):
+    spec = launched("train.py --team")
+    assert (spec.hooks, spec.job, spec.max_nodes) == ("", "train.py", None)
+    assert HOOKS_VARIABLE == config.HOOKS_VARIABLE
+    assert HOOKS_VARIABLE not in launcher._rank_environment(spec, None)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--team --as-backend", "Choose one"),
+        ("--exchange int8", "--exchange requires --team"),
+        ("--as-backend --split-batches", "--split-batches requires --team"),
+        ("--no-follow", "--no-follow requires --team"),
+        ("--team --sync-every 5", "requires --exchange diloco"),
+        ("--as-backend --nnodes 1:4", "a fixed number of machines"),
+    ],
+)
+def test_options_that_do_not_fit_together_are_refused(options, message):
+    result = CliRunner().invoke(app, ["run", *options.split(), "train.py"])
+    assert result.exit_code == 2
+    assert message in " ".join(result.output.split())
+
+
+def test_an_edited_configuration_file_is_another_command(launched, tmp_path, monkeypatch):
+    monkeypatch.setenv(HOOKS_VARIABLE, Hooks("team").encode())
+    monkeypatch.setattr("sys.argv", ["trl", "--config=a.yaml"])
+    digests = []
+    for rate in (1, 2, 1):
+        (tmp_path / "a.yaml").write_text(f"learning_rate: {rate}")
+        hooks = Hooks.decode(launcher._complete_hooks(launched("--team trl sft --config=a.yaml")))
+        digests.append((hooks.command, main_script_digest()))
+    assert digests[0] == digests[2]
+    assert not set(digests[0]) & set(digests[1])
+
+
+def test_all_advice_names_flags_that_exist(request, monkeypatch):
+    monkeypatch.setattr(advice, "_uses_flags", True)
+    texts = [advice.option(f"exchange=QuantizedState(bits={bits})") for bits in (8, 4)]
+    for path in (request.config.rootpath / "frogzmq").rglob("*.py"):
+        source = path.read_text(encoding="utf-8")
+        if "from frogzmq.advice import option" not in source:
+            continue
+        for node in ast.walk(ast.parse(source)):
+            is_advice = isinstance(node, ast.Call) and getattr(node.func, "id", "") == "option"
+            if is_advice and all(isinstance(argument, ast.Constant) for argument in node.args):
+                texts.append(advice.option(*(argument.value for argument in node.args)))
+    named = set(re.findall(r"--[a-z-]+", " ".join(texts)))
+    help_text = CliRunner().invoke(app, ["run", "--help"], env={"COLUMNS": "250"}).output
+    assert {"--exchange", "--split-batches"} <= named <= set(re.findall(r"--[a-z-]+", help_text))

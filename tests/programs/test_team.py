@@ -1,0 +1,129 @@
+"""``frogzmq run --team`` runs programs that use a trainer, and that know nothing about frogzmq."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+import torch
+
+from frogzmq.commands import EXIT_INTERRUPTED
+
+pytestmark = [pytest.mark.integration, pytest.mark.ecosystem, pytest.mark.timeout(900)]
+
+# With HOLD_AT, the program slows down at that step, so that it cannot finish before it is interrupted.
+COMMON = """
+import os, sys, time, torch
+
+def pace(step):
+    if step >= int(os.environ.get("HOLD_AT", 1000)):
+        print("holding", flush=True)
+        time.sleep(2)
+
+torch.manual_seed(0)
+rows = torch.randn(400, 3)
+"""
+LIGHTNING = """
+import lightning
+
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(3, 1)
+
+    def training_step(self, x, _):
+        pace(self.global_step)
+        return self.layer(x).std() + self.layer.bias.square().sum()  # not a plain mean
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters(), lr=0.01)
+
+for fold in range(2):
+    torch.manual_seed(fold)
+    module = Module()
+    trainer = lightning.Trainer(max_epochs=1, accumulate_grad_batches=2, barebones=True)
+    trainer.fit(module, torch.utils.data.DataLoader(rows, batch_size=4))
+    torch.save(module.state_dict(), f"{sys.argv[1]}-{fold}.pt")
+"""
+TRAINER = """
+from transformers import Trainer, TrainingArguments
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        pace(trainer.state.global_step)
+        return {"loss": super().forward(x).square().mean()}
+
+class WrappingTrainer(Trainer):
+    def train(self, *args, **kwargs):
+        print("in the wrapper")
+        return super().train(*args, **kwargs)
+
+directory = f"out/{time.time_ns()}"
+batch = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 2}
+arguments = TrainingArguments(directory, max_steps=50, save_strategy="no", learning_rate=0.01, **batch)
+trainer = WrappingTrainer(Model(3, 1), arguments, train_dataset=[{"x": row} for row in rows])
+trainer.train()
+torch.save(trainer.model.state_dict(), f"{sys.argv[1]}.pt")
+"""
+PARENT = "import subprocess, sys\nsubprocess.run([sys.executable, 'train.py', *sys.argv[1:]], check=True)"
+ACCELERATE = """
+from accelerate import Accelerator
+
+accelerator = Accelerator()
+model = torch.nn.Linear(3, 1)
+model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+accelerator.backward(model(rows[accelerator.process_index]).sum())
+optimizer.step()
+print("updated among", accelerator.num_processes, "by", torch.distributed.get_backend())
+"""
+
+
+def assert_same_weights(directory, name, stock_name):
+    torch.testing.assert_close(
+        torch.load(directory / f"{name}.pt"), torch.load(directory / f"{stock_name}.pt")
+    )
+
+
+def test_a_trainer_in_a_child_process_resumes_after_ctrl_c_until_it_has_finished(frogzmq, tmp_path):
+    (tmp_path / "train.py").write_text(COMMON + TRAINER)
+    (tmp_path / "parent.py").write_text(PARENT)
+    frogzmq("run", "train.py", "stock").finish()
+    command = ("run", "--team", "--checkpoint", "out", "parent.py", "team")
+    first = frogzmq(*command, HOLD_AT="3")
+    first.wait_for("holding")
+    first.process.send_signal(signal.SIGINT)
+    text = first.finish(EXIT_INTERRUPTED)
+    assert "The global batch is 8 samples (4 times gradient_accumulation_steps=2)" in text
+    assert text.count("in the wrapper") == 1
+    assert "Continuing the unfinished run" in frogzmq(*command).finish()
+    assert_same_weights(tmp_path, "team", "stock")
+    text = frogzmq(*command[:2], "--exchange", "diloco", *command[2:]).finish()
+    assert "Starting a new run" in text
+    assert "joined at step 0" in text
+
+
+def test_lightning_trains_on_two_members_and_resumes_after_a_stop(frogzmq, tmp_path):
+    (tmp_path / "train.py").write_text(COMMON + LIGHTNING)
+    frogzmq("run", "train.py", "stock").finish()
+    command = ("run", "--team", "--no-follow", "--nproc-per-node", "2", "train.py", "team")
+    first = frogzmq(*command, HOLD_AT="3")
+    first.wait_for("holding")
+    first.wait_for("[1] holding")
+    frogzmq("stop", "train.py").finish()
+    text = first.finish()
+    assert "The global batch is 8 samples (4 times accumulate_grad_batches=2)" in text
+    assert "the program's next training does not begin" in text
+    assert not (tmp_path / "team-1.pt").exists()
+    assert "Continuing the unfinished run" in frogzmq("run", "--team", *command[-2:]).finish()
+    for fold in range(2):
+        assert_same_weights(tmp_path, f"team-{fold}", f"stock-{fold}")
+
+
+def test_an_accelerate_loop_is_refused_as_a_team_and_runs_on_the_backend(frogzmq, tmp_path):
+    (tmp_path / "train.py").write_text(COMMON + ACCELERATE)
+    text = frogzmq("run", "--team", "train.py").finish(2)
+    assert "Use --as-backend" in text
+    assert "TeamAccelerator" in text
+    assert "updated" not in text
+    text = frogzmq("run", "--as-backend", "--nproc-per-node", "2", "train.py").finish()
+    assert text.count("updated among 2 by frogzmq") == 2
