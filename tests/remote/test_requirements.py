@@ -8,7 +8,7 @@ import pytest
 from support.environments import write_files
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote.dependencies import reader
+from frogzmq.remote.dependencies import reader, syntax
 from frogzmq.remote.dependencies.requirements import Requirements
 from frogzmq.wire.launch import LocalEnvironment
 
@@ -88,6 +88,58 @@ def test_the_requirements_file_format(tmp_path: Path) -> None:
     links = f"--find-links={(root / 'my wheels').as_uri()}"
     assert result.options == ["--no-index", links, "--extra-index-url=https://example.com/simple"]
     assert (result.local_indexes, import_paths(result)) == ([root / "my wheels"], ["src"])
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "--no-index --find-links wheels",
+        "--no-index\t-fwheels   --pre",
+        "-i https://a.org/simple --extra-index-url https://b.org/simple --extra-index-url=https://c.org/a--b",
+        "--pre --no-binary x --only-binary=y --prefer-binary",
+        "--trusted-host a.org -i https://a.org --require-hashes",
+        "-f 'my --pre wheels' --no-index",
+        '--no-index --find-links="my -f wheels"',
+        "--no-index \\\n  -f wheels  # --pre",
+        "--pre -r a.txt -c b.txt",
+        "-c b.txt --no-index",
+        "-r a.txt -r b.txt",
+        "--pre -e ./lib -r a.txt",
+        "torch==2.1 --index-url https://a.org/simple",
+        "lib==1 ; os_name != 'a b' --hash=sha256:aa --pre --hash=sha256:bb",
+    ],
+)
+def test_the_options_on_a_line_are_those_that_pip_finds(line: str) -> None:
+    req_file = pytest.importorskip("pip._internal.req.req_file")
+    [(_, joined)] = req_file.preprocess(line)
+    requirement, pip = req_file.get_line_parser(None)(joined)
+    hashes = "".join(f" --hash=sha256:{digest}" for digest in (pip.hashes or {}).get("sha256", []))
+    exclusive = [("", requirement + hashes)] if requirement else []
+    for name in ("editable", "requirement", "constraint"):
+        exclusive += [(f"--{name}", value) for value in getattr(pip, f"{name}s")]
+    values = {
+        "--index-url": [pip.index_url] if pip.index_url else [],
+        "--extra-index-url": pip.extra_index_urls,
+        "--find-links": pip.find_links,
+        "--trusted-host": pip.trusted_hosts,
+        "--no-binary": pip.format_control.no_binary,
+        "--only-binary": pip.format_control.only_binary,
+    }
+    options = [(name, value) for name in values for value in values[name]]
+    flags = ("no-index", "pre", "prefer-binary", "require-hashes")
+    options += [(f"--{flag}", "") for flag in flags if getattr(pip, flag.replace("-", "_"))]
+    [(_, joined)] = syntax.logical_lines(line)
+    assert sorted(syntax.parse_line(joined)) == sorted(exclusive[:1] or options)
+
+
+def test_every_option_on_a_line_is_read(tmp_path: Path) -> None:
+    result = read(
+        tmp_path, {"requirements.txt": "--no-index -f Bob's - wheels --pre", "Bob's - wheels/a": ""}
+    )
+    links = (tmp_path.resolve() / "Bob's - wheels").as_uri()
+    assert result.options == ["--no-index", f"--find-links={links}", "--pre"]
+    with pytest.raises(ConfigError, match="line 1: The option --user is not supported"):
+        read(tmp_path, {"requirements.txt": "--pre --user"})
 
 
 def test_uv_sources_are_not_replaced_by_packages_from_the_index(tmp_path: Path) -> None:

@@ -139,9 +139,10 @@ class _Reader:
             raise ConfigError(f"Cannot read {self._relative(path)}: {error.strerror}.") from None
         for number, line in syntax.logical_lines(text):
             with _reporting(f"{self._relative(path)}, line {number}"):
-                self._read_line(*syntax.parse_option(line), path.parent, constraints)
+                for option, value in syntax.parse_line(line):
+                    self._read_option(option, value, path.parent, constraints)
 
-    def _read_line(self, option: str, value: str, base: Path, constraints: bool) -> None:
+    def _read_option(self, option: str, value: str, base: Path, constraints: bool) -> None:
         if option in ("--requirement", "--constraint"):
             if is_remote(value):
                 raise ValueError(f"{option} must name a local file. Download {value} into the project")

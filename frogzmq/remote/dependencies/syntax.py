@@ -18,6 +18,8 @@ from frogzmq.remote.dependencies.requirements import Dependency
 
 _SCRIPT_BLOCK = re.compile(r"^# /// script[ \t]*\n((?:#(?: .*)?\n)*)# ///[ \t]*$", re.MULTILINE)
 _OPTION = re.compile(r"(--[\w-]+|-\w)[ \t=]*(.*)")
+# A line is split before each option, unless that is quoted. Unlike in pip, a path may have unquoted spaces.
+_PART = re.compile(r"""(?:"[^"]*"|'[^']*'|(?!\s-(?:-\w|[rcefi])).)+""")
 _HASH = re.compile(r"\s+--hash[=\s]\s*(\S+)")
 _URL = re.compile(r"[a-zA-Z][\w+.-]+://|\$\{|git\+")
 _LOCATION = re.compile(r"(?:([\w.-]+)\s*(?:\[([^\]]*)\])?\s*@\s*)?(.+?)(?:\[([^\]]*)\])?\s*(?:;\s*(.+))?")
@@ -48,8 +50,21 @@ def logical_lines(text: str) -> Iterator[tuple[int, str]]:
             joined = ""
 
 
-def parse_option(line: str) -> tuple[str, str]:
-    """Return the long name and the value of an option, or "" and the line if it is a requirement."""
+def parse_line(line: str) -> list[tuple[str, str]]:
+    """Return the long names and the values of a line's options. A requirement has the name "".
+
+    As in pip, a line with a requirement, ``-e``, ``-r`` or ``-c`` has no other effect.
+    """
+    hashes = "".join(match[0] for match in _HASH.finditer(line))
+    options = [_parse_option(part.strip()) for part in _PART.findall(_HASH.sub("", line))]
+    for exclusive in ("", "--editable", "--requirement", "--constraint"):
+        for name, value in options:
+            if name == exclusive:
+                return [(name, value if name else value + hashes)]
+    return options
+
+
+def _parse_option(line: str) -> tuple[str, str]:
     match = _OPTION.fullmatch(line)
     if match is None:
         return "", line
