@@ -14,6 +14,7 @@ from frogzmq.errors import ConfigError
 
 _SHELL_SUFFIXES = frozenset({".sh", ".bash", ".zsh", ".slurm", ".sbatch", ".bat", ".cmd", ".ps1"})
 _SHELL_SHEBANG = re.compile(rb"#!.*\b(ba|z|da|k|c|tc|fi)?sh\b")
+_COMMAND_NAME = re.compile(r"\w[\w.+-]*")
 _PYTHON = re.compile(r"python[\d.]*(\.exe)?")
 # Does what a console script does. The installed file is not used, because it may name another interpreter.
 _RUN_COMMAND = """\
@@ -28,6 +29,12 @@ sys.exit(resolve_name(function)())
 """
 
 
+def names_command(root: Path, script: str) -> bool:
+    """Return whether the SCRIPT of a remote job in ``root`` stands for a command, rather than for a file."""
+    has_script_suffix = Path(script).suffix.lower() in {".py", ".ipynb", *_SHELL_SUFFIXES}
+    return bool(_COMMAND_NAME.fullmatch(script)) and not has_script_suffix and not _is_script(root / script)
+
+
 def find_command(name: str) -> EntryPoint | None:
     """Return the console script of this interpreter that is called ``name``, if there is one."""
     return next(iter(entry_points(group="console_scripts", name=name)), None)
@@ -40,7 +47,7 @@ def resolve_command(command: Sequence[str]) -> Sequence[str]:
         ConfigError: If SCRIPT is neither a script nor a command of this interpreter.
     """
     python, script, *arguments = command
-    if script.startswith("-") or _is_script(script):
+    if script.startswith("-") or _is_script(Path(script)):
         return command
     entry = find_command(script)
     if entry is None:
@@ -59,9 +66,9 @@ def refuse_interpreter(name: str) -> None:
         raise ConfigError(f"`frogzmq run` starts Python by itself. Leave out `{name}`.")
 
 
-def _is_script(path: str) -> bool:
+def _is_script(path: Path) -> bool:
     if os.path.isdir(path):
-        return any(Path(path).glob("__main__.*"))
+        return any(path.glob("__main__.*"))
     return os.path.exists(path)
 
 

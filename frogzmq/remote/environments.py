@@ -11,6 +11,7 @@ import dataclasses
 import hashlib
 import json
 import os
+import shutil
 import sys
 import sysconfig
 import threading
@@ -24,9 +25,11 @@ from blake3 import blake3
 
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.files import describe_os_error, read_json, write_atomic
+from frogzmq.local_launcher.scripts import find_command
 from frogzmq.platform import files
 from frogzmq.remote.dependencies import installer, reader
 from frogzmq.remote.dependencies.adaptation import adapt, for_this_machine, warnings_about
+from frogzmq.remote.dependencies.commands import how_to_add
 from frogzmq.remote.dependencies.installed import Installed
 from frogzmq.remote.dependencies.installer import Canceled
 from frogzmq.remote.dependencies.projects import requirement_fields
@@ -36,7 +39,7 @@ from frogzmq.remote.locks import KeyLocks
 from frogzmq.remote.project import select_files
 from frogzmq.wire.launch import LocalEnvironment
 
-__all__ = ["Canceled", "clean", "prepare", "shrink", "variables"]
+__all__ = ["Canceled", "clean", "prepare", "require_command", "shrink", "variables"]
 
 FORMAT = 2
 INSTALL_TIMEOUT_S = 3600.0
@@ -72,7 +75,7 @@ def prepare(  # noqa: PLR0913  the options are keyword-only
 
     Args:
         root: The job's working directory.
-        script: The script, absolute or relative to ``root``, or None if the job runs a module.
+        script: The script, absolute or relative to ``root``, or None if the job runs a module or a command.
         cache_dir: The directory for environments.
         env: The environment variables for uv.
         log: Receives progress messages and warnings.
@@ -123,6 +126,16 @@ def variables(python: Path, root: Path, env: Mapping[str, str]) -> dict[str, str
         "PATH": os.pathsep.join(dict.fromkeys(path)),
         PROJECT_VARIABLE: os.fspath(root.absolute()),
     }
+
+
+def require_command(command: str, python: Path, root: Path, local: LocalEnvironment | None) -> None:
+    """Raise ``ConfigError`` if the environment that ``prepare`` has returned lacks a console script."""
+    if find_command(command) is None and shutil.which(command, path=python.parent) is None:
+        remedy = how_to_add("its package", reader.read(root, None, local))
+        raise ConfigError(
+            f"{command} is neither a shipped file nor a command of this worker or of the job's dependencies. "
+            f"Check the name, or {remedy}."
+        )
 
 
 def clean(cache_dir: Path) -> None:

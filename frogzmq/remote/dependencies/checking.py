@@ -54,7 +54,7 @@ def check_dependencies(
     report: Callable[[str], None],
     installed: Installed | None = None,
 ) -> Needs:
-    """Check the dependencies of ``script``, or of the project in ``root`` if the job runs a module.
+    """Check the dependencies of ``script``, or of the project in ``root`` for a module or a command.
 
     Args:
         root: The resolved working directory.

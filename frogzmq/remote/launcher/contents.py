@@ -9,9 +9,10 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
-from frogzmq.local_launcher.scripts import require_python_script
+from frogzmq.local_launcher.scripts import names_command, require_python_script
 from frogzmq.remote import huggingface, project
 from frogzmq.remote.dependencies.checking import Needs, check_dependencies
+from frogzmq.remote.dependencies.commands import check_command, own_modules
 from frogzmq.remote.dependencies.local_indexes import report_local_indexes
 from frogzmq.remote.launcher import cautions
 from frogzmq.remote.launcher.cautions import Report
@@ -116,13 +117,11 @@ def check_contents(
     selection = project.select(root, [*excluded, *(root / each for each in outputs.all)], env)
     _check_share_names(shares, [*selection.files, *selection.links])
     shipped = Shipped(root, selection, dict(shares), outputs.all)
-    entry_points = _entry_points(request, shipped)
-    script = request.script if request.module else entry_points[0]
-    wanted, local = _check_requirements(shipped, None if request.module else root / script, report)
+    entry_points, script_file, (wanted, local) = _check_program(request, shipped, report)
     report_local_indexes(root, wanted, env, variables, report)
     lister = _Lister(here.store, outputs.shipped, {share.name for share in named}, report)
     found, links, output_files = lister.project(shipped, selection)
-    search_path = ["." if request.module else str(PurePosixPath(script).parent), ".", "src"]
+    search_path = [str(PurePosixPath(script_file).parent), ".", "src"]
     search_path += [path for each in (local.editables if local else ()) for path in each.paths]
     if not sweep:  # its command is checked before its lines are
         cautions.about_options(request.arguments, report)
@@ -139,7 +138,7 @@ def check_contents(
         root=root,
         project=found,
         links=links,
-        script=script,
+        script=script_file or request.script,
         search_path=search_path,
         shares=listed,
         models=[lister.model(model.name, model.root, model.files) for model in models],
@@ -158,6 +157,26 @@ def read_variables(request: CommandLine, env: Mapping[str, str]) -> dict[str, st
         if any("\ud800" <= char <= "\udfff" for char in text):
             raise ConfigError("An argument or an --env value is not valid UTF-8, so it cannot be sent.")
     return variables
+
+
+class _Program(NamedTuple):
+    entry_points: list[str]  # the shipped files that start the job
+    script_file: str  # empty for a module or a command
+    needs: Needs
+
+
+def _check_program(request: CommandLine, shipped: Shipped, report: Report) -> _Program:
+    """Check the script, the module or the command, and its dependencies."""
+    if request.module:
+        return _Program(_entry_points(request, shipped), "", _check_requirements(shipped, None, report))
+    if not names_command(shipped.root, request.script):
+        [script] = _entry_points(request, shipped)
+        return _Program([script], script, _check_requirements(shipped, shipped.root / script, report))
+    needs = _check_requirements(shipped, None, report)
+    check_command(request.script, needs.requirements, report)
+    modules = own_modules(request.script, needs.requirements)
+    paths = [path for name, directory in modules for path in module_files(name, PurePosixPath(directory))]
+    return _Program([path for path in paths if path in shipped], "", needs)
 
 
 def _check_requirements(shipped: Shipped, script: Path | None, report: Report) -> Needs:

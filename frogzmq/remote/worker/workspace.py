@@ -14,6 +14,7 @@ from typing import TypeVar
 from frogzmq.client.store import StoreClient
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import describe_os_error, disk_of, expand_path
+from frogzmq.local_launcher.scripts import names_command
 from frogzmq.platform import files
 from frogzmq.platform.processes import usable_cpu_count
 from frogzmq.remote import accelerators, environments, huggingface
@@ -130,7 +131,8 @@ class Workspace:
         env |= huggingface.prepare_cache(self._directory / "hf", models, env)
         if models and huggingface.OFFLINE_VARIABLE not in {**resources.env, **spec.env}:
             self._note(huggingface.OFFLINE_NOTICE)
-        script = None if spec.module else self._root / spec.script
+        is_command = not spec.module and names_command(self._root, spec.script)
+        script = None if spec.module or is_command else self._root / spec.script
         if script is not None and not script.exists():
             raise ConfigError(f"The script {spec.script} is not among the files that were shipped.")
         self._report("Preparing the Python environment.", 0, 0)
@@ -145,6 +147,8 @@ class Workspace:
             data=[name for name in (spec.output, *(share.name for share in spec.shares)) if name],
             holds=self._inputs,
         )
+        if is_command:
+            environments.require_command(spec.script, python, self._root, spec.local_environment)
         env |= environments.variables(python, self._root, env)
         self._report("Counting the accelerators.", 0, 0)
         nproc = (spec.nproc or len(devices)) if count is None else self._default_nproc(count, downloader)

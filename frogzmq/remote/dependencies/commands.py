@@ -1,0 +1,47 @@
+"""Checks that the workers can have the installed command that a job runs, such as ``trl``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+
+from packaging.utils import canonicalize_name
+
+from frogzmq.errors import ConfigError
+from frogzmq.local_launcher.scripts import find_command, refuse_interpreter
+from frogzmq.remote.dependencies.installed import Installed
+from frogzmq.remote.dependencies.requirements import Requirements
+
+
+def own_modules(command: str, wanted: Requirements) -> list[tuple[str, str]]:
+    """If a shipped project defines ``command``, return its module with each directory that may contain it."""
+    for project in wanted.editables:
+        if match := re.search(rf"(?m)^{re.escape(command)}\s*=\s*([\w.]+)", project.entry_points):
+            return [(match[1], directory) for directory in project.paths or ["."]]
+    return []
+
+
+def check_command(command: str, wanted: Requirements, report: Callable[[str], None]) -> None:
+    """Say what a worker may lack. Raise ``ConfigError`` if this machine can tell that the name is wrong."""
+    if own_modules(command, wanted):
+        return
+    entry = find_command(command)
+    if entry is not None and entry.dist is not None:
+        if all(item.name != canonicalize_name(entry.dist.name) for item in wanted.dependencies):
+            remedy = how_to_add(f"{entry.dist.name}=={entry.dist.version}", wanted)
+            report(f"If a worker lacks the command {command}, {remedy}.")
+        return
+    refuse_interpreter(command)
+    if Installed.of_this_process().satisfies(wanted, {project.name for project in wanted.editables}):
+        raise ConfigError(
+            f"{command} is not a file, and neither this machine nor the job's dependencies have a command of "
+            "that name. Check the name, and separate machines with commas, as in `frogzmq run --on a,b "
+            f"train.py`. If it is a command, {how_to_add('its package', wanted)}."
+        )
+    report(f"{command} is not a file, so the workers look for that command after installing {wanted.source}.")
+
+
+def how_to_add(package: str, wanted: Requirements) -> str:
+    if wanted.source:
+        return f"add {package} to the dependencies in {wanted.source}"
+    return f"add {package} to a requirements.txt in the working directory"
