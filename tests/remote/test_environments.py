@@ -65,6 +65,18 @@ def test_only_missing_and_unsuitable_packages_are_installed(worker: Worker) -> N
     assert worker.values(python, "lib old kept torch") == "1.0 2.0 1.0 2.9.0+cu128"
 
 
+def test_the_workers_commands_have_the_packages_of_the_job(worker: Worker) -> None:
+    worker.has("starter", "1.0", main="import lib; print('starter', lib.VALUE)")
+    worker.has("old", "1.0", main="print('the old command')")
+    (worker.site / "symbols-1.5.dist-info/entry_points.txt").write_text("[console_scripts]\ndamaged")
+    build_wheel(worker.wheels, "lib", "3.0")
+    build_wheel(worker.wheels, "old", "2.0", main="print('the new command')")
+    python = worker.prepare("lib", "old>=2")
+    code = "import subprocess; subprocess.run('starter-cli'); subprocess.run('old-cli')"
+    assert worker.run(python, "-c", code).splitlines() == ["starter 3.0", "the new command"]
+    assert added(python) == ["lib-3.0", "old-2.0"]
+
+
 def test_packages_of_the_torch_build_are_never_replaced(worker: Worker) -> None:
     worker.has("kernels", "1.0", "torch==2.9.0")
     for name in ("torch", "kernels", "cudalib"):

@@ -26,7 +26,10 @@ def build_wheel(directory, config_settings=None, metadata_directory=None):
 """
 
 
-def build_wheel(directory: Path, name: str, version: str, *requires: str, value: str = "") -> Path:
+def build_wheel(
+    directory: Path, name: str, version: str, *requires: str, value: str = "", main: str = ""
+) -> Path:
+    """Write a wheel with one module. ``main`` is a line of code that its command ``NAME-cli`` runs."""
     info = f"{name}-{version}.dist-info"
     metadata = [f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\nProvides-Extra: more"]
     content = {
@@ -34,6 +37,9 @@ def build_wheel(directory: Path, name: str, version: str, *requires: str, value:
         f"{info}/METADATA": "\n".join([*metadata, *(f"Requires-Dist: {line}" for line in requires)]) + "\n",
         f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
     }
+    if main:
+        content[f"{name}.py"] += f"\ndef main():\n    {main}\n"
+        content[f"{info}/entry_points.txt"] = f"[console_scripts]\n{name}-cli = {name}:main\n"
     content[f"{info}/RECORD"] = "".join(f"{path},,\n" for path in (*content, f"{info}/RECORD"))
     directory.mkdir(parents=True, exist_ok=True)
     path = directory / f"{name}-{version}-py3-none-any.whl"
@@ -59,8 +65,9 @@ class Worker:
         self.has("cudalib", "12.8")
         self.has("symbols", "1.5")
 
-    def has(self, name: str, version: str, *requires: str) -> None:
-        with zipfile.ZipFile(build_wheel(self.directory / "base", name, version, *requires)) as wheel:
+    def has(self, name: str, version: str, *requires: str, main: str = "") -> None:
+        path = build_wheel(self.directory / "base", name, version, *requires, main=main)
+        with zipfile.ZipFile(path) as wheel:
             wheel.extractall(self.site)
 
     def require(self, *lines: str) -> None:

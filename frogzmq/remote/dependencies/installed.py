@@ -67,6 +67,13 @@ class Package:
         """The names of the package's files and directories in ``site-packages``."""
         return sorted(set(re.findall(r"(?m)^\w[^/\\,\n]*", self.read("RECORD"))))
 
+    def commands(self) -> dict[str, str]:
+        """The functions of the package's console scripts, by name."""
+        with suppress(TypeError, ValueError):  # the metadata may be damaged
+            scripts = PathDistribution(self.path).entry_points.select(group="console_scripts")
+            return {script.name: script.value for script in scripts if ":" in script.value}
+        return {}
+
     def values(self, key: str) -> list[str]:
         return [value.strip() for name, value in self._headers if name == key]
 

@@ -87,14 +87,15 @@ class Installation:
             added = self._install(wanted)
             self.log(f"Installed {', '.join(f'{each.name} {each.version}' for each in added) or 'nothing'}.")
             projects += self._detach_copies(wanted, added)
-        self._install_metadata(wanted.editables)
+        self._install_metadata(wanted.editables, self.root)
+        self._install_worker_commands()
         remove_tree(self._scratch)
         self._link(projects)
         return added
 
-    def _install_metadata(self, projects: list[EditableProject]) -> None:
+    def _install_metadata(self, projects: list[EditableProject], root: Path) -> None:
         named = {each.name: each for each in projects if each.name}
-        if wheels := [editables.write_wheel(each, self.root, self._scratch).name for each in named.values()]:
+        if wheels := [editables.write_wheel(each, root, self._scratch).name for each in named.values()]:
             options = ["--no-config", "--no-index", "--no-deps", "--no-cache"]
             succeeded, output = self._run_uv([*options, *wheels], uv_command.without_settings(self.env))
             if not succeeded:
@@ -102,6 +103,20 @@ class Installation:
                     f"Warning: The job may lack the metadata and console scripts of {', '.join(named)}. "
                     f"uv reported:\n{output}"
                 )
+
+    def _install_worker_commands(self) -> None:
+        """Recreate the worker's console scripts, whose interpreter would not find the job's packages."""
+        own = Installed([self._site]).packages
+        commands: dict[str, str] = {}
+        for name in sorted(self.base.packages.keys() - own.keys()):
+            commands |= self.base.packages[name].commands()
+        taken = {command for package in own.values() for command in package.commands()}
+        if lines := [f"{name} = {function}" for name, function in commands.items() if name not in taken]:
+            text = "\n".join(["[console_scripts]", *lines])
+            # The directory has no pyproject.toml, so the wheel gets no dependencies.
+            project = EditableProject(name="frogzmq-worker", directory=".", entry_points=text)
+            self._install_metadata([project], self._scratch)
+            remove_tree(self._site / "frogzmq_worker-0.dist-info")
 
     def _install(self, wanted: Requirements) -> list[Package]:
         provided = {each.name: each.version for each in wanted.editables if each.name}
