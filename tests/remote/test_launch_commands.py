@@ -6,9 +6,11 @@ import re
 import select
 import signal
 import subprocess
+import zipfile
 from pathlib import Path
 
 import pytest
+from support.environments import build_wheel
 from support.remote_commands import Command
 from support.waiting import wait_until
 from support.workers import Cluster, Machine
@@ -283,3 +285,41 @@ def test_a_stop_is_kept_for_an_offline_machine_even_if_the_others_have_failed(cl
     job = laptop.status(a).jobs[0]
     laptop.frogzmq("stop", job.id)
     assert set(JobRecord.load(a.job_dir(job)).stop.grants) == set(job.workers)
+
+
+def test_a_worker_installs_a_command_and_runs_it(laptop):
+    # Like axolotl, it starts one of the worker's commands, which must find the job's packages.
+    main = (
+        "import subprocess, sys; print('running', sys.argv); open('tuner-cli/model', 'w').close(); "
+        "subprocess.run(['pytest', '--version', '--version', '-p', 'tuner'], check=True)"
+    )
+    build_wheel(Path("wheels"), "tuner", "1.0", main=main)
+    Path("requirements.txt").write_text("--no-index --find-links wheels\ntuner\n")
+    Path("tuner-cli").mkdir()
+    with Command(laptop, "run", "--on", "a", "--output", "tuner-cli", "tuner-cli", "--rate", "1") as command:
+        assert "running ['tuner-cli', '--rate', '1']" in command.finish(0)
+    assert Path("tuner-cli/model").exists()
+    assert "running" in laptop.frogzmq("logs", "tuner-cli")
+
+    Path("rates.txt").write_text("--rate 2\n--rate 3\n")
+    with Command(laptop, "run", "--on", "a", "--sweep", "rates.txt", "tuner-cli") as command:
+        command.finish(0)
+    assert "running ['tuner-cli', '--rate', '3']" in laptop.frogzmq("logs", "rates.txt:2")
+
+
+def test_a_worker_that_lacks_a_command_says_what_to_add(laptop, tmp_path):
+    with zipfile.ZipFile(build_wheel(tmp_path, "absent", "1.5", main="pass")) as wheel:
+        wheel.extractall(tmp_path / "laptop-only")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(tmp_path / "laptop-only")
+        output = laptop.frogzmq("run", "--on", "a", "absent-cli", code=1)
+    assert "add absent==1.5 to a requirements.txt in the working directory" in output
+    assert "absent-cli is neither a shipped file nor a command of this worker" in output
+
+
+def test_a_command_of_the_project_is_queued_and_stopped_by_its_name(laptop):
+    Path("pyproject.toml").write_text('[project]\nname = "lab"\nscripts = { fit = "wait:leave" }')
+    with Command(laptop, "run", "--on", "a", "--queue", "--env", "GATE", "fit") as command:
+        command.expect("waiting in run 1")
+        assert "fit-" in laptop.frogzmq("jobs")
+        laptop.frogzmq("stop", "fit")

@@ -89,6 +89,8 @@ def test_a_shared_directory_leaves_out_secrets(root):
     [
         ({"script": "missing.py"}, "does not exist"),
         ({"script": "configs"}, "is not a file"),
+        ({"script": "trian"}, "Check the name.* add its package to a requirements.txt"),
+        ({"script": "python3"}, "Leave out `python3`"),
         ({"script": "../outside.py"}, "outside the working directory"),
         ({"script": "run.sh"}, "run.sh is a shell script"),
         ({"script": "launch"}, "launch is a shell script"),
@@ -114,6 +116,33 @@ def test_mistakes_are_refused(root, fields, message):
     write(root, {"run.sh": "python train.py", "launch": "#!/usr/bin/env bash\n", "a.ipynb": "{}"})
     with pytest.raises(ConfigError, match=message):
         check(root, **fields)
+
+
+def test_a_command_that_is_installed_here_is_named_with_its_package(root):
+    write(root, {"pytest/result": ""})
+    found, notes = check(root, "pytest", output="pytest")
+    assert found.script == "pytest"
+    assert f"add pytest=={pytest.__version__} to a requirements.txt in the working directory" in notes
+    write(root, {"requirements.txt": "PyTest"})
+    assert check(root, "pytest")[1] == ""
+
+
+def test_an_unknown_command_is_launched_only_if_the_requirements_may_provide_it(root):
+    write(root, {"requirements.txt": "pytest"})
+    with pytest.raises(ConfigError, match="add its package to the dependencies in requirements.txt"):
+        check(root, "tune-it")
+    write(root, {"requirements.txt": "not-installed-here"})
+    assert "the workers look for that command" in check(root, "tune-it")[1]
+    for mistake in ("trian.py", "./tune-it", "tune.sh", "python"):
+        with pytest.raises(ConfigError):
+            check(root, mistake)
+
+
+def test_a_command_of_the_project_is_searched_for_a_team(root):
+    pyproject = '[project]\nname = "lab"\nscripts = { fit = "lab.cli:main" }'
+    write(root, {"pyproject.toml": pyproject, "src/lab/cli.py": "from frogzmq import Team"})
+    found, notes = check(root, "fit")
+    assert (found.elastic_api, notes) == ("src/lab/cli.py uses frogzmq.Team", "")
 
 
 def test_requirements_are_checked(root):
