@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+from frogzmq.errors import ConfigError
+
 HOOKS_VARIABLE = "FROGZMQ_HOOKS"
 
 
@@ -25,7 +27,11 @@ class Hooks(NamedTuple):
 
     @classmethod
     def decode(cls, text: str) -> Hooks:
-        return cls(**json.loads(text))
+        """Raises ``ConfigError`` if ``encode`` has not written the text."""
+        try:
+            return cls(**json.loads(text))
+        except (TypeError, ValueError):
+            raise ConfigError(f"{text[:200]!r} does not describe --team or --as-backend.") from None
 
     def encode(self) -> str:
         return json.dumps(self._asdict())

@@ -41,7 +41,7 @@ from frogzmq.wire.launch import LocalEnvironment
 
 __all__ = ["Canceled", "clean", "prepare", "require_command", "shrink", "variables"]
 
-FORMAT = 3
+FORMAT = 2
 INSTALL_TIMEOUT_S = 3600.0
 LOCK_TIMEOUT_S = 60.0
 MAX_ENTRIES = 16

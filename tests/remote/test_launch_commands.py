@@ -323,3 +323,15 @@ def test_a_command_of_the_project_is_queued_and_stopped_by_its_name(laptop):
         command.expect("waiting in run 1")
         assert "fit-" in laptop.frogzmq("jobs")
         laptop.frogzmq("stop", "fit")
+
+
+def test_a_team_on_workers_is_elastic_and_keeps_its_checkpoint_in_the_output_directory(laptop):
+    Path("show.py").write_text(
+        "import json, os, sys\n"
+        "hooks = json.loads(os.environ['FROGZMQ_HOOKS'])\n"
+        "print('got', hooks['exchange'], os.path.relpath(hooks['checkpoint']), os.environ['FROGZMQ_NNODES'])\n"
+        "print('hooked:', 'frogzmq.programs.team' in sys.modules)"
+    )
+    output = laptop.frogzmq("run", "--on", "a", "--team", "--exchange", "int8", "--output", "out", "show.py")
+    assert "got int8 out 1:1" in output
+    assert "hooked: True" in output

@@ -6,7 +6,6 @@ import math
 import sys
 import time
 from contextlib import ExitStack, closing, suppress
-from dataclasses import replace
 from pathlib import Path
 
 from frogzmq.cli.jobs.connect import find_machines, open_cluster
@@ -77,9 +76,8 @@ def _launch(command: CommandLine, options: LaunchOptions, records: Records) -> i
         awaited_id = catch_up(command, options, records, display)
         here = Surroundings(Path.cwd(), environment(), store, records.result_directories())
         contents = check_contents(command, here, display.say)
-        if options.is_team:
-            contents = replace(contents, elastic_api="it runs with --team")
         is_elastic = bool(contents.elastic_api) if options.nnodes is None else ":" in options.nnodes
+        is_elastic |= options.is_team
         demand = Demand(is_elastic, not options.is_all, nnodes, contents.largest_bytes, options.gpus)
         spec = draft_spec(command, contents, options, is_elastic)
         with open_cluster(options.runtime, persistent=True) as cluster:
@@ -107,7 +105,7 @@ def _launch(command: CommandLine, options: LaunchOptions, records: Records) -> i
             for note in filter(None, [contents.ignored, *placement.notes]):
                 display.say(note)
             spec = _record(spec, contents, placement, records)
-            display.say(_describe_kind(contents, demand, placement))
+            display.say(_describe_kind(contents, demand, placement, options))
             if options.max_restarts and not is_elastic:
                 display.say(
                     "warning: --max-restarts has no effect, because only elastic jobs restart members."
@@ -158,17 +156,19 @@ def _record(spec: JobSpec, contents: Contents, placement: Placement, records: Re
     return spec
 
 
-def _describe_kind(contents: Contents, demand: Demand, placement: Placement) -> str:
+def _describe_kind(contents: Contents, demand: Demand, placement: Placement, options: LaunchOptions) -> str:
     count = f"{placement.min_nodes} machine{'s' * (placement.min_nodes != 1)}"
     if demand.is_elastic:
         if demand.nnodes:
             return f"The job is elastic, with {placement.min_nodes} to {placement.max_nodes} machines."
+        if options.is_team:
+            return "The job is elastic, because it runs with --team."
         return f"The job is elastic, because {contents.elastic_api}. For a fixed size, pass --nnodes N."
-    if demand.nnodes:
+    if demand.nnodes or options.hooks:
         return f"The job has a fixed size of {count}."
     return (
         f"The job has a fixed size of {count}, because no Team was found in the script. For an elastic job, "
-        "pass --nnodes MIN:MAX."
+        "pass --nnodes MIN:MAX, or --team for an unedited program."
     )
 
 

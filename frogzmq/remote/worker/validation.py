@@ -8,12 +8,14 @@ import unicodedata
 from pathlib import Path
 
 from frogzmq.errors import ConfigError
+from frogzmq.programs.hooks import Hooks
 from frogzmq.remote.accelerators import selects_devices
 from frogzmq.wire.launch import JobSpec
 
 RESERVED_VARIABLES = frozenset(
     {
         "FROGZMQ_CONFIG",
+        "FROGZMQ_HOOKS",
         "FROGZMQ_JOB_OUTPUT",
         "FROGZMQ_NNODES",
         "FROGZMQ_PLATFORM",
@@ -43,6 +45,8 @@ def check_spec(spec: JobSpec) -> None:
         raise ConfigError(f"{spec.script[:200]!r} is not the name of a Python module.")
     if not 1 <= spec.min_nodes <= spec.max_nodes:
         raise ConfigError(f"{spec.min_nodes}:{spec.max_nodes} is not a valid range of machines.")
+    if spec.hooks:
+        Hooks.decode(spec.hooks)
     _check_directories(spec)
     _check_variables(spec)
 

@@ -1,0 +1,42 @@
+"""axolotl's trainer wraps the stock loop over an epoch, which matters only with ``balance_labels``."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+from support.trainers import make_trainer, succeeded
+
+pytestmark = [pytest.mark.integration, pytest.mark.ecosystem]
+
+
+def train_with_wrapper(directory):
+    from transformers import Trainer
+
+    from frogzmq import ConfigError
+    from frogzmq.integrations.transformers import prepare_trainer
+
+    class AxolotlTrainer(Trainer):
+        __module__ = "axolotl.core.trainers.base"
+
+        def _run_epoch(self, **arguments):
+            return super()._run_epoch(**arguments)
+
+    class OwnLoop(AxolotlTrainer):
+        def _run_epoch(self, **_):
+            pass
+
+    balancing = make_trainer(directory, kind=AxolotlTrainer)
+    balancing.args.balance_labels = True
+    for refused in (balancing, make_trainer(directory, kind=OwnLoop)):
+        with pytest.raises(ConfigError, match="has its own training loop"):
+            prepare_trainer(refused)
+    trainer = prepare_trainer(make_trainer(directory, kind=AxolotlTrainer, max_steps=2))
+    trainer.train()
+    return trainer.team.step
+
+
+def test_only_a_wrapper_without_an_effect_is_accepted(members, tmp_path):
+    (member,) = members.start(partial(train_with_wrapper, tmp_path))
+    members.finish()
+    assert succeeded(member)[0] == 2
