@@ -61,6 +61,7 @@ nav:
   - Overview: index.md
   - tutorial.md
   - Trainers:
+      - guides/programs.md
       - guides/fine-tuning.md
       - guides/large-models.md
       - guides/accelerate.md
@@ -94,6 +95,7 @@ nav:
           - reference/transformers.md
           - reference/accelerate.md
           - reference/lightning.md
+          - reference/programs.md
           - reference/streaming.md
       - Jobs:
           - reference/launching.md

@@ -103,7 +103,8 @@ def test_the_readmes_backend_example_runs_in_an_empty_directory(tmp_path: Path) 
 
 def test_the_readmes_first_screen_installs_runs_and_tests() -> None:
     """``tests/ecosystem/test_transformers.py`` runs the example."""
-    install, example, test = code_blocks("\n".join(README.splitlines()[:45]), "bash")
+    program, install, example, test = code_blocks("\n".join(README.splitlines()[:45]), "bash")
+    assert program.startswith("frogzmq run --on all --team")
     assert "pip install" in install
     assert all((ROOT / path).is_file() for path in example.split()[1:])
     assert "make test" in test
