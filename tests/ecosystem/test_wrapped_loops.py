@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from functools import partial
+from importlib.util import find_spec
 
 import pytest
-from support.trainers import make_trainer, succeeded
+from support.tiny_llama import make_trainer
 
-pytestmark = [pytest.mark.integration, pytest.mark.ecosystem]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.torch,
+    pytest.mark.ecosystem,
+    pytest.mark.skipif(not find_spec("transformers"), reason="Transformers is not installed"),
+]
 
 
 def train_with_wrapper(directory):
@@ -39,4 +45,4 @@ def train_with_wrapper(directory):
 def test_only_a_wrapper_without_an_effect_is_accepted(members, tmp_path):
     (member,) = members.start(partial(train_with_wrapper, tmp_path))
     members.finish()
-    assert succeeded(member)[0] == 2
+    assert (member.error, member.value) == (None, 2)

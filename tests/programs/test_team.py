@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import signal
+from importlib.util import find_spec
 
 import pytest
 import torch
 
 from frogzmq.commands import EXIT_INTERRUPTED
 
-pytestmark = [pytest.mark.integration, pytest.mark.ecosystem, pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.ecosystem,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not all(map(find_spec, ["transformers", "lightning"])), reason="needs the frameworks"),
+]
 
 # With HOLD_AT, the program slows down at that step, so that it cannot finish before it is interrupted.
 COMMON = """

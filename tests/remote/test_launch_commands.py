@@ -329,7 +329,8 @@ def test_a_team_on_workers_is_elastic_and_keeps_its_checkpoint_in_the_output_dir
     Path("show.py").write_text(
         "import json, os, sys\n"
         "hooks = json.loads(os.environ['FROGZMQ_HOOKS'])\n"
-        "print('got', hooks['exchange'], os.path.relpath(hooks['checkpoint']), os.environ['FROGZMQ_NNODES'])\n"
+        "checkpoint = os.path.relpath(hooks['checkpoint'])\n"
+        "print('got', hooks['exchange'], checkpoint, os.environ['FROGZMQ_NNODES'])\n"
         "print('hooked:', 'frogzmq.programs.team' in sys.modules)"
     )
     output = laptop.frogzmq("run", "--on", "a", "--team", "--exchange", "int8", "--output", "out", "show.py")
