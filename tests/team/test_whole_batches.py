@@ -17,6 +17,7 @@ from torch.utils.data import BatchSampler, RandomSampler, TensorDataset, default
 
 import frogzmq
 from frogzmq import ConfigError
+from frogzmq.team.data.orders import BatchSamplerOrder
 from frogzmq.team.division import Division
 
 pytestmark = pytest.mark.torch
@@ -229,6 +230,14 @@ def test_a_batch_sampler_defines_the_micro_batches(scripted):
     assert list(map(sorted, counted_batches(a, b).values())) == list(map(sorted, steps))
     assert worked_in(b)
     assert check_finished(a, b).state == pytest.approx(single_process(steps), abs=1e-9)
+
+
+def test_a_packing_sampler_keeps_its_rows():
+    batches = [[[4, 0], [3]], [[1], [5, 2]]]
+    order = BatchSamplerOrder(batches, 6, seed=0)
+    assert [order.batch(0, [span]) for span in [(0, 3), (3, 6)]] == batches
+    assert order.indices(0, [(0, 6)]) == [4, 0, 3, 1, 5, 2]
+    assert order.digest(0) != BatchSamplerOrder([[[4], [0, 3]], [[1], [5, 2]]], 6, seed=0).digest(0)
 
 
 def test_the_sampler_inside_a_batch_sampler_is_seeded_alike_on_all_members(scripted):

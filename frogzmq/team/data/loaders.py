@@ -82,7 +82,7 @@ class BatchLoader:
         if self.dataloader.num_workers:
             batch = self._load_from_workers(request, upcoming)
         else:
-            self._feed.batches.append(self._order.indices(request.epoch, request.spans))
+            self._feed.batches.append(self._order.batch(request.epoch, request.spans))
             batch = next(self._iterator)
         self._unfinished = None
         return batch
@@ -106,7 +106,7 @@ class BatchLoader:
 
     def _prefetch(self) -> None:
         for request in islice(self._forecast, self._prefetch_depth - len(self._submitted)):
-            indices = self._order.indices(request.epoch, request.spans)
+            indices = self._order.batch(request.epoch, request.spans)
             self._feed.batches.append(_WorkerTask(indices, request.epoch, request.seed))
             self._submitted.append(request)
             self._iterator._try_put_index()

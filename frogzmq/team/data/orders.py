@@ -39,6 +39,10 @@ class SampleOrder:
         """Return the dataset indices at the given positions."""
         return positions(spans)
 
+    def batch(self, epoch: int, spans: Spans) -> list[Any]:
+        """Return those indices as a batch sampler yields them, which may be in packed rows."""
+        return self.indices(epoch, spans)
+
     def digest(self, epoch: int) -> int:
         """Return a 32-bit digest of the order, or 0 if the description already determines the order."""
         return 0
@@ -122,6 +126,14 @@ class BatchSamplerOrder(SampleOrder):
         order = self._epoch(epoch).order
         return [index for start, stop in spans for index in order[start:stop].tolist()]
 
+    def batch(self, epoch: int, spans: Spans) -> list[Any]:
+        batches = self._epoch(epoch)
+        if batches.row_ends is None:
+            return self.indices(epoch, spans)
+        selected = np.array(positions(spans))
+        rows = np.searchsorted(batches.row_ends, selected, side="right")
+        return [batches.order[selected[rows == row]].tolist() for row in np.unique(rows)]
+
     def digest(self, epoch: int) -> int:
         return self._epoch(epoch).digest
 
@@ -140,9 +152,14 @@ class BatchSamplerOrder(SampleOrder):
                 f"The batch sampler ({self._name}) yielded {'too many' if batches else 'no'} batches in "
                 f"epoch {epoch}. It must yield between 1 and {limit} each time that it is iterated over."
             )
+        row_ends = None
+        if isinstance(batches[0][0], list):  # a packing sampler groups the indices of a batch into rows
+            row_ends = np.cumsum([len(row) for batch in batches for row in batch], dtype=np.int64)
+            batches = [list(chain.from_iterable(batch)) for batch in batches]
         order = _checked_indices(chain.from_iterable(batches), self._name, self._dataset_length)
         ends = np.cumsum([len(batch) for batch in batches], dtype=np.int64)
-        return _Batches(order, ends, _digest(np.concatenate([order, ends])))
+        arrays = [order, ends] if row_ends is None else [order, ends, row_ends]
+        return _Batches(order, ends, _digest(np.concatenate(arrays)), row_ends)
 
     def _checked_batch(self, batch: Any) -> list[Any]:
         if isinstance(batch, Iterable) and (indices := list(batch)):
@@ -156,6 +173,7 @@ class _Batches(NamedTuple):
     order: Indices
     ends: Indices
     digest: int
+    row_ends: Indices | None
 
 
 def _digest(values: Indices) -> int:
