@@ -23,13 +23,13 @@ def test_the_tested_release_is_the_pinned_one(package):
     assert versions.TESTED_VERSIONS[package] == (int(pin[1]), int(pin[2]))
 
 
-@pytest.mark.parametrize(("release", "warnings"), [("5.10.0", 0), ("5.27.9", 0), ("5.999.0.dev0", 1)])
+@pytest.mark.parametrize(("release", "warnings"), [("5.6.0", 0), ("5.27.9", 0), ("5.999.0.dev0", 1)])
 def test_only_a_newer_release_gets_a_warning_and_only_one(install, monkeypatch, release, warnings):
     logged = []
     monkeypatch.setattr(versions.logger, "warning", lambda text, *args: logged.append(text % args))
     install(release)
     for _ in range(2):
-        versions.require_version("transformers", (5, 10), "transformers")
+        versions.require_version("transformers", (5, 6), "transformers")
     assert [each.startswith(f"transformers {release} is newer") for each in logged] == [True] * warnings
 
 

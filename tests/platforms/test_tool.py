@@ -49,6 +49,7 @@ for kind in (Oldest, Newest, Arm64, Windows, OldestTransformers):
         f"'{word}" in oldest for word in ("python=3.10", "pytorch-cpu=2.8.0", "tomli==", "hatchling==")
     )
     assert all(f"'{word}" in newest for word in ("python=3.14", "pyzmq>="))
-    assert "'transformers[kernels]==5.10.1'" in transformers
+    assert "'transformers[kernels]==5.6'" in transformers
+    assert "'accelerate==1.11'" in transformers
     assert "tomli" not in newest + arm64 + windows
     assert all("'pyzmq==" in recipe and "'torch==" in recipe for recipe in (arm64, windows))

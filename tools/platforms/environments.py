@@ -167,11 +167,16 @@ class _Overlay(Environment):
 
 
 class OldestTransformers(_Overlay):
-    """The lowest Transformers that ``pyproject.toml`` allows."""
+    """The lowest Transformers and Accelerate that ``pyproject.toml`` allows for the Trainer."""
 
     name = "transformers"
     # Transformers would import the host's newer `kernels`. The other dependencies must also suit TRL.
     packages = (f"transformers[kernels]=={requirements.OLDEST_TRANSFORMERS}", "trl", "peft")
+
+    def recipe(self) -> Recipe:
+        # TRL declares a newer Accelerate, so resolving both together would replace the tested TRL.
+        accelerate = f"accelerate=={requirements.OLDEST_ACCELERATE}"
+        return [*super().recipe(), [*self.python(), "-m", "pip", "install", "--no-deps", accelerate]]
 
 
 class Ray(_Overlay):

@@ -22,6 +22,7 @@ TESTS = (
     "tests/streaming",
     "tests/test_config.py",
     "tests/test_files.py",
+    "tests/wire/test_compression.py",
 )
 TRANSFORMERS_TESTS = (
     "tests/ecosystem/test_load_model.py",
@@ -87,6 +88,7 @@ class LowestTransformers(LowestVersions):
     """Runs the tests of ``prepare_trainer``."""
 
     def run(self) -> None:
-        self.findings.append(self._run("-c", _VERSIONS, "torch", "transformers", "trl", "peft").strip())
+        packages = ("torch", "transformers", "accelerate", "trl", "peft")
+        self.findings.append(self._run("-c", _VERSIONS, *packages).strip())
         # pytest would find the plugin of the host's huggingface_hub, which the older one does not have.
         self._test(TRANSFORMERS_TESTS, "--disable-plugin-autoload", "-p", "pytest_timeout")

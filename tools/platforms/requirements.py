@@ -24,7 +24,9 @@ def lower_bound(requirement: Requirement) -> str:
 OLDEST_PYTHON = _PROJECT["requires-python"].removeprefix(">=")
 NEWEST_PYTHON = re.findall(r"Python :: (3\.\d+)", "\n".join(_PROJECT["classifiers"]))[-1]
 OLDEST_TORCH = lower_bound(Requirement(_PROJECT["optional-dependencies"]["torch"][0]))
-OLDEST_TRANSFORMERS = lower_bound(Requirement(_PROJECT["optional-dependencies"]["transformers"][-1]))
+_TRAINER = {each.name: each for each in map(Requirement, _PROJECT["optional-dependencies"]["transformers"])}
+OLDEST_TRANSFORMERS = lower_bound(_TRAINER["transformers"])
+OLDEST_ACCELERATE = lower_bound(_TRAINER["accelerate"])  # for the Trainer, not for TeamAccelerator
 BUILD = [Requirement(text) for text in _PYPROJECT["build-system"]["requires"]]
 
 
