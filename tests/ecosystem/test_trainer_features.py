@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import inspect
 import shutil
+import sys
 from copy import deepcopy
-from functools import partial
+from functools import partial, wraps
 from importlib.metadata import version
 from importlib.util import find_spec
+from textwrap import dedent
 
 import pytest
 import torch
 from packaging.version import Version
 from support.members import crash, note, wait_for_members
 from support.tiny_llama import SGD, assert_same_history, make_samples, make_tokenizer, make_trainer, outcome
+from support.trainers import causal_lm
 
 pytestmark = [
     pytest.mark.integration,
@@ -116,6 +120,47 @@ def with_token_budget(directory):
 
 def test_a_batch_sampler_with_a_token_budget_works(members, tmp_path):
     compare(members, with_token_budget, tmp_path)
+
+
+def with_assigned_method(name, style, directory):
+    """A library has replaced a method of ``Trainer`` itself, which still names Transformers as its module."""
+    from transformers import Trainer
+
+    original = getattr(Trainer, name)
+
+    @wraps(original)
+    def wrapper(*args, **kwargs):
+        result = original(*args, **kwargs)
+        return result.square() if name == "compute_loss" else result  # which is not a mean
+
+    if style == "wraps":
+        setattr(Trainer, name, wrapper)
+    elif style == "decorated":
+        setattr(Trainer, name, torch.enable_grad()(wrapper))
+    else:
+        compiled = {}
+        exec(dedent(inspect.getsource(original)), vars(sys.modules[Trainer.__module__]), compiled)
+        setattr(Trainer, name, compiled[name])
+    sizes = {"per_device_train_batch_size": 3, "gradient_accumulation_steps": 3, "max_steps": 2}
+    trainer = causal_lm({"output_dir": str(directory), "use_cpu": True, "logging_steps": 1} | sizes | SGD)
+    trainer.eval_dataset = trainer.train_dataset
+    return trainer
+
+
+@pytest.mark.parametrize(
+    ("name", "style"),
+    [
+        ("compute_loss", "wraps"),
+        ("training_step", "exec"),
+        ("get_batch_samples", "decorated"),
+        ("_inner_training_loop", "exec"),
+    ],
+)
+def test_a_method_assigned_to_the_trainer_class_selects_whole_batches(members, tmp_path, name, style):
+    build = partial(with_assigned_method, name, style)
+    team = start(members, build, tmp_path)
+    assert_same_run(finished(members, *team), stock(members, build, tmp_path))
+    assert sorted(len(steps_of(member)[0]["own"]) for member in team) == [3, 6]
 
 
 def test_idle_members_and_different_batch_sizes_are_explained(members, tmp_path):

@@ -5,7 +5,9 @@ Numbers cannot decide this: at step 0, losses such as KTO's still equal a plain 
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from torch import nn
@@ -13,6 +15,7 @@ from torch import nn
 from frogzmq.team.data.batching import has_batch_norm
 
 _LIBRARIES = ("transformers.", "trl.")
+_STOCK_PACKAGES = ("transformers", "trl", "frogzmq", "torch")  # torch has decorators such as no_grad
 _MEAN_TRAINERS = ("Trainer", "Seq2SeqTrainer", "SFTTrainer", "RewardTrainer", "DPOTrainer")
 _LOSS_METHODS = (
     "training_step",
@@ -21,6 +24,7 @@ _LOSS_METHODS = (
     "_prepare_inputs",
     "get_batch_samples",
     "_get_num_items_in_batch",
+    "_inner_training_loop",
 )
 _MEAN_HEADS = (
     "ForCausalLM",
@@ -72,11 +76,24 @@ def describe_loss(trainer: Any, collate: Any) -> Loss:
 
 
 def is_overridden(trainer: Any, name: str) -> bool:
-    """Return whether the script has its own version of a method of the trainer."""
+    """Return whether the script or another library has its own version of a method of the trainer."""
     if name in vars(trainer):
         return True
     owners = [kind for kind in type(trainer).__mro__ if name in vars(kind)]
-    return any(not kind.__module__.startswith((*_LIBRARIES, "frogzmq.")) for kind in owners)
+    if any(not kind.__module__.startswith((*_LIBRARIES, "frogzmq.")) for kind in owners):
+        return True
+    return not all(_has_stock_code(getattr(kind, name)) for kind in owners)
+
+
+def _has_stock_code(function: Any) -> bool:
+    """Judge a function and all that it wraps by their files. ``wraps`` and ``exec`` copy ``__module__``."""
+    if not hasattr(function, "__code__"):
+        return False
+    file = Path(function.__code__.co_filename)
+    packages = [package for name in _STOCK_PACKAGES if (package := sys.modules.get(name))]
+    if not any(file.is_relative_to(package.__path__[0]) for package in packages):
+        return False
+    return not hasattr(function, "__wrapped__") or _has_stock_code(function.__wrapped__)
 
 
 def _is_stock(function_or_object: Any) -> bool:
