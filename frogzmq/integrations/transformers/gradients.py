@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from frogzmq.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.labels import count_labels, has_loss_per_sample
-from frogzmq.integrations.transformers.losses import Loss, is_overridden
+from frogzmq.integrations.transformers.losses import Loss, is_overridden, shifts_labels
 from frogzmq.integrations.transformers.metrics import StepMetrics
 from frogzmq.team.batches import MicroBatches
 from frogzmq.team.team import Team
@@ -48,9 +48,11 @@ class StepGradients:
         self._loss = loss
         self._metrics = metrics
         self._is_per_sample = has_loss_per_sample(model)
-        # Older releases of Transformers count an encoder-decoder's labels as if its loss shifted them.
-        self._is_encoder_decoder = getattr(getattr(model, "config", None), "is_encoder_decoder", False)
-        self._is_shifted = getattr(trainer, "_loss_shifts_labels", False) and not self._is_encoder_decoder
+        is_encoder_decoder = getattr(getattr(model, "config", None), "is_encoder_decoder", False)
+        self._is_shifted = shifts_labels(trainer) and not is_encoder_decoder
+        # Older releases of Transformers count an encoder-decoder's labels as if its loss shifted them. The
+        # oldest ones count all labels of a causal model, although label smoothing skips the first ones.
+        self._recounts_labels = is_encoder_decoder or trainer.label_smoother is not None
         self._has_own_step = is_overridden(trainer, "training_step")
         self._has_own_count = is_overridden(trainer, "get_batch_samples") or is_overridden(
             trainer, "_get_num_items_in_batch"
@@ -122,8 +124,8 @@ class StepGradients:
     def _run_mean(self, step: MicroBatches, index: int, inputs: Any) -> None:
         trainer = self._trainer
         items = self._count_items(inputs)
-        if items is not None and self._is_encoder_decoder and not self._has_own_count:
-            labels = count_labels(inputs, is_shifted=False)
+        if items is not None and self._recounts_labels and not self._has_own_count:
+            labels = count_labels(inputs, self._is_shifted)
             items = items if labels is None else labels.to(items.device)
         weight = self._weight(step, index, inputs, items)
         is_watched = self._may_differ and weight > 0 and self._is_summed(items) and isinstance(items, Tensor)

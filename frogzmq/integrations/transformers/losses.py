@@ -26,10 +26,9 @@ _LOSS_METHODS = (
     "_get_num_items_in_batch",
     "_inner_training_loop",
 )
+_GENERATIVE_HEADS = ("ForCausalLM", "LMHeadModel", "ForConditionalGeneration")
 _MEAN_HEADS = (
-    "ForCausalLM",
-    "LMHeadModel",
-    "ForConditionalGeneration",
+    *_GENERATIVE_HEADS,
     "ForMaskedLM",
     "ForSequenceClassification",
     "ForTokenClassification",
@@ -73,6 +72,12 @@ def describe_loss(trainer: Any, collate: Any) -> Loss:
     if reason := _trainer_reason(trainer) or _head_reason(trainer, model):
         return Loss(False, reason)
     return Loss(True, _batch_reason(model, collate))
+
+
+def shifts_labels(trainer: Any) -> bool:
+    """Return whether the loss shifts the labels, unless the model is an encoder-decoder."""
+    is_generative = _head_name(_unwrap(trainer.model)).endswith(_GENERATIVE_HEADS)
+    return getattr(trainer, "_loss_shifts_labels", is_generative)  # Transformers 5.6 lacks the attribute
 
 
 def is_overridden(trainer: Any, name: str) -> bool:
