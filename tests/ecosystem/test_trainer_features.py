@@ -131,7 +131,7 @@ def with_assigned_method(name, style, directory):
     @wraps(original)
     def wrapper(*args, **kwargs):
         result = original(*args, **kwargs)
-        return result.square() if name == "compute_loss" else result  # which is not a mean
+        return result.square() if isinstance(result, torch.Tensor) else result  # a loss that is not a mean
 
     if style == "wraps":
         setattr(Trainer, name, wrapper)
@@ -141,6 +141,7 @@ def with_assigned_method(name, style, directory):
         compiled = {}
         exec(dedent(inspect.getsource(original)), vars(sys.modules[Trainer.__module__]), compiled)
         setattr(Trainer, name, compiled[name])
+    torch.manual_seed(0)
     sizes = {"per_device_train_batch_size": 3, "gradient_accumulation_steps": 3, "max_steps": 2}
     trainer = causal_lm({"output_dir": str(directory), "use_cpu": True, "logging_steps": 1} | sizes | SGD)
     trainer.eval_dataset = trainer.train_dataset
