@@ -16,7 +16,7 @@ import torch
 from packaging.version import Version
 from support.members import crash, note, wait_for_members
 from support.tiny_llama import SGD, assert_same_history, make_samples, make_tokenizer, make_trainer, outcome
-from support.trainers import causal_lm
+from support.trainers import causal_lm, modernbert_decoder
 
 pytestmark = [
     pytest.mark.integration,
@@ -388,6 +388,18 @@ def test_a_subclass_can_read_the_predictions_of_an_evaluation(members, tmp_path)
 
 
 # --------------------------------------------------------------------------------------------- releases
+def with_unshared_loss(directory):
+    """Transformers 5.6 counts more labels than this head's loss is the mean of."""
+    torch.manual_seed(0)
+    trainer = modernbert_decoder({"output_dir": str(directory), "use_cpu": True, "max_steps": 4} | SGD)
+    trainer.eval_dataset = trainer.train_dataset
+    return trainer
+
+
+def test_a_head_that_ignores_the_label_count_has_the_stock_result(members, tmp_path):
+    compare(members, with_unshared_loss, tmp_path, ["total_flos"])
+
+
 def without_private_method(directory):
     from transformers import Trainer
 

@@ -94,6 +94,12 @@ def gpt2(arguments):
     return _language_model(_model("GPT2LMHeadModel", **TEXT, bos_token_id=END), arguments)
 
 
+def modernbert_decoder(arguments):
+    """This head computes its loss by itself, and ignores ``num_items_in_batch``."""
+    tokens = {"bos_token_id": END, "cls_token_id": END, "sep_token_id": END}
+    return _language_model(_model("ModernBertDecoderForCausalLM", **TEXT, **tokens), arguments)
+
+
 def left_padding(arguments):
     trainer = gpt2(arguments)
     trainer.data_collator.tokenizer.padding_side = "left"

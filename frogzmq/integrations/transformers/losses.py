@@ -5,6 +5,7 @@ Numbers cannot decide this: at step 0, losses such as KTO's still equal a plain 
 
 from __future__ import annotations
 
+import inspect
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -134,7 +135,12 @@ def _head_reason(trainer: Any, model: Any) -> str:
     has_own_loss = not _is_stock(model.forward) or "_loss_function" in vars(model)
     # The decoder of an encoder-decoder does not shift its labels, although the Trainer counts them that way.
     is_miscounted = head.endswith("ForCausalLM") and hasattr(model.config, "decoder_layers")
-    if has_own_loss or is_miscounted or not head.endswith(_MEAN_HEADS):
+    if (
+        has_own_loss
+        or is_miscounted
+        or _miscounts_first_labels(trainer, model)
+        or not head.endswith(_MEAN_HEADS)
+    ):
         return f"the loss of {type(model).__name__} is not known to be a plain mean"
     if head.endswith("ForCTC") and getattr(model.config, "ctc_loss_reduction", None) != "mean":
         return "the CTC loss is a sum"
@@ -142,6 +148,14 @@ def _head_reason(trainer: Any, model: Any) -> str:
     if has_router_loss or getattr(trainer, "aux_loss_enabled", False):
         return "the router loss depends on the whole batch"
     return ""
+
+
+def _miscounts_first_labels(trainer: Any, model: Any) -> bool:
+    """Transformers 5.6 counts labels that are never predicted. Only its shared loss divides by that count."""
+    if hasattr(trainer, "_loss_shifts_labels") or not shifts_labels(trainer):
+        return False
+    uses_shared_loss = "loss_function" in inspect.unwrap(type(model).forward).__code__.co_names
+    return not (uses_shared_loss or getattr(model.config, "is_encoder_decoder", False))
 
 
 def _batch_reason(model: Any, collate: Any) -> str:
