@@ -7,10 +7,12 @@ import sys
 import threading
 from dataclasses import replace
 from functools import partial
+from importlib.metadata import version
 from importlib.util import find_spec
 
 import pytest
 import torch
+from packaging.version import Version
 from support.saved_models import BLOCKS, save_model
 from support.scripted import scripted_team
 from support.stalls import stall_members
@@ -54,6 +56,10 @@ pytestmark = [
 WHOLE, NOTHING = 1 << 30, 0
 HALF = {False: 780_000, True: 130_000}  # by whether the model has 4 bits
 soak = partial(pytest.param, marks=pytest.mark.soak)
+needs_team_accelerator = pytest.mark.skipif(
+    find_spec("accelerate") is None or Version(version("accelerate")) < Version("1.16"),
+    reason="TeamAccelerator needs Accelerate 1.16",
+)
 
 
 @pytest.fixture(scope="module")
@@ -121,9 +127,13 @@ def check_training(train, script, steps, *finished):
     """Check that each sample has counted once per epoch, and compare the adapters with a single process's."""
     for epoch in range(script.epochs):
         assert sorted(i for step in steps if step.epoch == epoch for i in step.indices) == [*range(SAMPLES)]
-    model = make_trainer(script).model if train is sft_trainer else script.load_with_adapter()
+    trainer = make_trainer(script) if train is sft_trainer else None
+    model = trainer.model if trainer else script.load_with_adapter()
     initial = adapter_of(model)
-    expected = single_process(model, [step.indices for step in steps])
+    loss_scale = 1.0
+    if trainer and not hasattr(trainer, "_loss_shifts_labels"):  # Transformers 5.6 counts the first label too
+        loss_scale -= 1 / TOKENS.shape[1]
+    expected = single_process(model, [step.indices for step in steps], loss_scale)
     assert (expected - initial).abs().max() > 1e-3
     assert all(each.value.adapter.equal(finished[0].value.adapter) for each in finished)
     assert_close(finished[0].value.adapter, expected)
@@ -149,7 +159,7 @@ def test_members_with_different_budgets_equal_the_stock_trainer(scripted, script
         *((sft_trainer, False, survivor) for survivor in range(3)),
         *(soak(sft_trainer, True, survivor) for survivor in range(3)),
         (plain_loop, False, 2),
-        (accelerate_loop, False, 1),
+        pytest.param(accelerate_loop, False, 1, marks=needs_team_accelerator),
         (lightning_fit, False, 2),
         soak(plain_loop, True, 1),
         soak(accelerate_loop, True, 2),
@@ -336,6 +346,7 @@ def test_the_whole_state_of_a_member_that_fits_loads_into_one_that_streams(scrip
     assert bytes_read(model) == 0
 
 
+@needs_team_accelerator
 def test_accelerate_refuses_to_export_a_streamed_model(script, tmp_path):
     from frogzmq.integrations.accelerate import TeamAccelerator
 

@@ -150,11 +150,11 @@ class Observer:
         note(Step(*counters, self._before, bytes_read(self._model), self._evaluation))
 
 
-def single_process(model, batches: list[list[int]]) -> torch.Tensor:
+def single_process(model, batches: list[list[int]], loss_scale: float = 1.0) -> torch.Tensor:
     """Train on these global batches without a team or a framework, and return the adapter."""
     optimizer = make_optimizer(model.train())
     for indices in batches:
-        loss_of(model, TOKENS[indices]).backward()
+        (loss_of(model, TOKENS[indices]) * loss_scale).backward()
         optimizer.step()
         optimizer.zero_grad()
     return adapter_of(model)

@@ -97,7 +97,8 @@ def gpt2(arguments):
 def modernbert_decoder(arguments):
     """This head computes its loss by itself, and ignores ``num_items_in_batch``."""
     tokens = {"bos_token_id": END, "cls_token_id": END, "sep_token_id": END}
-    return _language_model(_model("ModernBertDecoderForCausalLM", **TEXT, **tokens), arguments)
+    settings = TEXT | tokens | {"num_hidden_layers": 2}  # one with each kind of attention
+    return _language_model(_model("ModernBertDecoderForCausalLM", **settings), arguments)
 
 
 def left_padding(arguments):
