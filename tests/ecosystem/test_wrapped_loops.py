@@ -1,9 +1,10 @@
-"""axolotl's trainer wraps the stock loop over an epoch, which matters only with ``balance_labels``."""
+"""Libraries wrap or replace the Trainer's loop. axolotl's wrapper matters only with ``balance_labels``."""
 
 from __future__ import annotations
 
 from functools import partial
 from importlib.util import find_spec
+from unittest import mock
 
 import pytest
 from support.tiny_llama import make_trainer
@@ -39,6 +40,18 @@ def train_with_wrapper(directory):
             prepare_trainer(refused)
     trainer = prepare_trainer(make_trainer(directory, kind=AxolotlTrainer, max_steps=2))
     trainer.train()
+    stock_epoch = Trainer._run_epoch
+
+    def inline_epochs(self, *args, stock=Trainer._inner_training_loop, **kwargs):
+        self._run_epoch = partial(stock_epoch, self)
+        return stock(self, *args, **kwargs)
+
+    for loop in (inline_epochs, lambda *_, **__: None):
+        with mock.patch.object(Trainer, "_inner_training_loop", loop):
+            replaced = prepare_trainer(make_trainer(directory))
+            with pytest.raises(ConfigError, match="would train alone"):
+                replaced.train()
+            assert replaced.state.global_step == 0
     return trainer.team.step
 
 

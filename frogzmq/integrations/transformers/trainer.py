@@ -49,6 +49,9 @@ class _JoinTeam(TrainerCallback):
     def on_train_begin(self, *args: Any, train_dataloader: Any, **kwargs: Any) -> None:
         self._trainer._join_team(train_dataloader)
 
+    def on_step_begin(self, *args: Any, **kwargs: Any) -> None:
+        self._trainer._require_team_loop()
+
 
 class TeamTrainer(Trainer):
     """Comes before the user's class in the method resolution order. It is never constructed.
@@ -62,6 +65,7 @@ class TeamTrainer(Trainer):
     _team_loop: TrainerLoop | None = None
     _imported: str | None = None  # the Trainer's checkpoint that this call of train() starts from
     _imported_step = 0
+    _has_entered_team_loop = False
 
     def train(
         self,
@@ -85,6 +89,7 @@ class TeamTrainer(Trainer):
         join = _JoinTeam(self)
         eval_on_start = self.args.eval_on_start
         self._team_output = directory
+        self._has_entered_team_loop = False
         self.callback_handler.callbacks.insert(0, join)
         try:
             self._team_checkpoint = self.team_options.values.get("checkpoint")
@@ -93,6 +98,8 @@ class TeamTrainer(Trainer):
             if "checkpoint" not in self.team_options.values and (is_needed or program_run):
                 self._team_checkpoint = directory.open_checkpoint(resume)
             output = super().train(ignore_keys_for_eval=ignore_keys_for_eval, **kwargs)
+            if self.team is None:  # such a loop may not call the callbacks either
+                self._require_team_loop()
             directory.end_run(self.team)
             return output
         finally:
@@ -104,6 +111,14 @@ class TeamTrainer(Trainer):
                     self.team.leave()
             finally:
                 directory.close()
+
+    def _require_team_loop(self) -> None:
+        if not self._has_entered_team_loop:
+            raise ConfigError(
+                f"{CALLER}: A library has replaced the Trainer's loop with one that does not call "
+                "_run_epoch(), so this process would train alone. Upgrade that library, or use DDP with the "
+                "frogzmq backend."
+            )
 
     def _choose_checkpoint(self, directory: OutputDirectory, resume_from_checkpoint: Any) -> bool:
         """Set ``_imported``, and return whether to resume from the team's checkpoint instead."""
@@ -201,6 +216,7 @@ class TeamTrainer(Trainer):
             )
 
         assert self._team_loop is not None
+        self._has_entered_team_loop = True
         self._team_loop.run(model, steps_in_epoch, report)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
