@@ -401,12 +401,13 @@ def lose_files(directory):
 
     first = fit(pl.callbacks.LambdaCallback(on_train_end=remove_best))
     os.remove(first.best_model_path)
+    directory = directory.rename(directory.with_name("moved"))  # as in the next job on a worker
     return len(first.best_k_models), len(fit().best_k_models)
 
 
 @pytest.mark.soak
 def test_the_best_checkpoint_is_a_file_that_still_exists(members, tmp_path):
-    assert values_of(members, *members.start(partial(lose_files, tmp_path))) == [(2, 1)]
+    assert values_of(members, *members.start(partial(lose_files, tmp_path / "run"))) == [(2, 1)]
 
 
 class Stream(IterableDataset):

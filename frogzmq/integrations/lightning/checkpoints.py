@@ -15,6 +15,19 @@ from frogzmq.integrations.schedules import passed_multiple
 from frogzmq.team.schedule import name_of
 
 
+def _relocated(state: dict[str, Any], directory: str) -> dict[str, Any]:
+    """Return a callback's state with its files in ``directory``. On workers, each job has another one."""
+
+    def move(path: str) -> str:
+        return path.replace(state["dirpath"], directory, 1)
+
+    paths = {
+        name: move(state[name]) for name in ("best_model_path", "kth_best_model_path", "last_model_path")
+    }
+    scores = {move(path): score for path, score in state["best_k_models"].items()}
+    return state | paths | {"best_k_models": scores, "dirpath": directory}
+
+
 class ModelFiles:
     """Controls one ``ModelCheckpoint``. Create it before Lightning has chosen its default directory.
 
@@ -47,7 +60,7 @@ class ModelFiles:
         if self._index is None or not self._index.exists():
             return {}
         state: dict[str, Any] = torch.load(self._index, map_location="cpu", weights_only=True)
-        return state
+        return _relocated(state, str(self.callback.dirpath))
 
     def replace_missing(self) -> None:
         """Replace deleted files with the best ones that remain.
