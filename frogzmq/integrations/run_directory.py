@@ -12,10 +12,12 @@ from pathlib import Path
 from filelock import FileLock, Timeout
 
 from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE, environment, path_for_user
-from frogzmq.errors import DeadlineExceeded
+from frogzmq.errors import ConfigError, DeadlineExceeded
+from frogzmq.files import write_atomic
 from frogzmq.platform.files import remove, remove_tree
 from frogzmq.store.checkpoint_owner import claim_for_sweep_line
 from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
+from frogzmq.team.launch.names import team_name
 from frogzmq.team.launch.slurm import SlurmRun, claim_slurm_run
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
@@ -25,8 +27,9 @@ logger = logging.getLogger("frogzmq")
 
 # Trainer does not upload names that start with an underscore to the Hub.
 CHECKPOINT_DIRECTORY = "_team"
-# A file in that directory. It has the digest of the command whose run is unfinished, and is otherwise empty.
-_UNFINISHED_COMMAND = "unfinished-command"
+# A file in that directory. It has the digest of the command whose run is unfinished, or _FINISHED.
+_COMMAND_FILE = "command"
+_FINISHED = "finished"
 
 
 @dataclass
@@ -59,7 +62,9 @@ class RunDirectory:
         )
         self._root = self._checkpoint_path.parent  # a program may make a new output directory at each start
         self._write_lock = FileLock(self._root / "_write.lock")
-        self._run_lock = FileLock(self._root / f"_run-{secrets.token_hex(4)}.lock")  # held while training
+        # Members hold such a lock while they train. Under --team, its name also identifies the team.
+        self._lock_prefix = f"_run-{name_of(team_name().text)[:8]}-" if program_run else "_run-"
+        self._run_lock = FileLock(self._root / f"{self._lock_prefix}{secrets.token_hex(4)}.lock")
         self._slurm_run: SlurmRun | None = None
 
     def claim(self, job: object) -> None:
@@ -109,10 +114,9 @@ class RunDirectory:
     def continues_command(self) -> bool:
         """Return whether this same command of ``--team`` has left an unfinished run, and log it if so."""
         path = self._checkpoint_path
-        marker = path / _UNFINISHED_COMMAND
-        if self._program_run is None or not marker.is_file() or not CheckpointFiles(path).has_checkpoints():
+        if self._program_run is None or self._recorded_command() != self._program_run.command:
             return False
-        if marker.read_text() != self._program_run.command:
+        if not CheckpointFiles(path).has_checkpoints():
             return False
         logger.warning(
             "Continuing the unfinished run of this command. For a new run, stop this one and delete %s.",
@@ -126,11 +130,15 @@ class RunDirectory:
             return
         self._program_run.was_stopped = team is not None and team.is_paused
         if not self._program_run.was_stopped:
-            self._set_unfinished_command("")
+            self._record_command(_FINISHED)
 
-    def _set_unfinished_command(self, digest: str) -> None:
+    def _recorded_command(self) -> str:
+        path = self._checkpoint_path / _COMMAND_FILE
+        return path.read_text() if path.is_file() else ""
+
+    def _record_command(self, text: str) -> None:
         self._checkpoint_path.mkdir(exist_ok=True)
-        (self._checkpoint_path / _UNFINISHED_COMMAND).write_text(digest)
+        write_atomic(self._checkpoint_path / _COMMAND_FILE, text, "the state of the run")
 
     def _worker_marker(self) -> Path | None:
         """Under a worker, return the file that shows that this job has opened the checkpoint before."""
@@ -154,18 +162,27 @@ class RunDirectory:
             if marker := self._worker_marker():
                 marker.touch()
             if self._program_run is not None:
-                self._set_unfinished_command(self._program_run.command)
+                self._record_command(self._program_run.command)
             if self._slurm_run is not None:
                 path.mkdir(exist_ok=True)
                 (path / self._slurm_run.id).touch()
         return TrainerCheckpoint(path)
 
     def _has_other_members(self) -> bool:
-        """Return whether another member holds its lock, and delete the locks of those that were killed."""
+        """Return whether another member holds its lock, and delete the locks of those that were killed.
+
+        Raises:
+            ConfigError: Under ``--team``, if that process belongs to another team.
+        """
         for path in self._root.glob("_run*.lock"):
             try:
                 FileLock(path).acquire(blocking=False).lock.release()
             except Timeout:
+                if not path.name.startswith(self._lock_prefix):
+                    raise ConfigError(
+                        f"Another training on this machine is using {path_for_user(self._root)}. Choose "
+                        "another output directory, or pass --checkpoint DIR to `frogzmq run`."
+                    ) from None
                 return True
             remove(path)
         return False
@@ -179,13 +196,14 @@ class RunDirectory:
         path = self._checkpoint_path
         previous = path.with_name(f"{path.name}.previous")
         deleted = f" An older {previous.name} was deleted." * previous.exists()
+        was_finished = self._recorded_command() == _FINISHED
         remove_tree(previous)
         path.rename(previous)
         if self._program_run is not None:
             logger.warning(
-                "Starting a new run, because the checkpoint in %s is that of a finished run, or of other "
-                "arguments or settings. It is now named %s.%s",
+                "Starting a new run, because the one in %s %s. Its checkpoint is now named %s.%s",
                 path_for_user(path),
+                "has finished" if was_finished else "had other arguments or configuration files",
                 previous.name,
                 deleted,
             )

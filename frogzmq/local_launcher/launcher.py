@@ -113,7 +113,8 @@ def _complete_hooks(spec: LaunchSpec) -> str:
     hooks = Hooks.decode(spec.hooks)
     words = spec.command[1:]
     checkpoint = hooks.checkpoint and os.path.abspath(os.path.expanduser(hooks.checkpoint))
-    command = digest_words([*words, *configuration_digests(words)])
+    algorithm = "diloco" if hooks.exchange == "diloco" else "gradients"  # neither can resume the other's run
+    command = digest_words([algorithm, *words, *configuration_digests(words)])
     return hooks._replace(checkpoint=checkpoint, command=command).encode()
 
 

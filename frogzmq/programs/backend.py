@@ -52,8 +52,9 @@ def _refuse_lone_rank() -> None:
     if os.environ["ROLE_WORLD_SIZE"] != "1" and not lone_ranks.uses_process_group():
         refuse(
             "The program is about to update its model without a process group, so every rank would train "
-            "alone. Turn on its distributed mode, as you would for torchrun. If it uses the Hugging Face "
-            "Trainer or Lightning, you can use --team instead of --as-backend."
+            "alone. Turn on its distributed mode, as you would for torchrun. In Lightning, that is "
+            "strategy='ddp' with this job's devices and num_nodes. With the Hugging Face Trainer or "
+            "Lightning, you can use --team instead."
         )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import closing
 from typing import Any
 
@@ -23,10 +24,12 @@ class ProgramStrategy(TeamStrategy):
         self._hooks = hooks
 
     def _fit(self, trainer: Any, configs: ConfigFiles) -> None:
-        options = self._options = next_options(self._hooks, self.lightning_module, trainer.default_root_dir)
+        # All experiments in a project usually have the same root directory.
+        default = os.path.join(trainer.default_root_dir, "lightning_logs", f"team_{self._hooks.command}")
+        options = self._options = next_options(self._hooks, self.lightning_module, default)
         if options.whole_batches is None and not options.uses_diloco:
             options.whole_batches = True  # nothing is known about the loss
-        with closing(RunDirectory(trainer.default_root_dir, options.program_run)) as directory:
+        with closing(RunDirectory(default, options.program_run)) as directory:
             directory.claim(job=None)
             options.values["checkpoint"] = directory.open_checkpoint(directory.continues_command())
             super()._fit(trainer, configs)

@@ -63,7 +63,7 @@ print("updated")
 """
 
 
-def test_ddp_and_fsdp_with_nccl_give_the_result_of_gloo(frogzmq, tmp_path):
+def test_ddp_and_fsdp_with_nccl_match_gloo(frogzmq, tmp_path):
     (tmp_path / "train.py").write_text(DDP)
     stock = frogzmq("run", "--nproc-per-node", "2", "train.py", "gloo").finish()
     assert stock.count("groups: {'torch.") == 2  # without the option, there is no hook

@@ -61,6 +61,7 @@ def test_without_the_options_there_are_no_hooks(launched):
         ("--as-backend --split-batches", "--split-batches requires --team"),
         ("--no-follow", "--no-follow requires --team"),
         ("--team --sync-every 5", "requires --exchange diloco"),
+        ("--on all --team --checkpoint saved", "must be an absolute path on the workers"),
         ("--as-backend --nnodes 1:4", "a fixed number of machines"),
     ],
 )

@@ -17,14 +17,14 @@ pytestmark = [
     pytest.mark.skipif(not all(map(find_spec, ["transformers", "lightning"])), reason="needs the frameworks"),
 ]
 
-# With HOLD_AT, the program slows down at that step, so that it cannot finish before it is interrupted.
+# With HOLD_S, the program slows down from step 3, so that it cannot finish before it is interrupted.
 COMMON = """
 import os, sys, time, torch
 
 def pace(step):
-    if step >= int(os.environ.get("HOLD_AT", 1000)):
+    if step >= 3 and "HOLD_S" in os.environ:
         print("holding", flush=True)
-        time.sleep(2)
+        time.sleep(float(os.environ["HOLD_S"]))
 
 torch.manual_seed(0)
 rows = torch.randn(400, 3)
@@ -95,8 +95,9 @@ def test_a_trainer_in_a_child_process_resumes_after_ctrl_c_until_it_has_finished
     (tmp_path / "parent.py").write_text(PARENT)
     frogzmq("run", "train.py", "stock").finish()
     command = ("run", "--team", "--checkpoint", "out", "parent.py", "team")
-    first = frogzmq(*command, HOLD_AT="3")
+    first = frogzmq(*command, HOLD_S="600")
     first.wait_for("holding")
+    assert "Another training on this machine" in frogzmq(*command[:4], "train.py", "other").finish(2)
     first.process.send_signal(signal.SIGINT)
     text = first.finish(EXIT_INTERRUPTED)
     assert "The global batch is 8 samples (4 times gradient_accumulation_steps=2)" in text
@@ -105,6 +106,7 @@ def test_a_trainer_in_a_child_process_resumes_after_ctrl_c_until_it_has_finished
     assert_same_weights(tmp_path, "team", "stock")
     text = frogzmq(*command[:2], "--exchange", "diloco", *command[2:]).finish()
     assert "Starting a new run" in text
+    assert "has finished" in text
     assert "joined at step 0" in text
 
 
@@ -112,7 +114,7 @@ def test_lightning_trains_on_two_members_and_resumes_after_a_stop(frogzmq, tmp_p
     (tmp_path / "train.py").write_text(COMMON + LIGHTNING)
     frogzmq("run", "train.py", "stock").finish()
     command = ("run", "--team", "--no-follow", "--nproc-per-node", "2", "train.py", "team")
-    first = frogzmq(*command, HOLD_AT="3")
+    first = frogzmq(*command, HOLD_S="5")
     first.wait_for("holding")
     first.wait_for("[1] holding")
     frogzmq("stop", "train.py").finish()

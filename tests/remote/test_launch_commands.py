@@ -307,7 +307,7 @@ def test_a_worker_installs_a_command_and_runs_it(laptop):
     assert "running ['tuner-cli', '--rate', '3']" in laptop.frogzmq("logs", "rates.txt:2")
 
 
-def test_a_worker_that_lacks_a_command_says_what_to_add(laptop, tmp_path):
+def test_a_worker_that_lacks_a_command_names_the_missing_package(laptop, tmp_path):
     with zipfile.ZipFile(build_wheel(tmp_path, "absent", "1.5", main="pass")) as wheel:
         wheel.extractall(tmp_path / "laptop-only")
     with pytest.MonkeyPatch.context() as patch:
@@ -336,3 +336,10 @@ def test_a_team_on_workers_is_elastic_and_keeps_its_checkpoint_in_the_output_dir
     output = laptop.frogzmq("run", "--on", "a", "--team", "--exchange", "int8", "--output", "out", "show.py")
     assert "got int8 out 1:1" in output
     assert "hooked: True" in output
+
+
+def test_a_job_on_the_backend_has_a_fixed_size_even_if_its_script_could_use_a_team(laptop):
+    Path("show.py").write_text(
+        "import os\nif False: import frogzmq.integrations\nprint('rank', os.environ['RANK'])"
+    )
+    assert "rank 0" in laptop.frogzmq("run", "--on", "a", "--as-backend", "show.py")

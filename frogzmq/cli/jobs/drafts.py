@@ -45,9 +45,9 @@ class LaunchOptions(NamedTuple):
     rerun: str | None = None
     hooks: Hooks | None = None
 
-    @property
-    def is_team(self) -> bool:
-        return self.hooks is not None and self.hooks.mode == "team"
+    def is_elastic(self, by_default: bool) -> bool:
+        """Return whether the job is elastic. ``--team`` and ``--as-backend`` decide that by themselves."""
+        return by_default if self.hooks is None else self.hooks.mode == "team"
 
     @property
     def is_all(self) -> bool:

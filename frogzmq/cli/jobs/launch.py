@@ -6,7 +6,7 @@ import math
 import sys
 import time
 from contextlib import ExitStack, closing, suppress
-from pathlib import Path
+from pathlib import Path, PurePath
 
 from frogzmq.cli.jobs.connect import find_machines, open_cluster
 from frogzmq.cli.jobs.display import JobDisplay
@@ -16,6 +16,7 @@ from frogzmq.cli.jobs.queueing import queue
 from frogzmq.cli.jobs.session import Destinations, JobSession
 from frogzmq.config import environment, locate_runtime_dir, state_dir
 from frogzmq.errors import ConfigError
+from frogzmq.programs.hooks import Hooks
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.remote.launcher.contents import (
     CommandLine,
@@ -51,6 +52,7 @@ def launch(command: CommandLine, options: LaunchOptions) -> int:
         raise ConfigError("--timeout: With --on, give a finite number of seconds.")
     if options.rerun is not None and options.sweep is None:
         raise ConfigError("--rerun requires --sweep. Repeat the command that launched the sweep, and add it.")
+    _check_team_checkpoint(command, options.hooks)
     state = state_dir(locate_runtime_dir(explicit=options.runtime)[0])
     try:
         is_queued = options.queue or options.sweep is not None
@@ -66,6 +68,23 @@ def launch(command: CommandLine, options: LaunchOptions) -> int:
         return EXIT_BROKEN_PIPE
 
 
+def _check_team_checkpoint(command: CommandLine, hooks: Hooks | None) -> None:
+    """Each launch has a new working directory, so a checkpoint there resumes only if it is brought back."""
+    if hooks is None or hooks.mode != "team":
+        return
+    if hooks.checkpoint and not (PurePath(hooks.checkpoint).root or hooks.checkpoint.startswith("~")):
+        raise ConfigError(
+            f"--checkpoint {hooks.checkpoint}: With --on, this must be an absolute path on the workers. "
+            "Leave it out to keep the checkpoint in the directory of --output, which is brought back."
+        )
+    if not hooks.checkpoint and command.output is None:
+        print(
+            "frogzmq run: warning: Without --output DIR, the results and the checkpoint are not brought "
+            "back, and this command cannot resume.",
+            file=sys.stderr,
+        )
+
+
 def _launch(command: CommandLine, options: LaunchOptions, records: Records) -> int:
     nnodes = options.size
     with (
@@ -77,7 +96,7 @@ def _launch(command: CommandLine, options: LaunchOptions, records: Records) -> i
         here = Surroundings(Path.cwd(), environment(), store, records.result_directories())
         contents = check_contents(command, here, display.say)
         is_elastic = bool(contents.elastic_api) if options.nnodes is None else ":" in options.nnodes
-        is_elastic |= options.is_team
+        is_elastic = options.is_elastic(by_default=is_elastic)
         demand = Demand(is_elastic, not options.is_all, nnodes, contents.largest_bytes, options.gpus)
         spec = draft_spec(command, contents, options, is_elastic)
         with open_cluster(options.runtime, persistent=True) as cluster:
@@ -161,7 +180,7 @@ def _describe_kind(contents: Contents, demand: Demand, placement: Placement, opt
     if demand.is_elastic:
         if demand.nnodes:
             return f"The job is elastic, with {placement.min_nodes} to {placement.max_nodes} machines."
-        if options.is_team:
+        if options.hooks:
             return "The job is elastic, because it runs with --team."
         return f"The job is elastic, because {contents.elastic_api}. For a fixed size, pass --nnodes N."
     if demand.nnodes or options.hooks:

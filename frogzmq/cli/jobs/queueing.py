@@ -58,7 +58,9 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
         here = Surroundings(Path.cwd(), environment(), store, records.result_directories())
         command = plan.command if plan else command
         contents = check_contents(command, here, display.say, plan.outputs if plan else None)
-        is_elastic = options.is_team or bool(contents.elastic_api) or ":" in (options.nnodes or "")
+        is_elastic = options.is_elastic(
+            by_default=bool(contents.elastic_api) or ":" in (options.nnodes or "")
+        )
         spec = draft_spec(command, contents, options, is_elastic)
         for each in plan.specs(spec) if plan else [spec]:
             _check_size(cluster, each)

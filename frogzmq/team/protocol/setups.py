@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from pydantic import ValidationError
 
+from frogzmq.advice import option
 from frogzmq.team.schedule import name_of
 from frogzmq.text import list_some
 from frogzmq.wire.limits import NAME_CHARS, TEAM_SETUP_BYTES, clip
@@ -159,10 +160,12 @@ def _frozen_differences(ours: Setup, theirs: Setup) -> list[str]:
     our_total, their_total = ours.settings.get(_FROZEN_TOTAL), theirs.settings.get(_FROZEN_TOTAL)
     if names:
         advice = _QUANTIZED_ADVICE if "*" in there[names[0]] else _RANDOM_ADVICE
-        return [
-            f"the base models differ in the frozen parameter {list_some(names, 1)} (load the same weights on "
-            f'all members, or pass frozen="share" on all of them if none streams weights; {advice})'
-        ]
+        remedy = option(
+            'load the same weights on all members, or pass frozen="share" on all of them if none streams '
+            "weights",
+            "load the same weights on all members",
+        )
+        return [f"the base models differ in the frozen parameter {list_some(names, 1)} ({remedy}; {advice})"]
     if our_total and their_total and not _same_digest(our_total, their_total):
         return [f"{_FROZEN_TOTAL} is {our_total} here, but {their_total} there"]
     return []

@@ -12,6 +12,7 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
+from frogzmq.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.team.protocol.setups import PRECISION, field_label, part_label
 from frogzmq.team.setup import settings
@@ -386,10 +387,12 @@ class SharedState:
                     for name in overridden
                 ]
             )
+            remedy = option(
+                f'pass resume_settings="script" to {self.base.caller}', "start a new run without a checkpoint"
+            )
             lines.append(
                 f"Training continues with the settings of {source}, which differ from the script's: "
-                f'{listed}. To apply the script\'s settings, pass resume_settings="script" to '
-                f"{self.base.caller}."
+                f"{listed}. To apply the script's settings, {remedy}."
             )
         return lines
 
