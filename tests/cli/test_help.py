@@ -59,7 +59,9 @@ def test_the_help_groups_all_commands_by_task_and_begins_with_the_first_steps() 
     assert "Commands:" not in output_of("--help")  # the section for commands that have none
 
 
-def test_arguments_after_the_script_are_passed_to_the_script(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arguments_after_the_script_are_passed_to_the_script(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").touch()
     specs = []
 
     class Launcher:

@@ -418,10 +418,10 @@ class SharedState:
                     f"({error}). Lengthen the schedule, or remove resume_settings."
                 ) from error
         for name, scaler in self._scalers().items():
-            for option in settings.SCALER_OPTIONS:
-                if f"{name}.{option}" in changed:
-                    value = float(self._script_fields[f"{name}.{option}"])
-                    getattr(scaler, f"set_{option}")(int(value) if option == "growth_interval" else value)
+            for setting in settings.SCALER_OPTIONS:
+                if f"{name}.{setting}" in changed:
+                    value = float(self._script_fields[f"{name}.{setting}"])
+                    getattr(scaler, f"set_{setting}")(int(value) if setting == "growth_interval" else value)
 
 
 def _join(clauses: list[str]) -> str:
