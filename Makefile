@@ -3,7 +3,7 @@
 #   make test ARGS='-k wire'                 passes arguments to the command
 #   make test JOBS=4                         runs that many test files at a time (default: 2, and 3 for integration and portable)
 #   make test ARGS=--cold-start              starts a new interpreter for every process instead of forking
-#   make platforms ARGS=windows              runs one job: arm64, windows, versions, lowest, transformers, slurm or ray
+#   make platforms ARGS=windows              runs one job: arm64, windows, versions, lowest, transformers, slurm, ray or programs
 PYTHON ?= python3
 VENV ?= .venv
 ARGS ?=

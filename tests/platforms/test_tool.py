@@ -22,8 +22,8 @@ def test_an_unknown_job_is_rejected() -> None:
     result = python(TOOL, "amiga")
     assert result.returncode == 2
     assert (
-        "There is no job 'amiga'. The jobs are arm64, windows, versions, lowest, transformers, slurm, ray."
-        in result.stderr
+        "There is no job 'amiga'. The jobs are arm64, windows, versions, lowest, transformers, slurm, ray, "
+        "llamafactory, swift, axolotl, programs." in result.stderr
     )
 
 
@@ -33,6 +33,11 @@ def test_jobs_fail_with_a_hint_if_a_program_is_missing(tmp_path: Path) -> None:
     assert result.stdout.count(": FAILED") == 2
     assert "The program `micromamba` is missing." in result.stdout or "x86-64" in result.stdout
     assert list(tmp_path.iterdir()) == []
+
+
+def test_the_programs_job_runs_one_job_for_each_program(tmp_path: Path) -> None:
+    result = python(TOOL, "programs", "--cache", tmp_path, env={"PATH": str(tmp_path)})
+    assert all(f"{job}: FAILED" in result.stdout for job in ("llamafactory", "swift", "axolotl"))
 
 
 def test_every_recipe_follows_from_the_project_files() -> None:

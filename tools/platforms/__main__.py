@@ -1,4 +1,4 @@
-"""``make platforms``: test the checkout on other architectures, systems, versions and schedulers.
+"""``make platforms``: test the checkout on other architectures, systems, versions, schedulers and programs.
 
 Each job runs in a sandbox that has no route out. The exit code is 1 if a job fails or cannot run.
 """
@@ -16,10 +16,24 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from environments import Arm64, Environment, Host, Newest, Oldest, OldestTransformers, Ray, Slurm, Windows
+from environments import (
+    Arm64,
+    Axolotl,
+    Environment,
+    Host,
+    LlamaFactory,
+    Newest,
+    Oldest,
+    OldestTransformers,
+    Ray,
+    Slurm,
+    Swift,
+    Windows,
+)
 from filelock import FileLock, Timeout
 from hatchling.builders.wheel import WheelBuilder
 from lowest import LowestTransformers, LowestVersions
+from on_programs import OnProgram
 from on_ray import OnRay
 from on_slurm import OnSlurm
 from processes import JobError, isolated, run
@@ -34,9 +48,14 @@ JOBS: dict[str, tuple[type[Environment], ...]] = {
     "transformers": (OldestTransformers,),
     "slurm": (Slurm,),
     "ray": (Ray,),
+    "llamafactory": (LlamaFactory,),
+    "swift": (Swift,),
+    "axolotl": (Axolotl,),
 }
+GROUPS = {"programs": ["llamafactory", "swift", "axolotl"]}
 # These jobs test one environment. The others run the scenario, with one machine for each environment.
 SINGLE_CHECKS = {"lowest": LowestVersions, "transformers": LowestTransformers, "slurm": OnSlurm, "ray": OnRay}
+SINGLE_CHECKS |= dict.fromkeys(GROUPS["programs"], OnProgram)
 JOB_TIMEOUT_S = 3600.0
 INTERRUPTED = 130  # exit code
 INSTALL_HINTS = {
@@ -59,14 +78,16 @@ INSTALL_HINTS = {
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="make platforms", description=__doc__.split("\n", 1)[0])
-    parser.add_argument("jobs", nargs="*", metavar="JOB", help=f"One of {', '.join(JOBS)} (default: all).")
+    names = ", ".join([*JOBS, *GROUPS])
+    parser.add_argument("jobs", nargs="*", metavar="JOB", help=f"One of {names} (default: all).")
     parser.add_argument(
         "--cache", type=Path, default=ROOT / ".platforms", help="Directory for the installations and logs."
     )
     parser.add_argument("--in-sandbox", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
+    args.jobs = [job for name in args.jobs for job in GROUPS.get(name, [name])]
     if unknown := [job for job in args.jobs if job not in JOBS]:
-        parser.error(f"There is no job {unknown[0]!r}. The jobs are {', '.join(JOBS)}.")
+        parser.error(f"There is no job {unknown[0]!r}. The jobs are {names}.")
     args.cache = args.cache.resolve()
     return args
 

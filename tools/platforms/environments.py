@@ -21,6 +21,7 @@ from processes import Word, isolated, run
 
 SETUP_TIMEOUT_S = 1800.0  # for each command
 CROSS_PYTHON = "3.11"  # for arm64 and Windows; the version that constraints.txt is made for
+PROGRAM_PYTHON = "3.12"  # the oldest that axolotl supports
 ARM64_TORCH = "torch==2.9.1"  # later wheels for arm64 need CUDA's libraries
 # pip evaluates markers for the host, so it would add CUDA's libraries if it resolved these itself.
 TORCH_DEPENDENCIES = ("filelock", "typing-extensions", "sympy", "networkx", "jinja2", "fsspec")
@@ -185,6 +186,53 @@ class Ray(_Overlay):
     name = "ray"
     programs = ("nsenter",)
     packages = ("ray==2.61.0",)
+
+
+class _Program(Environment):
+    """A training program with all of its own requirements. Torch comes from conda-forge, without CUDA."""
+
+    programs = ("micromamba",)
+    requirement: str
+    torch = "2.13.0"
+    torch_libraries: tuple[str, ...] = ("torchvision",)
+
+    def recipe(self) -> Recipe:
+        # pip would take much longer to resolve these requirements.
+        uv: list[Word] = [sys.executable, "-m", "uv", "pip", "install", "--python", *self.python()]
+        return [
+            _conda(f"python={PROGRAM_PYTHON}", f"pytorch-cpu={self.torch}", *self.torch_libraries, "pip"),
+            [*uv, self.requirement, f"torch=={self.torch}"],
+            ["sh", "-ec", '"$1" -m pip list --format=freeze > versions.txt', "sh", *self.python()],
+        ]
+
+    def site_packages(self) -> Path:
+        return self.directory / f"python/lib/python{PROGRAM_PYTHON}/site-packages"
+
+    def install(self, wheel: Path) -> None:
+        """Install frogzmq and its dependencies. This fails if one of the program's packages must change."""
+        for old in self.site_packages().glob("frogzmq*"):
+            shutil.rmtree(old)
+        pip = [*self.python(), "-m", "pip", "install", "--constraint", self.directory / "versions.txt"]
+        run([*pip, wheel], SETUP_TIMEOUT_S)
+
+
+class LlamaFactory(_Program):
+    """LLaMA-Factory, with the newest torch for which conda-forge has torchaudio."""
+
+    name = "llamafactory"
+    requirement = "llamafactory==0.9.5"
+    torch = "2.10.0"
+    torch_libraries = ("torchvision", "torchaudio")
+
+
+class Swift(_Program):
+    name = "swift"
+    requirement = "ms-swift==4.6.0"
+
+
+class Axolotl(_Program):
+    name = "axolotl"
+    requirement = "axolotl==0.21.0"
 
 
 def _cross_install(target: Path, platforms: Sequence[str], torch: str, pins: Sequence[str]) -> Recipe:
