@@ -34,7 +34,7 @@ _FINISHED = "finished"
 
 @dataclass
 class ProgramRun:
-    """One training of a program under ``frogzmq run --team``."""
+    """One training run of a program under ``frogzmq run --team``."""
 
     checkpoint_path: Path
     command: str  #: A digest of the program, its arguments and its configuration files.
@@ -125,7 +125,7 @@ class RunDirectory:
         return True
 
     def end_run(self, team: Team | None) -> None:
-        """Record that the training has returned. Unless it was stopped, the same command starts a new run."""
+        """Record that training has ended. Unless it was stopped, the same command starts a new run."""
         if self._program_run is None:
             return
         self._program_run.was_stopped = team is not None and team.is_paused
@@ -180,7 +180,7 @@ class RunDirectory:
             except Timeout:
                 if not path.name.startswith(self._lock_prefix):
                     raise ConfigError(
-                        f"Another training on this machine is using {path_for_user(self._root)}. Choose "
+                        f"Another team on this machine is using {path_for_user(self._root)}. Choose "
                         "another output directory, or pass --checkpoint DIR to `frogzmq run`."
                     ) from None
                 return True

@@ -1,4 +1,4 @@
-"""Gives the Lightning Trainer of an unedited program a ``TeamStrategy``."""
+"""Replaces the strategy of an unedited program's Lightning Trainer with a ``TeamStrategy``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from frogzmq.integrations.lightning import TeamStrategy
 from frogzmq.integrations.lightning.cli import ConfigFiles
 from frogzmq.integrations.run_directory import RunDirectory
 from frogzmq.programs.hooks import Hooks
-from frogzmq.programs.trainings import next_options, warn_about_own_team
+from frogzmq.programs.training_runs import next_options, warn_about_own_team
 
 _DATA_PARALLEL_STRATEGIES = ("auto", "ddp", "single")  # the beginnings of their names and class names
 

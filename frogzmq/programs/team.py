@@ -71,7 +71,7 @@ def _patch_trainer(hooks: Hooks, module: Any) -> None:
     """Convert a trainer at its outermost ``train()``. An instance attribute precedes any subclass's."""
 
     def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        from frogzmq.programs.trainings import prepare_training
+        from frogzmq.programs.training_runs import prepare_training
 
         with refusing_unsupported():
             prepare_training(hooks, trainer)

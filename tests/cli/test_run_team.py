@@ -101,6 +101,16 @@ def launch(runtime, directory, *options, grace_s=600.0, script="train.py"):
             launcher.kill()
 
 
+def assert_checkpoint_is_completed(launcher, directory, code):
+    """Check that the launcher waits while the member writes, and then exits with ``code``."""
+    wait_until((directory / "writing").exists)
+    with pytest.raises(subprocess.TimeoutExpired):
+        launcher.wait(1)
+    (directory / "written").touch()
+    assert launcher.wait(60) == code
+    assert frogzmq.Checkpoint(directory / "run").load().position.step == 3
+
+
 @pytest.mark.parametrize(
     ("options", "signum", "code"),
     [
@@ -114,12 +124,7 @@ def test_a_slow_checkpoint_is_completed(runtime, tmp_path, options, signum, code
     with launch(runtime, tmp_path, *options) as launcher:
         if signum:
             launcher.send_signal(signum)
-        wait_until((tmp_path / "writing").exists)
-        with pytest.raises(subprocess.TimeoutExpired):
-            launcher.wait(1)
-        (tmp_path / "written").touch()
-        assert launcher.wait(60) == code
-    assert frogzmq.Checkpoint(tmp_path / "run").load().position.step == 3
+        assert_checkpoint_is_completed(launcher, tmp_path, code)
 
 
 @pytest.mark.parametrize("sender", ["terminal", "scheduler"])
@@ -130,12 +135,7 @@ def test_a_member_that_is_a_child_completes_its_checkpoint(runtime, tmp_path, se
             os.killpg(os.getpgid(int((tmp_path / "pid").read_text())), signal.SIGTERM)
             wait_until((tmp_path / "writing").exists)
         launcher.send_signal(signal.SIGTERM if sender == "scheduler" else signal.SIGINT)
-        wait_until((tmp_path / "writing").exists)
-        with pytest.raises(subprocess.TimeoutExpired):
-            launcher.wait(1)
-        (tmp_path / "written").touch()
-        assert launcher.wait(60) == EXIT_INTERRUPTED
-    assert frogzmq.Checkpoint(tmp_path / "run").load().position.step == 3
+        assert_checkpoint_is_completed(launcher, tmp_path, EXIT_INTERRUPTED)
 
 
 def test_a_member_that_has_already_left_its_team_completes_its_checkpoint(runtime, tmp_path):
@@ -146,11 +146,7 @@ def test_a_member_that_has_already_left_its_team_completes_its_checkpoint(runtim
         wait_until((tmp_path / "writing").exists)
         wait_until(lambda: all(row["phase"] in ("left", "lost") for row in peer.snapshot()["teams"]))
         launcher.send_signal(signal.SIGTERM)
-        with pytest.raises(subprocess.TimeoutExpired):
-            launcher.wait(1)
-        (tmp_path / "written").touch()
-        assert launcher.wait(60) == EXIT_INTERRUPTED
-    assert frogzmq.Checkpoint(tmp_path / "run").load().position.step == 3
+        assert_checkpoint_is_completed(launcher, tmp_path, EXIT_INTERRUPTED)
 
 
 @pytest.mark.parametrize("ending", ["second Ctrl-C", "time limit"])

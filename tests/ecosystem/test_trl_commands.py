@@ -51,7 +51,7 @@ def test_sft_survives_a_join_a_stop_and_a_kill(tmp_path: Path) -> None:
     check("trl-sft", "interruptions", tmp_path)
 
 
-def test_dpo_on_two_members_gives_the_stock_adapter(tmp_path: Path) -> None:
+def test_dpo_on_two_members_matches_the_stock_adapter(tmp_path: Path) -> None:
     check("trl-dpo", "together", tmp_path)
 
 
@@ -62,5 +62,5 @@ def test_dpo_survives_a_join_a_stop_and_a_kill(tmp_path: Path) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("options", [(), ("--packing",)], ids=["padded", "packed"])
-def test_sft_on_two_members_gives_the_stock_adapter(tmp_path: Path, options: tuple[str, ...]) -> None:
+def test_sft_on_two_members_matches_the_stock_adapter(tmp_path: Path, options: tuple[str, ...]) -> None:
     check("trl-sft", "together", tmp_path, *options)

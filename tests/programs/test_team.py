@@ -97,7 +97,7 @@ def test_a_trainer_in_a_child_process_resumes_after_ctrl_c_until_it_has_finished
     command = ("run", "--team", "--checkpoint", "out", "parent.py", "team")
     first = frogzmq(*command, HOLD_S="600")
     first.wait_for("holding")
-    assert "Another training on this machine" in frogzmq(*command[:4], "train.py", "other").finish(2)
+    assert "Another team on this machine" in frogzmq(*command[:4], "train.py", "other").finish(2)
     first.process.send_signal(signal.SIGINT)
     text = first.finish(EXIT_INTERRUPTED)
     assert "The global batch is 8 samples (4 times gradient_accumulation_steps=2)" in text
@@ -120,7 +120,7 @@ def test_lightning_trains_on_two_members_and_resumes_after_a_stop(frogzmq, tmp_p
     frogzmq("stop", "train.py").finish()
     text = first.finish()
     assert "The global batch is 8 samples (4 times accumulate_grad_batches=2)" in text
-    assert "the program's next training does not begin" in text
+    assert "the program's next training run does not begin" in text
     assert not (tmp_path / "team-1.pt").exists()
     assert "Continuing the unfinished run" in frogzmq("run", "--team", *command[-2:]).finish()
     for fold in range(2):

@@ -191,7 +191,7 @@ class Experiment:
         wait_for_success(first, second)
         self._stopped_at = step = max(first.events("step_end"))
         if step >= KILL_STEP:
-            raise first.error(f"It was asked to stop at step {STOP_STEP}, but went on to step {step}.")
+            raise first.error(f"It was asked to stop at step {STOP_STEP}, but continued to step {step}.")
         distance = self._compare([first, second], step)
         return f"A member joins, and `frogzmq stop` ends the run at step {step}. Distance: {distance:.1g}."
 

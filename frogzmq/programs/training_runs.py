@@ -1,4 +1,4 @@
-"""Turns the flags of ``--team`` into the options of each training that a program starts."""
+"""Turns the flags of ``--team`` into the options of each training run that a program starts."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ _runs: list[ProgramRun] = []
 
 
 def next_options(hooks: Hooks, model: nn.Module, program_directory: str) -> TeamOptions:
-    """Return the options of the program's next training. Exit if the previous one was stopped."""
+    """Return the options of the program's next training run. Exit if the previous one was stopped."""
     if _runs and _runs[-1].was_stopped:
-        logger.warning("The team was stopped, so the program's next training does not begin.")
+        logger.warning("The team was stopped, so the program's next training run does not begin.")
         sys.exit(0)
     number = len(_runs) + 1
     values: dict[str, Any] = {
         "whole_batches": hooks.whole_batches,
         "alone": hooks.alone,
         "follow": hooks.follow,
-        "config": {"number of the training in the program": number},
+        "config": {"number of the training run": number},
     }
     if hooks.exchange == "diloco":
         values["exchange"] = DiLoCo(model, every=hooks.sync_every)
