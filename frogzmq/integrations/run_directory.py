@@ -178,7 +178,7 @@ class RunDirectory:
             try:
                 FileLock(path).acquire(blocking=False).lock.release()
             except Timeout:
-                if not path.name.startswith(self._lock_prefix):
+                if self._program_run is not None and not path.name.startswith(self._lock_prefix):
                     raise ConfigError(
                         f"Another team on this machine is using {path_for_user(self._root)}. Choose "
                         "another output directory, or pass --checkpoint DIR to `frogzmq run`."
