@@ -189,7 +189,7 @@ class Ray(_Overlay):
 
 
 class _Program(Environment):
-    """A training program with all of its own requirements. Torch comes from conda-forge, without CUDA."""
+    """A fine-tuning program with all its requirements. Torch comes from conda-forge, without CUDA."""
 
     programs = ("micromamba",)
     requirement: str

@@ -1,4 +1,4 @@
-"""Runs a training program that has its own installation as a team. This runs inside the sandbox."""
+"""Runs a separately installed fine-tuning program as a team. This runs inside the sandbox."""
 
 from __future__ import annotations
 
