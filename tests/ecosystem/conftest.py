@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from support.fleet import Fleet, PeerProcess
+from support.hub import hub  # noqa: F401
 from support.members import Members
 
 

@@ -26,7 +26,8 @@ TESTS = (
 )
 TRANSFORMERS_TESTS = (
     "tests/ecosystem/test_load_model.py",
-    "tests/ecosystem/test_model_commands.py",
+    "tests/ecosystem/test_model_fit.py",
+    "tests/ecosystem/test_model_merge.py",
     "tests/ecosystem/test_stock_results.py",
     "tests/ecosystem/test_streaming_teams.py",
     "tests/ecosystem/test_trainer_features.py",
