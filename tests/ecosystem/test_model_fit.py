@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import sys
 from importlib.util import find_spec
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from support.model_commands import edit_json, isolated_hub_cache, limit_disk, run, save_base  # noqa: F401
@@ -103,6 +106,43 @@ def test_fit_downloads_no_weights_and_counts_those_that_are_not_cached(tmp_path,
 
     limit_disk(monkeypatch, answer["download"]["bytes"] + answer["converted"]["bytes"] - 1)
     assert fit("org/model", "--max-memory", "0", "--dtype", "float32", code=1)["fits"] == "no"
+
+
+def test_fit_follows_a_renamed_repository(tmp_path, hub):
+    save_base(tmp_path / "hub" / "model", "sharded")
+    old, new = (fit(name, "--max-memory", "0") for name in ("model", "org/model"))
+    assert old["placement"] == new["placement"]
+    assert old["download"]["bytes"] == new["download"]["bytes"] > 0
+
+
+def test_fit_reports_a_rate_limit_at_any_request_without_waiting(tmp_path, monkeypatch, hub):
+    from huggingface_hub import constants
+    from huggingface_hub.utils import _http
+
+    model = auto_class("llama").from_pretrained(save_model(tmp_path / "base"))
+    model.save_pretrained(tmp_path / "hub" / "model", max_shard_size="400KB")
+    monkeypatch.setattr(_http, "time", SimpleNamespace(sleep=lambda _: pytest.fail("fit waits")))
+    fit("org/model")
+    for limit in range(len(hub.requests)):
+        shutil.rmtree(constants.HF_HUB_CACHE, ignore_errors=True)
+        hub.requests, hub.request_limit = [], limit
+        assert "The Hub has limited the number of requests" in run("fit", "org/model", code=2), limit
+
+
+@pytest.mark.parametrize("obstacle", ["offline", "rate limit"])
+def test_fit_needs_no_hub_for_a_cached_model(tmp_path, monkeypatch, hub, obstacle):
+    from huggingface_hub import constants, snapshot_download
+
+    save_base(tmp_path / "hub" / "model", "sharded")
+    snapshot = Path(snapshot_download("org/model"))
+    hub.request_limit = 0
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", obstacle == "offline")
+    assert fit("org/model")["download"]["bytes"] == 0
+
+    cause = "not completely in the Hugging Face cache" if obstacle == "offline" else "HTTP 429"
+    for missing in (next(snapshot.glob("*.safetensors")), snapshot / "model.safetensors.index.json"):
+        missing.unlink()
+        assert cause in run("fit", "org/model", code=2)
 
 
 def test_fit_explains_why_the_hub_does_not_supply_a_model(tmp_path, hub):

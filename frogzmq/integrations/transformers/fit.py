@@ -23,6 +23,7 @@ from frogzmq.integrations.transformers.loading import (
 )
 from frogzmq.integrations.transformers.repositories import (
     explaining_errors,
+    failing_on_rate_limits,
     list_shards,
     read_config,
     saved_class,
@@ -79,7 +80,7 @@ def predict_fit(
         ConfigError: If the model cannot be found or built, or if ``max_memory`` is invalid.
     """
     device = training_device()
-    with explaining_errors(f"Cannot examine {name}"):
+    with explaining_errors(f"Cannot examine {name}"), failing_on_rate_limits():
         config = read_config(name, revision=revision)
         shards = list_shards(name, revision)
         stored = {key: each for shard in shards for key, each in shard.dtypes.items()}

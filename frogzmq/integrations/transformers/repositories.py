@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
+import huggingface_hub
 import torch
 import transformers
 from huggingface_hub import HfApi, constants, errors, hf_hub_download, try_to_load_from_cache
@@ -53,10 +55,32 @@ def explaining_errors(failure: str, remedy: str = "") -> Iterator[None]:
         raise ConfigError(f"{failure}. {_describe(error)}\n{remedy}".rstrip()) from error
 
 
+@contextmanager
+def failing_on_rate_limits() -> Iterator[None]:
+    """Make a rate limit an error. The Hub's client would wait for minutes, and for each file again."""
+
+    def check(response: Any) -> None:
+        if response.status_code == HTTPStatus.TOO_MANY_REQUESTS:
+            huggingface_hub.utils.hf_raise_for_status(response)
+
+    hooks = huggingface_hub.get_session().event_hooks["response"]
+    hooks.append(check)
+    try:
+        yield
+    finally:
+        hooks.remove(check)
+
+
 def _describe(error: BaseException) -> str:
     causes = [error]
     while cause := causes[-1].__cause__ or causes[-1].__context__:
         causes.append(cause)
+    responses = [each.response for each in causes if isinstance(each, errors.HfHubHTTPError)]
+    if any(response.status_code == HTTPStatus.TOO_MANY_REQUESTS for response in responses):
+        return (
+            "The Hub has limited the number of requests (HTTP 429). Try again in five minutes. The limit is "
+            "higher after `hf auth login`."
+        )
     for kind, text in _HUB_PROBLEMS.items():
         if any(isinstance(each, kind) for each in causes):
             return text
@@ -74,6 +98,24 @@ def find_file(name: str, file: str, **hub_options: Any) -> Path:
         return Path(hf_hub_download(name, file, **hub_options))
     except errors.RemoteEntryNotFoundError:
         raise ConfigError(f"{name} has no {file}. Check that this is the right repository.") from None
+
+
+def _first_file(name: str, files: Sequence[str], revision: str | None) -> str | None:
+    """Return the first of ``files`` that a model has. If the Hub cannot answer, only the cache counts."""
+    if os.path.exists(name):
+        return next((file for file in files if Path(name, file).is_file()), None)
+    for position, file in enumerate(files):
+        try:  # Transformers' has_file() takes a redirect for "yes", and a rate limit for "no"
+            huggingface_hub.get_hf_file_metadata(huggingface_hub.hf_hub_url(name, file, revision=revision))
+        except errors.RemoteEntryNotFoundError:
+            continue
+        except Exception as error:
+            for candidate in files[position:]:
+                if isinstance(try_to_load_from_cache(name, candidate, revision=revision), str):
+                    return candidate
+            raise errors.LocalEntryNotFoundError(file) from error
+        return file
+    return None
 
 
 def read_config(name: str, *, trust_remote_code: bool = False, **hub_options: Any) -> Any:
@@ -103,11 +145,11 @@ class Shard:
 
 def list_shards(name: str, revision: str | None) -> list[Shard]:
     """Return the files of weights that ``from_pretrained`` would read."""
-    file = next((each for each in _WEIGHT_FILES if utils.has_file(name, each, revision=revision)), None)
+    file = _first_file(name, _WEIGHT_FILES, revision)
     if file is None:
         raise ConfigError(
-            f"Cannot find the weights of {name}, such as {utils.SAFE_WEIGHTS_NAME}. If it is on the Hub, "
-            "check the connection. Formats such as GGUF and ONNX are not supported."
+            f"Cannot find the weights of {name}, such as {utils.SAFE_WEIGHTS_NAME}. Formats such as GGUF "
+            "and ONNX are not supported."
         )
     shards = [file]
     if file.endswith(".json"):
