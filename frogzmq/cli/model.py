@@ -30,6 +30,10 @@ class Dtype(str, Enum):
 DtypeOption = Annotated[
     Dtype, typer.Option(help="The dtype in which the model is loaded. With auto, it is the checkpoint's.")
 ]
+TrustRemoteCodeOption = Annotated[
+    bool,
+    typer.Option("--trust-remote-code", help="Run the Python code that comes with the model, if it has any."),
+]
 
 
 @app.command()
@@ -53,19 +57,31 @@ def fit(
     revision: Annotated[
         str | None, typer.Option(metavar="REV", help="A branch, tag or commit on the Hub. Default: main.")
     ] = None,
+    trust_remote_code: TrustRemoteCodeOption = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, with sizes in bytes.")] = False,
 ) -> None:
     """Report whether a model fits on this machine, where its weights would go, and how much disk it needs.
 
     The answer is what load_model() would do now, to train an adapter: load the model whole, stream some of
-    its blocks from RAM or disk, or refuse it. No weights are downloaded.
+    its blocks from RAM or disk, or refuse it. No weights are downloaded. For a PEFT adapter, the answer is
+    about its base model.
 
     The exit code is 1 if the model does not fit in memory even when it is streamed, or not on the disk.
     """
-    _require_packages("fit", "transformers", "accelerate", *["bitsandbytes"] * four_bit)
+    packages = ["transformers", "accelerate"]
+    if four_bit:
+        packages.append("bitsandbytes")
+    _require_packages("fit", *packages)
     from frogzmq.integrations.transformers.fit import predict_fit
 
-    result = predict_fit(name, dtype=dtype.value, four_bit=four_bit, max_memory=max_memory, revision=revision)
+    result = predict_fit(
+        name,
+        dtype=dtype.value,
+        four_bit=four_bit,
+        max_memory=max_memory,
+        revision=revision,
+        trust_remote_code=trust_remote_code,
+    )
     print(json.dumps(_as_json(name, result)) if as_json else printable_lines(_as_text(name, result)))
     raise typer.Exit(EXIT_CHECK_FAILED if result.problems else 0)
 
@@ -135,7 +151,9 @@ def _as_text(name: str, result: Fit) -> str:
         "Converted weights": describe(result.converted),
     }
     headline = " ".join([f"{name} {headlines[_verdict(result)]}.", *result.problems])
-    return "\n".join([headline, *(f"  {label + ':':<19}{text}" for label, text in rows.items())])
+    table = [f"  {label + ':':<19}{text}" for label, text in rows.items()]
+    note = "Training needs memory beyond these weights, for activations, the adapter and the optimizer."
+    return "\n".join([headline, *table, note])
 
 
 def _as_json(name: str, result: Fit) -> dict[str, Any]:

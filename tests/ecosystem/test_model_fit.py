@@ -11,8 +11,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import torch
+from safetensors.torch import load_file, save_file
 from support.model_commands import edit_json, isolated_hub_cache, limit_disk, run, save_base  # noqa: F401
-from support.saved_models import auto_class, nf4, save_model
+from support.saved_models import add_adapter, auto_class, nf4, save_model
 
 pytestmark = [
     pytest.mark.integration,
@@ -27,6 +29,29 @@ pytestmark = [
 
 def fit(*args, code=0):
     return json.loads(run("fit", *args, "--json", code=code))
+
+
+def assert_predicted(answer, monkeypatch, name, architecture="llama", max_memory="0", **options):
+    """Load the model, and compare its class, placement and converted weights with ``answer``."""
+    from frogzmq.integrations.transformers import load_model, loading
+    from frogzmq.streaming.files import OffloadFile
+    from frogzmq.streaming.placement import Tier, place
+
+    placements, converted, append = [], [], OffloadFile.append
+    with monkeypatch.context() as patch:
+        patch.setattr(loading, "place", lambda *args: placements.append(place(*args)) or placements[0])
+        patch.setattr(OffloadFile, "append", lambda *args: converted.append(args[1].nbytes) or append(*args))
+        model = load_model(auto_class(architecture), name, max_memory=max_memory, **options)
+
+    assert answer["class"] == type(model).__name__
+    assert answer["placement"] == {
+        tier.name.lower(): {
+            "bytes": placements[0].bytes_in(tier),
+            "blocks": len(placements[0].blocks_in(tier)),
+        }
+        for tier in Tier
+    }
+    assert answer["converted"]["bytes"] == sum(converted)
 
 
 @pytest.mark.parametrize(
@@ -47,33 +72,161 @@ def fit(*args, code=0):
     ],
 )
 def test_fit_predicts_what_the_loader_does(tmp_path, monkeypatch, kind, dtype, four_bit, budget, converts):
-    from frogzmq.integrations.transformers import load_model, loading
-    from frogzmq.streaming.files import OffloadFile
-    from frogzmq.streaming.placement import Tier, place
-
     architecture = save_base(tmp_path / "base", kind)
-    answer = fit(tmp_path / "base", "--dtype", dtype, "--max-memory", budget, *["--4bit"] * four_bit)
-
-    placements, converted, append = [], [], OffloadFile.append
-    monkeypatch.setattr(loading, "place", lambda *args: placements.append(place(*args)) or placements[0])
-    monkeypatch.setattr(
-        OffloadFile, "append", lambda *args: converted.append(args[1].nbytes) or append(*args)
-    )
-    options = {"quantization_config": nf4()} if four_bit else {}
-    model = load_model(auto_class(architecture), tmp_path / "base", dtype=dtype, max_memory=budget, **options)
-
-    assert answer["class"] == type(model).__name__
+    flags, options = (["--4bit"], {"quantization_config": nf4()}) if four_bit else ([], {})
+    answer = fit(tmp_path / "base", "--dtype", dtype, "--max-memory", budget, *flags)
+    options |= {"dtype": dtype, "max_memory": budget}
+    assert_predicted(answer, monkeypatch, tmp_path / "base", architecture, **options)
     assert answer["fits"] == ("whole" if budget == "1GB" else "streamed")
-    assert answer["placement"] == {
-        tier.name.lower(): {
-            "bytes": placements[0].bytes_in(tier),
-            "blocks": len(placements[0].blocks_in(tier)),
-        }
-        for tier in Tier
-    }
-    assert answer["converted"]["bytes"] == sum(converted)
-    assert bool(converted) == converts
+    assert bool(answer["converted"]["bytes"]) == converts
     assert answer["download"]["bytes"] == 0
+
+
+@pytest.mark.parametrize(
+    ("architecture", "names"),
+    [("llama", None), ("llama", ["LLaMAForCausalLM"]), ("t5", ["T5WithLMHeadModel"])],
+)
+def test_fit_assumes_a_language_model_if_the_class_is_unknown(tmp_path, monkeypatch, architecture, names):
+    base = save_model(tmp_path / "base", architecture)
+    edit_json(base / "config.json", architectures=names)
+    assert_predicted(fit(base, "--max-memory", "0"), monkeypatch, base, architecture)
+
+
+def test_fit_reads_the_weights_that_the_config_names(tmp_path, monkeypatch):
+    base = save_model(tmp_path / "base")
+    (base / "model.safetensors").rename(base / "other.safetensors")
+    edit_json(base / "config.json", transformers_weights="other.safetensors")
+    assert_predicted(fit(base, "--max-memory", "0"), monkeypatch, base)
+
+
+def test_fit_counts_pickled_shards_on_the_hub(tmp_path, monkeypatch, hub):
+    base = save_model(tmp_path / "hub" / "model")
+    weights = load_file(base / "model.safetensors")
+    files = {key: f"part{position % 2}.bin" for position, key in enumerate(weights)}
+    for file in set(files.values()):
+        torch.save({key: weights[key] for key in weights if files[key] == file}, base / file)
+    (base / "pytorch_model.bin.index.json").write_text(json.dumps({"metadata": {}, "weight_map": files}))
+    (base / "model.safetensors").unlink()
+    answer = fit("org/model", "--max-memory", "0")
+    assert answer["download"]["bytes"] == sum(path.stat().st_size for path in base.glob("*.bin"))
+    assert_predicted(answer, monkeypatch, base)
+
+
+def test_fit_examines_the_base_of_an_adapter(tmp_path, monkeypatch, hub):
+    base, adapter = save_model(tmp_path / "base"), tmp_path / "hub" / "adapter"
+    add_adapter(auto_class("llama").from_pretrained(base)).save_pretrained(adapter)
+    for name in (adapter, "org/adapter"):
+        assert_predicted(fit(name, "--max-memory", "0"), monkeypatch, name)
+    edit_json(adapter / "adapter_config.json", base_model_name_or_path="org/unknown")
+    assert "Cannot examine org/unknown" in run("fit", adapter, code=2)
+    edit_json(adapter / "adapter_config.json", base_model_name_or_path=None)
+    assert "does not name its base model" in run("fit", adapter, code=2)
+
+
+CUSTOM_CODE = """
+import torch
+from transformers import LlamaConfig, LlamaForCausalLM, LlamaModel
+
+class CustomConfig(LlamaConfig):
+    model_type = "custom"
+
+class CustomModel(LlamaModel):
+    config_class = CustomConfig
+
+class CustomForCausalLM(LlamaForCausalLM):
+    config_class = CustomConfig
+
+    def __init__(self, config):
+        super().__init__(config)
+        self.extra = torch.nn.Linear(8, 8)
+"""
+
+
+@pytest.mark.parametrize("model_type", ["custom", "llama"])
+def test_fit_runs_custom_code_only_if_it_is_trusted(tmp_path, monkeypatch, hub, model_type):
+    monkeypatch.setattr("transformers.dynamic_module_utils.HF_MODULES_CACHE", str(tmp_path / "modules"))
+    monkeypatch.syspath_prepend(tmp_path / "modules")
+    monkeypatch.setattr(auto_class("llama"), "register", lambda *_, **__: None)  # it would affect later tests
+    base, name = save_model(tmp_path / "hub" / model_type), f"org/{model_type}"
+    marker = tmp_path / "has run"
+    (base / "custom.py").write_text(f"{CUSTOM_CODE}\nopen({str(marker)!r}, 'w').close()")
+    auto_map = {"AutoModel": "custom.CustomModel", "AutoModelForCausalLM": "custom.CustomForCausalLM"}
+    if model_type == "custom":
+        auto_map["AutoConfig"] = "custom.CustomConfig"
+    edit_json(base / "config.json", model_type=model_type, auto_map=auto_map)
+
+    if model_type == "custom":
+        assert "pass --trust-remote-code" in run("fit", name, code=2)
+    else:
+        assert fit(name)["class"] == "LlamaForCausalLM"
+    assert not marker.exists()
+    for source in (name, base):
+        answer = fit(source, "--trust-remote-code", "--max-memory", "0")
+        assert answer["class"] == "CustomForCausalLM"
+        assert_predicted(answer, monkeypatch, source, trust_remote_code=True)
+
+
+def save_fp8(directory, scale_dtype=torch.float32):
+    weights = load_file(save_model(directory, dtype=torch.bfloat16) / "model.safetensors")
+    for key in [key for key in weights if key.endswith("proj.weight")]:
+        weights[key] = weights[key].to(torch.float8_e4m3fn)
+        weights[f"{key}_scale_inv"] = torch.ones([size // 32 for size in weights[key].shape]).to(scale_dtype)
+    save_file(weights, directory / "model.safetensors", {"format": "pt"})
+    quantization = {"quant_method": "fp8", "weight_block_size": [32, 32]}
+    edit_json(directory / "config.json", quantization_config=quantization)
+    return directory
+
+
+def test_fit_predicts_a_dequantized_checkpoint(tmp_path, monkeypatch):
+    from transformers import FineGrainedFP8Config
+    from transformers.quantizers.quantizer_finegrained_fp8 import FineGrainedFP8HfQuantizer
+
+    base = save_fp8(tmp_path / "base")
+    with monkeypatch.context() as patch:
+        patch.setattr(torch.cuda, "is_available", lambda: False)
+        answer = fit(base, "--max-memory", "0")
+        assert_predicted(answer, monkeypatch, base)
+
+    monkeypatch.setattr(
+        FineGrainedFP8HfQuantizer, "validate_environment", lambda *_, **__: None
+    )  # as on a GPU
+    assert "FineGrainedFP8Config(dequantize=True)" in run("fit", base, "--max-memory", "0", code=1)
+    assert_predicted(answer, monkeypatch, base, quantization_config=FineGrainedFP8Config(dequantize=True))
+
+
+def test_fit_predicts_dequantized_mxfp4_experts(tmp_path, monkeypatch):
+    from transformers import GptOssConfig, GptOssForCausalLM
+
+    base = tmp_path / "base"
+    sizes = {"vocab_size": 32, "hidden_size": 64, "intermediate_size": 64, "head_dim": 8}
+    config = GptOssConfig(num_hidden_layers=4, num_local_experts=4, **sizes)
+    GptOssForCausalLM(config).bfloat16().save_pretrained(base)
+    weights = load_file(base / "model.safetensors")
+    for key in [key for key in weights if key.endswith("_proj")]:
+        experts, inputs, outputs = weights.pop(key).shape
+        weights[f"{key}_scales"] = torch.full((experts, outputs, inputs // 32), 127, dtype=torch.uint8)
+        weights[f"{key}_blocks"] = torch.zeros(experts, outputs, inputs // 32, 16, dtype=torch.uint8)
+    save_file(weights, base / "model.safetensors", {"format": "pt"})
+    edit_json(base / "config.json", quantization_config={"quant_method": "mxfp4", "dequantize": True})
+    assert_predicted(fit(base, "--max-memory", "0"), monkeypatch, base)
+
+
+@pytest.mark.filterwarnings("ignore:You passed `quantization_config`")
+def test_fit_does_not_quantize_a_checkpoint_twice(tmp_path):
+    save_base(tmp_path / "nf4", "4-bit")
+    assert fit(tmp_path / "nf4", "--4bit")["placement"] == fit(tmp_path / "nf4")["placement"]
+    assert "Remove --4bit" in run("fit", save_fp8(tmp_path / "fp8"), "--4bit", code=2)
+
+
+def test_fit_accepts_a_dtype_that_cannot_be_streamed(tmp_path, monkeypatch, hub):
+    base = save_fp8(tmp_path / "hub" / "model", torch.float8_e8m0fnu)
+    for name in (base, "org/model"):
+        assert "F8_E8M0 tensors cannot be streamed" in run("fit", name, "--max-memory", "0", code=1)
+        assert_predicted(fit(name, "--max-memory", "1GB"), monkeypatch, name, max_memory="1GB")
+
+
+def test_fit_mentions_the_memory_for_training(tmp_path):
+    assert "Training needs memory beyond these weights" in run("fit", save_model(tmp_path / "base"))
 
 
 def test_fit_names_the_remedy_if_memory_or_disk_is_too_small(tmp_path, monkeypatch):

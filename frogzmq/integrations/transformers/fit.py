@@ -11,6 +11,7 @@ import torch
 from huggingface_hub import constants
 from transformers import BitsAndBytesConfig
 from transformers.core_model_loading import WeightConverter, WeightRenaming, rename_source_key
+from transformers.dynamic_module_utils import get_class_from_dynamic_module
 
 from frogzmq.errors import ConfigError
 from frogzmq.files import disk_of
@@ -24,6 +25,7 @@ from frogzmq.integrations.transformers.loading import (
 from frogzmq.integrations.transformers.repositories import (
     explaining_errors,
     failing_on_rate_limits,
+    find_base,
     list_shards,
     read_config,
     saved_class,
@@ -31,6 +33,7 @@ from frogzmq.integrations.transformers.repositories import (
 from frogzmq.integrations.transformers.sizes import loaded_bytes, loaded_dtype, measure, streamable_weights
 from frogzmq.platform.shared_memory import is_memory_backed
 from frogzmq.streaming.budgets import MaxMemory, choose_budgets
+from frogzmq.streaming.checkpoint import _DTYPES as STREAMABLE_DTYPES
 from frogzmq.streaming.parameters import is_four_bit
 from frogzmq.streaming.placement import Placement, Tier, place
 from frogzmq.text import format_bytes
@@ -73,26 +76,39 @@ def predict_fit(
     four_bit: bool = False,
     max_memory: MaxMemory = None,
     revision: str | None = None,
+    trust_remote_code: bool = False,
 ) -> Fit:
     """Return the outcome of ``load_model`` with the class that has saved the checkpoint.
+
+    For a PEFT adapter, it is the outcome for its base model.
 
     Raises:
         ConfigError: If the model cannot be found or built, or if ``max_memory`` is invalid.
     """
     device = training_device()
     with explaining_errors(f"Cannot examine {name}"), failing_on_rate_limits():
-        config = read_config(name, revision=revision)
-        shards = list_shards(name, revision)
-        stored = {key: each for shard in shards for key, each in shard.dtypes.items()}
+        base = find_base(name, revision)
+    with explaining_errors(f"Cannot examine {base}"), failing_on_rate_limits():
+        config = read_config(base, revision=revision, trust_remote_code=trust_remote_code)
+        shards = list_shards(base, config, revision)
+        dtypes = {key: code for shard in shards for key, code in shard.dtypes.items()}
+        stored = {key: STREAMABLE_DTYPES[code] for key, code in dtypes.items() if code in STREAMABLE_DTYPES}
         options: dict[str, Any] = {"dtype": dtype, "device_map": {"": device}}
         if four_bit:
+            quantization = getattr(config, "quantization_config", None)
+            if quantization and "load_in_4bit" not in quantization:
+                raise ConfigError(f"{base} is already quantized in another format. Remove --4bit.")
             options["quantization_config"] = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
-        model, load_config = _build_empty(config, stored, options)
+        model, load_config = _build_empty(_model_class(config, revision), config, stored, options)
     quantizer = load_config.hf_quantizer
     placement = place(measure(model, load_config), choose_budgets(device, max_memory, local_process_count()))
     download = _space(Path(constants.HF_HUB_CACHE), sum(each.missing_bytes for each in shards))
     converted = _space(default_offload_folder(), _converted_bytes(model, load_config, placement, stored))
-    problems = [find_problem(placement, device, quantizer), *_disk_problems(download, converted)]
+    problems = [
+        find_problem(placement, device, quantizer),
+        *_format_problems(placement, quantizer, set(dtypes.values())),
+        *_disk_problems(download, converted),
+    ]
     return Fit(
         type(model).__name__,
         str(load_config.dtype).removeprefix("torch."),
@@ -104,11 +120,23 @@ def predict_fit(
     )
 
 
+def _model_class(config: Any, revision: str | None) -> Any:
+    """Import custom code here, because an auto class finds it only if it also loads the weights."""
+    model_class = saved_class(config)
+    if reference := getattr(config, "auto_map", {}).get(model_class.__name__):
+        custom_class: Any = get_class_from_dynamic_module(reference, config.name_or_path, revision=revision)
+        custom_class.register_for_auto_class(model_class)
+        return custom_class
+    return model_class
+
+
 class _Built(Exception):
     """Ends ``from_pretrained`` before it reads a weight. Its arguments are the model and the load options."""
 
 
-def _build_empty(config: Any, stored: Mapping[str, torch.dtype], options: dict[str, Any]) -> tuple[Any, ...]:
+def _build_empty(
+    model_class: Any, config: Any, stored: Mapping[str, torch.dtype], options: dict[str, Any]
+) -> tuple[Any, ...]:
     """Run ``from_pretrained`` up to the point at which ``load_model`` chooses the placement."""
 
     def stop(_stock: Any, model: Any, _state_dict: Any, _files: Any, load_config: Any) -> NoReturn:
@@ -117,7 +145,7 @@ def _build_empty(config: Any, stored: Mapping[str, torch.dtype], options: dict[s
     empty = {key: torch.empty(0, dtype=dtype, device="meta") for key, dtype in stored.items()}
     try:
         with replacing_weight_loader(stop):
-            saved_class(config).from_pretrained(None, config=config, state_dict=empty, **options)
+            model_class.from_pretrained(None, config=config, state_dict=empty, **options)
     except _Built as built:
         return built.args
     raise ConfigError("This model has its own loading code, so load_model() cannot stream its weights.")
@@ -154,6 +182,22 @@ def _space(directory: Path, needed: int) -> Space:
     return Space(directory, needed, disk.mount, disk.free)
 
 
+def _format_problems(placement: Placement, quantizer: Any, dtypes: set[str]) -> list[str]:
+    problems = []
+    options = getattr(quantizer, "quantization_config", None)
+    if placement.is_streamed and not getattr(options, "dequantize", True):
+        problems.append(
+            "This checkpoint can also be streamed if load_model() gets "
+            f"quantization_config={type(options).__name__}(dequantize=True)."
+        )
+    if placement.is_streamed and (others := dtypes - STREAMABLE_DTYPES.keys()):
+        problems.append(
+            f"Its {', '.join(sorted(others))} tensors cannot be streamed. Use an unquantized checkpoint, or "
+            "raise --max-memory."
+        )
+    return problems
+
+
 def _disk_problems(download: Space, converted: Space) -> list[str]:
     problems = []
     for disk, free in {each.disk: each.free for each in (download, converted)}.items():
@@ -161,7 +205,7 @@ def _disk_problems(download: Space, converted: Space) -> list[str]:
         if needed > free:
             problems.append(
                 f"It needs {format_bytes(needed)} on the disk {disk}, but only {format_bytes(free)} is free. "
-                f"Free up space, {_OTHER_DISK}, or use a checkpoint that is stored in 4 bits."
+                f"Free up space, {_OTHER_DISK}, or use a checkpoint that is stored in NF4."
             )
     if converted.needed and is_memory_backed(converted.disk):
         problems.append(

@@ -12,15 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import huggingface_hub
-import torch
 import transformers
 from huggingface_hub import HfApi, constants, errors, hf_hub_download, try_to_load_from_cache
+from safetensors import SafetensorError, safe_open
 from transformers import utils
-from transformers.modeling_utils import str_to_torch_dtype
 
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import read_json, translate_disk_full_errors
-from frogzmq.streaming.checkpoint import SafetensorsCheckpoint
 
 _PARALLEL_REQUESTS = 8
 _WEIGHT_FILES = (  # in the order in which from_pretrained looks for them
@@ -29,6 +27,8 @@ _WEIGHT_FILES = (  # in the order in which from_pretrained looks for them
     utils.WEIGHTS_NAME,
     utils.WEIGHTS_INDEX_NAME,
 )
+# The heads to assume if a checkpoint's class is unknown. Most model types are published with their first one.
+_USUAL_HEADS = ("ForImageTextToText", "ForSpeechSeq2Seq", "ForSeq2SeqLM", "ForMaskedLM", "ForCausalLM", "")
 _HUB_PROBLEMS = {  # subclasses come first
     errors.GatedRepoError: "It is gated. Request access on its page on the Hub, and run `hf auth login`.",
     errors.RevisionNotFoundError: "The Hub has no such revision of it. Check the branch, tag or commit.",
@@ -118,16 +118,52 @@ def _first_file(name: str, files: Sequence[str], revision: str | None) -> str | 
     return None
 
 
+def find_base(name: str, revision: str | None) -> str:
+    """Return the base model if ``from_pretrained`` treats ``name`` as a PEFT adapter, or else ``name``."""
+    found = _first_file(name, [utils.ADAPTER_CONFIG_NAME, utils.CONFIG_NAME], revision)
+    if found != utils.ADAPTER_CONFIG_NAME or Path(name, utils.CONFIG_NAME).is_file():
+        return name
+    adapter = read_json(find_file(name, utils.ADAPTER_CONFIG_NAME, revision=revision), "adapter's config")
+    if not (base := adapter.get("base_model_name_or_path")):
+        raise ConfigError(f"{name} is an adapter that does not name its base model. Pass that model instead.")
+    return str(base)
+
+
 def read_config(name: str, *, trust_remote_code: bool = False, **hub_options: Any) -> Any:
-    """Return a model's configuration. Transformers' own error would not mention that the file is missing."""
-    find_file(name, utils.CONFIG_NAME, **hub_options)
-    return transformers.AutoConfig.from_pretrained(name, trust_remote_code=trust_remote_code, **hub_options)
+    """Return a model's configuration. It has an ``auto_map`` only if the model's custom code is trusted."""
+    fields, _ = transformers.PreTrainedConfig.get_config_dict(
+        find_file(name, utils.CONFIG_NAME, **hub_options)
+    )
+    is_custom = "auto_map" in fields and fields.get("model_type") not in transformers.CONFIG_MAPPING
+    if is_custom and not trust_remote_code:
+        raise ConfigError(
+            f"{name} contains Python code that must run to load it. If you trust that code, pass "
+            "--trust-remote-code, or trust_remote_code=True in Python."
+        )
+    config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=trust_remote_code, **hub_options)
+    if not trust_remote_code:
+        vars(config).pop("auto_map", None)
+    return config
 
 
 def saved_class(config: Any) -> Any:
-    """Return the class that has saved a checkpoint, or one without a head if Transformers lacks it."""
-    classes = (getattr(transformers, each, None) for each in config.architectures or ())
-    return next(filter(None, classes), transformers.AutoModel)
+    """Return the class that has saved a checkpoint, or the usual one for its model type if that is unknown.
+
+    For custom code, it is an auto class whose ``from_pretrained`` needs ``trust_remote_code=True``.
+    """
+    saved = config.architectures or []
+    auto_map = getattr(config, "auto_map", {})
+    custom = [auto for auto in auto_map if auto.startswith("AutoModel")]
+    # The saved class comes first, and then those with a head.
+    custom.sort(key=lambda auto: (auto_map[auto].rpartition(".")[2] not in saved, auto == "AutoModel"))
+    for name in (*custom, *saved):
+        if hasattr(transformers, name):
+            return getattr(transformers, name)
+    for head in _USUAL_HEADS:
+        classes = getattr(transformers, f"AutoModel{head}")._model_mapping
+        if type(config) in classes:
+            return classes[type(config)]
+    raise ConfigError(f"Transformers has no class for {config.name_or_path}. Check its config.json.")
 
 
 @dataclass(frozen=True)
@@ -136,19 +172,21 @@ class Shard:
 
     Attributes:
         missing_bytes: Its size if it has yet to be downloaded, or else 0.
-        dtypes: The dtypes of its tensors by name. A pickled file does not reveal any.
+        dtypes: The safetensors dtypes of its tensors by name. A pickled file does not reveal any.
     """
 
     missing_bytes: int
-    dtypes: dict[str, torch.dtype]
+    dtypes: dict[str, str]
 
 
-def list_shards(name: str, revision: str | None) -> list[Shard]:
+def list_shards(name: str, config: Any, revision: str | None) -> list[Shard]:
     """Return the files of weights that ``from_pretrained`` would read."""
-    file = _first_file(name, _WEIGHT_FILES, revision)
+    explicit_file = getattr(config, "transformers_weights", None)
+    files = [explicit_file] if explicit_file else _WEIGHT_FILES
+    file = _first_file(name, files, revision)
     if file is None:
         raise ConfigError(
-            f"Cannot find the weights of {name}, such as {utils.SAFE_WEIGHTS_NAME}. Formats such as GGUF "
+            f"Cannot find the weights of {name}, such as {files[0]}. Formats such as GGUF "
             "and ONNX are not supported."
         )
     shards = [file]
@@ -169,8 +207,18 @@ def _read_shard(name: str, file: str, revision: str | None) -> Shard:
     if not file.endswith(".safetensors"):
         dtypes = {}
     elif isinstance(path, str):
-        dtypes = {key: each.get_dtype() for key, each in SafetensorsCheckpoint([path]).tensors.items()}
+        dtypes = _read_dtypes(path)
     else:
         header = HfApi().parse_safetensors_file_metadata(name, file, revision=revision)
         dtypes = {key: each.dtype for key, each in header.tensors.items()}
-    return Shard(missing_bytes, {key: str_to_torch_dtype[dtypes[key]] for key in sorted(dtypes)})
+    return Shard(missing_bytes, dict(sorted(dtypes.items())))
+
+
+def _read_dtypes(path: str) -> dict[str, str]:
+    try:
+        with safe_open(path, "np") as file:
+            return {key: file.get_slice(key).get_dtype() for key in file.keys()}  # noqa: SIM118 - not a dict
+    except (OSError, SafetensorError) as error:
+        raise ConfigError(
+            f"{path} is incomplete or unreadable: {error}. Download or copy it again."
+        ) from None
