@@ -25,6 +25,7 @@ from frogzmq.integrations.accelerate.parts import Parts, Prepared
 from frogzmq.integrations.accelerate.run import Phase, Run
 from frogzmq.integrations.accelerate.steps import Steps
 from frogzmq.integrations.accelerate.wrappers import TeamLoader, TeamScheduler
+from frogzmq.integrations.adapter_record import record_with_adapters
 from frogzmq.integrations.epochs import Epochs
 from frogzmq.integrations.launchers import reject_process_group
 from frogzmq.integrations.loaders import take_apart
@@ -164,6 +165,7 @@ class TeamAccelerator(Accelerator):
         prepared = super().prepare_model(model, *args, **kwargs)
         if model not in self._prepared.models:
             self._prepared.models.append(model)
+            record_with_adapters(model)
         return prepared
 
     def prepare_optimizer(self, optimizer: Any, *args: Any, **kwargs: Any) -> Any:

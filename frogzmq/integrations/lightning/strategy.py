@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from frogzmq.integrations.adapter_record import record_with_adapters
 from frogzmq.integrations.launchers import reject_process_group, selected_device
 from frogzmq.integrations.lightning import checks, requeue
 from frogzmq.integrations.lightning.checkpoints import ModelFiles
@@ -141,6 +142,7 @@ class TeamStrategy:
     def setup(self, trainer: Any) -> None:
         if trainer.state.fn == "fit":
             checks.check_trainer(trainer)
+            record_with_adapters(self.lightning_module)
         self._base.setup(trainer)
 
     def _fit(self, trainer: Any, configs: ConfigFiles) -> None:

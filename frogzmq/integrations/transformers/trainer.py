@@ -15,6 +15,7 @@ from transformers.trainer_utils import has_length
 
 from frogzmq.client.progress import record_evaluation
 from frogzmq.errors import ConfigError
+from frogzmq.integrations.adapter_record import record_with_adapters
 from frogzmq.integrations.loaders import take_apart
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.run_directory import TrainerCheckpoint
@@ -269,6 +270,7 @@ def convert(trainer: Any, options: TeamOptions) -> Any:
     kind = type(trainer)
     trainer.__class__ = type(kind.__name__, (TeamTrainer, kind), {"__module__": __name__})
     trainer.team_options = options
+    record_with_adapters(trainer.model)
     trainer._team_output = OutputDirectory(trainer.args.output_dir)
     trainer.callback_handler = LeaderCallbackHandler(trainer.callback_handler)
     if trainer.args.n_gpu > 1:  # the arguments were created before the import

@@ -1,0 +1,142 @@
+"""Saves the class and the configurations of a trained model beside its PEFT adapter, for the merge.
+
+They are in a separate file, because Transformers takes a directory with ``config.json`` for a full model.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from blake3 import blake3
+from torch import nn
+
+from frogzmq.errors import ConfigError
+from frogzmq.files import read_json, write_atomic
+
+logger = logging.getLogger("frogzmq")
+
+RECORD_FILE = "trained_model.json"
+FORMAT = 1
+_DESCRIPTION = "record of the trained model"
+_WEIGHT_FILES = ("adapter_model.safetensors", "adapter_model.bin")
+# These describe how one member has loaded the model, and all members should write the same file.
+_LOCAL_FIELDS = ("_name_or_path", "bnb_4bit_compute_dtype", "dtype", "transformers_version")
+
+
+@dataclass(frozen=True)
+class AdapterRecord:
+    """The model that an adapter was trained in.
+
+    Attributes:
+        adapter_digest: The hash of the adapter's weights, which shows if another program has replaced them.
+    """
+
+    model_class: str
+    config: dict[str, Any]
+    generation_config: dict[str, Any] | None
+    adapter_digest: str
+    format: int = FORMAT
+
+
+def record_with_adapters(model: nn.Module) -> None:
+    """Make ``save_pretrained`` also write the record, for each Transformers model with an adapter in it."""
+    for module in model.modules():
+        if hasattr(type(module), "get_base_model") and hasattr(module, "peft_config"):
+            trained: Any = module.get_base_model()  # type: ignore[operator]
+        elif vars(module).get("_hf_peft_config_loaded"):  # set by Transformers' add_adapter()
+            trained = module
+        else:
+            continue
+        is_transformers = hasattr(getattr(trained, "config", None), "get_text_config")
+        if is_transformers and not isinstance(vars(module).get("save_pretrained"), _RecordingSave):
+            vars(module)["save_pretrained"] = _RecordingSave(module, trained)
+
+
+class _RecordingSave:
+    """Replaces the method ``save_pretrained`` of one model."""
+
+    def __init__(self, owner: Any, trained: Any) -> None:
+        self._owner = owner
+        self._trained = trained
+        self._save = vars(owner).get("save_pretrained") or partial(type(owner).save_pretrained, owner)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Let a pickled model open without frogzmq."""
+        return partial, (self._save,)
+
+    def __call__(self, save_directory: Any, *args: Any, **kwargs: Any) -> Any:
+        if self._owner is not self._trained and not args and _is_resized(self._trained.config):
+            # PEFT itself notices a new size only with a connection, and not in a multimodal model.
+            kwargs.setdefault("save_embedding_layers", True)
+        result = self._save(save_directory, *args, **kwargs)
+        if kwargs.get("is_main_process", True):
+            for name in ("", *getattr(self._owner, "peft_config", ())):
+                _write_record(self._trained, Path(save_directory, name))
+        return result
+
+
+def _is_resized(config: Any) -> bool:
+    """Return whether the vocabulary's size is known to differ from that of the checkpoint."""
+    with suppress(OSError, ValueError, AttributeError):
+        stored = type(config).from_pretrained(config.name_or_path, local_files_only=True)
+        return bool(stored.get_text_config().vocab_size != config.get_text_config().vocab_size)
+    return False
+
+
+def _shared_fields(fields: dict[str, Any]) -> dict[str, Any]:
+    return {
+        name: _shared_fields(value) if isinstance(value, dict) else value
+        for name, value in fields.items()
+        if name not in _LOCAL_FIELDS
+    }
+
+
+def _adapter_digest(directory: Path) -> str | None:
+    for name in _WEIGHT_FILES:
+        if (directory / name).is_file():
+            return blake3().update_mmap(directory / name).hexdigest()
+    return None
+
+
+def _write_record(model: Any, directory: Path) -> None:
+    if (digest := _adapter_digest(directory)) is None:
+        return
+    generation_config = None
+    if getattr(model, "generation_config", None) is not None:
+        generation_config = _shared_fields(model.generation_config.to_diff_dict())
+    config = _shared_fields(model.config.to_dict())
+    try:
+        text = json.dumps(
+            asdict(AdapterRecord(type(model).__name__, config, generation_config, digest)), indent=2
+        )
+    except TypeError as error:
+        logger.warning("The adapter in %s was saved without its model's configuration: %s.", directory, error)
+        return
+    write_atomic(directory / RECORD_FILE, text + "\n", _DESCRIPTION)
+
+
+def read_record(directory: Path) -> AdapterRecord | None:
+    """Return the record of the adapter in ``directory``, or None if it was saved without one.
+
+    Raises:
+        ConfigError: If the file is damaged, or has a later format.
+    """
+    path = directory / RECORD_FILE
+    if not path.is_file():
+        return None
+    try:
+        record = AdapterRecord(**read_json(path, _DESCRIPTION))
+    except TypeError:
+        record = None
+    if record is None or record.format != FORMAT:
+        raise ConfigError(
+            f"{path} is damaged, or was written by a later release. Upgrade frogzmq, or delete that file to "
+            "merge with the base model's configuration."
+        )
+    return record if record.adapter_digest == _adapter_digest(directory) else None
