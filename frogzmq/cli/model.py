@@ -30,6 +30,10 @@ class Dtype(str, Enum):
 DtypeOption = Annotated[
     Dtype, typer.Option(help="The dtype in which the model is loaded. With auto, it is the checkpoint's.")
 ]
+RevisionOption = Annotated[
+    str | None,
+    typer.Option(metavar="REV", help="A branch, tag or commit of the base model on the Hub. Default: main."),
+]
 TrustRemoteCodeOption = Annotated[
     bool,
     typer.Option("--trust-remote-code", help="Run the Python code that comes with the model, if it has any."),
@@ -54,9 +58,7 @@ def fit(
             "FROGZMQ_MAX_MEMORY if set, else a part of the free memory.",
         ),
     ] = None,
-    revision: Annotated[
-        str | None, typer.Option(metavar="REV", help="A branch, tag or commit on the Hub. Default: main.")
-    ] = None,
+    revision: RevisionOption = None,
     trust_remote_code: TrustRemoteCodeOption = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, with sizes in bytes.")] = False,
 ) -> None:
@@ -99,24 +101,38 @@ def merge(
         typer.Option(
             metavar="NAME",
             help="The base model's name on the Hub, or its directory. Default: the one that the adapter "
-            "names. If that is stored in 4 bits, name the unquantized model to avoid rounding errors.",
+            "names.",
         ),
     ] = None,
     dtype: DtypeOption = Dtype.AUTO,
+    *,
+    four_bit: Annotated[
+        bool, typer.Option("--4bit", help="Quantize the merged model to bitsandbytes' NF4, which rounds it.")
+    ] = False,
+    revision: RevisionOption = None,
+    trust_remote_code: TrustRemoteCodeOption = False,
 ) -> None:
     """Merge a PEFT adapter into its base model, even if that does not fit in memory.
 
-    The result is an ordinary checkpoint with the tokenizer, which from_pretrained() loads without PEFT. It is
-    computed on the CPU, one block at a time. OUTPUT appears only when it is complete.
+    The result is an ordinary checkpoint with the tokenizer and the base's other files, which
+    from_pretrained() loads without PEFT. It is not quantized, even if the base is. It is computed on the CPU,
+    one block at a time. OUTPUT appears only when it is complete.
 
-    Weights that are converted while they load, because of --dtype or in a mixture of experts, need temporary
+    Weights that are converted while they load, as for --dtype, FP8 or a mixture of experts, need temporary
     space in HF_HOME.
     """
     _require_packages("merge", "transformers", "accelerate", "peft")
     from frogzmq.integrations.transformers import merge_adapter
+    from frogzmq.integrations.transformers.fit import nf4_config
 
-    merge_adapter(adapter, output, base=base, dtype=dtype.value)
-    size = sum(each.stat().st_size for each in output.iterdir())
+    options: dict[str, Any] = {"dtype": dtype.value, "trust_remote_code": trust_remote_code}
+    if revision is not None:
+        options["revision"] = revision
+    if four_bit:
+        _require_packages("merge --4bit", "bitsandbytes")
+        options["quantization_config"] = nf4_config()
+    merge_adapter(adapter, output, base=base, **options)
+    size = sum(path.stat().st_size for path in output.rglob("*") if path.is_file())
     print(printable_lines(f"Wrote the merged model ({format_bytes(size)}) to {output}."))
 
 

@@ -12,8 +12,18 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from safetensors.torch import load_file, save_file
-from support.model_commands import edit_json, isolated_hub_cache, limit_disk, run, save_base  # noqa: F401
+from safetensors.torch import load_file
+from support.model_commands import (  # noqa: F401
+    CUSTOM_CODE,
+    edit_json,
+    isolate_custom_code,
+    isolated_hub_cache,
+    limit_disk,
+    run,
+    save_base,
+    save_fp8,
+    save_mxfp4,
+)
 from support.saved_models import add_adapter, auto_class, nf4, save_model
 
 pytestmark = [
@@ -123,30 +133,9 @@ def test_fit_examines_the_base_of_an_adapter(tmp_path, monkeypatch, hub):
     assert "does not name its base model" in run("fit", adapter, code=2)
 
 
-CUSTOM_CODE = """
-import torch
-from transformers import LlamaConfig, LlamaForCausalLM, LlamaModel
-
-class CustomConfig(LlamaConfig):
-    model_type = "custom"
-
-class CustomModel(LlamaModel):
-    config_class = CustomConfig
-
-class CustomForCausalLM(LlamaForCausalLM):
-    config_class = CustomConfig
-
-    def __init__(self, config):
-        super().__init__(config)
-        self.extra = torch.nn.Linear(8, 8)
-"""
-
-
 @pytest.mark.parametrize("model_type", ["custom", "llama"])
 def test_fit_runs_custom_code_only_if_it_is_trusted(tmp_path, monkeypatch, hub, model_type):
-    monkeypatch.setattr("transformers.dynamic_module_utils.HF_MODULES_CACHE", str(tmp_path / "modules"))
-    monkeypatch.syspath_prepend(tmp_path / "modules")
-    monkeypatch.setattr(auto_class("llama"), "register", lambda *_, **__: None)  # it would affect later tests
+    isolate_custom_code(tmp_path, monkeypatch)
     base, name = save_model(tmp_path / "hub" / model_type), f"org/{model_type}"
     marker = tmp_path / "has run"
     (base / "custom.py").write_text(f"{CUSTOM_CODE}\nopen({str(marker)!r}, 'w').close()")
@@ -164,17 +153,6 @@ def test_fit_runs_custom_code_only_if_it_is_trusted(tmp_path, monkeypatch, hub, 
         answer = fit(source, "--trust-remote-code", "--max-memory", "0")
         assert answer["class"] == "CustomForCausalLM"
         assert_predicted(answer, monkeypatch, source, trust_remote_code=True)
-
-
-def save_fp8(directory, scale_dtype=torch.float32):
-    weights = load_file(save_model(directory, dtype=torch.bfloat16) / "model.safetensors")
-    for key in [key for key in weights if key.endswith("proj.weight")]:
-        weights[key] = weights[key].to(torch.float8_e4m3fn)
-        weights[f"{key}_scale_inv"] = torch.ones([size // 32 for size in weights[key].shape]).to(scale_dtype)
-    save_file(weights, directory / "model.safetensors", {"format": "pt"})
-    quantization = {"quant_method": "fp8", "weight_block_size": [32, 32]}
-    edit_json(directory / "config.json", quantization_config=quantization)
-    return directory
 
 
 def test_fit_predicts_a_dequantized_checkpoint(tmp_path, monkeypatch):
@@ -195,18 +173,7 @@ def test_fit_predicts_a_dequantized_checkpoint(tmp_path, monkeypatch):
 
 
 def test_fit_predicts_dequantized_mxfp4_experts(tmp_path, monkeypatch):
-    from transformers import GptOssConfig, GptOssForCausalLM
-
-    base = tmp_path / "base"
-    sizes = {"vocab_size": 32, "hidden_size": 64, "intermediate_size": 64, "head_dim": 8}
-    config = GptOssConfig(num_hidden_layers=4, num_local_experts=4, **sizes)
-    GptOssForCausalLM(config).bfloat16().save_pretrained(base)
-    weights = load_file(base / "model.safetensors")
-    for key in [key for key in weights if key.endswith("_proj")]:
-        experts, inputs, outputs = weights.pop(key).shape
-        weights[f"{key}_scales"] = torch.full((experts, outputs, inputs // 32), 127, dtype=torch.uint8)
-        weights[f"{key}_blocks"] = torch.zeros(experts, outputs, inputs // 32, 16, dtype=torch.uint8)
-    save_file(weights, base / "model.safetensors", {"format": "pt"})
+    base = save_mxfp4(tmp_path / "base")
     edit_json(base / "config.json", quantization_config={"quant_method": "mxfp4", "dequantize": True})
     assert_predicted(fit(base, "--max-memory", "0"), monkeypatch, base)
 

@@ -116,3 +116,27 @@ def make_batch(architecture="llama", seed=0, device="cpu"):
 
 def gradients(model):
     return {name: each.grad.cpu().clone() for name, each in model.named_parameters() if each.grad is not None}
+
+
+def save_multimodal(directory) -> Path:
+    """Save a Qwen3.5, whose one checkpoint loads as a language model and as a vision-language model."""
+    from transformers import Qwen3_5Config, Qwen3_5ForConditionalGeneration
+
+    text = _DECODER | {"num_hidden_layers": 2, "layer_types": ["linear_attention", "full_attention"]}
+    text |= {"linear_key_head_dim": 8, "linear_value_head_dim": 8}
+    vision = {"depth": 2, "hidden_size": 16, "intermediate_size": 16, "num_heads": 2, "out_hidden_size": 64}
+    torch.manual_seed(0)
+    config = Qwen3_5Config(text_config=text, vision_config=vision)
+    Qwen3_5ForConditionalGeneration(config).save_pretrained(directory)
+    return Path(directory)
+
+
+def save_adapter(directory, model, architecture="llama", **options):
+    """Save an adapter in which every trainable tensor has changed, and return its model."""
+    adapted = add_adapter(model, architecture, **options)
+    with torch.no_grad():
+        for each in adapted.parameters():
+            if each.requires_grad:
+                each.add_(0.05 * torch.randn(each.shape))
+    adapted.save_pretrained(directory)
+    return adapted

@@ -57,7 +57,7 @@ def load_model(model_class: Any, pretrained_model_name_or_path: Any, *args: Any,
         ```python
         from frogzmq.integrations.transformers import load_model, prepare_trainer
 
-        four_bits = BitsAndBytesConfig(load_in_4bit=True)
+        four_bits = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
         model = load_model(AutoModelForCausalLM, name, quantization_config=four_bits)
         trainer = prepare_trainer(SFTTrainer(model, config, train_dataset=dataset, peft_config=LoraConfig()))
         ```
@@ -77,20 +77,20 @@ def merge_adapter(
 ) -> Path:
     """Merge a saved PEFT adapter into its base model, even if that does not fit in memory.
 
-    The result equals that of PEFT's `merge_and_unload`, and is saved with the tokenizer and the generation
-    config. It is computed on the CPU, which holds only the embeddings, the head, the adapter and a few blocks
-    at a time. `frogzmq model merge` does the same.
+    The result computes what the trained model did, and loads without PEFT. It has the adapter's tokenizer
+    and the base's other files. It is computed on the CPU, which holds only the embeddings, the head, the
+    adapter and a few blocks at a time. `frogzmq model merge` does the same.
 
     Args:
         adapter: The adapter's directory, or its name on the Hugging Face Hub.
         output: A new or empty directory. It gets its files only when all of them are complete.
-        base: The base model's name or directory. The default is the one that the adapter names. A base
-            that is stored in 4 bits produces a 4-bit result, so prefer the unquantized model.
-        model_class: A class with `from_pretrained`. The default follows from the adapter's task type, or
-            else from the class that was trained.
+        base: The base model's name or directory. The default is the one that the adapter names. If it is
+            quantized, the result is not.
+        model_class: A class with `from_pretrained`. The default is the class that was trained.
         **from_pretrained_kwargs: The options for loading the base, such as `dtype`. `offload_folder` is as
-            in `load_model`, and `device_map` is ignored. The number of labels and the size of the vocabulary
-            usually follow from the adapter. Repeat any other changes to the config, such as `id2label`.
+            in `load_model`, and `device_map` and `max_memory` are ignored. A 4-bit `quantization_config`
+            quantizes the result. If the adapter was not trained with a frogzmq integration, repeat any
+            changes to the config, such as `id2label`.
 
     Returns:
         The directory `output`.
@@ -111,10 +111,10 @@ def merge_adapter(
     """
     if find_spec("peft") is None:
         raise ConfigError("merge_adapter() needs peft. Run `pip install peft`.")
-    from frogzmq.integrations.transformers import merge
+    from frogzmq.integrations.transformers import merging
 
     base_name = None if base is None else os.fspath(base)
-    merge.merge_adapter(os.fspath(adapter), Path(output), base_name, model_class, **from_pretrained_kwargs)
+    merging.merge_adapter(os.fspath(adapter), Path(output), base_name, model_class, **from_pretrained_kwargs)
     return Path(output)
 
 

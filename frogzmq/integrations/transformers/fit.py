@@ -98,7 +98,7 @@ def predict_fit(
             quantization = getattr(config, "quantization_config", None)
             if quantization and "load_in_4bit" not in quantization:
                 raise ConfigError(f"{base} is already quantized in another format. Remove --4bit.")
-            options["quantization_config"] = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
+            options["quantization_config"] = nf4_config()
         model, load_config = _build_empty(_model_class(config, revision), config, stored, options)
     quantizer = load_config.hf_quantizer
     placement = place(measure(model, load_config), choose_budgets(device, max_memory, local_process_count()))
@@ -118,6 +118,11 @@ def predict_fit(
         converted,
         list(filter(None, problems)),
     )
+
+
+def nf4_config() -> BitsAndBytesConfig:
+    """Return the quantization that ``--4bit`` selects."""
+    return BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
 
 
 def _model_class(config: Any, revision: str | None) -> Any:

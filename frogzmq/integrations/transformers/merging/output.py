@@ -7,33 +7,30 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from copy import deepcopy
+from itertools import chain
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from safetensors import SafetensorError, safe_open
-from torch import Tensor, nn
-from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
+from safetensors.torch import save_file
+from torch import Tensor
+from transformers import GenerationConfig
+from transformers.utils import GENERATION_CONFIG_NAME, SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 from transformers.utils import logging as progress
 
 from frogzmq.errors import ConfigError, StoreFull
 from frogzmq.files import DISK_FULL_ERRNOS, check_parent_dir, describe_os_error, disk_of
+from frogzmq.integrations.transformers.merging.adapter import Steps
+from frogzmq.integrations.transformers.merging.base import Base
 from frogzmq.integrations.transformers.sizes import streamable_weights
 from frogzmq.platform import files
 from frogzmq.platform.processes import trim_heap
 from frogzmq.streaming.parameters import make_resident
 from frogzmq.text import format_bytes
-
-Merges: TypeAlias = dict[nn.Module, list[Callable[[], None]]]  # postponed calls, by the layer they change
-
-# Each group is copied from the adapter if that has any of its files, and otherwise from the base.
-COMPANION_FILES = (
-    ("tokenizer*", "*_tokens*.json", "vocab*", "merges.txt", "*.model", "*.spm", "*.tiktoken"),
-    ("chat_template.*", "additional_chat_templates/*"),
-    ("*processor_config.json", "normalizer.json"),
-)
 
 
 @contextmanager
@@ -60,12 +57,15 @@ def new_directory(output: Path) -> Iterator[Path]:
         files.remove_tree(directory)
 
 
-def write_model(model: Any, merges: Merges, sources: list[Path], directory: Path, output: Path) -> None:
-    """Fill ``directory``, which will become ``output``. The tokenizer comes from one of ``sources``."""
+def write_model(base: Base, steps: Steps, companions: dict[str, Path], directory: Path, output: Path) -> None:
+    """Fill ``directory``, which will become ``output``, with the model and with copies of ``companions``."""
     with _explaining_write_errors(output):
-        _check_space(model, output)
-        _copy_companions(sources, directory)
-        _write_shards(model, merges, directory)
+        _check_space(base, companions, output)
+        for name, path in companions.items():
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(path, directory / name)
+        written = _write_shards(base, steps, directory)
+        _restore_outer_config(base, written, directory)
 
 
 @contextmanager
@@ -85,9 +85,11 @@ def _explaining_write_errors(output: Path) -> Iterator[None]:
         ) from None
 
 
-def _check_space(model: Any, output: Path) -> None:
-    tied = model.all_tied_weights_keys
-    needed = sum(each.nbytes for name, each in model.state_dict().items() if name not in tied)
+def _check_space(base: Base, companions: dict[str, Path], output: Path) -> None:
+    tied = base.model.all_tied_weights_keys
+    needed = sum(tensor.nbytes for name, tensor in base.model.state_dict().items() if name not in tied)
+    needed += sum(tensor.nbytes for path in base.keys for tensor in base.read_ignored(path).values())
+    needed += sum(path.stat().st_size for path in companions.values())
     disk = disk_of(output)
     if needed > disk.free:
         raise StoreFull(
@@ -96,19 +98,7 @@ def _check_space(model: Any, output: Path) -> None:
         )
 
 
-def _copy_companions(sources: list[Path], directory: Path) -> None:
-    for group in COMPANION_FILES:
-        for source in sources:
-            paths = [path for pattern in group for path in source.glob(pattern) if path.is_file()]
-            for path in paths:
-                target = directory / path.relative_to(source)
-                target.parent.mkdir(exist_ok=True)
-                shutil.copyfile(path, target)
-            if paths:
-                break
-
-
-def _merged_parts(model: Any, blocks: list[str], merges: Merges) -> Iterator[dict[str, Tensor]]:
+def _merged_parts(model: Any, blocks: list[str], steps: Steps) -> Iterator[dict[str, Tensor]]:
     """Yield the state of each block, and then the rest. This leaves the blocks without parameters."""
     rest = model.state_dict()
     # save_pretrained() omits the duplicate of a tied weight only if it gets both together.
@@ -117,9 +107,9 @@ def _merged_parts(model: Any, blocks: list[str], merges: Merges) -> Iterator[dic
         block = model.get_submodule(name)
         make_resident(block)
         for layer in block.modules():
-            for merge in merges.pop(layer, ()):
-                trim_heap()  # glibc would keep the previous layer's temporary tensors
-                merge()
+            while steps.get(layer):
+                trim_heap()  # glibc would keep the previous step's temporary tensors
+                steps[layer].pop(0)()
         part = {key: each for key, each in block.state_dict(prefix=f"{name}.").items() if key not in tied}
         rest = {key: each for key, each in rest.items() if key not in part}
         yield part
@@ -131,29 +121,65 @@ def _merged_parts(model: Any, blocks: list[str], merges: Merges) -> Iterator[dic
     yield rest
 
 
-def _write_shards(model: Any, merges: Merges, directory: Path) -> None:
+def _write_parts(model: Any, steps: Steps, directory: Path) -> Iterator[None]:
+    """Write each part of the model to ``model.safetensors``, and yield so that the caller can rename it."""
     # save_pretrained() would ask a quantizer for the whole state, and cannot revert how it loads weights.
     is_plain = vars(model).pop("hf_quantizer", None) is None
+    generation_config = getattr(model, "generation_config", None)
+    if generation_config is not None:  # save_pretrained() refuses some settings that load and work
+        model.generation_config = GenerationConfig()
     blocks = list(streamable_weights(model))
-    count = len(blocks) + 1
-    shards = [f"model-{number:05}-of-{count:05}.safetensors" for number in range(1, count + 1)]
-    weight_map: dict[str, str] = {}
-    total_size = 0
     with torch.no_grad(), ExitStack() as stack:
-        bar = stack.enter_context(progress.tqdm(shards, desc="Merging blocks"))
+        bar = stack.enter_context(progress.tqdm(range(len(blocks) + 1), desc="Merging blocks"))
         if progress.is_progress_bar_enabled():  # each call below would show its own bar
             progress.disable_progress_bar()
             stack.callback(progress.enable_progress_bar)
-        for shard, part in zip(bar, _merged_parts(model, blocks, merges), strict=True):
+        for _, part in zip(bar, _merged_parts(model, blocks, steps), strict=True):
             model.save_pretrained(
                 directory, state_dict=part, max_shard_size=sys.maxsize, save_original_format=is_plain
             )
-            with safe_open(directory / SAFE_WEIGHTS_NAME, "pt") as file:
-                weight_map |= dict.fromkeys(file.keys(), shard)
-            total_size += (directory / SAFE_WEIGHTS_NAME).stat().st_size
-            # The next call would delete a file that is named like a shard.
-            files.replace(directory / SAFE_WEIGHTS_NAME, directory / f"new-{shard}")
-    for shard in shards:
-        files.replace(directory / f"new-{shard}", directory / shard)
+            yield
+    if generation_config is not None:
+        generation_config.to_json_file(directory / GENERATION_CONFIG_NAME)
+
+
+def _write_ignored(base: Base, directory: Path) -> Iterator[None]:
+    """Write the tensors that the model's class ignores, like ``_write_parts``."""
+    for path in base.keys:
+        if tensors := base.read_ignored(path):
+            save_file(tensors, directory / SAFE_WEIGHTS_NAME, {"format": "pt"})
+            yield
+
+
+def _write_shards(base: Base, steps: Steps, directory: Path) -> set[str]:
+    """Write the weights and their index, and return the names of the tensors."""
+    # Until the end, the files have other names, because save_pretrained() deletes earlier shards.
+    parts: list[Path] = []
+    for _ in chain(_write_parts(base.model, steps, directory), _write_ignored(base, directory)):
+        parts.append(directory / f"part-{len(parts)}.incomplete")
+        files.replace(directory / SAFE_WEIGHTS_NAME, parts[-1])
+    weight_map: dict[str, str] = {}
+    total_size = 0
+    for number, part in enumerate(parts, 1):
+        shard = f"model-{number:05}-of-{len(parts):05}.safetensors"
+        with safe_open(part, "pt") as file:
+            weight_map |= dict.fromkeys(file.keys(), shard)
+        total_size += part.stat().st_size
+        files.replace(part, directory / shard)
     index = {"metadata": {"total_size": total_size}, "weight_map": weight_map}
     (directory / SAFE_WEIGHTS_INDEX_NAME).write_text(json.dumps(index, indent=2) + "\n", encoding="utf-8")
+    return set(weight_map)
+
+
+def _restore_outer_config(base: Base, written: set[str], directory: Path) -> None:
+    """If only the language model of a multimodal base was trained, let the whole model load again."""
+    config = base.model.config
+    stored = {key for keys in base.keys.values() for key in keys}
+    has_stored_layout = base.ignored and written - stored <= {"lm_head.weight"}
+    if has_stored_layout and base.config.sub_configs.get("text_config") is type(config):
+        outer = deepcopy(base.config)
+        outer.text_config = config
+        outer.tie_word_embeddings, outer.dtype = config.tie_word_embeddings, config.dtype
+        config.architectures = None
+        vars(outer).pop("quantization_config", None)
+        outer.save_pretrained(directory)
