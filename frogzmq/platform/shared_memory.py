@@ -61,7 +61,7 @@ def is_memory_backed(path: Path) -> bool:
 
 
 def available_memory() -> int:
-    """Return the bytes of memory available. On Linux, this is capped by the container's limit."""
+    """Return the bytes of memory available. On Linux, the limits of all enclosing cgroups apply."""
     return _implementation.available_memory()
 
 

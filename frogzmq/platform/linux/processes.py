@@ -6,6 +6,7 @@ import ctypes
 import math
 import os
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -82,25 +83,34 @@ def usable_cpus() -> set[int]:
     return os.sched_getaffinity(0)
 
 
-def cpu_quota() -> float:
-    """Return the lowest quota, in CPUs, of this process's cgroup and its ancestors, or infinity."""
-    quotas = [math.inf]
+def control_group_directories(controller: str) -> Iterator[tuple[int, Path]]:
+    """Yield the cgroup version and the directory of this process's cgroup, and of each of its ancestors.
+
+    Some may not exist: a container can see the host's path of its cgroup, which is mounted as the root.
+    """
     for line in control_groups_of(os.getpid()):
         _, controllers, path = line.split(":", 2)
         if not controllers:
-            root, names = CGROUP_ROOT, ["cpu.max"]
-        elif "cpu" in controllers.split(","):  # cgroup v1
-            root, names = CGROUP_ROOT / "cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
+            version, root = 2, CGROUP_ROOT
+        elif controller in controllers.split(","):
+            version, root = 1, CGROUP_ROOT / controller
         else:
             continue
-        # A container may see the host's path of its cgroup, although that cgroup is mounted as the root.
         group = Path(path.lstrip("/"))
         for directory in (group, *group.parents):
-            with suppress(OSError, ValueError):  # Without a limit, the quota is "max" or -1.
-                text = " ".join((root / directory / name).read_text("ascii") for name in names)
-                quota, period = map(int, text.split())
-                if quota > 0:
-                    quotas.append(quota / period)
+            yield version, root / directory
+
+
+def cpu_quota() -> float:
+    """Return the lowest quota, in CPUs, of this process's cgroup and its ancestors, or infinity."""
+    quotas = [math.inf]
+    for version, directory in control_group_directories("cpu"):
+        names = ["cpu.max"] if version == 2 else ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
+        with suppress(OSError, ValueError):  # Without a limit, the quota is "max" or -1.
+            text = " ".join((directory / name).read_text("ascii") for name in names)
+            quota, period = map(int, text.split())
+            if quota > 0:
+                quotas.append(quota / period)
     return min(quotas)
 
 

@@ -7,9 +7,12 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from frogzmq.platform.linux.processes import control_group_directories
+
 DIRECTORY: Path | None = Path("/dev/shm")
 FIRST_FILE_BYTES = 4 << 30
 _KEEP_SIZE_AND_PUNCH = 0x01 | 0x02  # FALLOC_FL_KEEP_SIZE | FALLOC_FL_PUNCH_HOLE, linux/falloc.h
+_UNLIMITED = 1 << 62
 _libc = ctypes.CDLL(None)
 
 allocate = os.posix_fallocate
@@ -34,16 +37,32 @@ def is_memory_backed(path: Path) -> bool:
 
 
 def available_memory() -> int:
-    limits = [1 << 62]
+    limits = [_UNLIMITED]
     with suppress(OSError, ValueError, IndexError):
         lines = Path("/proc/meminfo").read_text("ascii").splitlines()
         limits += [int(line.split()[1]) << 10 for line in lines if line.startswith("MemAvailable:")]
-    with suppress(OSError, ValueError):  # cgroup v2. The file contains "max" if there is no limit.
-        cgroup = Path("/sys/fs/cgroup")
-        limit = int((cgroup / "memory.max").read_text("ascii"))
-        used = int((cgroup / "memory.current").read_text("ascii"))
-        # Like MemAvailable, this counts the page cache as available. A download can fill the limit with it.
-        counters = dict(line.split() for line in (cgroup / "memory.stat").read_text("ascii").splitlines())
-        cached = int(counters.get("active_file", 0)) + int(counters.get("inactive_file", 0))
-        limits.append(max(0, limit - used + cached))
+    for version, directory in control_group_directories("memory"):
+        with suppress(OSError, ValueError):
+            limits.append(_available_in_group(version, directory))
     return min(limits)
+
+
+def _available_in_group(version: int, directory: Path) -> int:
+    """Like MemAvailable, this counts the page cache as available. A download can fill a limit with it."""
+    lines = (directory / "memory.stat").read_text("ascii").splitlines()
+    counters = {name: int(value) for name, value in map(str.split, lines)}
+    if version == 2:
+        limit = min(_read_limit(directory / "memory.max"), _read_limit(directory / "memory.high"))
+        usage_file, prefix = "memory.current", ""
+    else:  # This counter includes the limits of ancestors that a container cannot see.
+        limit = counters.get("hierarchical_memory_limit") or _read_limit(directory / "memory.limit_in_bytes")
+        usage_file, prefix = "memory.usage_in_bytes", "total_"
+    cached = counters.get(f"{prefix}active_file", 0) + counters.get(f"{prefix}inactive_file", 0)
+    return max(0, limit - int((directory / usage_file).read_text("ascii")) + cached)
+
+
+def _read_limit(path: Path) -> int:
+    try:
+        return int(path.read_text("ascii"))
+    except (OSError, ValueError):  # It contains "max" if there is no limit.
+        return _UNLIMITED
