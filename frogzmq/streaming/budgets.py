@@ -78,21 +78,21 @@ def choose_budgets(device: torch.device, max_memory: MaxMemory = None, processes
     Raises:
         ConfigError: If a limit is invalid, or if there is none for a device whose free memory is unknown.
     """
-    limits = [
-        *_parse(max_memory, "max_memory").items(),
-        *_parse(environment().get(MAX_MEMORY_VARIABLE, ""), MAX_MEMORY_VARIABLE).items(),
-    ]
+    sources = {"max_memory": max_memory, MAX_MEMORY_VARIABLE: environment().get(MAX_MEMORY_VARIABLE, "")}
+    limits = [_parse(value, source) for source, value in sources.items()]
 
     def lowest(*names: str) -> int | None:
-        return min((size for name, size in limits if name in names), default=None)
+        return min((sizes[name] for sizes in limits for name in names if name in sizes), default=None)
 
+    names = [_TRAINING_DEVICE, device.type]
+    if device.type not in _DEVICE_TYPES:
+        names.append(str(device.index))
     free_ram = available_memory() // processes
-    is_cpu = device.type == "cpu"
-    ram = None
-    if not is_cpu and not accelerator_of(device).shares_host_memory:
-        ram = lowest("cpu")
+    if device.type == "cpu" or accelerator_of(device).shares_host_memory:
+        ram, limit = None, lowest(*names, "cpu")
+    else:
+        ram, limit = lowest("cpu"), lowest(*names)
         ram = int(RAM_FRACTION * free_ram) if ram is None else ram
-    limit = lowest(_TRAINING_DEVICE, device.type, "cpu" if ram is None else str(device.index))
     if limit is not None:
         return Budgets(limit, limit, ram)
     free = free_ram if ram is None else accelerator_of(device).free_memory()

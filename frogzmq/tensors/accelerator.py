@@ -91,7 +91,12 @@ class Accelerator:
 
     @property
     def shares_host_memory(self) -> bool:
-        """Whether the device's tensors are in the machine's RAM, as on Apple silicon."""
+        """Whether the device's tensors are in the machine's RAM, as on Apple silicon, DGX Spark and Jetson.
+
+        AMD's integrated GPUs do not count, because they can have memory that the system does not report.
+        """
+        if self.device.type == "cuda" and not torch.version.hip and torch.cuda.is_available():
+            return bool(torch.cuda.get_device_properties(self.device).is_integrated)
         return self.device.type == "mps"
 
     def free_memory(self) -> int | None:

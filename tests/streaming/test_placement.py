@@ -1,6 +1,7 @@
 """The budgets of a machine, and the tiers that follow from them."""
 
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -99,6 +100,8 @@ def machine(monkeypatch):
     """A machine with 20 GB of free RAM, and 10 GB on its GPU."""
     monkeypatch.setattr(budgets, "available_memory", lambda: 20 * GB)
     monkeypatch.setattr(Accelerator, "free_memory", lambda self: 10 * GB)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(is_integrated=0))
     monkeypatch.delenv("FROGZMQ_MAX_MEMORY", raising=False)
 
 
@@ -160,3 +163,18 @@ def test_device_with_unknown_free_memory_needs_a_limit(monkeypatch):
     monkeypatch.setattr(Accelerator, "free_memory", lambda self: None)
     with pytest.raises(ConfigError, match="free memory of cuda:1 is unknown. Pass max_memory={1: "):
         choose_budgets(GPU)
+
+
+@pytest.mark.usefixtures("machine")
+@pytest.mark.parametrize(
+    ("argument", "expected"),
+    [
+        (None, Budgets(14 * GB, 10 * GB, None, 20 * GB)),
+        ({1: "3GB"}, Budgets(3 * GB, 3 * GB)),
+        ({1: "3GB", "cpu": "2GB"}, Budgets(2 * GB, 2 * GB)),
+    ],
+)
+def test_unified_memory_is_counted_once(monkeypatch, argument, expected):
+    monkeypatch.setattr(torch.version, "hip", None)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(is_integrated=1))
+    assert choose_budgets(GPU, argument) == expected
