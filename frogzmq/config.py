@@ -132,6 +132,11 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "passes `max_memory`, the lower limit applies.",
         "a part of the free memory",
     ),
+    "FROGZMQ_GPU_INDICES": (
+        "The indices that the visible GPUs had before frogzmq hid the others, such as `2,3`. Workers and the "
+        "integrations set this, so that the keys of `max_memory` keep their meaning.",
+        "the visible indices",
+    ),
     "FROGZMQ_PLATFORM": (
         "Set to `portable` to use the implementation for macOS and Windows on Linux too. It is slower, and "
         "exists on Linux for testing. The peer and its ranks must use the same value.",
@@ -151,6 +156,7 @@ JOB_OUTPUT_VARIABLE = "FROGZMQ_JOB_OUTPUT"
 RESTARTED_VARIABLE = "FROGZMQ_RESTARTED"
 HOOKS_VARIABLE = "FROGZMQ_HOOKS"  # `programs.hooks` repeats it, because importing this module is slow
 MAX_MEMORY_VARIABLE = "FROGZMQ_MAX_MEMORY"
+GPU_INDICES_VARIABLE = "FROGZMQ_GPU_INDICES"
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 Encryption = Literal["full", "control", "off"]

@@ -14,9 +14,10 @@ import torch
 import torch.distributed as dist
 
 from frogzmq.backend import lone_ranks
-from frogzmq.config import mutable_environment
+from frogzmq.config import GPU_INDICES_VARIABLE, mutable_environment
 from frogzmq.errors import ConfigError
 from frogzmq.runtime.schedulers import slurm_task
+from frogzmq.tensors.accelerator import unmasked_index
 
 _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "GROUP_RANK", "NODE_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
 DEVICE_COUNT_TIMEOUT_S = 120.0
@@ -70,7 +71,9 @@ def _use_one_device(env: MutableMapping[str, str], local_rank: int) -> None:
     if accelerator is None or (count := _count_devices(accelerator.type)) < 2:
         return
     device = torch.device(accelerator.type, local_rank % count)
-    if not _hide_other_devices(env, device):
+    if _hide_other_devices(env, device):
+        env[GPU_INDICES_VARIABLE] = unmasked_index(device)
+    else:
         torch.get_device_module(device).set_device(device)
         _selected = device
 

@@ -12,7 +12,7 @@ from frogzmq.config import MAX_MEMORY_VARIABLE, as_bytes, environment
 from frogzmq.errors import ConfigError
 from frogzmq.platform.shared_memory import available_memory
 from frogzmq.streaming.placement import Budgets
-from frogzmq.tensors.accelerator import accelerator_of
+from frogzmq.tensors.accelerator import accelerator_of, unmasked_index
 
 # Fractions of the free memory. The rest is left for activations, the adapter and the optimizer. A model that
 # has to be streamed is large, so it needs more for those, and gains little from each resident block.
@@ -85,8 +85,12 @@ def choose_budgets(device: torch.device, max_memory: MaxMemory = None, processes
         return min((sizes[name] for sizes in limits for name in names if name in sizes), default=None)
 
     names = [_TRAINING_DEVICE, device.type]
+    index = unmasked_index(device)
     if device.type not in _DEVICE_TYPES:
-        names.append(str(device.index))
+        names.append(index)
+        for sizes in limits:
+            if "0" in sizes:  # a script that was written for one GPU has only this key
+                sizes.setdefault(index, sizes["0"])
     free_ram = available_memory() // processes
     if device.type == "cpu" or accelerator_of(device).shares_host_memory:
         ram, limit = None, lowest(*names, "cpu")
@@ -98,7 +102,7 @@ def choose_budgets(device: torch.device, max_memory: MaxMemory = None, processes
     free = free_ram if ram is None else accelerator_of(device).free_memory()
     if free is None:
         raise ConfigError(
-            f"The free memory of {device} is unknown. Pass max_memory={{{device.index}: '10GiB'}} with the "
+            f"The free memory of {device} is unknown. Pass max_memory={{{index}: '10GiB'}} with the "
             f"size that its weights may use, or set {MAX_MEMORY_VARIABLE}=10GiB."
         )
     return Budgets(int(WHOLE_FRACTION * free), int(STREAMED_FRACTION * free), ram, free)

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from frogzmq.config import environment
+from frogzmq.config import GPU_INDICES_VARIABLE, environment
 
 DEVICE_MASKS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
 
@@ -187,6 +187,12 @@ def need_one_thread(tensors: Iterable[Tensor]) -> bool:
     """Return whether any of the tensors is on a device that only the script's thread may use."""
     devices = {tensor.device for tensor in tensors if not tensor.is_cpu}
     return not all(accelerator_of(device).allows_threads for device in devices if is_accelerator(device))
+
+
+def unmasked_index(device: torch.device) -> str:
+    """Return the index that a GPU had before a worker or an integration hid the other GPUs."""
+    indices = environment().get(GPU_INDICES_VARIABLE, "").replace(",", " ").split()
+    return dict(enumerate(indices)).get(device.index, str(device.index))
 
 
 def describe_device(device: torch.device) -> str:

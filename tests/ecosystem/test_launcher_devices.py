@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -11,6 +12,7 @@ from support.gpu_driver import VARIABLES, GpuDriver
 
 from frogzmq.backend import lone_ranks
 from frogzmq.integrations import launchers
+from frogzmq.streaming.budgets import choose_budgets
 
 pytestmark = pytest.mark.torch
 
@@ -96,3 +98,29 @@ def test_a_launcher_under_slurm_selects_the_gpu_also_for_a_second_integration(la
     launchers.hide_launcher()
     launchers.hide_launcher()
     assert (driver.gpus, launchers.local_process_count()) == ([1], 6)
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+@pytest.mark.parametrize(
+    ("local_rank", "env", "budget"),
+    [
+        (0, {}, 100),
+        (1, {}, 101),
+        (2, {}, 100),
+        (1, {"CUDA_VISIBLE_DEVICES": "2,3"}, 101),
+        (1, {"CUDA_VISIBLE_DEVICES": "2,3", "FROGZMQ_GPU_INDICES": "2,3"}, 103),
+        (0, {"CUDA_VISIBLE_DEVICES": "3", "FROGZMQ_GPU_INDICES": "3"}, 103),
+    ],
+    ids=["first", "second", "without a key", "the user's mask", "a job's two GPUs", "a job's only GPU"],
+)
+def test_a_budget_reaches_its_gpu_after_masking(launch, monkeypatch, local_rank, env, budget, has_started):
+    driver = launch("nvidia", local_rank, **env)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(is_integrated=0))
+    if has_started:
+        driver.module.is_available()
+    launchers.hide_launcher()
+    launchers.hide_launcher()  # by a second integration
+    device = launchers.selected_device() or torch.device("cuda", 0)
+    assert choose_budgets(device, {0: 100, 1: 101, 3: 103}).device == budget
+    os.environ["FROGZMQ_MAX_MEMORY"] = "0=100,1=101,3=103"
+    assert choose_budgets(device).device == budget

@@ -15,6 +15,7 @@ from frogzmq.wire.launch import JobSpec
 RESERVED_VARIABLES = frozenset(
     {
         "FROGZMQ_CONFIG",
+        "FROGZMQ_GPU_INDICES",
         "FROGZMQ_HOOKS",
         "FROGZMQ_JOB_OUTPUT",
         "FROGZMQ_NNODES",
