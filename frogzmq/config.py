@@ -137,6 +137,11 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "integrations set this, so that the keys of `max_memory` keep their meaning.",
         "the visible indices",
     ),
+    "FROGZMQ_MEMORY_SHARE": (
+        "The part of the available RAM from which `load_model` derives a job's default budgets, such as "
+        "`25%`. Workers set this to the job's share of their GPUs, unless it is already set.",
+        "`100%`",
+    ),
     "FROGZMQ_PLATFORM": (
         "Set to `portable` to use the implementation for macOS and Windows on Linux too. It is slower, and "
         "exists on Linux for testing. The peer and its ranks must use the same value.",
@@ -157,6 +162,7 @@ RESTARTED_VARIABLE = "FROGZMQ_RESTARTED"
 HOOKS_VARIABLE = "FROGZMQ_HOOKS"  # `programs.hooks` repeats it, because importing this module is slow
 MAX_MEMORY_VARIABLE = "FROGZMQ_MAX_MEMORY"
 GPU_INDICES_VARIABLE = "FROGZMQ_GPU_INDICES"
+MEMORY_SHARE_VARIABLE = "FROGZMQ_MEMORY_SHARE"
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 Encryption = Literal["full", "control", "off"]

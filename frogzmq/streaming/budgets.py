@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import TypeAlias
 
 import torch
 
-from frogzmq.config import MAX_MEMORY_VARIABLE, as_bytes, environment
+from frogzmq.config import MAX_MEMORY_VARIABLE, MEMORY_SHARE_VARIABLE, as_bytes, as_fraction, environment
 from frogzmq.errors import ConfigError
 from frogzmq.platform.shared_memory import available_memory
 from frogzmq.streaming.placement import Budgets
@@ -67,13 +68,22 @@ def _parse(limits: MaxMemory, source: str) -> dict[str, int]:
     return sizes
 
 
+def _job_share() -> float:
+    """Return the fraction of the available RAM that this job may count on. Other jobs need the rest."""
+    text = environment().get(MEMORY_SHARE_VARIABLE) or "100%"
+    with suppress(ValueError):
+        if isinstance(share := as_fraction(text), float) and 0 < share <= 1:
+            return share
+    raise ConfigError(f"{MEMORY_SHARE_VARIABLE}: {text!r} is not a share. Use a percentage such as '25%'.")
+
+
 def choose_budgets(device: torch.device, max_memory: MaxMemory = None, processes: int = 1) -> Budgets:
     """Return the budgets for training on ``device``. If several limits apply to it, the lowest one does.
 
     Args:
         device: The training device, with an index unless it is the CPU.
         max_memory: The script's limits. ``FROGZMQ_MAX_MEMORY`` adds the machine's.
-        processes: The number of processes that divide this machine's free RAM.
+        processes: The number of processes that divide this job's share of the machine's free RAM.
 
     Raises:
         ConfigError: If a limit is invalid, or if there is none for a device whose free memory is unknown.
@@ -91,7 +101,7 @@ def choose_budgets(device: torch.device, max_memory: MaxMemory = None, processes
         for sizes in limits:
             if "0" in sizes:  # a script that was written for one GPU has only this key
                 sizes.setdefault(index, sizes["0"])
-    free_ram = available_memory() // processes
+    free_ram = int(_job_share() * available_memory()) // processes
     if device.type == "cpu" or accelerator_of(device).shares_host_memory:
         ram, limit = None, lowest(*names, "cpu")
     else:

@@ -181,3 +181,19 @@ def test_unified_memory_is_counted_once(monkeypatch, argument, expected):
     monkeypatch.setattr(torch.version, "hip", None)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(is_integrated=1))
     assert choose_budgets(GPU, argument) == expected
+
+
+@pytest.mark.usefixtures("machine")
+def test_jobs_divide_only_the_default_budgets_for_ram(monkeypatch):
+    monkeypatch.setenv("FROGZMQ_MEMORY_SHARE", "50.00%")
+    assert choose_budgets(CPU) == Budgets(7 * GB, 5 * GB, None, 10 * GB)
+    assert choose_budgets(GPU, processes=2) == Budgets(7 * GB, 5 * GB, 3.5 * GB, 10 * GB)
+    assert choose_budgets(GPU, {1: "8GB", "cpu": "16GB"}, processes=2) == Budgets(8 * GB, 8 * GB, 16 * GB)
+
+
+@pytest.mark.usefixtures("machine")
+@pytest.mark.parametrize("share", ["0.5", "0%", "200%"])
+def test_invalid_share_is_refused(monkeypatch, share):
+    monkeypatch.setenv("FROGZMQ_MEMORY_SHARE", share)
+    with pytest.raises(ConfigError, match=f"FROGZMQ_MEMORY_SHARE: '{share}' is not a share"):
+        choose_budgets(CPU)

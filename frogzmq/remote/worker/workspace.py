@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from frogzmq.client.store import StoreClient
-from frogzmq.config import GPU_INDICES_VARIABLE
+from frogzmq.config import GPU_INDICES_VARIABLE, MEMORY_SHARE_VARIABLE
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import describe_os_error, disk_of, expand_path
 from frogzmq.local_launcher.scripts import names_command
@@ -234,8 +234,9 @@ class Workspace:
 def _limit_to_devices(
     env: Mapping[str, str], inventory: Inventory, devices: Sequence[int], nproc: int
 ) -> dict[str, str]:
-    """Return the environment of a job that gets ``devices``, and the same fraction of the cores."""
+    """Return the environment of a job that gets ``devices``, and the same fraction of the cores and RAM."""
     mask = accelerators.mask(inventory, devices, env)
     mask[GPU_INDICES_VARIABLE] = ",".join(map(str, devices))
     threads = usable_cpu_count() * len(devices) // (len(inventory.devices) * nproc)
-    return {"OMP_NUM_THREADS": str(max(threads, 1)), **env, **mask}
+    share = f"{len(devices) / len(inventory.devices):.2%}"
+    return {"OMP_NUM_THREADS": str(max(threads, 1)), MEMORY_SHARE_VARIABLE: share, **env, **mask}

@@ -114,6 +114,22 @@ def test_a_job_gets_its_devices_and_its_share_of_the_cores(
     assert (found.nproc, found.env.get(CUDA), found.env.get("OMP_NUM_THREADS")) == (nproc, mask, threads)
 
 
+@pytest.mark.parametrize(
+    ("positions", "env", "indices", "share"),
+    [
+        ([], {}, None, None),
+        ([2], {}, "2", "25.00%"),
+        ([1, 3], {}, "1,3", "50.00%"),
+        ([0], {"FROGZMQ_MEMORY_SHARE": "80%"}, "0", "80%"),
+    ],
+)
+def test_a_job_gets_the_indices_of_its_devices_and_its_share_of_the_ram(
+    resources, positions, env, indices, share
+):
+    found = prepare(resources, positions, env=env).env
+    assert (found.get("FROGZMQ_GPU_INDICES"), found.get("FROGZMQ_MEMORY_SHARE")) == (indices, share)
+
+
 def test_a_device_that_is_gone_after_a_restart_is_reported(resources):
     with pytest.raises(ConfigError, match="given GPU 4 .* now has 4 GPUs"):
         prepare(resources, [3, 4])
