@@ -21,11 +21,12 @@ from support.saved_models import (
     nf4,
     save_model,
 )
-from support.tiny_llama import make_tokenizer
+from support.tiny_llama import VOCABULARY, make_tokenizer
 
 from frogzmq.algorithms.quantized_layers import stop_repacking
 from frogzmq.errors import ConfigError
 from frogzmq.streaming import budgets
+from frogzmq.streaming.omitted import omit_streamed, restore_streamed
 from frogzmq.streaming.tensor import StreamedTensor, streams_of
 
 pytestmark = [
@@ -144,6 +145,30 @@ def test_common_preparations_keep_the_model_streamed(saved, architecture, prepar
     )
     torch.testing.assert_close(results(streamed, architecture), results(ordinary, architecture), **TOLERANCE)
     assert streams_of(streamed)
+
+
+def test_model_that_clamps_a_small_matrix_in_place_has_the_ordinary_gradients(tmp_path):
+    from transformers import Gemma3nForCausalLM, Gemma3nTextConfig
+
+    sizes = {"hidden_size": 64, "intermediate_size": 128, "hidden_size_per_layer_input": 8, "laurel_rank": 4}
+    sizes |= {"vocab_size": VOCABULARY, "vocab_size_per_layer_input": VOCABULARY, "head_dim": 16}
+    sizes |= {"num_hidden_layers": 3, "num_attention_heads": 4, "num_kv_shared_layers": 0}
+    Gemma3nForCausalLM(Gemma3nTextConfig(**sizes, altup_coef_clip=0.01)).save_pretrained(tmp_path)
+    streamed, ordinary = (add_adapter(load(tmp_path), "moe") for load in (load_streamed, load_ordinary))
+    torch.testing.assert_close(results(streamed), results(ordinary), **TOLERANCE)
+    assert streams_of(streamed)
+
+
+def test_checkpoint_that_omits_a_small_matrix_still_loads(saved, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("frogzmq.streaming.blocks.SMALL_MATRIX_VALUES", 0)  # as in earlier releases
+        state = load_streamed(saved("moe"), "moe").state_dict()
+    omit_streamed(state)
+    model = load_streamed(saved("moe"), "moe")
+    router = "model.layers.0.mlp.gate.weight"
+    assert (state[router].ndim, type(model.get_parameter(router))) == (1, torch.nn.Parameter)
+    restore_streamed(state, model.state_dict())
+    model.load_state_dict(state)
 
 
 def train_dpo(model, directory):

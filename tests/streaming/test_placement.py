@@ -95,6 +95,24 @@ def test_only_repeated_blocks_are_streamed():
     }
 
 
+@pytest.mark.parametrize(
+    ("largest", "shape", "is_streamed"),
+    [
+        ((128, 64), (16, 4), False),
+        ((128, 64), (32, 64), True),
+        ((128, 1536, 2048), (128, 2048), False),
+        ((128, 1536, 2048), (512, 2048), True),
+    ],
+    ids=["coefficients", "projection of a tiny model", "router", "projection beside fused experts"],
+)
+def test_small_matrices_are_not_streamed(largest, shape, is_streamed):
+    def block():
+        weights = [torch.empty(size, device="meta") for size in (largest, shape)]
+        return nn.ModuleDict({"weights": nn.ParameterList(weights)})
+
+    assert ("0.weights.1" in find_blocks(nn.ModuleList([block(), block()]))["0"]) == is_streamed
+
+
 @pytest.fixture
 def machine(monkeypatch):
     """A machine with 20 GB of free RAM, and 10 GB on its GPU."""
