@@ -80,6 +80,16 @@ class Placement:
         """Whether the weights that must be on the device fit there. A user's budget is trusted."""
         return self.budgets.free is None or self.size.minimum <= self.budgets.free
 
+    @property
+    def device_budget(self) -> int:
+        return self.budgets.device if self.is_streamed else self.budgets.whole
+
+    @property
+    def device_bytes(self) -> int:
+        """The device memory that the weights and their buffers use."""
+        buffers = DEVICE_BUFFER_BLOCKS * self.size.largest_block if self.is_streamed else 0
+        return self.bytes_in(Tier.DEVICE) + buffers
+
     def blocks_in(self, tier: Tier) -> list[str]:
         return [name for name, each in self.tiers.items() if each is tier]
 

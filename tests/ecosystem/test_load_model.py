@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import copy
+import gc
 import logging
+import pickle
+import re
 import shutil
+import weakref
 from functools import partial
 
 import pytest
@@ -253,6 +257,39 @@ def test_free_memory_or_the_variable_decides_what_is_streamed(saved, monkeypatch
     monkeypatch.setattr(budgets, "available_memory", lambda: 300_000)
     with pytest.raises(ConfigError, match="need at least 307.3 KiB on cpu .* load it in 4 bits"):
         streamed_blocks()
+
+
+@pytest.mark.parametrize(
+    ("architecture", "budget", "casts", "growth"),
+    [
+        ("llama", "400KB", True, "225.6 KiB"),
+        ("llama", "500KB", True, "441.6 KiB"),
+        ("qwen3", "500KB", True, "438.0 KiB"),
+        ("llama", "1MB", True, None),
+        ("llama", 0, False, None),
+    ],
+    ids=["streamed", "whole", "tied", "within the budget", "no cast"],
+)
+def test_cast_beyond_the_budget_causes_one_warning(saved, caplog, architecture, budget, casts, growth):
+    model = load_streamed(saved(architecture), max_memory=budget, dtype=torch.bfloat16)
+    model(**make_batch())  # an evaluation before the cast
+    results(prepare_for_kbit_training(model) if casts else add_adapter(model))
+    expected = [growth] if growth else []
+    assert (
+        re.findall("A cast after loading has added (.*) to .* exceeds their budget", caplog.text) == expected
+    )
+    assert not any(module._forward_pre_hooks for module in model.model.layers)
+
+
+def test_model_that_fits_can_be_copied_compiled_and_freed(saved):
+    model = load_streamed(saved(), max_memory=None)
+    expected = model(**make_batch()).logits.detach()
+    assert copy.deepcopy(model)(**make_batch()).logits.equal(expected)
+    assert pickle.loads(pickle.dumps(model.model.layers))
+    block = weakref.ref(load_streamed(saved(), max_memory=None).model.layers[0])
+    gc.collect()
+    assert block() is None
+    assert torch.compile(model, backend="eager", fullgraph=True)(**make_batch()).logits.allclose(expected)
 
 
 def save_shards(source, directory):

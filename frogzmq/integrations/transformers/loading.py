@@ -27,6 +27,7 @@ from frogzmq.integrations.launchers import local_process_count, selected_device
 from frogzmq.integrations.transformers.sizes import measure, streamable_weights
 from frogzmq.integrations.versions import require_attributes
 from frogzmq.streaming.budgets import choose_budgets
+from frogzmq.streaming.casts import CastWatcher
 from frogzmq.streaming.checkpoint import SafetensorsCheckpoint
 from frogzmq.streaming.collector import Collector, mark_streamable
 from frogzmq.streaming.files import OffloadFile
@@ -146,6 +147,7 @@ class Loader:
             stock = partial(self._stream_weights, stock, placement)
         result = stock(model, state_dict, paths, load_config)
         mark_streamable(model)
+        CastWatcher(model, placement, self.log)
         # A streamed weight cannot be repacked, and the results must not depend on the budget.
         stop_repacking(model)
         return result
