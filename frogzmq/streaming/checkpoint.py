@@ -90,12 +90,11 @@ class SafetensorsCheckpoint:
                 self.tensors.update(self._list(WeightFile(files.open_file(Path(path), os.O_RDONLY), path)))
             except OSError as error:
                 raise ConfigError(
-                    f"Cannot read {path}: {error.strerror}. Download or copy it again."
+                    f"Cannot read {path}: {error.strerror}. Check the file and its permissions."
                 ) from None
             except (ValueError, LookupError, TypeError, AttributeError):
                 raise ConfigError(
-                    f"{path} is incomplete, or is not a safetensors file with ordinary dtypes. Download or "
-                    "copy it again."
+                    f"{path} is incomplete, or is not a safetensors file. Download or copy it again."
                 ) from None
 
     def _list(self, file: WeightFile) -> Iterator[tuple[str, StoredTensor]]:
@@ -105,6 +104,11 @@ class SafetensorsCheckpoint:
         header.pop("__metadata__", None)
         files.bypass_cache(file.fd)
         for name, entry in header.items():
+            if entry["dtype"] not in _DTYPES:
+                raise ConfigError(
+                    f"Cannot stream from {file.name}, because {name} has the dtype {entry['dtype']}. Use an "
+                    "unquantized checkpoint, or one with bitsandbytes' 4-bit weights."
+                )
             start, end = (_LENGTH_BYTES + length + each for each in entry["data_offsets"])
             tensor = StoredTensor(Region(file, start, version), entry["shape"], entry["dtype"], self._origins)
             if end - start != tensor.nbytes or end > version[0]:

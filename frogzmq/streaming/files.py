@@ -161,6 +161,5 @@ class OffloadFile:
             kind = StoreFull if error.errno in DISK_FULL_ERRNOS else ConfigError
             raise kind(
                 f"Cannot write the converted weights to {self.directory}: "
-                f"{describe_os_error(error, self.directory)}. {self._remedy} A checkpoint that already "
-                "has this dtype and quantization is read in place."
+                f"{describe_os_error(error, self.directory)}. {self._remedy}"
             ) from None

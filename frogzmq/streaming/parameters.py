@@ -11,7 +11,8 @@ from torch import Tensor, nn
 
 from frogzmq.compat import Self
 from frogzmq.errors import ConfigError
-from frogzmq.streaming.tensor import Recipe, StreamedTensor, write_error
+from frogzmq.streaming.refusals import write_error
+from frogzmq.streaming.tensor import Recipe, StreamedTensor
 
 
 def is_four_bit(parameter: Tensor) -> bool:
@@ -22,8 +23,8 @@ def is_four_bit(parameter: Tensor) -> bool:
 def untrainable_error(name: str) -> ConfigError:
     return ConfigError(
         f"Cannot train {name}, because it is streamed and therefore read-only. Only an adapter can be "
-        "trained on a model that does not fit in memory. Add one with peft.get_peft_model(model, "
-        "LoraConfig()) or a trainer's peft_config=, and list layers to train fully in its modules_to_save."
+        "trained on a streamed model. Add one with peft.get_peft_model(model, LoraConfig()) or a trainer's "
+        "peft_config=, keep the base frozen, and list layers to train fully in modules_to_save."
     )
 
 

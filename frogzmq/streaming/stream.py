@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from frogzmq.backend.errors import untraced
 from frogzmq.errors import DeadlineExceeded
 from frogzmq.platform import forks
+from frogzmq.streaming.files import Region
 from frogzmq.streaming.heap import HeapTrimmer
 from frogzmq.streaming.prefetch import Block, Prefetcher, Values, Weight
 from frogzmq.streaming.waits import WaitMeter
@@ -165,7 +166,8 @@ class WeightStream:
         self._meter.end_micro_batch(self._samples)
         if self.advice and not self._has_logged_advice:
             self._has_logged_advice = True
-            logger.warning("%s A larger max_memory or a faster disk would also help.", self.advice)
+            remedy = "A larger max_memory or a faster disk" if self.bytes_read else "A larger max_memory"
+            logger.warning("%s %s would also help.", self.advice, remedy)
 
     def _wait(self, future: Future[Values], block: Block) -> tuple[Values, float]:
         """Return a block's values, and for how long the device was idle until they arrived."""
@@ -175,9 +177,12 @@ class WeightStream:
             wait([future], DEVICE_POLL_INTERVAL_S)
         idle_since = perf_counter()
         if not wait([future], max(deadline - monotonic(), 0)).done:
+            files = {each.source.file.name for each in block.weights if isinstance(each.source, Region)}
+            remedy = f"They are in RAM, so check {self.device} with `frogzmq doctor --device`."
+            if files:
+                remedy = f"Check the disk that holds the file {min(files)}, and prefer a local disk."
             raise DeadlineExceeded(
-                f"The weights of {block.name} have not arrived after {READ_TIMEOUT_S:g} s. Check the disk "
-                "that holds the model, and copy the model to a local disk if it is on a network drive."
+                f"The weights of {block.name} have not arrived after {READ_TIMEOUT_S:g} s. {remedy}"
             )
         return future.result(), perf_counter() - idle_since
 

@@ -21,6 +21,7 @@ from frogzmq.backend.errors import untraced
 from frogzmq.compat import Self
 from frogzmq.errors import ConfigError
 from frogzmq.streaming.prefetch import Weight
+from frogzmq.streaming.refusals import SAVE_ADVICE, address_error, write_error
 from frogzmq.streaming.stream import WeightStream
 from frogzmq.tensors.digests import tensor_digest
 
@@ -28,16 +29,6 @@ aten = torch.ops.aten
 
 _ALIASES = (aten.detach.default, aten.alias.default)
 _ASSIGNMENTS = (aten.copy_.default, aten.set_.source_Tensor)
-_MORE_MEMORY = "raise max_memory until the model fits"
-_MERGE = "To merge an adapter into a full model, save the adapter and run `frogzmq model merge`."
-
-
-def write_error(name: str) -> ConfigError:
-    return ConfigError(
-        f"Cannot modify {name}, because it is streamed and therefore read-only. PiSSA, OLoRA and LoftQ "
-        f"modify the base model, so use the default init_lora_weights instead. {_MERGE} For any other "
-        f"change, load a checkpoint that has it, or {_MORE_MEMORY}."
-    )
 
 
 class Step(NamedTuple):
@@ -208,28 +199,19 @@ class StreamedTensor(Tensor):
         return array
 
     def _reject_memory_access(self, *args: Any, **kwargs: Any) -> NoReturn:
-        raise ConfigError(
-            f"{self.weight_name} is streamed, so it has no memory that could be saved or passed to a custom "
-            f"kernel. Save only the adapter, with the PEFT model's save_pretrained(). {_MERGE} Turn off "
-            "kernels that read weights directly, such as Liger's, and pass use_kernels=False, or "
-            f"{_MORE_MEMORY}."
-        )
+        raise address_error(self.weight_name)
 
     data_ptr = untyped_storage = __dlpack__ = _reject_memory_access
 
     def __reduce_ex__(self, protocol: Any) -> NoReturn:
-        raise ConfigError(
-            f"Cannot save or pickle {self.weight_name}, because it is streamed and the whole model would "
-            "have to be in memory. Save only the adapter, with the PEFT model's save_pretrained() or "
-            f"peft.get_peft_model_state_dict(). {_MERGE}"
-        )
+        raise ConfigError(f"Cannot save or pickle {self.weight_name}, because it is streamed. {SAVE_ADVICE}")
 
     def __deepcopy__(self, memo: dict[Any, Any]) -> Tensor:
         """Return an ordinary tensor. PEFT copies single layers, but a whole model would not fit."""
         if memo.setdefault(self.stream, self._recipe.weight.block) != self._recipe.weight.block:
             raise ConfigError(
-                f"Cannot deepcopy a model with streamed weights, such as {self.weight_name}, because the "
-                "copy would not fit in memory. For a reference model, use the PEFT model's "
+                f"Cannot deepcopy the streamed weights of several blocks, such as {self.weight_name}, "
+                "because the copies would stay in memory. For a reference model, use the PEFT model's "
                 "disable_adapter(), or call load_model() again. modules_to_save may name layers of only one "
                 "block each."
             )

@@ -338,6 +338,7 @@ def test_directory_of_an_adapter_loads_with_its_base(saved, tmp_path):
     [
         (lambda model, _: model(**make_batch()).loss.backward(), "Only an adapter can be trained"),
         (lambda model, _: add_adapter(model, init_lora_weights="pissa"), "use the default init_lora_weights"),
+        (lambda model, _: add_adapter(model, init_lora_weights="olora"), "use the default init_lora_weights"),
         (lambda model, _: add_adapter(model).merge_and_unload(), "run `frogzmq model merge`"),
         (lambda model, _: add_adapter(model).merge_and_unload(safe_merge=True), "run `frogzmq model merge`"),
         (lambda model, _: copy.deepcopy(model), "call load_model\\(\\) again"),
@@ -348,6 +349,18 @@ def test_directory_of_an_adapter_loads_with_its_base(saved, tmp_path):
 def test_what_cannot_work_names_the_remedy(saved, tmp_path, action, message):
     with pytest.raises(ConfigError, match=message):
         action(load_streamed(saved()), tmp_path)
+
+
+def test_activation_offloading_is_refused_by_name(saved, tmp_path, monkeypatch):
+    from datasets import Dataset
+    from trl import SFTConfig, SFTTrainer
+
+    model = add_adapter(load_streamed(saved()))
+    config = SFTConfig(str(tmp_path), use_cpu=True, bf16=False, report_to=[], activation_offloading=True)
+    data = Dataset.from_dict({"input_ids": [[2, 3, 4]]})
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda *_, **__: torch.device("cpu"))
+    with pytest.raises(ConfigError, match="is streamed.* Set TRL's activation_offloading=False"):
+        SFTTrainer(model, config, train_dataset=data, processing_class=make_tokenizer())
 
 
 def test_failed_load_names_the_remedy_and_leaves_the_stock_loader_unchanged(saved):

@@ -139,12 +139,17 @@ def with_header(header):
         lambda data: b"version https://git-lfs.github.com/spec/v1\n",
         with_header([]),
         with_header({"a": {"dtype": "F32", "shape": [3], "data_offsets": [0, 8]}}),
-        with_header({"a": {"dtype": "F4", "shape": [2], "data_offsets": [0, 1]}}),
     ],
 )
 def test_damaged_checkpoint_is_refused(path, damage):
     path.write_bytes(damage(path.read_bytes()))
     with pytest.raises(ConfigError, match="model.safetensors is incomplete.* Download or copy it again"):
+        SafetensorsCheckpoint([str(path)])
+
+
+def test_unknown_dtype_is_named_and_not_reported_as_damage(path):
+    path.write_bytes(with_header({"a": {"dtype": "F4", "shape": [2], "data_offsets": [0, 1]}})(b""))
+    with pytest.raises(ConfigError, match="model.safetensors, because a has the dtype F4"):
         SafetensorsCheckpoint([str(path)])
 
 

@@ -134,7 +134,7 @@ def test_read_that_never_ends_raises_an_error(path, monkeypatch):
     monkeypatch.setattr(files, "read_into", read_into)
     with monkeypatch.context() as patch:
         patch.setattr(stream_module, "READ_TIMEOUT_S", 0.01)
-        with pytest.raises(DeadlineExceeded, match="weights of blocks.0 have not arrived.* Check the disk"):
+        with pytest.raises(DeadlineExceeded, match="weights of blocks.0 have not arrived.*model.safetensors"):
             model(make_input())
     disk_responds.set()
     torch.testing.assert_close(backward_pass(model), backward_pass(make_model()))

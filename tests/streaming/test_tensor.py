@@ -2,6 +2,7 @@
 
 import copy
 import io
+import re
 
 import pytest
 import safetensors.torch
@@ -164,14 +165,28 @@ def test_training_a_streamed_weight_is_refused_in_the_backward_pass(path):
         (lambda model: torch.save(model, io.BytesIO()), "Cannot save or pickle .* Save only the adapter"),
         (lambda model: torch.save(model.state_dict(), io.BytesIO()), "Save only the adapter"),
         (lambda model: safetensors.torch.save(model.state_dict()), "Save only the adapter"),
-        (lambda model: model.blocks[0].up.weight.data_ptr(), "custom kernel"),
-        (lambda model: torch.from_dlpack(model.blocks[0].up.weight), "custom kernel"),
+        (lambda model: model.blocks[0].up.weight.data_ptr(), "has no address"),
+        (lambda model: torch.from_dlpack(model.blocks[0].up.weight), "has no address"),
     ],
 )
 @pytest.mark.filterwarnings("ignore:TypedStorage is deprecated")
 def test_copying_or_saving_the_whole_model_is_refused(path, action, message):
     with pytest.raises(ConfigError, match=message):
         action(load_streamed(path))
+
+
+@pytest.mark.parametrize("call", ["weight.mul_(2)", "torch.nn.init.zeros_(weight)", "weight.data_ptr()"])
+def test_refusal_names_the_caller_and_blames_no_other_feature(weight, call):
+    run = eval(f"lambda weight: {call}", {"__name__": "my_model", "torch": torch})
+    with pytest.raises(ConfigError, match="The call came from my_model.<lambda>") as caught:
+        run(weight)
+    assert not re.search("PiSSA|init_lora_weights|Liger|merge|save", str(caught.value))
+
+
+def test_refusal_names_liger_if_it_is_the_caller(weight):
+    launch = eval("lambda weight: weight.data_ptr()", {"__name__": "liger_kernel.ops.swiglu"})
+    with pytest.raises(ConfigError, match="has no address. Turn off Liger's kernels"):
+        launch(weight)
 
 
 def test_copy_of_one_block_has_ordinary_weights(path):

@@ -78,8 +78,8 @@ def find_problem(placement: Placement, device: torch.device, quantizer: Any) -> 
     if not placement.is_possible:
         return (
             f"Its weights need at least {format_bytes(placement.size.minimum)} on {device} even if they are "
-            f"streamed, but only {format_bytes(placement.budgets.free)} is free. Stop other programs, or "
-            "load it in 4 bits or in bfloat16."
+            f"streamed, but only {format_bytes(placement.budgets.free)} is available to this process. Free "
+            "up memory, load it in 4 bits or in bfloat16, or set max_memory to skip this check."
         )
     options = getattr(quantizer, "quantization_config", None)
     is_plain = quantizer is None or getattr(options, "dequantize", False)
