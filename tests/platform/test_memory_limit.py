@@ -41,6 +41,11 @@ LAYOUTS = {
         {"memory/user": v1(5000, used=4800), "memory/user/job": v1(1000), "memory/other": v1(10)},
         200,
     ),
+    "v1 without statistics": (
+        ["4:memory:/"],
+        {"memory": {"memory.limit_in_bytes": 1000, "memory.usage_in_bytes": 300}},
+        700,
+    ),
     "v1 with the host's path": (["4:memory:/docker/abc"], {"memory": v1(1000, used=300)}, 700),
     "v1 with an invisible ancestor": (["4:memory:/pod/abc"], {"memory": v1(used=300, inherited=1000)}, 700),
 }

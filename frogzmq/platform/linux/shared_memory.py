@@ -49,8 +49,10 @@ def available_memory() -> int:
 
 def _available_in_group(version: int, directory: Path) -> int:
     """Like MemAvailable, this counts the page cache as available. A download can fill a limit with it."""
-    lines = (directory / "memory.stat").read_text("ascii").splitlines()
-    counters = {name: int(value) for name, value in map(str.split, lines)}
+    counters = {}
+    with suppress(FileNotFoundError):  # a sandbox may provide only the limit and the usage
+        lines = (directory / "memory.stat").read_text("ascii").splitlines()
+        counters = {name: int(value) for name, value in map(str.split, lines)}
     if version == 2:
         limit = min(_read_limit(directory / "memory.max"), _read_limit(directory / "memory.high"))
         usage_file, prefix = "memory.current", ""
