@@ -19,7 +19,7 @@ from frogzmq.text import format_bytes
 
 
 class CastWatcher:
-    """A hook on the first block of each list. It removes itself after a warning or a training pass."""
+    """A hook on the first block of each list. It is removed after it warns, or once the model trains."""
 
     def __init__(self, model: nn.Module, placement: Placement, warn: Callable[[str], None]) -> None:
         self._placement = placement
