@@ -63,9 +63,5 @@ class CastWatcher:
         return sum(growth.values())
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A copy of the model gets a hook that does nothing."""
-        return partial, (_ignore,)
-
-
-def _ignore(*_: object) -> None:
-    pass
+        """A copy of the model gets a built-in hook that returns its inputs, and needs no frogzmq."""
+        return partial, ({}.get,)

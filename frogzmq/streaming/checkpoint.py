@@ -23,7 +23,7 @@ from frogzmq.streaming.files import Region, WeightFile
 
 _LENGTH_BYTES = 8
 _MAX_HEADER_BYTES = 100_000_000  # the format's limit
-_DTYPES = {
+STREAMABLE_DTYPES = {
     "BOOL": torch.bool,
     "U8": torch.uint8,
     "I8": torch.int8,
@@ -35,6 +35,7 @@ _DTYPES = {
     "I64": torch.int64,
     "F8_E4M3": torch.float8_e4m3fn,
     "F8_E5M2": torch.float8_e5m2,
+    "F8_E8M0": torch.float8_e8m0fnu,
     "F16": torch.float16,
     "BF16": torch.bfloat16,
     "F32": torch.float32,
@@ -54,7 +55,7 @@ class StoredTensor:
         self._shape = torch.Size(shape)
         self._dtype = dtype
         self._origins = origins
-        self.nbytes = self._shape.numel() * _DTYPES[dtype].itemsize
+        self.nbytes = self._shape.numel() * STREAMABLE_DTYPES[dtype].itemsize
 
     def get_dtype(self) -> str:
         return self._dtype
@@ -64,7 +65,7 @@ class StoredTensor:
 
     def __getitem__(self, index: EllipsisType) -> Tensor:
         region = self._region
-        tensor = region.file.read(region.offset, self._shape, _DTYPES[self._dtype], new_buffer)
+        tensor = region.file.read(region.offset, self._shape, STREAMABLE_DTYPES[self._dtype], new_buffer)
         if region.version is not None and region.file.version()[:2] != region.version[:2]:
             raise region.file.error("was modified")
         storage = tensor.untyped_storage()
@@ -104,7 +105,7 @@ class SafetensorsCheckpoint:
         header.pop("__metadata__", None)
         files.bypass_cache(file.fd)
         for name, entry in header.items():
-            if entry["dtype"] not in _DTYPES:
+            if entry["dtype"] not in STREAMABLE_DTYPES:
                 raise ConfigError(
                     f"Cannot stream from {file.name}, because {name} has the dtype {entry['dtype']}. Use an "
                     "unquantized checkpoint, or one with bitsandbytes' 4-bit weights."

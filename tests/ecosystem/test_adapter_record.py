@@ -110,13 +110,17 @@ def save_recorded(directory, model, name="adapter"):
 
 
 def test_the_record_affects_neither_loading_nor_pickling(tmp_path):
+    from frogzmq.integrations.transformers import load_model
+
     save_model(tmp_path / "base")
-    adapted = save_recorded(tmp_path, load(tmp_path))
+    adapted = save_recorded(tmp_path, load_model(auto_class("llama"), tmp_path / "base", device_map="cpu"))
+    pickled = pickle.dumps(adapted)
     loaded = auto_class("llama").from_pretrained(tmp_path / "adapter")
     torch.testing.assert_close(loaded(**make_batch()).logits, adapted.eval()(**make_batch()).logits)
-    pickled = pickle.dumps(adapted)
-    assert b"frogzmq" not in pickled
-    pickle.loads(pickled).save_pretrained(tmp_path / "copy")
+    assert b"frogzmq." not in pickled
+    copy = pickle.loads(pickled)
+    torch.testing.assert_close(copy.eval()(**make_batch()).logits, loaded(**make_batch()).logits)
+    copy.save_pretrained(tmp_path / "copy")
     assert (tmp_path / "copy" / "adapter_model.safetensors").is_file()
 
 

@@ -174,6 +174,10 @@ RECIPES = {
     "stored in 8 bits": Recipe(stored_with(int8), tolerance=0.05),  # it also rounds the activations
     "quantized while loading": Recipe(loading=lambda: {"quantization_config": nf4()}, needs_record=True),
     "stored in FP8": Recipe(save_fp8, loading=dequantized("FineGrainedFP8Config")),
+    "stored in FP8, with 8-bit scales": Recipe(
+        lambda directory: save_fp8(directory, torch.float8_e8m0fnu),
+        loading=dequantized("FineGrainedFP8Config"),
+    ),
     "stored in MXFP4": Recipe(
         save_mxfp4, loading=dequantized("Mxfp4Config"), lora={"target_modules": ["q_proj"]}
     ),

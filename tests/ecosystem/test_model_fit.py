@@ -186,9 +186,9 @@ def test_fit_does_not_quantize_a_checkpoint_twice(tmp_path):
 
 
 def test_fit_accepts_a_dtype_that_cannot_be_streamed(tmp_path, monkeypatch, hub):
-    base = save_fp8(tmp_path / "hub" / "model", torch.float8_e8m0fnu)
+    base = save_fp8(tmp_path / "hub" / "model", torch.float8_e4m3fnuz)
     for name in (base, "org/model"):
-        assert "F8_E8M0 tensors cannot be streamed" in run("fit", name, "--max-memory", "0", code=1)
+        assert "F8_E4M3FNUZ tensors cannot be streamed" in run("fit", name, "--max-memory", "0", code=1)
         assert_predicted(fit(name, "--max-memory", "1GB"), monkeypatch, name, max_memory="1GB")
 
 

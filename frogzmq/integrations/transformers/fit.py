@@ -33,7 +33,7 @@ from frogzmq.integrations.transformers.repositories import (
 from frogzmq.integrations.transformers.sizes import loaded_bytes, loaded_dtype, measure, streamable_weights
 from frogzmq.platform.shared_memory import is_memory_backed
 from frogzmq.streaming.budgets import MaxMemory, choose_budgets
-from frogzmq.streaming.checkpoint import _DTYPES as STREAMABLE_DTYPES
+from frogzmq.streaming.checkpoint import STREAMABLE_DTYPES
 from frogzmq.streaming.parameters import is_four_bit
 from frogzmq.streaming.placement import Placement, Tier, place
 from frogzmq.text import format_bytes

@@ -87,8 +87,9 @@ def find_problem(placement: Placement, device: torch.device, quantizer: Any) -> 
         return (
             f"Its weights ({format_bytes(placement.size.total)}) exceed the budget of "
             f"{format_bytes(placement.budgets.whole)} on {device}, and only unquantized weights and "
-            "bitsandbytes' 4-bit weights can be streamed. Use BitsAndBytesConfig(load_in_4bit=True) with an "
-            f"unquantized checkpoint, or raise max_memory or {MAX_MEMORY_VARIABLE}."
+            "bitsandbytes' 4-bit weights can be streamed. Use BitsAndBytesConfig(load_in_4bit=True, "
+            f"bnb_4bit_quant_type='nf4') with an unquantized checkpoint, or raise max_memory or "
+            f"{MAX_MEMORY_VARIABLE}."
         )
     return ""
 

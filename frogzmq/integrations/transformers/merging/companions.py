@@ -40,11 +40,7 @@ def fetch_base(name: str, hub_options: dict[str, Any]) -> Path:
 def list_companions(base: Base, adapter: Path | None = None, has_new_tokens: bool = False) -> dict[str, Path]:
     """Return the files to copy, by their relative paths. The adapter's replace those of the base."""
     # Files of one group override each other when they are loaded, so they must have one source.
-    groups: list[Collection[str]] = [
-        patterns.CHAT_TEMPLATE,
-        patterns.PROCESSOR,
-        patterns.SENTENCE_TRANSFORMER,
-    ]
+    groups: list[Collection[str]] = [patterns.CHAT_TEMPLATE, patterns.SENTENCE_TRANSFORMER]
     groups.append(patterns.TOKENIZER + patterns.VOCABULARY if has_new_tokens else patterns.TOKENIZER)
     files = _list_base(base)
     if adapter is None:

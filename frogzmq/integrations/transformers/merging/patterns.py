@@ -3,14 +3,19 @@
 VOCABULARY = ("vocab*", "merges.txt", "*.model", "*.spm", "*.tiktoken", "normalizer.json")
 TOKENIZER = ("tokenizer*.json", "*_tokens*.json")
 CHAT_TEMPLATE = ("chat_template.*", "additional_chat_templates/*")
-PROCESSOR = ("*processor_config.json",)
 SENTENCE_TRANSFORMER = (
     "modules.json",
     "config_sentence_transformers.json",
     "sentence_*_config.json",
     "[0-9]_*/*",
 )
-ADAPTER_COMPANIONS = (*VOCABULARY, *TOKENIZER, *CHAT_TEMPLATE, *PROCESSOR, *SENTENCE_TRANSFORMER)
+ADAPTER_COMPANIONS = (
+    *VOCABULARY,
+    *TOKENIZER,
+    *CHAT_TEMPLATE,
+    *SENTENCE_TRANSFORMER,
+    "*processor_config.json",
+)
 
 # The base's weights in any format, and what training has left beside them. Other weights, such as those of a
 # sentence-transformers module in 2_Dense/, are part of the model.
