@@ -97,6 +97,7 @@ nav:
           - reference/lightning.md
           - reference/programs.md
           - reference/streaming.md
+          - reference/merging.md
       - Jobs:
           - reference/launching.md
           - reference/schedulers.md
