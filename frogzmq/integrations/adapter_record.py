@@ -71,7 +71,7 @@ class _RecordingSave:
         return partial, (self._save,)
 
     def __call__(self, save_directory: Any, *args: Any, **kwargs: Any) -> Any:
-        if self._owner is not self._trained and not args and _is_resized(self._trained.config):
+        if self._owner is not self._trained and not args and _is_resized(self._trained):
             # PEFT itself notices a new size only with a connection, and not in a multimodal model.
             kwargs.setdefault("save_embedding_layers", True)
         result = self._save(save_directory, *args, **kwargs)
@@ -81,8 +81,18 @@ class _RecordingSave:
         return result
 
 
-def _is_resized(config: Any) -> bool:
-    """Return whether the vocabulary's size is known to differ from that of the checkpoint."""
+def input_embeddings(model: Any) -> Any:
+    """Return the input embeddings, or None if there are none, as in speech recognition with CTC."""
+    with suppress(NotImplementedError):
+        return model.get_input_embeddings()
+    return None
+
+
+def _is_resized(model: Any) -> bool:
+    """Return whether the size of the embeddings is known to differ from that in the checkpoint."""
+    if input_embeddings(model) is None:
+        return False
+    config = model.config
     with suppress(OSError, ValueError, AttributeError):
         stored = type(config).from_pretrained(config.name_or_path, local_files_only=True)
         return bool(stored.get_text_config().vocab_size != config.get_text_config().vocab_size)

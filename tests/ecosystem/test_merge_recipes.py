@@ -93,6 +93,29 @@ def save_llava(directory):
     transformers.LlavaForConditionalGeneration(config).save_pretrained(directory)
 
 
+def save_bart(directory):
+    import transformers
+
+    sizes = {"d_model": 32, "encoder_ffn_dim": 32, "decoder_ffn_dim": 32, "max_position_embeddings": 32}
+    config = transformers.BartConfig(vocab_size=VOCABULARY, encoder_layers=2, decoder_layers=2, **sizes)
+    transformers.BartForConditionalGeneration(config).save_pretrained(directory)
+
+
+def save_gemma4(directory):
+    import transformers
+
+    config = transformers.Gemma4TextConfig(
+        vocab_size=VOCABULARY,
+        vocab_size_per_layer_input=VOCABULARY,
+        hidden_size=32,
+        hidden_size_per_layer_input=8,
+        intermediate_size=32,
+        num_hidden_layers=2,
+        head_dim=8,
+    )
+    transformers.Gemma4ForCausalLM(config).save_pretrained(directory)
+
+
 def save_bert(directory):
     import transformers
 
@@ -109,6 +132,11 @@ def add_tokens(model, tokenizer):
 def add_tokens_and_padding(model, tokenizer):
     tokenizer.add_tokens(["new", "newer"])
     model.resize_token_embeddings(len(tokenizer), pad_to_multiple_of=64)
+
+
+def add_padding_token(model, tokenizer):
+    tokenizer.add_special_tokens({"pad_token": "[PAD]"})
+    model.resize_token_embeddings(len(tokenizer))
 
 
 def sample_briefly(model, _tokenizer):
@@ -183,6 +211,15 @@ RECIPES = {
     ),
     "frozen new tokens": with_new_tokens(),
     "frozen new tokens, offline": with_new_tokens(is_offline=True),
+    "new padding token": Recipe(change=add_padding_token),
+    "new tokens in BART": Recipe(
+        save_bart,
+        "AutoModelForSeq2SeqLM",
+        change=add_tokens,
+        lora={"modules_to_save": ["lm_head"]},
+        batch=TEXT_WITH_NEW_TOKENS,
+    ),
+    "new tokens in every layer": Recipe(save_gemma4, change=add_tokens, batch=TEXT_WITH_NEW_TOKENS),
     "padded embeddings": with_new_tokens(change=add_tokens_and_padding),
     "saved embeddings": with_new_tokens(modules_to_save=["embed_tokens", "lm_head"], is_offline=True),
     "saved head": with_new_tokens(modules_to_save=["lm_head"], is_offline=True),
@@ -311,4 +348,5 @@ def test_the_merged_model_is_the_trained_model(tmp_path, name, is_recorded):
     assert distance(values, expected) < recipe.tolerance
     assert tokens == expected_tokens
     assert merged.config.id2label == model.config.id2label
+    assert merged.config.get_text_config().pad_token_id == model.config.get_text_config().pad_token_id
     assert (tmp_path / "merged" / "tokenizer.json").read_bytes() == (adapter / "tokenizer.json").read_bytes()

@@ -192,6 +192,8 @@ def test_merge_refuses_what_it_cannot_do(tmp_path, adapted):
     refuses("Pass the unquantized model")
     edit_json(tmp_path / "adapter" / "adapter_config.json", base_model_name_or_path=None)
     refuses("does not name its base model")
+    edit_json(tmp_path / "adapter" / "adapter_config.json", layer_replication=[[0, 2], [1, 2]])
+    refuses("layer_replication=.* modifies")
     edit_json(tmp_path / "adapter" / "adapter_config.json", init_lora_weights="pissa")
     refuses("init_lora_weights='pissa' modifies")
 
@@ -218,8 +220,8 @@ def test_merge_keeps_the_other_files_of_the_base_but_not_its_old_weights(tmp_pat
         (tmp_path / "base" / name).write_text("{}")
     (tmp_path / "base" / "half" / "config.json").write_text('{"model_type": "llama"}')
     make_tokenizer().save_pretrained(tmp_path / "base")
-    make_tokenizer().save_pretrained(tmp_path / "adapter")
-    run("merge", tmp_path / "adapter", merged := tmp_path / "merged")
+    make_tokenizer().save_pretrained(adapter := (tmp_path / "adapter").rename(tmp_path / "base" / "lora"))
+    run("merge", adapter, merged := tmp_path / "base" / "merged")
     names = {path.relative_to(merged).as_posix() for path in merged.rglob("*") if path.is_file()}
     written = {"config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json"}
     assert {name for name in names if not name.startswith("model")} == {*kept, *written}
@@ -248,6 +250,21 @@ def test_merge_keeps_the_tensors_that_the_class_ignores(tmp_path):
     assert all(torch.equal(after[key], before[key]) for key in before if "language_model" not in key)
     whole = AutoModelForImageTextToText.from_pretrained(tmp_path / "merged")
     torch.testing.assert_close(whole(**make_batch()).logits, adapted.eval()(**make_batch()).logits)
+    run("merge", tmp_path / "adapter", tmp_path / "small", "--4bit")
+    assert stored_tensors(tmp_path / "small").keys() > before.keys()
+
+
+def test_merge_accepts_a_missing_pooler_only_in_a_model_without_a_head(tmp_path, caplog):
+    from transformers import BertConfig, BertForMaskedLM, BertForSequenceClassification, BertModel
+
+    config = BertConfig(vocab_size=VOCABULARY, hidden_size=24, intermediate_size=24, num_hidden_layers=2)
+    BertForMaskedLM(config).save_pretrained(tmp_path / "base")
+    for model_class, code in ((BertForSequenceClassification, 2), (BertModel, 0)):
+        model = model_class.from_pretrained(tmp_path / "base")
+        save_adapter(tmp_path / "adapter", model, target_modules=["query"], modules_to_save=["classifier"])
+        output = run("merge", tmp_path / "adapter", tmp_path / "merged", code=code)
+        assert ("bert.pooler.dense" in output) == bool(code)
+    assert "has no pooler" in caplog.text
 
 
 def test_merge_omits_ignored_tensors_that_are_quantized(tmp_path, caplog):

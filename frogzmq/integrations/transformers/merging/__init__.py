@@ -34,6 +34,10 @@ from frogzmq.integrations.transformers.repositories import explaining_errors, re
 logger = logging.getLogger("frogzmq")
 
 _ACCESS_OPTIONS = ("cache_dir", "local_files_only", "token")  # these also apply to the adapter
+_OTHER_SHAPE = (
+    "If the training script changed the model's shape, pass the same options to merge_adapter(), or a base "
+    "with that shape to --base."
+)
 
 
 def merge_adapter(name: str, output: Path, base_name: str | None, model_class: Any, **options: Any) -> None:
@@ -55,7 +59,8 @@ def merge_adapter(name: str, output: Path, base_name: str | None, model_class: A
         with explaining_errors(f"Cannot load the base model {base_name} (pass --base or base= for another)"):
             base = _load_trained_base(adapter, base_name, model_class, options)
         _warn_about_differences(adapter, base, is_quantized_again=four_bits is not None)
-        with explaining_errors(f"Cannot merge {name} into {base_name} as a {type(base.model).__name__}"):
+        failure = f"Cannot merge {name} into {base_name} as a {type(base.model).__name__}"
+        with explaining_errors(failure, _OTHER_SHAPE):
             if four_bits is None:
                 _merge(adapter, base, directory, output, options)
                 return

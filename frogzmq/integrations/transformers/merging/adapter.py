@@ -7,6 +7,7 @@ import re
 import warnings
 from collections.abc import Callable
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -29,7 +30,8 @@ from frogzmq.text import list_some
 Steps: TypeAlias = dict[nn.Module, list[Callable[[], None]]]
 """The calls that wait until a block is in memory, by the layer that they change."""
 
-_INITIALIZATIONS_THAT_WRITE = ("pissa", "olora", "corda", "loftq")  # PEFT repeats them when it loads
+# PEFT repeats these changes of the base model when it loads an adapter.
+_OPTIONS_THAT_WRITE = {"init_lora_weights": "pissa|olora|corda|loftq", "layer_replication": ".+"}
 _CLASSIFIER = re.compile(r"(score|classifier(\.\d+)?|class\w+\.out_proj)\.weight")
 _COPY = re.compile(r"\.(original_module|modules_to_save|token_adapter)\.")
 
@@ -69,12 +71,13 @@ def read_adapter(name: str, access: dict[str, Any]) -> Adapter:
             f"{name} cannot be merged, because it adds a prompt and changes no weights. Load it with "
             "peft.PeftModel.from_pretrained() instead."
         )
-    method = str(getattr(config, "init_lora_weights", ""))
-    if method.lower().startswith(_INITIALIZATIONS_THAT_WRITE):
-        raise ConfigError(
-            f"{name} cannot be merged block by block, because init_lora_weights={method!r} modifies the "
-            "whole base model first. Use PEFT's merge_and_unload() on a machine that can hold the model."
-        )
+    for option, pattern in _OPTIONS_THAT_WRITE.items():
+        value = getattr(config, option, None)
+        if value and re.match(pattern, str(value).lower()):
+            raise ConfigError(
+                f"{name} cannot be merged block by block, because {option}={value!r} modifies the whole base "
+                "model first. Use PEFT's merge_and_unload() on a machine that can hold the model."
+            )
     if not os.path.isdir(name):
         with suppress(LocalEntryNotFoundError):  # without a connection, the cached files have to do
             snapshot_download(name, allow_patterns=[RECORD_FILE, *ADAPTER_COMPANIONS], **access)
@@ -121,8 +124,8 @@ def _restore_ties(model: Any, is_tied: bool) -> None:
         model.tie_weights(recompute_mapping=False)
         return
     for name in model.all_tied_weights_keys:
-        layer, _, attribute = name.rpartition(".")
-        setattr(model.get_submodule(layer), attribute, nn.Parameter(model.get_parameter(name).clone()))
+        layer = name.rpartition(".")[0]  # it may be the same module as another, as in a resized BART
+        model.set_submodule(layer, deepcopy(model.get_submodule(layer)))
     model.all_tied_weights_keys = {}
     model.config.tie_word_embeddings = model.config.get_text_config().tie_word_embeddings = False
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import sys
 from collections.abc import Collection
 from contextlib import suppress
@@ -38,8 +39,9 @@ _AUTO_CLASSES = {
     "SEQ_CLS": "AutoModelForSequenceClassification",
     "TOKEN_CLS": "AutoModelForTokenClassification",
 }
-# The first three describe the stored tensors. Trainers change the others only for the sake of training.
-_FIELDS_OF_BASE = ("dtype", "quantization_config", "vocab_size", "output_router_logits", "use_cache")
+# The base's tensors need these values. Resizing the embeddings later changes the sizes and the padding token.
+_LOADING_FIELD = re.compile(r"dtype|quantization_config|pad_token_id|.*vocab_size.*")
+_TRAINING_FIELDS = ("output_router_logits", "use_cache")  # trainers change these only while they train
 
 
 @dataclass(frozen=True)
@@ -112,9 +114,9 @@ def trained_config(fields: dict[str, Any], stored: Any, options: dict[str, Any])
     changes = {name: value for name, value in options.items() if name not in loading}
     config, unused = config_class.from_dict(deepcopy(fields), return_unused_kwargs=True, **changes)
     for target, source in zip((config, config.get_text_config()), parts, strict=True):
-        for name in _FIELDS_OF_BASE:
-            if name in vars(source) and name not in changes:
-                setattr(target, name, getattr(source, name))
+        for name, value in vars(source).items():
+            if name not in changes and (name in _TRAINING_FIELDS or _LOADING_FIELD.fullmatch(name)):
+                setattr(target, name, value)
     if not stored_quantization(stored):
         vars(config).pop("quantization_config", None)
     return {"config": config, "ignore_mismatched_sizes": True, **unused, **loading}
@@ -149,7 +151,12 @@ def load_base(
     with replacing_weight_loader(observe):
         model, report = loader.load(model_class, name, **options | {"output_loading_info": True})
     new = {*report["missing_keys"], *(key for key, *_ in report["mismatched_keys"])}
-    if lost := sorted(new.difference(replaced)):
+    lost = sorted(new.difference(replaced))
+    if lost and model.base_model is model and all(key.startswith("pooler.") for key in lost):
+        logger.warning(
+            "%s has no pooler, so the result's pooler_output is random, as it was in training.", name
+        )
+    elif lost:
         raise ConfigError(
             f"Cannot merge into {name} as a {type(model).__name__}, because neither that model nor the "
             f"adapter has {list_some(lost, 2)} in the right shape, so they would get random values. Train "

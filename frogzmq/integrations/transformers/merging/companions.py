@@ -45,6 +45,10 @@ def list_companions(base: Base, adapter: Path | None = None, has_new_tokens: boo
     files = _list_base(base)
     if adapter is None:
         return files
+    if base.directory.resolve() in adapter.resolve().parents:
+        files = {
+            name: path for name, path in files.items() if adapter.resolve() not in path.resolve().parents
+        }
     for group in groups:
         if _glob(adapter, group):
             for name in _glob(base.directory, group):

@@ -123,8 +123,7 @@ def _merged_parts(model: Any, blocks: list[str], steps: Steps) -> Iterator[dict[
 
 def _write_parts(model: Any, steps: Steps, directory: Path) -> Iterator[None]:
     """Write each part of the model to ``model.safetensors``, and yield so that the caller can rename it."""
-    # save_pretrained() would ask a quantizer for the whole state, and cannot revert how it loads weights.
-    is_plain = vars(model).pop("hf_quantizer", None) is None
+    vars(model).pop("hf_quantizer", None)  # save_pretrained() would ask it for the whole state
     generation_config = getattr(model, "generation_config", None)
     if generation_config is not None:  # save_pretrained() refuses some settings that load and work
         model.generation_config = GenerationConfig()
@@ -135,9 +134,7 @@ def _write_parts(model: Any, steps: Steps, directory: Path) -> Iterator[None]:
             progress.disable_progress_bar()
             stack.callback(progress.enable_progress_bar)
         for _, part in zip(bar, _merged_parts(model, blocks, steps), strict=True):
-            model.save_pretrained(
-                directory, state_dict=part, max_shard_size=sys.maxsize, save_original_format=is_plain
-            )
+            model.save_pretrained(directory, state_dict=part, max_shard_size=sys.maxsize)
             yield
     if generation_config is not None:
         generation_config.to_json_file(directory / GENERATION_CONFIG_NAME)

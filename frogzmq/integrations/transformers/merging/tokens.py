@@ -13,6 +13,7 @@ import torch
 from transformers import AutoTokenizer, GenerationConfig
 from transformers.trainer_utils import align_special_tokens
 
+from frogzmq.integrations.adapter_record import input_embeddings
 from frogzmq.integrations.transformers.merging.adapter import Adapter
 
 logger = logging.getLogger("frogzmq")
@@ -56,26 +57,39 @@ def _read_tokenizer(directory: Path, options: dict[str, Any]) -> Any:
 
 def adopt_tokens(model: Any, adapter: Adapter, tokenizers: Tokenizers) -> None:
     """Resize the embeddings as training did, and set the special tokens and the generation configuration."""
-    if adapter.record is None:
+    size = getattr(model.config.get_text_config(), "vocab_size", 0)
+    trained_size = size
+    if adapter.record is not None:
+        trained = type(model.config).from_dict(adapter.record.config)
+        _restore_special_tokens(model, trained, adapter.record.generation_config)
+        trained_size = getattr(trained.get_text_config(), "vocab_size", 0)
+    else:
         if tokenizers.trained is not None:
             align_special_tokens(model, tokenizers.trained)  # as the Trainer does
             _stop_after_turn(model, tokenizers.trained)
-    elif adapter.record.generation_config is not None:
-        model.generation_config = GenerationConfig.from_dict(adapter.record.generation_config)
-    size = getattr(model.config.get_text_config(), "vocab_size", None)
-    if size is None:
-        return
-    trained_size = _trained_size(model, adapter, tokenizers) or size
+        if size:
+            trained_size = _infer_size(model, adapter, tokenizers)
     if trained_size != size:
         _resize(model, adapter, size, trained_size)
     tokenizer = tokenizers.trained or tokenizers.base
-    if tokenizer is not None and len(tokenizer) > trained_size:
+    if tokenizer is not None and 0 < trained_size < len(tokenizer):
         logger.warning(
             "The tokenizer has %d tokens, but the embeddings have only %d rows, so the model fails on text "
             "with the last ones. To use them, call resize_token_embeddings() before training.",
             len(tokenizer),
             trained_size,
         )
+
+
+def _restore_special_tokens(model: Any, trained: Any, generation_config: dict[str, Any] | None) -> None:
+    for target, source in (
+        (model.config, trained),
+        (model.config.get_text_config(), trained.get_text_config()),
+    ):
+        if hasattr(source, "pad_token_id"):
+            target.pad_token_id = source.pad_token_id
+    if generation_config is not None:
+        model.generation_config = GenerationConfig.from_dict(generation_config)
 
 
 def _stored_rows(model: Any, adapter: Adapter, layer: Any) -> int | None:
@@ -93,12 +107,9 @@ def _trainable_tokens(adapter: Adapter) -> set[int]:
     return set(indices or ())
 
 
-def _trained_size(model: Any, adapter: Adapter, tokenizers: Tokenizers) -> int | None:
-    """Return the size of the vocabulary in training, if anything shows it."""
-    if adapter.record is not None:
-        trained = type(model.config).from_dict(adapter.record.config)
-        return int(trained.get_text_config().vocab_size)
-    layers = (model.get_output_embeddings(), _embeddings(model))
+def _infer_size(model: Any, adapter: Adapter, tokenizers: Tokenizers) -> int:
+    """Return the size of the vocabulary in training, as far as the tensors and the tokenizer show it."""
+    layers = (model.get_output_embeddings(), input_embeddings(model))
     if rows := next(filter(None, (_stored_rows(model, adapter, layer) for layer in layers)), None):
         return rows
     size = model.config.get_text_config().vocab_size
@@ -112,22 +123,16 @@ def _trained_size(model: Any, adapter: Adapter, tokenizers: Tokenizers) -> int |
     return int(max(size, needed))
 
 
-def _embeddings(model: Any) -> Any:
-    try:
-        return model.get_input_embeddings()
-    except NotImplementedError:  # as in speech recognition with CTC
-        return None
-
-
 def _resize(model: Any, adapter: Adapter, old_size: int, size: int) -> None:
     """Start new rows at the mean of the others, which Transformers does with very little noise."""
+    old_shapes = {name: parameter.shape for name, parameter in model.named_parameters()}
     model.resize_token_embeddings(size, mean_resizing=False)
-    embeddings, head = model.get_input_embeddings(), model.get_output_embeddings()
     with torch.no_grad():
-        for layer in filter(None, (embeddings, head)):
-            for parameter in layer.parameters():
-                parameter[old_size:] = parameter[:old_size].mean(0)
-    is_stored = _stored_rows(model, adapter, embeddings) is not None
+        for name, parameter in model.named_parameters():  # some models have further tables of tokens
+            if name in old_shapes and parameter.shape > old_shapes[name]:
+                rows = old_shapes[name][0]
+                parameter[rows:] = parameter[:rows].mean(0)
+    is_stored = _stored_rows(model, adapter, model.get_input_embeddings()) is not None
     if not is_stored and set(range(old_size, size)) - _trainable_tokens(adapter):
         logger.warning(
             "The adapter does not contain the embeddings of the added tokens, so they get the mean of the "
