@@ -1,98 +1,137 @@
-"""Fine-tunes a language model with LoRA on a text file, on any number of machines.
+"""Fine-tunes a language model with LoRA on text, chats or a table, on any number of machines.
 
     pip install -c constraints.txt '.[finetune]'
     python examples/finetune_lora.py LICENSE
 
 Run the same command, with the same file, on each paired machine, or start it on all of them with ``frogzmq
 run --on all``. Machines can join, leave or fail at any time. Apart from the import and the calls of
-``load_model`` and ``prepare_trainer``, this is an ordinary TRL script. See docs/guides/fine-tuning.md.
+``load_model`` and ``prepare_trainer``, this is an ordinary TRL script. If you copy it, also copy
+``training_data.py`` and ``data_*.py``. See docs/guides/fine-tuning.md.
 """
 
-# A worker installs these if it lacks them.
+# A worker installs these if it lacks them. For --4bit, add "bitsandbytes>=0.51".
 #
 # /// script
 # dependencies = ["accelerate>=1.16,<2", "datasets", "peft>=0.22", "transformers>=5.27,<6", "trl>=1.20"]
 # ///
 
 import argparse
+import math
 import warnings
+from importlib.util import find_spec
 from pathlib import Path
 
 import frogzmq.integrations.transformers  # first, so that each process can get its own GPU
 
 # isort: split
+import data_resume
 import torch
-from datasets import Dataset
+import training_data
 from peft import LoraConfig
-from transformers import AutoModelForCausalLM
+from transformers import AutoModelForCausalLM, AutoTokenizer, BitsAndBytesConfig
 from trl import SFTConfig, SFTTrainer
 
 # Offline, PEFT cannot check whether the vocabulary was resized, and warns at every save. It was not.
 warnings.filterwarnings("ignore", "Could not find a config file")
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-parser.add_argument("text", type=Path, help="a UTF-8 text file; each paragraph is one training sample")
-parser.add_argument(
-    "--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="a Hub name or a directory"
-)
-parser.add_argument("--steps", type=int, default=30, help="the number of training steps")
-parser.add_argument("--learning-rate", type=float, default=1e-3, help="the initial learning rate")
-parser.add_argument(
-    "--max-memory", help="the memory for weights, such as 256MiB (default: follows the free memory)"
-)
-parser.add_argument("--output", default="lora-run", help="the directory for checkpoints and the adapter")
-parser.add_argument("--resume", action="store_true", help="continue from the checkpoint in --output")
+option = parser.add_argument
+option("data", type=Path, help="a text, Markdown, JSON, JSON Lines, CSV or Parquet file, or a directory")
+option("--columns", help="text=NAME, messages=NAME or prompt=NAME,completion=NAME (default: the usual ones)")
+option("--encoding", help="the data's encoding, such as cp1251 (default: Unicode or cp1252)")
+option("--max-length", type=int, help="tokens per sample (default: 128 for text, otherwise 1024)")
+option("--eval-samples", type=int, help="samples to hold out for evaluation (default: up to 64)")
+option("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="a Hub name or a directory")
+option("--dtype", choices=["float32", "bfloat16", "float16"], default="float32", help="of the base model")
+option("--4bit", dest="four_bit", action="store_true", help="quantize the base model to NF4 (QLoRA)")
+option("--max-memory", help="the memory for weights, such as 256MiB (default: follows the free memory)")
+duration = parser.add_mutually_exclusive_group()
+duration.add_argument("--steps", type=int, help="the number of training steps (default: 30)")
+duration.add_argument("--epochs", type=float, help="the number of passes over the data")
+option("--batch-size", type=int, default=8, help="samples per step, on any number of machines")
+option("--micro-batch-size", type=int, default=2, help="the most samples that a device computes at a time")
+option("--learning-rate", type=float, default=1e-3, help="the initial learning rate")
+option("--output", default="lora-run", help="the directory for checkpoints and the adapter")
+option("--resume", action="store_true", help="continue from the checkpoint in --output")
+option("--paragraphs", action="store_true", help="make the samples of earlier releases, to resume their runs")
 args = parser.parse_args()
 
-try:
-    blocks = args.text.read_text(encoding="utf-8-sig").split("\n\n")
-except (OSError, UnicodeError) as error:
-    parser.error(f"Cannot read {args.text} as UTF-8 text: {error}")
-paragraphs = [" ".join(block.split()) for block in blocks if block.strip()]
-if len(paragraphs) < 10:
+for name in ("steps", "epochs", "batch_size", "micro_batch_size", "max_length"):
+    if vars(args)[name] is not None and not 0 < vars(args)[name] < math.inf:
+        parser.error(f"--{name.replace('_', '-')} must be greater than 0.")
+if args.four_bit and not find_spec("bitsandbytes"):
     parser.error(
-        f"{args.text} needs at least 10 paragraphs, separated by blank lines, but has {len(paragraphs)}."
+        "--4bit needs bitsandbytes. Run `pip install bitsandbytes`. To have workers install it, add it to "
+        f"the dependencies at the top of {parser.prog}."
     )
-data = Dataset.from_dict({"text": paragraphs}).train_test_split(
-    test_size=min(len(paragraphs) // 10, 64), seed=0
-)
+reading = {name: vars(args)[name] for name in ("columns", "encoding", "max_length", "eval_samples")}
+if args.paragraphs and any(value is not None for value in reading.values()):
+    parser.error("--paragraphs cannot be combined with other options that change the samples.")
 
+tokenizer = AutoTokenizer.from_pretrained(args.model)
+try:
+    if args.paragraphs:
+        data = data_resume.load_paragraphs(args.data)
+    else:
+        data = training_data.load(args.data, tokenizer, **reading)
+    if args.resume:
+        data_resume.check_samples(Path(args.output), data)
+except training_data.DataError as error:
+    parser.exit(2, f"{parser.prog}: error: {error}\n")
+steps = data.steps_for(args.epochs, args.batch_size) if args.epochs else args.steps or 30
+print(data.summary, data.describe_coverage(steps, args.batch_size), sep="\n")
+
+has_gpu = torch.cuda.is_available()
+micro_batch_size = max(size for size in range(1, args.micro_batch_size + 1) if args.batch_size % size == 0)
 config = SFTConfig(
     output_dir=args.output,
-    max_steps=args.steps,
-    per_device_train_batch_size=2,
-    gradient_accumulation_steps=4,  # 8 samples per step, on any number of machines
-    max_length=128,
+    max_steps=steps,
+    per_device_train_batch_size=micro_batch_size,
+    per_device_eval_batch_size=micro_batch_size,
+    gradient_accumulation_steps=args.batch_size // micro_batch_size,
+    max_length=data.max_length,
     learning_rate=args.learning_rate,
     logging_steps=5,
-    eval_strategy="steps",
+    eval_strategy="steps" if data.eval else "no",
     eval_steps=10,
     save_steps=10,
     save_total_limit=2,
-    bf16=torch.cuda.is_available(),
-    activation_checkpointing=torch.cuda.is_available(),
-    dataloader_pin_memory=torch.cuda.is_available(),
+    # With 4 bits, bf16 would also convert the adapter, and members without a GPU could not join.
+    bf16=has_gpu and args.dtype != "float16" and not args.four_bit,
+    fp16=has_gpu and args.dtype == "float16",
+    activation_checkpointing=has_gpu,
+    dataloader_pin_memory=has_gpu,
 )
+loading = {"dtype": getattr(torch, args.dtype), "max_memory": args.max_memory}
+if args.four_bit:
+    loading["quantization_config"] = BitsAndBytesConfig(
+        load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_compute_dtype=args.dtype
+    )
 # In place of from_pretrained. It streams the weights that do not fit.
-model = frogzmq.integrations.transformers.load_model(
-    AutoModelForCausalLM, args.model, dtype=torch.float32, max_memory=args.max_memory
-)
+model = frogzmq.integrations.transformers.load_model(AutoModelForCausalLM, args.model, **loading)
 trainer = SFTTrainer(
     model,
     config,
-    train_dataset=data["train"],
-    eval_dataset=data["test"],
+    train_dataset=data.train,
+    eval_dataset=data.eval,
+    processing_class=tokenizer,
     peft_config=LoraConfig(r=8, lora_alpha=16, target_modules="all-linear"),
 )
-trainer = frogzmq.integrations.transformers.prepare_trainer(trainer)  # the one added line
+# The one added line. With these options, the team also compares a digest of the samples.
+trainer = frogzmq.integrations.transformers.prepare_trainer(trainer, **data.team_options)
 
 
-def print_sample(title):
-    tokenizer = trainer.processing_class
-    prompt = " ".join(max(data["train"]["text"], key=len).split()[:6])
-    inputs = tokenizer(prompt, return_tensors="pt").to(trainer.model.device)
+def print_sample(title: str) -> None:
+    if isinstance(data.prompt, str):
+        inputs = tokenizer(data.prompt, return_tensors="pt")
+        prompt = data.prompt[-200:]
+    else:
+        inputs = tokenizer.apply_chat_template(data.prompt, add_generation_prompt=True, return_tensors="pt")
+        prompt = data.prompt[-1]["content"][-200:]
+    inputs = inputs.to(trainer.model.device)
     tokens = trainer.model.eval().generate(**inputs, max_new_tokens=40, do_sample=False, use_cache=True)
-    print(f"{title}: {tokenizer.decode(tokens[0], skip_special_tokens=True)}")
+    new_tokens = tokens[0, inputs["input_ids"].shape[1] :]
+    print(f"{title}: {prompt} -> {tokenizer.decode(new_tokens, skip_special_tokens=True)}")
 
 
 print_sample("Before")
