@@ -259,7 +259,11 @@ def open_file(path: Path, encoding: str | None, is_header: HeaderTest) -> DataFi
     with text_file.open() as stream:
         head = stream.read(BLOCK_SIZE)
     if "\0" in head:
-        raise DataError(f"{path} is not a text file. If it is UTF-16, pass --encoding utf-16-le.")
+        line = head.partition("\0")[0].count("\n") + 1
+        raise DataError(
+            f"{path}, line {line}: Text cannot have NUL characters. If the file is UTF-16, pass --encoding "
+            "utf-16-le."
+        )
     if suffix in JSON_SUFFIXES or _looks_like_json(head):
         return JsonFile(path, text_file.encoding)
     lines = head.split("\n")[:MAX_HEADER_LINE]
@@ -294,8 +298,15 @@ def _open_csv(file: TextFile, lines: list[str], is_header: HeaderTest) -> CsvFil
         for number, line in enumerate(lines)
         if number >= first and line.strip()
     ] or [(first, "", ",")]
-    usable = [candidate for candidate in candidates if is_header(_split_header(*candidate[1:]))]
-    number, line, delimiter = (usable or candidates)[0]
+    header, title_width = candidates[0], 0
+    for candidate in candidates:
+        names = _split_header(*candidate[1:])
+        width = sum(map(bool, names))
+        if is_header(names) and width > title_width:  # otherwise it is a row with a cell such as "text"
+            header = candidate
+            break
+        title_width = max(title_width, width)
+    number, line, delimiter = header
     if delimiter not in line:  # in a single column, commas are text even without quotes
         delimiter = "\x1f"
     return CsvFile(file.path, file.encoding, delimiter, number, is_padded=f"{delimiter} " in line)

@@ -17,6 +17,7 @@ run --on all``. Machines can join, leave or fail at any time. Apart from the imp
 
 import argparse
 import math
+import sys
 import warnings
 from importlib.util import find_spec
 from pathlib import Path
@@ -131,7 +132,9 @@ def print_sample(title: str) -> None:
     inputs = inputs.to(trainer.model.device)
     tokens = trainer.model.eval().generate(**inputs, max_new_tokens=40, do_sample=False, use_cache=True)
     new_tokens = tokens[0, inputs["input_ids"].shape[1] :]
-    print(f"{title}: {prompt} -> {tokenizer.decode(new_tokens, skip_special_tokens=True)}")
+    text = f"{title}: {prompt} -> {tokenizer.decode(new_tokens, skip_special_tokens=True)}"
+    encoding = sys.stdout.encoding or "utf-8"  # on Windows, redirected output is not UTF-8
+    print(text.encode(encoding, "replace").decode(encoding))
 
 
 print_sample("Before")

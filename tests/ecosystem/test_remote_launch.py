@@ -112,7 +112,9 @@ def test_finetuning_on_four_machines_survives_a_pause_and_a_killed_launcher(tmp_
         machines = Machines(lan, fleet, stack)
         project = machines.project("laptop")
         cache_tiny_model(project.parent / "hf")
-        shutil.copy(ROOT / "examples" / "finetune_lora.py", project)
+        for pattern in ("finetune_lora.py", "training_data.py", "data_*.py"):
+            for path in (ROOT / "examples").glob(pattern):
+                shutil.copy(path, project)
         paragraphs = [" ".join(f"w{2 + (start + i) % 30}" for i in range(8)) for start in range(40)]
         (project / "text.txt").write_text("\n\n".join(paragraphs))
         for name in NAMES[1:]:
@@ -124,7 +126,7 @@ def test_finetuning_on_four_machines_survives_a_pause_and_a_killed_launcher(tmp_
             machines.wait_for_worker(name)
 
         launch = ["run", "--on", "all", "--share", f"hf:{MODEL}", "--output", "lora-run"]
-        script = ["finetune_lora.py", "text.txt", "--model", MODEL, "--steps", "1000000"]
+        script = ["finetune_lora.py", "text.txt", "--model", MODEL, "--steps", "1000000", "--max-length", "9"]
         launcher, _ = machines.start("laptop", *launch, *script)
         machines.wait_until_training(*NAMES)
         machines.run("lab1", "worker", "pause")

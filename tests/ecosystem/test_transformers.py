@@ -456,6 +456,7 @@ def run_example(directory):
     paragraphs = [" ".join(f"w{token:02}" for token in row["input_ids"]) for row in make_samples(40, 0)]
     (directory / "text.txt").write_text("\n\n".join(paragraphs))
     os.chdir(directory)
+    sys.path.insert(0, str(ROOT / "examples"))
     # The third run stands for a job that was paused before it trained, so the checkpoint is not its own.
     for options in ("--steps 2", "--steps 4 --resume", "--steps 1", "--steps 3"):
         arguments = options.split()
