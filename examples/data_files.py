@@ -264,7 +264,7 @@ def open_file(path: Path, encoding: str | None, is_header: HeaderTest) -> DataFi
             f"{path}, line {line}: Text cannot have NUL characters. If the file is UTF-16, pass --encoding "
             "utf-16-le."
         )
-    if suffix in JSON_SUFFIXES or _looks_like_json(head):
+    if suffix in JSON_SUFFIXES or _resembles_json(head):
         return JsonFile(path, text_file.encoding)
     lines = head.split("\n")[:MAX_HEADER_LINE]
     if suffix in CSV_SUFFIXES or re.fullmatch(r'"?sep=."?', lines[0]):
@@ -276,7 +276,7 @@ def open_file(path: Path, encoding: str | None, is_header: HeaderTest) -> DataFi
     return text_file
 
 
-def _looks_like_json(head: str) -> bool:
+def _resembles_json(head: str) -> bool:
     lines = [line.lstrip() for line in head.split("\n") if line.strip()]
     objects = sum(line.startswith('{"') for line in lines)
     return bool(_JSON_START.match(head)) or objects > len(lines) / 2

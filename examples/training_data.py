@@ -45,7 +45,7 @@ class TrainingData:
 
     Attributes:
         eval: The samples that are held out, if any.
-        prompt: The start of a training sample, as text or as chat messages.
+        prompt: The start of one of the training samples, as text or as chat messages.
         team_options: Arguments for ``prepare_trainer``, by which members and checkpoints identify the data.
     """
 

@@ -116,7 +116,7 @@ SAME_CHATS = {
 
 
 @pytest.mark.parametrize("name", SAME_CHATS)
-def test_every_way_to_save_chats_makes_the_same_samples(load, name):
+def test_all_formats_of_the_same_chats_make_the_same_samples(load, name):
     data = load(name, SAME_CHATS[name])
     assert chats_of(data) == CHATS
     assert (data.eval, data.prompt) == (None, CHATS[0][:1])
