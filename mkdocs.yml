@@ -93,6 +93,7 @@ nav:
           - reference/checkpoints.md
           - reference/low-bandwidth.md
           - reference/transformers.md
+          - reference/lora-example.md
           - reference/accelerate.md
           - reference/lightning.md
           - reference/programs.md
