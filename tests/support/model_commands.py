@@ -80,6 +80,7 @@ def save_base(directory, kind):
 
 
 def save_fp8(directory, scale_dtype=torch.float32):
+    pytest.importorskip("transformers.integrations.finegrained_fp8")  # in old releases, it needs Triton
     weights = load_file(save_model(directory, dtype=torch.bfloat16) / "model.safetensors")
     for key in [key for key in weights if key.endswith("proj.weight")]:
         weights[key] = (4 * weights[key]).to(torch.float8_e4m3fn)

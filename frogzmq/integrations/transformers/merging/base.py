@@ -90,7 +90,7 @@ def choose_class(adapter: Adapter, config: Any) -> Any:
 
 def _count_matches(model_class: Any, config: Any, keys: Collection[str]) -> int:
     """Count the prefixes of ``keys`` that name a module, or return -1 if the class cannot load the base."""
-    with suppress(ValueError), torch.device("meta"):
+    with suppress(ValueError, AttributeError), torch.device("meta"):
         if hasattr(model_class, "from_config"):
             model = model_class.from_config(deepcopy(config), trust_remote_code=hasattr(config, "auto_map"))
         else:

@@ -52,11 +52,16 @@ def loading_quantization(name: str, config: Any, requested: Any) -> Any:
     return requested or config_class.from_dict(stored | {"dequantize": True})
 
 
-def remove_quantization(model: Any) -> Steps:
+def remove_quantization(model: Any, stored_config: Any) -> Steps:
     """Replace bitsandbytes' layers with ordinary ones. Those in blocks get their values from the result."""
-    quantizer = getattr(model, "hf_quantizer", None)
-    if quantizer is None:
-        return {}
+    # Saving reverts these, which restores the checkpoint's names. It must not revert the dequantization.
+    conversions = None if stored_quantization(stored_config) else vars(model).get("_weight_conversions")
+    steps = _replace_layers(model) if hasattr(model, "hf_quantizer") else {}
+    model._weight_conversions = conversions
+    return steps
+
+
+def _replace_layers(model: Any) -> Steps:
     from bitsandbytes.nn import Linear4bit, Linear8bitLt
 
     blocks = tuple(f"{block}." for block in streamable_weights(model))
@@ -70,12 +75,9 @@ def remove_quantization(model: Any) -> Steps:
             steps[layer] = [partial(_dequantize, quantized, layer)]
         else:
             _dequantize(quantized, layer)
-    conversions = model._weight_conversions
-    quantizer.remove_quantization_config(model)
+    model.hf_quantizer.remove_quantization_config(model)
     vars(model.config.get_text_config()).pop("quantization_config", None)
     model.is_loaded_in_4bit = model.is_loaded_in_8bit = False
-    if not quantizer.pre_quantized:  # saving reverts these, which restores the checkpoint's names
-        model._weight_conversions = conversions
     return steps
 
 

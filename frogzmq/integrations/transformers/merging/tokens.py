@@ -82,10 +82,8 @@ def adopt_tokens(model: Any, adapter: Adapter, tokenizers: Tokenizers) -> None:
 
 
 def _restore_special_tokens(model: Any, trained: Any, generation_config: dict[str, Any] | None) -> None:
-    for target, source in (
-        (model.config, trained),
-        (model.config.get_text_config(), trained.get_text_config()),
-    ):
+    targets = (model.config, model.config.get_text_config())
+    for target, source in zip(targets, (trained, trained.get_text_config()), strict=True):
         if hasattr(source, "pad_token_id"):
             target.pad_token_id = source.pad_token_id
     if generation_config is not None:
