@@ -225,6 +225,7 @@ def test_merge_keeps_the_other_files_of_the_base_but_not_its_old_weights(tmp_pat
     names = {path.relative_to(merged).as_posix() for path in merged.rglob("*") if path.is_file()}
     written = {"config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json"}
     assert {name for name in names if not name.startswith("model")} == {*kept, *written}
+    assert len({(merged / name).stat().st_mode for name in names}) == 1
 
 
 def test_merge_downloads_the_other_files_of_the_base_but_not_its_old_weights(tmp_path, adapted, hub):

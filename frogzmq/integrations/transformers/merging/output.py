@@ -19,7 +19,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor
 from transformers import GenerationConfig
-from transformers.utils import GENERATION_CONFIG_NAME, SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
+from transformers.utils import CONFIG_NAME, GENERATION_CONFIG_NAME, SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 from transformers.utils import logging as progress
 
 from frogzmq.errors import ConfigError, StoreFull
@@ -162,6 +162,7 @@ def _write_shards(base: Base, steps: Steps, directory: Path) -> set[str]:
         with safe_open(part, "pt") as file:
             weight_map |= dict.fromkeys(file.keys(), shard)
         total_size += part.stat().st_size
+        shutil.copymode(directory / CONFIG_NAME, part)  # safetensors would let only this user read it
         files.replace(part, directory / shard)
     index = {"metadata": {"total_size": total_size}, "weight_map": weight_map}
     (directory / SAFE_WEIGHTS_INDEX_NAME).write_text(json.dumps(index, indent=2) + "\n", encoding="utf-8")

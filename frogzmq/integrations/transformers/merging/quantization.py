@@ -88,7 +88,8 @@ def _placeholder(quantized: Any, dtype: torch.dtype) -> Any:
             layer = Conv1D(quantized.out_features, quantized.in_features)
         else:
             layer = nn.Linear(quantized.in_features, quantized.out_features)
-    layer.weight = nn.Parameter(torch.ones((), dtype=dtype).expand(layer.weight.shape), requires_grad=False)
+    weight = torch.ones((), dtype=dtype, device="cpu").expand(layer.weight.shape)
+    layer.weight = nn.Parameter(weight, requires_grad=False)
     layer.bias = quantized.bias
     return layer
 
