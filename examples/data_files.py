@@ -134,12 +134,14 @@ class _JsonScanner:
                 value, end = self._decoder.raw_decode(self._buffer, self.position)
             except json.JSONDecodeError as error:
                 line = self.line + self._buffer.count("\n", self.position, error.pos)
-                problem = f"{error.msg.removesuffix(' at')} at line {line}"
+                problem = f"{error.msg.removesuffix(' at')}, noticed at line {line}"
                 if len(self._buffer) - self.position > MAX_ROW_SIZE:
                     problem += f", or the row has more than {MAX_ROW_SIZE:,} characters"
                 elif self._read_more():
                     continue
-                raise DataError(f"{location}: This row is not valid JSON ({problem}).") from None
+                raise DataError(
+                    f"{location}: This row is not valid JSON ({problem}). Fix or remove it."
+                ) from None
             self.advance(end)
             return value
 

@@ -57,6 +57,8 @@ option("--resume", action="store_true", help="continue from the checkpoint in --
 option("--paragraphs", action="store_true", help="make the samples of earlier releases, to resume their runs")
 args = parser.parse_args()
 
+if not args.data.exists():
+    parser.error(f"{args.data} does not exist. Name the file or the directory to train on.")
 for name in ("steps", "epochs", "batch_size", "micro_batch_size", "max_length"):
     if vars(args)[name] is not None and not 0 < vars(args)[name] < math.inf:
         parser.error(f"--{name.replace('_', '-')} must be greater than 0.")
@@ -69,7 +71,10 @@ reading = {name: vars(args)[name] for name in ("columns", "encoding", "max_lengt
 if args.paragraphs and any(value is not None for value in reading.values()):
     parser.error("--paragraphs cannot be combined with other options that change the samples.")
 
-tokenizer = AutoTokenizer.from_pretrained(args.model)
+try:
+    tokenizer = AutoTokenizer.from_pretrained(args.model)
+except (OSError, ValueError) as error:
+    parser.error(f"Cannot load {args.model}. Check that --model is a Hub name or a directory. {error}")
 try:
     if args.paragraphs:
         data = data_resume.load_paragraphs(args.data)

@@ -125,10 +125,10 @@ def _open_sources(
             path, encoding, lambda names: bool(data_samples.match_layout(layouts, names))
         )
         if first_row := next(file.rows(), None):
-            location, row = first_row
+            _, row = first_row
             layout = data_samples.match_layout(layouts, row)
             if layout is None:
-                raise data_samples.unknown_columns_error(location, row)
+                raise data_samples.unknown_columns_error(str(path), row)
             sources.append((file, layout))
     return sources
 

@@ -65,14 +65,15 @@ def _mismatch(member: MemberInfo, conflict: Conflict, resumed: bool) -> Mismatch
     if not conflict.other_run:
         return Mismatch(
             f"This process does not match the team of {member}: {conflict}. Start all members with the same "
-            "script, data and arguments, or give this experiment its own name with --job NAME or the option "
-            "job=NAME."
+            "script, data and arguments, or give this experiment its own name with `frogzmq run --job NAME` "
+            "or the option job=NAME."
         )
     state = "This machine's checkpoint" if resumed else "This process's training state"
     return Mismatch(
         f"{state} is from a different run than the team of {member}. When the two runs began, {conflict}. "
         "No files were changed. To join the team, use a different checkpoint directory. To resume the other "
-        "run, stop the team first, or use a different name with --job NAME or the option job=NAME."
+        "run, stop the team first, or use a different name with `frogzmq run --job NAME` or the option "
+        "job=NAME."
     )
 
 
