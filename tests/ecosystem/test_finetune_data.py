@@ -18,6 +18,8 @@ from support import large_data
 from support.fleet import ROOT
 from support.tiny_llama import make_byte_tokenizer
 
+pytest.importorskip("pyarrow")  # the tables of files below need it during collection
+
 pytestmark = [
     pytest.mark.integration,
     pytest.mark.torch,
