@@ -183,6 +183,9 @@ def test_fit_does_not_quantize_a_checkpoint_twice(tmp_path):
     save_base(tmp_path / "nf4", "4-bit")
     assert fit(tmp_path / "nf4", "--4bit")["placement"] == fit(tmp_path / "nf4")["placement"]
     assert "Remove --4bit" in run("fit", save_fp8(tmp_path / "fp8"), "--4bit", code=2)
+    eight_bits = {"quant_method": "bitsandbytes", "load_in_4bit": False, "load_in_8bit": True}
+    edit_json(tmp_path / "fp8" / "config.json", quantization_config=eight_bits)
+    assert "Remove --4bit" in run("fit", tmp_path / "fp8", "--4bit", code=2)
 
 
 def test_fit_accepts_a_dtype_that_cannot_be_streamed(tmp_path, monkeypatch, hub):

@@ -29,6 +29,7 @@ from frogzmq.integrations.transformers.repositories import (
     list_shards,
     read_config,
     saved_class,
+    stored_quantization,
 )
 from frogzmq.integrations.transformers.sizes import loaded_bytes, loaded_dtype, measure, streamable_weights
 from frogzmq.platform.shared_memory import is_memory_backed
@@ -95,8 +96,8 @@ def predict_fit(
         stored = {key: STREAMABLE_DTYPES[code] for key, code in dtypes.items() if code in STREAMABLE_DTYPES}
         options: dict[str, Any] = {"dtype": dtype, "device_map": {"": device}}
         if four_bit:
-            quantization = getattr(config, "quantization_config", None)
-            if quantization and "load_in_4bit" not in quantization:
+            quantization = stored_quantization(config)
+            if quantization and not quantization.get("load_in_4bit"):
                 raise ConfigError(f"{base} is already quantized in another format. Remove --4bit.")
             options["quantization_config"] = nf4_config()
         model, load_config = _build_empty(_model_class(config, revision), config, stored, options)

@@ -146,6 +146,12 @@ def read_config(name: str, *, trust_remote_code: bool = False, **hub_options: An
     return config
 
 
+def stored_quantization(config: Any) -> dict[str, Any]:
+    """Return the quantization options in a checkpoint's configuration, if any."""
+    parts = (config, config.get_text_config(decoder=True))
+    return next(filter(None, (getattr(part, "quantization_config", None) for part in parts)), {})
+
+
 def saved_class(config: Any) -> Any:
     """Return the class that has saved a checkpoint, or the usual one for its model type if that is unknown.
 

@@ -25,11 +25,15 @@ from frogzmq.integrations.transformers.merging.output import new_directory, writ
 from frogzmq.integrations.transformers.merging.quantization import (
     loading_quantization,
     remove_quantization,
-    stored_quantization,
     training_quantization,
 )
 from frogzmq.integrations.transformers.merging.tokens import Tokenizers, adopt_tokens
-from frogzmq.integrations.transformers.repositories import explaining_errors, read_config, saved_class
+from frogzmq.integrations.transformers.repositories import (
+    explaining_errors,
+    read_config,
+    saved_class,
+    stored_quantization,
+)
 
 logger = logging.getLogger("frogzmq")
 

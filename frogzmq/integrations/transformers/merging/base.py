@@ -23,8 +23,7 @@ from transformers.modeling_utils import load_state_dict
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.transformers.loading import Loader, replacing_weight_loader
 from frogzmq.integrations.transformers.merging.adapter import Adapter
-from frogzmq.integrations.transformers.merging.quantization import stored_quantization
-from frogzmq.integrations.transformers.repositories import saved_class
+from frogzmq.integrations.transformers.repositories import saved_class, stored_quantization
 from frogzmq.streaming.placement import Budgets
 from frogzmq.text import list_some
 

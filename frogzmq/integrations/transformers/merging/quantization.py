@@ -14,14 +14,9 @@ from transformers.quantizers.auto import AUTO_QUANTIZATION_CONFIG_MAPPING
 
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.transformers.merging.adapter import Adapter, Steps
+from frogzmq.integrations.transformers.repositories import stored_quantization
 from frogzmq.integrations.transformers.sizes import streamable_weights
 from frogzmq.streaming.parameters import make_resident
-
-
-def stored_quantization(config: Any) -> dict[str, Any]:
-    """Return the quantization options in a checkpoint's configuration, if any."""
-    parts = (config, config.get_text_config(decoder=True))
-    return next(filter(None, (getattr(part, "quantization_config", None) for part in parts)), {})
 
 
 def training_quantization(adapter: Adapter) -> Any:
