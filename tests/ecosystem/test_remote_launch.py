@@ -108,6 +108,8 @@ def test_finetuning_on_four_machines_survives_a_pause_and_a_killed_launcher(tmp_
     if reason := netns_unavailable_reason():
         pytest.skip(reason)
     pytest.importorskip("trl")
+    from frogzmq.integrations.adapter_record import read_record
+
     with Lan(4) as lan, Fleet(tmp_path) as fleet, ExitStack() as stack:
         machines = Machines(lan, fleet, stack)
         project = machines.project("laptop")
@@ -140,6 +142,7 @@ def test_finetuning_on_four_machines_survives_a_pause_and_a_killed_launcher(tmp_
         assert follower.wait(WAIT_S) == 130
         assert all(f"[{name}" in log.read_text() for name in NAMES)
         assert (project / "lora-run" / "adapter_model.safetensors").is_file()
+        assert read_record(project / "lora-run") is not None  # the merge needs the one of these weights
         assert not any(any(machines.project(name).iterdir()) for name in NAMES[1:])
         machines.run("lab2", "checkpoint", "export", "finetune_lora.py", "weights.safetensors")
         assert b"lora_A" in (machines.project("lab2") / "weights.safetensors").read_bytes()
