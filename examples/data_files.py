@@ -108,7 +108,7 @@ class JsonFile(TextFile):
 
 
 class _JsonScanner:
-    """A position in a stream of JSON values, with its line number."""
+    """A position and a line number in a stream of JSON values."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream

@@ -6,6 +6,7 @@ import ast
 import json
 import math
 import re
+from abc import ABC, abstractmethod
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
@@ -153,7 +154,7 @@ def _prompt_text(values: dict[str, Any]) -> str:
     return "\n\n".join(part for part in parts if part.strip())
 
 
-class Converter:
+class Converter(ABC):
     """Makes one kind of sample. A row whose text or answer is empty makes none."""
 
     features: Features
@@ -164,17 +165,17 @@ class Converter:
         self.tokenizer = tokenizer
         self.max_length = max_length or self.default_max_length
 
+    @abstractmethod
     def convert(self, values: dict[str, Any]) -> Iterator[tuple[Sample, int]]:
         """Yield the samples of a row, each with its number of tokens before truncation."""
-        raise NotImplementedError
 
     def prompt_length(self, sample: Sample) -> int:
         """Return the number of tokens at the start of a sample that the loss ignores."""
         return 0
 
+    @abstractmethod
     def example_prompt(self, sample: Sample) -> str | list[Message]:
         """Return the start of a sample, for the model to continue."""
-        raise NotImplementedError
 
     def _text_length(self, text: str) -> int:
         """Count tokens as TRL does, which appends the end-of-sequence token."""
