@@ -20,6 +20,11 @@ def format_bytes(value: object) -> str:
     return f"{amount:.1f} TiB"
 
 
+def plural(count: int, noun: str) -> str:
+    """Put a count before a regular noun, as in ``1 job`` or ``1,200 jobs``."""
+    return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
+
+
 def list_some(items: Collection[object], limit: int = 20) -> str:
     """List up to ``limit`` items and count the rest, as in ``a, b and 3 more``."""
     rest = len(items) - limit

@@ -184,6 +184,15 @@ def exit_text(code: int | None) -> str:
     return f"The script exited with code {code}."
 
 
+class BestModel(WireModel):
+    """The evaluation of the model that a job keeps, if that is its best model instead of its last."""
+
+    metric: MetricName  #: The metric that selects the model.
+    greater_is_better: bool
+    step: U63
+    metrics: LatestMetrics  #: The values of that evaluation, including ``metric``.
+
+
 class JobStatus(WireModel):
     """A job as one worker reports it. A final state is reported only once its log is complete."""
 
@@ -215,6 +224,8 @@ class JobStatus(WireModel):
     step: U63 | None = None  #: As in the ``JobMetrics``.
     metrics: LatestMetrics = Field(default={})
     awaits_record: bool = False  #: Whether the worker keeps it until a ``RecordedRequest`` arrives.
+    best: BestModel | None = None  #: As in the ``JobMetrics``.
+    error: Text = ""  #: The exception or signal that made the script fail, if its log shows one.
 
     @property
     def full_name(self) -> str:
@@ -226,6 +237,7 @@ class JobMetrics(WireModel):
 
     step: U63 | None = None  #: None if they have reported nothing.
     latest: LatestMetrics = Field(default={})
+    best: BestModel | None = None
     curves: Annotated[
         dict[MetricName, Annotated[list[CurvePoint], Field(max_length=limits.CURVE_POINTS)]],
         Field(max_length=MAX_METRICS),
@@ -382,6 +394,7 @@ class Device(WireModel):
 
     name: Name
     memory_bytes: U63 | None = None
+    free_bytes: U63 | None = None  #: None if its driver does not report that.
 
 
 class WorkerStatus(WireModel):

@@ -169,6 +169,8 @@ class Job:
             duration_s=started_at and max((record.ended_at or time.time()) - started_at, 0.0),
             step=metrics.step,
             metrics=metrics.latest,
+            best=metrics.best,
+            error=record.error,
             awaits_record=record.awaits_record,
         )
 

@@ -55,6 +55,8 @@ class JobRecord(BaseModel):
     started_at: float | None = None  # Unix time
     metrics: JobMetrics = JobMetrics()  # the latest values once it has ended, without their curves
     is_recorded: bool = False  # whether its launcher has stored its log
+    error: str = ""  # the exception or signal that made the script fail
+    are_other_files_fetched: bool = False  # by its launcher
 
     @property
     def awaits_record(self) -> bool:
