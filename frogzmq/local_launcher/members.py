@@ -82,7 +82,7 @@ class MemberLauncher:
                 shutdown.escalate()
             ranks.drain(1.0)
         has_announced_crashes = self._max_restarts and not shutdown.was_signaled
-        for each in ranks.all:
+        for each in sorted(ranks.all, key=lambda rank_process: rank_process.exited_at):
             if not self._for_worker or (each.process.returncode and not has_announced_crashes):
                 print_status(f"{self._name(each)}: {each.describe()}.")
         return EXIT_INTERRUPTED if shutdown.was_signaled else signals.exit_status(self._policy.exit_code)
@@ -93,7 +93,9 @@ class MemberLauncher:
         return True
 
     def _name(self, rank_process: RankProcess) -> str:
-        return f"Process {rank_process.process.pid} of team {self._job!r}"
+        """Name a process. A worker needs the rank to find the output of the one that has failed."""
+        rank = f" (rank {rank_process.rank})" if self._for_worker and self._nproc > 1 else ""
+        return f"Process {rank_process.process.pid}{rank} of team {self._job!r}"
 
     def _start(self, rank: int, env: Mapping[str, str]) -> None:
         self._ranks.start(rank, self._command, {**self._env, **env, "LOCAL_RANK": str(rank)})

@@ -14,7 +14,7 @@ from frogzmq.client.job_metrics import read_metrics
 from frogzmq.errors import FrogError
 from frogzmq.files import Disk, describe_os_error, disk_of
 from frogzmq.keys.keys import peer_id_of
-from frogzmq.remote.worker import lifecycle, spare_space
+from frogzmq.remote.worker import failure_cause, lifecycle, spare_space
 from frogzmq.remote.worker.exports import Export
 from frogzmq.remote.worker.lifecycle import Effect, Lifecycle, Origin, Outcome, Phase
 from frogzmq.remote.worker.log import JobLog
@@ -99,6 +99,7 @@ class Job:
         self._progress = ("", 0, 0)
         self._installation: Installation | None = None
         self._processes: JobProcesses | None = None
+        self._log_start = 0  # where the output of the latest start begins
         self._is_preparing = False
         self._is_suspended = False
         self._is_saved = True
@@ -253,6 +254,8 @@ class Job:
             self._context.announce("paused", f"Job {self.name} is paused. {machine.unavailable}")
         if machine.outcome is None:
             return
+        if record.outcome is None and machine.exit_code:  # the script has failed by itself
+            record.error = failure_cause.find_cause(self._log_tail())
         record.outcome, record.reason = machine.outcome
         record.exit_code = machine.exit_code
         if self.has_ended:
@@ -265,6 +268,11 @@ class Job:
                 reason = "It did not start. `frogzmq worker status` shows why."
             self._context.announce("ended", f"Job {self.name} has {record.outcome}. {reason}".strip())
         self.save()
+
+    def _log_tail(self) -> bytes:
+        limit = failure_cause.TAIL_BYTES
+        offset, data = self.log.read(max(self.log.size - limit, self._log_start), limit)
+        return data + self.log.read(offset + len(data), limit)[1]  # a read ends with its segment
 
     def _schedule(self, effects: list[Effect]) -> None:
         for effect in effects:
@@ -322,6 +330,7 @@ class Job:
         if is_restart:
             self.log.note("Starting the job again.")
             self._context.announce("resumed", f"Job {self.name} is running again.")
+        self._log_start = self.log.size
         record.starts += 1
         record.started_at = record.started_at or time.time()
         problem = self.save()
