@@ -32,6 +32,11 @@ class LogPrinter:
         """Print what a machine has logged so far. Return why a part may be missing, or an empty string."""
         copy = partial(self._copy, (job.id, machine), prefix + machine.name)
         if machine not in job.statuses:
+            if (job.id, machine) not in self._offsets and self._history.is_log_deleted(job.info, machine):
+                self._display.say(
+                    f"The log of job {job.full_name} on {machine.name} was deleted from this machine's "
+                    "history to make room for newer logs. `frogzmq jobs` still shows its outcome."
+                )
             log = self._history.log(job.info, machine)
             copy(lambda offset: (*log.read(offset, limits.LOG_BYTES), log.size))
             absence = job.absent.get(machine, "Its worker has deleted the job.")

@@ -13,6 +13,7 @@ from typing import Literal
 from pydantic import BaseModel, ValidationError
 
 from frogzmq.client.job_metrics import FILE_NAME, read_metrics
+from frogzmq.errors import FrogError
 from frogzmq.files import write_atomic
 from frogzmq.platform import files
 from frogzmq.remote.launcher.listing import Run
@@ -24,6 +25,7 @@ from frogzmq.wire.launch import JobMetrics, JobStatus
 MAX_RUNS = 5000
 MAX_LOG_BYTES = 1 << 30
 _NAME_CHARS = 16  # of an id, in the name of a directory
+_DELETED_MARK = "log-deleted"  # an empty file in place of a log
 
 
 def launch_id(info: JobStatus) -> str:
@@ -106,11 +108,34 @@ class History:
         name = f"{info.id[:_NAME_CHARS]}-{machine.peer}"
         return self._directory / launch_id(info)[:_NAME_CHARS] / name
 
+    def is_log_deleted(self, info: JobStatus, machine: Machine) -> bool:
+        """Return whether ``prune`` has deleted a log, and it has not been copied again."""
+        is_marked = (self.directory_of(info, machine) / _DELETED_MARK).exists()
+        return is_marked and not self.log(info, machine).size
+
     def prune(self) -> None:
-        """Delete the oldest launches that exceed the limits. The newest one always stays."""
+        """Delete the oldest launches and logs that exceed their limits. The newest launch stays whole."""
         runs = log_bytes = 0
         for position, launch in enumerate(self.launches()):
             runs += len(launch.runs) or 1
-            log_bytes += sum(each.log_bytes for run in launch.runs.values() for each in run.workers.values())
-            if position and (runs > MAX_RUNS or log_bytes > MAX_LOG_BYTES):
+            excess = []
+            for run in reversed(launch.runs.values()):
+                size = sum(worker.log_bytes for worker in run.workers.values())
+                log_bytes += size
+                if size and log_bytes > MAX_LOG_BYTES:
+                    excess.append(run.info.id)
+            if position and runs > MAX_RUNS:
                 files.remove_tree(self._directory / launch.id[:_NAME_CHARS])
+            elif position and excess:
+                with suppress(FrogError, OSError):  # the next launch tries again
+                    self._delete_logs(launch.id, excess)
+
+    def _delete_logs(self, launch_id: str, job_ids: list[str]) -> None:
+        with self.edit(launch_id, timeout_s=0) as launch:
+            for job_id in launch.runs.keys() & job_ids:
+                for key, worker in launch.runs[job_id].workers.items():
+                    directory = self.directory_of(worker.status, Machine(key, worker.name))
+                    for path in list(directory.glob("*.log")):
+                        files.remove(path)
+                        (directory / _DELETED_MARK).touch()
+                    worker.log_bytes = 0
