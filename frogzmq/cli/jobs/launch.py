@@ -29,6 +29,7 @@ from frogzmq.remote.launcher.history import History
 from frogzmq.remote.launcher.listing import NAME_CHARS, launch_name, list_jobs
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.remote.launcher.placement import Demand, Placement, is_available, place
+from frogzmq.remote.launcher.provenance import record_outputs
 from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.shipping import add_contents
@@ -106,11 +107,10 @@ def _launch(command: CommandLine, options: LaunchOptions, records: Records) -> i
             _place(cluster, answers, demand)  # fails before the files are read
             warn_about_unfetched(cluster, answers, contents, awaited_id, display)
             chosen_at = time.monotonic()
-            Recorder(cluster, display.say).record(list_jobs(answers))  # before this job displaces one
-            if contents.output:
-                records.save_launch(
-                    spec.id, contents.root, contents.output, contents.output_files.get(contents.output, ())
-                )
+            recorder = Recorder(cluster, display.say)
+            recorder.record(list_jobs(answers))  # before this job displaces one
+            earlier = list_jobs(answers, recorder.history.runs()) if contents.output_files else []
+            record_outputs(records, contents, [spec], earlier, display.say)
             shipment = add_contents(store, contents, holds, display.progress)
             spec = with_content(cluster, spec, shipment)
             records.pin(store, spec.id, spec.digests)

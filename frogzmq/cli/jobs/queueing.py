@@ -18,12 +18,14 @@ from frogzmq.cli.jobs.watching import Watch, in_batches
 from frogzmq.commands import EXIT_ERROR
 from frogzmq.config import environment, state_dir
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreachable
+from frogzmq.remote.launcher import cautions
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.remote.launcher.contents import CommandLine, Contents, Surroundings, check_contents
 from frogzmq.remote.launcher.history import History, RunRecord, launch_id
-from frogzmq.remote.launcher.listing import list_jobs
+from frogzmq.remote.launcher.listing import Job, list_jobs
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.placement import Demand, QueuePlacement, place_in_queue
+from frogzmq.remote.launcher.provenance import record_outputs
 from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.shipping import add_contents
 from frogzmq.remote.launcher.sweeps import NUMBER
@@ -65,8 +67,10 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
         for each in plan.specs(spec) if plan else [spec]:
             _check_size(cluster, each)
         demand = Demand(is_elastic, not options.is_all, nnodes, contents.largest_bytes, options.gpus)
+        history = History(state_dir(cluster.calls.directory))
+        earlier = list_jobs(answers, history.runs()) if contents.output_files else []
         if contents.output_files.get(contents.output):
-            _warn_about_resuming(cluster, answers, records, contents, spec, display)
+            _warn_about_resuming(earlier, records, contents, spec, display)
         answers = {machine: answers[machine] for machine in machines}
         placement = place_in_queue(answers, demand, cluster.calls.me.name, len(plan.lines) if plan else 1)
         warn_about_unfetched(cluster, answers, contents, awaited_id, display)
@@ -76,28 +80,19 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
         spec = with_content(cluster, spec, shipment).model_copy(update=fields | peers)
         specs = plan.specs(spec) if plan else [spec]
         record_launch(records, spec, contents, [placement.keeper])
-        for each in specs:
-            if each.output:
-                records.save_launch(
-                    each.id, contents.root, each.output, contents.output_files.get(each.output, ())
-                )
+        record_outputs(records, contents, specs, earlier, display.say)
         records.pin(store, spec.id, spec.digests)
         for note in filter(None, [contents.ignored, *placement.notes]):
             display.say(note)
         display.say(_describe(specs, shipment.size))
+        cautions.about_processes(specs[0], answers, display.say)
         watch = Watch(cluster, _info(cluster, specs[0]), display, is_sweep=plan is not None)
         return _submit(watch, specs, placement, plan, detach=options.detach)
 
 
 def _warn_about_resuming(
-    cluster: Cluster,
-    answers: Answers,
-    records: Records,
-    contents: Contents,
-    spec: JobSpec,
-    display: JobDisplay,
+    jobs: list[Job], records: Records, contents: Contents, spec: JobSpec, display: JobDisplay
 ) -> None:
-    jobs = list_jobs(answers, History(state_dir(cluster.calls.directory)).runs())
     earlier = latest_jobs(records, jobs, contents.root, [spec.output]).get(spec.output)
     if earlier and earlier.info.arguments != spec.arguments:
         display.say(

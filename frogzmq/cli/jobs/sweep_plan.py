@@ -40,7 +40,8 @@ class SweepPlan:
         self._rerun = options.rerun
         self._file = options.sweep
         self._root = Path.cwd().resolve()
-        self._text = read_sweep(Path(self._file), self._file)
+        self._warnings: list[str] = []
+        self._text = read_sweep(Path(self._file), self._file, command.script, self._warnings.append)
         if os.path.abspath(self._file) == os.path.abspath(command.script):
             raise ConfigError(
                 f"--sweep {self._file}: This is the script. Name a file with one line of arguments for each "
@@ -121,6 +122,8 @@ class SweepPlan:
         return bool(numbers)
 
     def _warn(self, display: JobDisplay) -> None:
+        for warning in self._warnings:
+            display.say(warning)
         number, line = next(iter(self.lines.items()))
         patterns = [*self._command.arguments, *self._command.env, *self._text[number]]
         if not line.output:

@@ -10,11 +10,14 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
+from frogzmq.remote.accelerators import selects_devices
+from frogzmq.remote.launcher.machines import Absence, Machine
 from frogzmq.remote.launcher.paths import Shipped, is_within, relative_to
 from frogzmq.remote.names import join_names, quote
 from frogzmq.remote.project import is_environment
 from frogzmq.store.scanning import Scan
 from frogzmq.text import format_bytes, list_some
+from frogzmq.wire.launch import JobSpec, WorkerStatus
 
 LARGE_PROJECT_BYTES = 100 << 20
 LARGE_PROJECT_FILES = 20_000
@@ -74,6 +77,24 @@ def about_variables(
         report(f"warning: PYTHONPATH is not sent. If the script's imports depend on it, add --env {setting}.")
     if (shipped.root / ".env").is_file():
         report(".env is never shipped. If the script reads it, pass its variables with --env NAME.")
+
+
+def about_processes(spec: JobSpec, answers: Mapping[Machine, WorkerStatus | Absence], report: Report) -> None:
+    """Say if a queued job runs as several processes, although the user has not given their number."""
+    if spec.nproc or spec.gpus == 1 or any(map(selects_devices, spec.env)):
+        return
+    counts = [
+        f"{spec.gpus or len(answer.devices)} on {machine.name}"
+        for machine, answer in answers.items()
+        if machine.peer in spec.workers and isinstance(answer, WorkerStatus)
+        if answer.devices and len(answer.devices) >= max(spec.gpus, 2)
+    ]
+    if counts:
+        subject = "Each line" if spec.sweep else "The job"
+        report(
+            f"{subject} runs as several processes, one per GPU: {join_names(counts)}. For one process with "
+            "one GPU, pass --gpus 1. For one process with all those GPUs, pass --nproc-per-node 1."
+        )
 
 
 def _path_problem(value: str, shipped: Shipped) -> str:

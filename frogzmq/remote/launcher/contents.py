@@ -28,6 +28,7 @@ from frogzmq.wire import limits
 from frogzmq.wire.launch import LocalEnvironment
 
 MAX_KEPT_SOURCES = 500_000  # Larger shares are listed again when they are added, which bounds the memory.
+CODE_SUFFIXES = (".py", ".pyx", ".c", ".cpp", ".cu", ".h", ".yaml", ".yml", ".toml", ".gin")
 
 
 class CommandLine(NamedTuple):
@@ -71,6 +72,7 @@ class Contents:
     links: dict[str, str]  # those of the project, and their targets
     script: str
     search_path: list[str]  # the directories from which the script may import
+    code_files: list[str]  # the project's source and configuration files
     shares: list[SharedPath]
     models: list[SharedPath]
     output: str
@@ -129,7 +131,8 @@ def check_contents(
     cautions.about_variables(variables, env, shipped, report)
     cautions.about_links(selection.skipped_links, report)
     cautions.about_size(found, selection.files, report)
-    cautions.about_earlier_results(_earlier_results(root, selection, here.has_received_results), report)
+    earlier_results = list(_earlier_results(root, selection, here.has_received_results))
+    cautions.about_earlier_results(earlier_results, report)
     if sweep:
         refuse_fixed_names(root, shipped, entry_points, search_path)
     listed = [lister.share(share) for share in shares]
@@ -140,6 +143,7 @@ def check_contents(
         links=links,
         script=script_file or request.script,
         search_path=search_path,
+        code_files=[*entry_points, *_code_files(selection.files, request.arguments, earlier_results)],
         shares=listed,
         models=[lister.model(model.name, model.root, model.files) for model in models],
         output=output,
@@ -197,6 +201,14 @@ def _earlier_results(
     for directory in selection.directories:
         if has_results(root / directory) and any(is_within(file, directory) for file in selection.files):
             yield directory
+
+
+def _code_files(files: Iterable[str], arguments: Sequence[str], results: Iterable[str]) -> list[str]:
+    """Select the code outside the ``results`` directories. JSON is data unless an argument names it."""
+    named = {Path(text.rpartition("=")[2]).as_posix() for text in arguments if text.endswith(".json")}
+    excluded = tuple(f"{directory}/" for directory in results)
+    code = [path for path in files if path.endswith(CODE_SUFFIXES) or path in named]
+    return [path for path in code if not path.startswith(excluded)]
 
 
 class _Lister:

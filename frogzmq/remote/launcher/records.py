@@ -64,6 +64,15 @@ class LaunchRecord(_Record):
     root: str  #: The working directory.
     directory: str  #: The output directory, as an absolute path.
     shipped: dict[str, Fingerprint]  #: Its files at the launch.
+    code: str = ""  #: The id of its ``CodeRecord``.
+    stale_code: str = ""  #: That of other code whose finished results were among those files.
+
+
+class CodeRecord(_Record):
+    """The code of one or more launches."""
+
+    script: str
+    files: dict[str, str]  #: The digests of the source and configuration files, by relative path.
 
 
 class ProjectRecord(_Record):
@@ -126,7 +135,16 @@ class Records:
     def launch(self, job_id: str) -> LaunchRecord | None:
         return self._read(f"job-{job_id}", LaunchRecord)
 
-    def save_launch(self, job_id: str, root: Path, output: str, paths: Iterable[str]) -> None:
+    def save_launch(
+        self,
+        job_id: str,
+        root: Path,
+        output: str,
+        paths: Iterable[str],
+        *,
+        code: str = "",
+        stale_code: str = "",
+    ) -> None:
         """Remember the files with which the directory ``output`` in ``root`` is about to be shipped."""
         directory = root / output
         delivered = self.delivery(directory).files
@@ -134,11 +152,25 @@ class Records:
             shipped = {path: fingerprint(directory / path, delivered.get(path)) for path in paths}
         except OSError as error:
             raise ConfigError(f"Cannot read {error.filename}: {describe_os_error(error, root)}.") from None
-        self._write(
-            f"job-{job_id}",
-            LaunchRecord(root=os.fspath(root), directory=os.fspath(directory), shipped=shipped),
+        record = LaunchRecord(
+            root=os.fspath(root),
+            directory=os.fspath(directory),
+            shipped=shipped,
+            code=code,
+            stale_code=stale_code,
         )
+        self._write(f"job-{job_id}", record)
         self._prune("job")
+
+    def code(self, code_id: str) -> CodeRecord | None:
+        return self._read(f"code-{code_id}", CodeRecord)
+
+    def save_code(self, record: CodeRecord) -> str:
+        """Store the record and return its id, which is the same for equal code."""
+        code_id = blake3(record.model_dump_json().encode()).hexdigest(16)
+        self._write(f"code-{code_id}", record)
+        self._prune("code")
+        return code_id
 
     def project(self, job_id: str) -> ProjectRecord | None:
         """Return the record of a job, or of a sweep for all its lines."""
