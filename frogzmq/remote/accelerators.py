@@ -39,11 +39,15 @@ sys.path[:] = filter(None, sys.path)
 import json, torch
 kind = torch.accelerator.current_accelerator().type
 if kind == "mps":
-    devices = [("Apple GPU", torch.mps.recommended_max_memory())]
+    devices = [("Apple GPU", torch.mps.recommended_max_memory(), "")]
 else:
     read = getattr(torch.get_device_module(kind), "get_device_properties", lambda index: None)
     devices = [
-        (getattr(each, "name", f"{kind}:{index}"), getattr(each, "total_memory", None))
+        (
+            getattr(each, "name", f"{kind}:{index}"),
+            getattr(each, "total_memory", None),
+            str(getattr(each, "uuid", "")),
+        )
         for index, each in enumerate(map(read, range(torch.accelerator.device_count())))
     ]
 kind = "rocm" if kind == "cuda" and torch.version.hip else kind
@@ -66,6 +70,7 @@ class Inventory(NamedTuple):
 
     kind: Kind
     devices: Sequence[Device]
+    uuids: Sequence[str] = ()  #: Those of the devices, if torch has described them.
 
 
 # In order of precedence. ROCR_VISIBLE_DEVICES applies before ROCm's two, which index the devices it leaves.
@@ -132,9 +137,9 @@ def describe(env: Mapping[str, str], *, timeout_s: float = TIMEOUT_S) -> Invento
     try:
         kind, rows = json.loads(answer)
         devices = [
-            Device(name=limits.clip(name, limits.NAME_CHARS), memory_bytes=size) for name, size in rows
+            Device(name=limits.clip(name, limits.NAME_CHARS), memory_bytes=size) for name, size, _ in rows
         ]
-        return Inventory(Kind(kind), devices)
+        return Inventory(Kind(kind), devices, [uuid for _, _, uuid in rows])
     except (TypeError, ValueError):
         raise ConfigError(f"Cannot describe the accelerators: torch answered {answer[:200]}.") from None
 

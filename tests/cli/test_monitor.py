@@ -199,7 +199,7 @@ def test_machine_update_fits_one_message_and_invalid_ones_are_rejected(
 
 @pytest.mark.integration
 def test_gpu_load_is_read_from_nvml(monkeypatch: pytest.MonkeyPatch) -> None:
-    reading = SimpleNamespace(used=1, total=8, gpu=40)
+    reading = SimpleNamespace(used=1, free=7, total=8, gpu=40)
     monkeypatch.setattr(pynvml, "nvmlInit", lambda: None)
     for name, value in {
         "Count": 1,

@@ -23,6 +23,7 @@ from frogzmq.daemon.ranks.server import RankServer
 from frogzmq.daemon.transport.network import PeerNetwork
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.platform import processes, tcp
+from frogzmq.platform.gpus import GpuReader
 from frogzmq.wire.messages import PROTOCOL
 
 
@@ -201,7 +202,7 @@ class ComputeLoad:
         self._gpus: list[dict[str, Any]] = []
         # Stays locked if there is no NVIDIA driver, which disables further queries.
         self._query_lock = threading.Lock()
-        self._nvml_initialized = False
+        self._reader = GpuReader()
 
     def read(self, now: float) -> dict[str, Any]:
         import psutil
@@ -220,20 +221,17 @@ class ComputeLoad:
         }
 
     def _query_gpus(self) -> None:
-        import pynvml
-
-        gpus = []
-        with suppress(pynvml.NVMLError):
-            if not self._nvml_initialized:
-                pynvml.nvmlInit()
-                self._nvml_initialized = True
-            for gpu in map(pynvml.nvmlDeviceGetHandleByIndex, range(pynvml.nvmlDeviceGetCount())):
-                with suppress(pynvml.NVMLError):  # Not every GPU supports these queries.
-                    memory = pynvml.nvmlDeviceGetMemoryInfo(gpu)
-                    name = pynvml.nvmlDeviceGetName(gpu)
-                    sizes = {"memory_bytes": memory.used, "memory_total_bytes": memory.total}
-                    busy = pynvml.nvmlDeviceGetUtilizationRates(gpu).gpu / 100
-                    gpus.append({"name": name, "busy": busy, **sizes})
-        self._gpus = gpus
-        if self._nvml_initialized:
-            self._query_lock.release()
+        gpus = self._reader.read()
+        if gpus is None:
+            return
+        self._gpus = [
+            {
+                "name": gpu.name,
+                "busy": gpu.busy,
+                "memory_bytes": gpu.used_bytes,
+                "memory_total_bytes": gpu.total_bytes,
+            }
+            for gpu in gpus
+            if gpu.busy is not None
+        ]
+        self._query_lock.release()

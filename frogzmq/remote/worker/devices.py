@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from frogzmq.errors import ConfigError
+from frogzmq.platform.gpus import GpuReader
 from frogzmq.remote import accelerators
 from frogzmq.remote.accelerators import Inventory, Kind
 from frogzmq.wire import limits
@@ -18,6 +19,38 @@ from frogzmq.wire.launch import Device
 T = TypeVar("T")
 
 RETRY_INTERVAL_S = 300.0
+READING_INTERVAL_S = 1.0
+MAX_READING_AGE_S = 2.5
+FIRST_READING_TIMEOUT_S = 10.0
+
+
+class FreeMemory:
+    """Follows the free memory of NVIDIA GPUs in one thread, which is all that a hanging driver blocks."""
+
+    def __init__(self) -> None:
+        self._latest: tuple[float, dict[str, int]] = (0.0, {})  # with the time at which it expires
+        self._has_answered = threading.Event()
+
+    def start(self) -> None:
+        """Start reading, and wait for the first answer."""
+        threading.Thread(target=self._run, name="frogzmq-gpus", daemon=True).start()
+        self._has_answered.wait(FIRST_READING_TIMEOUT_S)
+
+    def by_uuid(self) -> dict[str, int]:
+        """Return the free bytes of the GPUs for which the driver has answered recently."""
+        expires_at, free = self._latest
+        return free if time.monotonic() < expires_at else {}
+
+    def _run(self) -> None:
+        reader = GpuReader()
+        try:
+            while (gpus := reader.read()) is not None:
+                free = {gpu.uuid: gpu.free_bytes for gpu in gpus if gpu.uuid}
+                self._latest = (time.monotonic() + MAX_READING_AGE_S, free)
+                self._has_answered.set()
+                time.sleep(READING_INTERVAL_S)
+        finally:
+            self._has_answered.set()
 
 
 class DeviceCache:
@@ -29,6 +62,7 @@ class DeviceCache:
         self._counts: dict[frozenset[tuple[str, str]], Future[int]] = {}
         self._inventory: Future[Inventory] | None = None
         self._retry_at: float | None = None  # set by a failure
+        self._free_memory = FreeMemory()
 
     def count(self, env: Mapping[str, str]) -> Future[int]:
         """Count the accelerators that the variables in ``env`` select. A failed count is repeated."""
@@ -54,8 +88,15 @@ class DeviceCache:
             if future is None or (self._retry_at is not None and time.monotonic() >= self._retry_at):
                 future = self.inventory()
             if future.done() and not future.exception():
-                return list(future.result().devices)
+                return self._with_free_memory(future.result())
             return None if self._retry_at is None else []
+
+    def _with_free_memory(self, inventory: Inventory) -> list[Device]:
+        free = self._free_memory.by_uuid()
+        devices = list(inventory.devices)
+        for index, uuid in enumerate(inventory.uuids):
+            devices[index] = devices[index].model_copy(update={"free_bytes": free.get(uuid)})
+        return devices
 
     def _take_inventory(self) -> Inventory:
         try:
@@ -67,7 +108,11 @@ class DeviceCache:
         with suppress(ConfigError):
             if count and len((described := accelerators.describe(self._env)).devices) == count:
                 inventory = described
-        return Inventory(inventory.kind, inventory.devices[: limits.DEVICES])
+        if inventory.kind is Kind.CUDA and any(inventory.uuids):
+            self._free_memory.start()
+        return Inventory(
+            inventory.kind, inventory.devices[: limits.DEVICES], inventory.uuids[: limits.DEVICES]
+        )
 
 
 def _has_failed(future: Future[T]) -> bool:

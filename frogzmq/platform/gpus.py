@@ -1,0 +1,45 @@
+"""Reads the load of NVIDIA GPUs through NVML, which creates no CUDA context."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+
+
+@dataclass
+class GpuReading:
+    """The state of a GPU. ``uuid`` has no ``GPU-`` prefix, as in torch, and ``busy`` is a fraction."""
+
+    name: str
+    used_bytes: int
+    free_bytes: int
+    total_bytes: int
+    uuid: str | None = None
+    busy: float | None = None
+
+
+class GpuReader:
+    """Queries the driver. That can take seconds or hang, so use a thread that nothing waits for."""
+
+    def __init__(self) -> None:
+        self._is_initialized = False
+
+    def read(self) -> list[GpuReading] | None:
+        """Return all GPUs that answer, whatever ``CUDA_VISIBLE_DEVICES`` says, or None without a driver."""
+        import pynvml
+
+        gpus = []
+        with suppress(pynvml.NVMLError):
+            if not self._is_initialized:
+                pynvml.nvmlInit()
+                self._is_initialized = True
+            for index in range(pynvml.nvmlDeviceGetCount()):
+                with suppress(pynvml.NVMLError):  # Not every GPU supports all queries.
+                    handle = pynvml.nvmlDeviceGetHandleByIndex(index)
+                    memory = pynvml.nvmlDeviceGetMemoryInfo(handle)
+                    gpu = GpuReading(pynvml.nvmlDeviceGetName(handle), memory.used, memory.free, memory.total)
+                    gpus.append(gpu)
+                    with suppress(pynvml.NVMLError):
+                        gpu.uuid = pynvml.nvmlDeviceGetUUID(handle).removeprefix("GPU-")
+                    gpu.busy = pynvml.nvmlDeviceGetUtilizationRates(handle).gpu / 100
+        return gpus if self._is_initialized else None
