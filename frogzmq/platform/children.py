@@ -79,6 +79,18 @@ def kill_with_parent() -> None:
         set_parent_death_signal(signals.KILL)
 
 
+def continue_under_reaper(clean_up: Callable[[], None]) -> None:
+    """Keep all descendants in this process's tree, even orphans. Only Linux can do that.
+
+    The call returns in a forked child, so make it before threads start, and send signals to the whole group.
+    The original process reaps orphans until that child exits, calls ``clean_up``, and exits with its code.
+    """
+    if not PORTABLE:
+        from frogzmq.platform.linux import children
+
+        children.continue_under_reaper(clean_up)
+
+
 def parent_pid() -> int:
     """Return the pid of the process that started this interpreter."""
     pid = os.getppid()

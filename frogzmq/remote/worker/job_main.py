@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+import time
 from pathlib import Path
 
 from frogzmq.commands import exit_on_error, report_unknown_variables
@@ -15,6 +16,16 @@ from frogzmq.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.local_launcher.launcher import LaunchSpec, launch
 from frogzmq.platform import children, terminal
 from frogzmq.remote.worker.processes import kill_job_processes, working_dir
+
+EXIT_TIMEOUT_S = 10.0  # a killed process can be stuck in a driver
+POLL_INTERVAL_S = 0.05
+
+
+def _end_leftovers(directory: Path) -> None:
+    """Kill the job's processes, and wait for them, so that the next job finds their memory free."""
+    deadline = time.monotonic() + EXIT_TIMEOUT_S
+    while not kill_job_processes(directory) and time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL_S)
 
 
 def main(worker_pid: str, fields: str, *arguments: str) -> None:
@@ -24,6 +35,7 @@ def main(worker_pid: str, fields: str, *arguments: str) -> None:
         kill_job_processes(directory)
         os._exit(1)
 
+    children.continue_under_reaper(lambda: _end_leftovers(directory))
     children.ExitWatch(int(worker_pid), abort, "frogzmq-worker")
     os.chdir(working_dir(directory))
     terminal.use_utf8_output()

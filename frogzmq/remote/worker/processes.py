@@ -6,7 +6,7 @@ import json
 import os
 import signal
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
@@ -70,13 +70,15 @@ def _queue_variables(directory: Path, spec: JobSpec) -> dict[str, str]:
     return {name: value for name, value in values.items() if isinstance(value, str) and value}
 
 
-def kill_job_processes(directory: Path) -> None:
+def kill_job_processes(directory: Path, spared: Collection[int] = ()) -> bool:
     """Kill all other processes of the job in ``directory``, even those that have left its process tree.
 
-    They are recognized by a variable that they inherit. A peer that the job has started is spared.
+    They are recognized by a variable that they or one of their ancestors have. On Linux, the job's first
+    process remains an ancestor of them all. A peer that the job has started is spared. Returns whether they
+    are gone.
     """
     # On Windows, the direct parent is a virtual environment's python.exe, which reports this one's exit code.
-    own = {os.getpid(), os.getppid(), children.parent_pid()}
+    own = {os.getpid(), os.getppid(), children.parent_pid(), *spared}
     for _ in range(KILL_ROUNDS):
         marked = processes.with_variable(WORKER_JOB_VARIABLE, os.fspath(directory))
         found = {pid for root in marked for pid in (root, *processes.descendants_of(root))}
@@ -86,9 +88,10 @@ def kill_job_processes(directory: Path) -> None:
             if processes.is_alive(pid) and "frogzmq.daemon" not in processes.command_line_of(pid)
         ]
         if not victims:
-            return
+            return True
         for pid in victims:
             signals.send(pid, signals.KILL)
+    return False
 
 
 def is_in_team(runtime_dir: Path, directory: Path) -> bool:
@@ -155,7 +158,8 @@ class JobProcesses:
 
     def kill(self) -> None:
         if self._group.process.returncode is None:
-            kill_job_processes(self._directory)
+            # The first process goes last, because it adopts the children that the others start meanwhile.
+            kill_job_processes(self._directory, spared=[self._group.process.pid])
             self._group.send_signal(signals.KILL)
 
     def _wait(self, on_exit: Callable[[int], None]) -> None:
