@@ -7,6 +7,7 @@ import shutil
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import cache
 from itertools import accumulate
 from pathlib import Path
 
@@ -121,14 +122,27 @@ class Outputs:
 
     def delete_others(self) -> None:
         """Delete everything in the working directory that the results do not need. In doubt, it all stays."""
-        try:
-            found = self._scan_results(lambda text: None)
-        except ConfigError:
-            return
+        with suppress(ConfigError):
+            self._delete_all_but(self._result_paths())
+
+    def delete_unchanged(self) -> None:
+        """Delete what is neither a result nor one of the other files, such as the project's code."""
+        with suppress(ConfigError):
+            found = self._scan_others()
+            written = [entry.path for entry, _, _ in found.sources if not entry.is_directory]
+            others = [self._root / path for path in (*written, *found.links, *found.unusable)]
+            self._delete_all_but([*self._result_paths(), *others])
+
+    def _result_paths(self) -> list[Path]:
+        if not self.has_results:
+            return []
+        found = self._scan_results(lambda text: None)
         output = self._root / self._spec.output
-        needed = [output, *(output / path for path in (*found.links, *found.followed, *found.unusable))]
+        return [output, *(output / path for path in (*found.links, *found.followed, *found.unusable))]
+
+    def _delete_all_but(self, needed: list[Path]) -> None:
         targets = {_identity(Path(os.path.realpath(path))) for path in needed}
-        passed = {_identity(step) for path in needed for step in _route(path)}
+        passed = {_identity(step) for step in _routes(needed)}
         pending = [self._root]
         while pending:
             with suppress(OSError):
@@ -147,13 +161,14 @@ def _identity(path: Path) -> tuple[int, int] | None:
     return None
 
 
-def _route(path: Path) -> Iterator[Path]:
-    """Yield the directories and links through which ``path`` leads, and where it ends."""
-    pending, seen = [path], set()
+def _routes(paths: list[Path]) -> Iterator[Path]:
+    """Yield the directories and links through which ``paths`` lead, and where they end."""
+    pending, seen = list(paths), set()
+    resolve = cache(os.path.realpath)
     while pending:
         last = pending.pop()
         for step in (last, *last.parents):
-            resolved = Path(os.path.realpath(step.parent), step.name)
+            resolved = Path(resolve(step.parent), step.name)
             if resolved not in seen:
                 seen.add(resolved)
                 yield resolved
