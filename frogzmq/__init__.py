@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from frogzmq.client.client import Client
     from frogzmq.client.options import Options
     from frogzmq.client.progress import stats
+    from frogzmq.client.script_metrics import log
     from frogzmq.errors import (
         ConfigError,
         ContentNotFound,
@@ -65,6 +66,7 @@ __all__ = [
     "fingerprint",
     "install",
     "keep_in_sync",
+    "log",
     "num_nodes_waiting",
     "receipts",
     "register",
@@ -82,6 +84,7 @@ _LAZY_MODULES = {
     "compare_receipts": "frogzmq.backend.receipts",
     "fingerprint": "frogzmq.backend.receipts",
     "keep_in_sync": "frogzmq.algorithms.replica_sync",
+    "log": "frogzmq.client.script_metrics",
     "num_nodes_waiting": "frogzmq.backend.rendezvous.init_method",
     "receipts": "frogzmq.backend.receipts",
     "stats": "frogzmq.client.progress",

@@ -54,6 +54,7 @@ def test_public_names_are_pinned() -> None:
         "fingerprint",
         "install",
         "keep_in_sync",
+        "log",
         "num_nodes_waiting",
         "receipts",
         "register",

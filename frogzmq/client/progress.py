@@ -6,6 +6,7 @@ import atexit
 import math
 import os
 import time
+import warnings
 from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
@@ -81,6 +82,8 @@ class TrainingProgress:
         self._peer_stats = dict.fromkeys(PEER_STAT_NAMES, 0.0)
         self._pending_request: tuple[PeerSession, PendingReply] | None = None
         self._next_request_at = 0.0
+        self._is_member = False  # of a team, now or earlier
+        self._logged_steps: dict[str, int] = {}  # the latest step of each name that ``frogzmq.log`` got
         self._reset(None)
 
     @cached_property
@@ -119,6 +122,7 @@ class TrainingProgress:
     def start_run(self, job: str) -> None:
         """Start a training run. This discards the steps, metrics and checkpoint error of the previous one."""
         with self._lock:
+            self._is_member = True
             self._reset(job)
             self._send(self._report_client)
 
@@ -184,23 +188,66 @@ class TrainingProgress:
             step: The step that the values belong to.
             values: The values by name, already averaged over the members. They need not be finite.
         """
+        with self._lock:
+            if self._update_metrics(step, values):
+                self._send(self._report_client)
+
+    def _update_metrics(self, step: int, values: Mapping[str, float]) -> bool:
+        """Store the values, and return whether a report is due. The caller holds the lock."""
         now = time.monotonic()
         is_due = False
+        if self._file:
+            self._file.record_metrics(step, values)
+        for name, value in values.items():
+            metric = self._metrics.get(name)
+            if metric is None:
+                if len(self._metrics) >= MAX_METRICS:
+                    continue
+                metric = self._metrics[name] = _Metric()
+            metric.step = step
+            metric.value = float(value)
+            metric.unsent.add_value(step, metric.value)
+            is_due |= now >= metric.sent_at + REPORT_INTERVAL_S
+        return is_due
+
+    def record_logged(self, step: int | None, values: Mapping[str, float]) -> None:
+        """Record a call of ``frogzmq.log``. A peer gets the values with the next report of a step."""
+        if self._is_member:
+            values = {name: value for name, value in values.items() if name != LOSS}
+        elif environment().get("RANK", "0") != "0":
+            return
+        with self._lock:
+            if self._file and self._file.is_inherited:
+                del self._file
+            logged = self._logged_steps
+            if step is None:
+                step = self._default_step(values)
+            for name in values:
+                if name in logged or len(logged) < limits.TEAM_METRICS:
+                    logged[name] = step
+                else:
+                    warnings.warn(f"frogzmq.log() keeps only the first {len(logged)} names.", stacklevel=3)
+            self._update_metrics(step, {name: value for name, value in values.items() if name in logged})
+            if self._file:
+                if not self._is_counting:
+                    self._file.record_step(max(logged.values(), default=step))
+                self._file.save_latest()
+
+    def _default_step(self, values: Mapping[str, float]) -> int:
+        if self._is_counting:
+            return self._steps
+        step = max(self._logged_steps.values(), default=1)
+        is_repeated = any(self._logged_steps.get(name) == step for name in values)
+        return step + 1 if is_repeated else step
+
+    def record_best(
+        self, step: int, values: Mapping[str, float], metric: str, *, greater_is_better: bool
+    ) -> None:
+        """Report the evaluation of the model that is kept because it has the best value of ``metric``."""
         with self._lock:
             if self._file:
-                self._file.record_metrics(step, values)
-            for name, value in values.items():
-                metric = self._metrics.get(name)
-                if metric is None:
-                    if len(self._metrics) >= MAX_METRICS:
-                        continue
-                    metric = self._metrics[name] = _Metric()
-                metric.step = step
-                metric.value = float(value)
-                metric.unsent.add_value(step, metric.value)
-                is_due |= now >= metric.sent_at + REPORT_INTERVAL_S
-            if is_due:
-                self._send(self._report_client)
+                self._file.record_best(step, values, metric, greater_is_better)
+                self._file.save()
 
     def flush(self) -> None:
         """Report the current values to the peer now, over the connection of the latest step."""
