@@ -1,16 +1,18 @@
 """The web page's comparison of a sweep's runs, from a stored history and from a real worker."""
 
+import csv
 import json
 import math
 import os
 import re
+from contextlib import closing
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
 from playwright.sync_api import expect
 from support.fleet import Fleet
-from support.screens import browser_page, web_dashboard
+from support.screens import Terminal, browser_page, web_dashboard
 from support.waiting import wait_until
 from support.workers import Cluster
 
@@ -96,7 +98,7 @@ def test_the_page_compares_stored_sweeps_without_a_peer(tmp_path):
         page.goto(address)
         section, rows = page.locator("#sweeps"), page.locator(".legend tbody tr")
         expect(rows.locator("td:first-child")).to_have_text(["2", "1", "3", "4", "7"])
-        expect(rows.first.locator("td")).to_have_text(["2", "running", "40", "0.10082", "0.5"])
+        expect(rows.first.locator("td")).to_have_text(["2", "running", "0.5", "0.10082", "40"])
         expect(rows.nth(3)).to_contain_text("NaN")
         expect(section).to_contain_text("frogzmq jobs <b>rates-")
         expect(section).to_contain_text("This is the last recorded state.")
@@ -160,7 +162,7 @@ def test_an_open_page_keeps_the_history_current(tmp_path, monkeypatch):
     Path("rates.txt").write_text("4 --token SECRET\n2 --token SECRET\n")
 
     def lines():
-        return [(row["line"], row["state"], row["points"]) for row in get_sweep(address)["lines"]]
+        return [(row["line"], row["state"], *row["curves"]) for row in get_sweep(address)["lines"]]
 
     with Cluster(tmp_path, "laptop", "a") as cluster:
         laptop, a = cluster.machines
@@ -175,3 +177,50 @@ def test_an_open_page_keeps_the_history_current(tmp_path, monkeypatch):
             finished = [(2, "finished", [[1, 2.0], [2, 1.0]]), (1, "finished", [[1, 4.0], [2, 2.0]])]
             wait_until(lambda: lines() == finished, lines)
             assert not get_sweep(address)["is_stale"]
+
+
+PLAIN_SCRIPT = """
+import pathlib, sys, time, frogzmq
+
+gate, rate = pathlib.Path(sys.argv[1]), int(sys.argv[3])
+for step in range(1, 11):
+    frogzmq.log(loss=rate / step, val_loss=1 / rate + 1 / step, accuracy=step / (10 + rate))
+while rate == 3 and not gate.exists():
+    time.sleep(0.05)
+"""
+
+
+def test_plain_scripts_appear_in_every_view(tmp_path, monkeypatch):
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    Path("train.py").write_text(PLAIN_SCRIPT)
+    Path("rates.txt").write_text("--rate 1\n--rate 2\n--rate 3\n")
+    with Cluster(tmp_path, "laptop", "a") as cluster:
+        laptop, a = cluster.machines
+        a.start_worker("--allow", "laptop")
+        laptop.frogzmq(
+            "run", "--on", "a", "--detach", "--sweep", "rates.txt", "train.py", str(tmp_path / "end")
+        )
+        running = r"job rates.txt:3-\w+: running on a · step 10 · accuracy 0.769"
+        with closing(Terminal(laptop.runtime_dir)) as terminal:
+            terminal.wait_for(running)
+        for machine in (laptop, a):
+            text = machine.frogzmq("peek", "--once")
+            assert re.search(running, text)
+            assert "No job" not in text
+        with web_dashboard(laptop.runtime_dir) as address, browser_page() as page:
+            page.goto(address)
+            expect(page.locator("#jobs")).to_contain_text("is running on a · step 10")
+            expect(page.locator(".legend td:first-child")).to_have_text(["3", "2", "1"])
+            expect(page.locator("#sweeps figcaption")).to_contain_text(["val_loss", "loss", "accuracy"])
+            page.screenshot(path=tmp_path / "page.png", full_page=True)
+            (tmp_path / "end").touch()
+            expect(page.locator("#jobs")).to_contain_text("No job is reporting")
+        assert "line 3 has the lowest eval loss" in laptop.frogzmq("jobs", "rates.txt")
+        laptop.frogzmq("jobs", "rates.txt", "--sort", "accuracy", "--descending", "--csv", "table.csv")
+        rows = csv.DictReader(Path("table.csv").read_text(encoding="utf-8-sig").splitlines())
+        assert [row["arg:--rate"] for row in rows] == ["1", "2", "3"]
+        jobs = json.loads(laptop.frogzmq("jobs", "rates.txt", "--sort", "accuracy", "--json"))["jobs"]
+        assert [job["line"] for job in jobs] == [3, 2, 1]
+        assert "Cannot write" in laptop.frogzmq("jobs", "rates.txt", "--csv", "missing/table.csv", code=2)
+        assert "need the name of a sweep" in laptop.frogzmq("jobs", "--sort", "loss", code=2)

@@ -96,7 +96,7 @@ def test_empty_sections_show_a_notice() -> None:
     for part in [
         "peer lonely",
         "No other peer is known",
-        "No job is running on this machine",
+        "No process group is open on this machine",
         "Counters: all zero",
     ]:
         assert part in text

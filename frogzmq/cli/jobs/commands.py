@@ -12,17 +12,34 @@ from typing import Annotated
 import typer
 
 from frogzmq.cli.options import RuntimeDir, Yes
+from frogzmq.errors import ConfigError
 
 
 def jobs(
     job: Annotated[
-        str, typer.Argument(metavar="JOB", help="List only this job, or all lines of this sweep.")
+        str, typer.Argument(metavar="JOB", help="List only this job, or compare the lines of this sweep.")
     ] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
     runtime: RuntimeDir = None,
     everything: Annotated[
         bool, typer.Option("--all", help="Also list older jobs, and all lines of long sweeps.")
     ] = False,
+    *,
+    sort: Annotated[
+        str,
+        typer.Option(
+            metavar="METRIC",
+            help="Sort a sweep's lines by this metric, lowest first. Default: the metric that selects the "
+            "saved model, or else the evaluation loss or the last loss.",
+        ),
+    ] = "",
+    descending: Annotated[
+        bool, typer.Option("--descending", help="With --sort, put the highest value first.")
+    ] = False,
+    csv: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Write a sweep's table to this CSV file. With -, print the CSV."),
+    ] = None,
 ) -> None:
     """List the queued, running and recent jobs of 'frogzmq run --on', and the workers.
 
@@ -32,7 +49,11 @@ def jobs(
     """
     from frogzmq.cli.jobs.overview import show_jobs
 
-    show_jobs(runtime, job, as_json=as_json, everything=everything)
+    if descending and not sort:
+        raise ConfigError("--descending needs a metric, as in --sort accuracy --descending.")
+    if csv and as_json:
+        raise ConfigError("Use either --csv or --json.")
+    show_jobs(runtime, job, as_json=as_json, everything=everything, sort=sort, descending=descending, csv=csv)
 
 
 def logs(

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import json
+import sys
 from pathlib import Path
 
+from frogzmq.cli.jobs.comparison import print_sweep, sweep_csv
 from frogzmq.cli.jobs.connect import open_cluster
+from frogzmq.cli.jobs.ranking import rank_lines
 from frogzmq.cli.jobs.rows import job_row, jobs_of, worker_row
 from frogzmq.cli.jobs.tables import note, print_jobs, print_workers
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.cluster import HISTORY_WAIT_S, Answers, Survey
 from frogzmq.remote.launcher.listing import (
+    Job,
+    Sweep,
     explain_missing,
     find_job,
     list_jobs,
@@ -19,10 +24,20 @@ from frogzmq.remote.launcher.listing import (
     refusals,
 )
 from frogzmq.remote.launcher.recording import Recorder
+from frogzmq.text import printable_lines
 from frogzmq.wire.launch import WorkerStatus
 
 
-def show_jobs(runtime: Path | None, name: str = "", *, as_json: bool, everything: bool = False) -> None:
+def show_jobs(
+    runtime: Path | None,
+    name: str = "",
+    *,
+    as_json: bool,
+    everything: bool = False,
+    sort: str = "",
+    descending: bool = False,
+    csv: Path | None = None,
+) -> None:
     with open_cluster(runtime) as cluster:
         recorder = Recorder(cluster, note)
         survey = Survey(cluster, cluster.machines)
@@ -34,24 +49,37 @@ def show_jobs(runtime: Path | None, name: str = "", *, as_json: bool, everything
         named = find_job(jobs, name, cluster.calls.me.peer) if name else None
     if name and named is None:
         raise ConfigError(explain_missing(name, answers))
-    launches = [named] if named else list_launches(jobs)
+    if named:
+        jobs = jobs_of(named)
+    if isinstance(named, Sweep):
+        ranking = rank_lines(named, sort, descending=descending)
+        written = next((launch.lines for launch in recorder.history.launches(named.id)), {})
+        if csv:
+            _write_csv(csv, sweep_csv(named, ranking, written))
+        elif not as_json:
+            print_sweep(named, ranking, written)
+        elif sort:
+            jobs = [named.lines[number] for number in ranking.scores]
+    elif sort or csv:
+        raise ConfigError(
+            "--sort and --csv need the name of a sweep. To list the sweeps, run `frogzmq jobs`."
+        )
+    elif jobs and not as_json:
+        print_jobs([named] if named else list_launches(jobs), everything=everything or named is not None)
+    _report_workers(answers, jobs, as_json=as_json, is_named=named is not None)
+
+
+def _report_workers(answers: Answers, jobs: list[Job], *, as_json: bool, is_named: bool) -> None:
+    """Print what follows the table of jobs, or else the JSON of both the jobs and the workers."""
     if not _has_worker(answers) and refusals(answers):
-        if launches and not as_json:
-            print_jobs(launches, everything=everything or named is not None)
         raise ConfigError(
             f"No worker shows its jobs to this machine.{refusals(answers)}{mismatches(answers)}"
         )
     workers = [worker_row(machine, answer) for machine, answer in answers.items()]
     if as_json:
-        print(
-            json.dumps(
-                {"jobs": list(map(job_row, jobs_of(named) if named else jobs)), "workers": workers},
-                indent=2,
-            )
-        )
+        print(json.dumps({"jobs": list(map(job_row, jobs)), "workers": workers}, indent=2))
         return
-    if launches:
-        print_jobs(launches, everything=everything or named is not None)
+    if jobs:
         if not _has_worker(answers):
             note("No worker is reachable, so these are the states that this machine last saw.")
     elif _has_worker(answers):
@@ -60,8 +88,18 @@ def show_jobs(runtime: Path | None, name: str = "", *, as_json: bool, everything
         print("No worker is reachable.")
     else:
         print("No worker was found. Start one on each machine with `frogzmq worker --allow NAME`.")
-    if not named:
+    if not is_named:
         print_workers(workers, has_table=_has_worker(answers))
+
+
+def _write_csv(path: Path, text: str) -> None:
+    if path == Path("-"):
+        sys.stdout.buffer.write((printable_lines(text) if sys.stdout.isatty() else text).encode())
+        return
+    try:
+        path.write_bytes(text.encode("utf-8-sig"))  # Excel needs the byte order mark to recognize UTF-8.
+    except OSError as error:
+        raise ConfigError(f"--csv: Cannot write {path}: {error.strerror}. Choose another file.") from None
 
 
 def _has_worker(answers: Answers) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from frogzmq.cli.formatting import Row
+from frogzmq.cli.jobs.ranking import best_model, latest_metrics
 from frogzmq.remote.launcher.listing import Job, Sweep, silent_machines
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.wire.launch import JobState, WorkerStatus
@@ -17,18 +18,23 @@ def jobs_of(launch: Job | Sweep) -> list[Job]:
 
 def job_row(job: Job) -> Row:
     info, furthest, known = job.info, job.furthest, job.known
-    fields = {"state", "detail", "exit_code", "results", "other_files", "devices"}
+    fields = {"state", "detail", "exit_code", "results", "other_files", "devices", "error"}
     machines = [
         {"name": machine.name, "peer": machine.peer} | status.model_dump(include=fields)
         for machine, status in known.items()
     ]
     unknown: dict[str, Any] = {"state": "unknown", "exit_code": None, "results": "unknown", "other_files": ""}
     machines += [
-        {"name": machine.name, "peer": machine.peer, "detail": str(absence), "devices": []} | unknown
+        {"name": machine.name, "peer": machine.peer, "detail": str(absence), "devices": [], "error": ""}
+        | unknown
         for machine, absence in silent_machines(job).items()
         if machine not in known and (not info.elastic or absence.cause is Cause.REFUSED)
     ]
     may_run_elsewhere = job.state is JobState.PAUSED and info.elastic and len(machines) > len(known)
+    metrics, best = latest_metrics(job), best_model(job)
+    # The machine that failed first has the cause. The others may only have lost their connection to it.
+    by_end = sorted(known.values(), key=lambda status: (-(status.ended_ago_s or 0), status.duration_s or 0))
+    errors = [status.error for status in by_end if status.error]
     return {
         "name": job.full_name,
         "id": info.id,
@@ -47,8 +53,10 @@ def job_row(job: Job) -> Row:
         "line": info.sweep and info.sweep.line,
         "duration_s": furthest.duration_s,
         "step": furthest.step,
-        "loss": furthest.metrics.get(LOSS),
-        "metrics": furthest.metrics,
+        "loss": metrics.get(LOSS),
+        "metrics": metrics,
+        "best": best.model_dump() if best else None,
+        "error": errors[0] if errors and job.state is JobState.FAILED else "",
     }
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
 from frogzmq.cli.formatting import Row, format_duration
+from frogzmq.cli.jobs.ranking import Ranking, best_model, rank_lines
 from frogzmq.cli.jobs.rows import job_row, jobs_of
 from frogzmq.platform.processes import shell_command
 from frogzmq.remote.launcher.listing import Job, Sweep
@@ -51,16 +52,22 @@ def print_jobs(launches: list[Job | Sweep], *, everything: bool) -> None:
         if isinstance(launch, Sweep):
             jobs = jobs if everything else _most_relevant(jobs, remaining_lines)
             remaining_lines -= len(jobs)
-            more = f" To list all its lines, run `frogzmq jobs {quote_job(launch.full_name)}`."
-            summaries.append(f"{launch}{_best_line(launch)}{more * (len(jobs) < len(launch.lines))}")
+            summary = f"{launch}{best_line(launch, rank_lines(launch))}"
+            if len(jobs) < len(launch.lines):
+                summary += f" To list all its lines, run `frogzmq jobs {quote_job(launch.full_name)}`."
+            summaries.append(summary)
         rows += map(job_row, jobs)
-    notes = list(dict.fromkeys(filter(None, map(_note_for, rows))))
-    _print_table(_job_columns(notes), rows, overflowing="arguments")
+    notes = list(dict.fromkeys(filter(None, map(note_for, rows))))
+    _print_table(job_columns(notes), rows, overflowing="arguments")
     lines = [*(f"Note {number}: {text}" for number, text in enumerate(notes, 1)), *summaries]
     if older := len(launches) - len(shown):
         lines.append(f"To list {older:,} older launch{'es' * (older > 1)} too, run `frogzmq jobs --all`.")
     if lines:
         print("", *map(printable, lines), sep="\n", flush=True)
+    note_unfetched(launches)
+
+
+def note_unfetched(launches: list[Job | Sweep]) -> None:
     if unfetched := next(filter(_has_unfetched, launches), None):
         command = f"frogzmq logs -f {quote_job(unfetched.full_name)}"
         note(f"The workers keep unfetched results. To fetch the newest, run `{command}`.")
@@ -78,18 +85,27 @@ def _most_relevant(jobs: list[Job], count: int) -> list[Job]:
     return [job for job in jobs if job.id in chosen or (job.statuses and job.is_active)]
 
 
-def _best_line(sweep: Sweep) -> str:
-    """Name the finished line with the lowest evaluation loss, or else the lowest loss in its last step."""
-    finished = {n: job.furthest.metrics for n, job in sweep.lines.items() if job.label == JobState.FINISHED}
-    for name in (*EVALUATION_LOSSES, LOSS):
-        values = [(float(metrics[name]), number) for number, metrics in finished.items() if name in metrics]
-        if finite := [pair for pair in values if math.isfinite(pair[0])]:
-            value, number = min(finite)
-            what = "last loss" if name == LOSS else "eval loss"
-            return f" Of the finished lines, line {number} has the lowest {what}: {_number(value)}." * (
-                len(values) > 1
-            )
-    return ""
+def best_line(sweep: Sweep, ranking: Ranking) -> str:
+    """Return a sentence that names the best finished line, after a space, if there are several to compare."""
+    metric = ranking.metric
+    finished = [
+        (number, float(score[metric]))
+        for number, score in ranking.scores.items()
+        if metric in score and sweep.lines[number].label == JobState.FINISHED
+    ]
+    if len(finished) < 2 or not math.isfinite(finished[0][1]):
+        return ""
+    number, value = finished[0]
+    extreme = "highest" if ranking.descending else "lowest"
+    labels = {LOSS: "last loss"} | dict.fromkeys(EVALUATION_LOSSES, "eval loss")
+    text = f"line {number} has the {extreme} {labels.get(metric, metric)}: {format_metric(value)}"
+    if (best := best_model(sweep.lines[number])) and metric in best.metrics:
+        text += f", with the model saved at step {best.step}"
+    return f" Of the finished lines, {text}."
+
+
+def width_limit() -> float:
+    return shutil.get_terminal_size().columns if sys.stdout.isatty() else math.inf
 
 
 def _print_table(columns: Columns, rows: list[Row], overflowing: str = "") -> None:
@@ -97,7 +113,7 @@ def _print_table(columns: Columns, rows: list[Row], overflowing: str = "") -> No
     cells = {title: [title, *(printable(cell(row)) for row in rows)] for title, cell in columns.items()}
     cells = {title: column for title, column in cells.items() if set(column[1:]) - {EMPTY}}
     widths = {title: max(map(len, column)) for title, column in cells.items()}
-    limit = shutil.get_terminal_size().columns if sys.stdout.isatty() else math.inf
+    limit = width_limit()
     below = [EMPTY] * (len(rows) + 1)
     for title in (overflowing, *OPTIONAL_COLUMNS):
         if title in cells and sum(widths[each] + len(GAP) for each in cells) - len(GAP) > limit:
@@ -110,25 +126,37 @@ def _print_table(columns: Columns, rows: list[Row], overflowing: str = "") -> No
     sys.stdout.flush()
 
 
-def _note_for(row: Row) -> str:
-    """Return a long reason, or why a job has failed if that was not the script's decision."""
-    failed = [each for each in row["machines"] if each["state"] == JobState.FAILED == row["state"]]
-    details = [each["detail"] for each in failed if each["detail"] != exit_text(each["exit_code"])]
-    text = row["reason"] * (len(row["reason"]) > REASON_CHARS) or next(iter(details), "")
-    return limits.clip(text, NOTE_CHARS)
+def note_for(row: Row) -> str:
+    """Return a long reason, or why a job has failed or was stopped."""
+    if len(row["reason"]) > REASON_CHARS:
+        return limits.clip(row["reason"], NOTE_CHARS)
+    parts = dict.fromkeys(filter(None, [end_detail(row), row["error"]]))
+    return " ".join(limits.clip(part, NOTE_CHARS) for part in parts)
 
 
-def _job_columns(notes: list[str]) -> Columns:
+def end_detail(row: Row) -> str:
+    """Return why a worker has failed or stopped a job, unless that only repeats the exit code."""
+    if row["state"] not in (JobState.FAILED, JobState.STOPPED):
+        return ""
+    ended = [machine for machine in row["machines"] if machine["state"] == row["state"]]
+    details = [machine["detail"] for machine in ended if machine["detail"] != exit_text(machine["exit_code"])]
+    return next(filter(None, details), "")
+
+
+def job_columns(notes: list[str]) -> Columns:
     def machines(row: Row) -> str:
         implied = row["state"] if len(row["machines"]) == 1 else ""
         cells = [_machine_cell(each, implied) for each in row["machines"]]
-        if text := _note_for(row):
-            return ", ".join([*cells, f"see note {notes.index(text) + 1}"])
-        return row["reason"] or ", ".join(cells) or EMPTY
+        text = note_for(row)
+        if text in notes:
+            cells.append(f"see note {notes.index(text) + 1}")
+        elif row["reason"] and not text:
+            return str(row["reason"])
+        return ", ".join(cells) or EMPTY
 
     def evaluation_loss(row: Row) -> str:
-        metrics = row["metrics"]
-        return _number(next((metrics[name] for name in EVALUATION_LOSSES if name in metrics), None))
+        metrics = row["metrics"] | (row["best"]["metrics"] if row["best"] else {})
+        return format_metric(next((metrics[name] for name in EVALUATION_LOSSES if name in metrics), None))
 
     return {
         "job": lambda row: row["name"],
@@ -138,14 +166,14 @@ def _job_columns(notes: list[str]) -> Columns:
         "owner": lambda row: row["launcher"],
         "duration": lambda row: format_duration(row["duration_s"]),
         "step": lambda row: EMPTY if row["step"] is None else str(row["step"]),
-        "loss": lambda row: _number(row["loss"]),
+        "loss": lambda row: format_metric(row["loss"]),
         "eval loss": evaluation_loss,
         "machines": machines,
         "arguments": lambda row: shell_command(row["arguments"]) if row["arguments"] else EMPTY,
     }
 
 
-def _number(value: float | str | None) -> str:
+def format_metric(value: float | str | None) -> str:
     return EMPTY if value is None else f"{float(value):#.4g}".rstrip(".")
 
 

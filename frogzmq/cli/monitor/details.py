@@ -115,7 +115,7 @@ def _idle_notice(snapshot: Row) -> Iterator[Text]:
         yield Text(
             "The local ranks have not formed a process group yet."
             if snapshot["jobs"]
-            else "No job is running on this machine.",
+            else "No process group is open on this machine.",
             "dim",
         )
 

@@ -152,6 +152,7 @@ def peek(directory: Path, *, once: bool, as_json: bool, interval_s: float) -> No
     The state is printed only once if ``once`` is set, or if text is requested and there is no terminal.
     """
     from frogzmq.cli.monitor.feed import FabricFeed
+    from frogzmq.cli.monitor.worker_jobs import WorkerJobs
 
     with PeerQuery(directory) as peer, closing(FabricFeed(directory)) as feed:
         if not (once or as_json) and _is_terminal():
@@ -164,6 +165,9 @@ def peek(directory: Path, *, once: bool, as_json: bool, interval_s: float) -> No
         # Take the snapshot first, because a short job may end during the wait for other machines' reports.
         snapshot = peer.snapshot()
         overview = feed.read_until_complete().overview()
+        worker_jobs = WorkerJobs(directory)
+        worker_jobs.refresh()
+        overview = worker_jobs.add_to(overview)
         if not as_json:
             out = console()
             choice = ViewChoice()
@@ -173,7 +177,8 @@ def peek(directory: Path, *, once: bool, as_json: bool, interval_s: float) -> No
         else:
             with closing(LiveSnapshot(peer)) as live:
                 while True:
-                    print(json.dumps(live.state | {"overview": feed.read().overview()}), flush=True)
+                    overview = worker_jobs.add_to(feed.read().overview())
+                    print(json.dumps(live.state | {"overview": overview}), flush=True)
                     # Read the feed at least once a second, because a report is timestamped when it is read.
                     for _ in range(slices := math.ceil(interval_s)):
                         live.pause(interval_s / slices)

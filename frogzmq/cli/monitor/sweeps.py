@@ -1,6 +1,6 @@
 """This machine's sweeps for the web page, which reads them from the history of jobs.
 
-The page has no password. It gets a sweep's name, and only numbers and states for its lines.
+The page has no password. It gets a sweep's name, and only metrics and states for its lines.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.cli.jobs.connect import open_cluster
+from frogzmq.cli.jobs.ranking import Metrics, best_model, rank_lines
 from frogzmq.cli.monitor.fabric import Row
 from frogzmq.cli.query import PeerQuery
 from frogzmq.config import state_dir
@@ -24,11 +25,12 @@ from frogzmq.remote.launcher.listing import Job, Sweep, list_jobs, list_sweeps
 from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.wire.launch import JobState
 from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.metrics import EVALUATION_LOSSES, LOSS
+from frogzmq.wire.metrics import LOSS, CurvePoint
 
 MAX_SWEEPS = 20  # that the page offers
 MAX_LINES = 40  # of one sweep
 BEST_LINES = 30  # The other places go to running lines first.
+MAX_CHARTS = 4
 READ_INTERVAL_S = 1.0
 SURVEY_INTERVAL_S = 3.0
 IDLE_FACTOR = 20  # A pause is this many times as long as the work before it, which a long sweep makes slow.
@@ -53,7 +55,7 @@ class SweepFeed:
         with self._lock:
             if (started_at := time.monotonic()) >= self._next_read_at:
                 self._sweeps = list_sweeps(list_jobs({}, self._history.runs()))[:MAX_SWEEPS]
-                self._next_read_at = time.monotonic() + _pause_after(started_at, READ_INTERVAL_S)
+                self._next_read_at = time.monotonic() + pause_after(started_at, READ_INTERVAL_S)
             sweeps = self._sweeps
         if any(map(_may_change, sweeps)):
             self._is_wanted.set()
@@ -62,39 +64,47 @@ class SweepFeed:
 
     def _sweep_row(self, sweep: Sweep) -> Row:
         lines = sweep.lines
-        ranked = sorted(lines, key=lambda number: _rank(lines[number]))
+        ranking = rank_lines(sweep)
+        ranked = list(ranking.scores)
+        names = ranking.names[:MAX_CHARTS]
         others = sorted(ranked[BEST_LINES:], key=lambda number: lines[number].state is not JobState.RUNNING)
         chosen = {*ranked[:BEST_LINES], *others[: MAX_LINES - BEST_LINES]}
         return {
             "name": sweep.full_name,
             "is_stale": not self._is_live and _may_change(sweep),
             "states": Counter(map(self._state, lines.values())),
-            "diverged": sum(isinstance(job.furthest.metrics.get(LOSS), str) for job in lines.values()),
-            "lines": [self._line_row(number, lines[number]) for number in ranked if number in chosen],
+            "diverged": sum(isinstance(score.get(LOSS), str) for score in ranking.scores.values()),
+            "metrics": names,
+            "sorted_by": ranking.metric,
+            "descending": ranking.descending,
+            "lines": [
+                self._line_row(number, lines[number], score, names)
+                for number, score in ranking.scores.items()
+                if number in chosen
+            ],
         }
 
     def _state(self, job: Job) -> str:
         return job.label if job.id in self._unknown else job.state.value
 
-    def _line_row(self, number: int, job: Job) -> Row:
-        status = job.furthest
-        curves = (self._history.metrics(status, machine).curves.get(LOSS, []) for machine in job.remembered)
-        points = max(curves, key=lambda points: (points[-1][0], len(points)) if points else (), default=[])
-        metrics = status.metrics
+    def _line_row(self, number: int, job: Job, score: Metrics, names: list[str]) -> Row:
+        """Describe a line. ``values`` and ``curves`` have an entry for each of the ``names``."""
+        status, best = job.furthest, best_model(job)
+        stored = [self._history.metrics(status, machine).curves for machine in job.remembered]
         return {
             "line": number,
             "state": self._state(job),
             "step": status.step,
-            "loss": metrics.get(LOSS),
-            "eval_loss": next((metrics[name] for name in EVALUATION_LOSSES if name in metrics), None),
-            "points": [(step, mean if count else None) for step, mean, count in points],
+            "best_step": best.step if best else None,
+            "values": [score.get(name) for name in names],
+            "curves": [_longest([curves.get(name, []) for curves in stored]) for name in names],
         }
 
     def follow(self) -> None:
         """Update the history forever, but only while a page asks and some sweep has not ended."""
         while self._is_wanted.wait():
             with suppress(FrogError, OSError):
-                if _has_permanent_peer(self._directory):
+                if has_permanent_peer(self._directory):
                     with open_cluster(self._directory) as cluster:
                         self._record_while_wanted(cluster)
                     continue
@@ -114,16 +124,16 @@ class SweepFeed:
             # A queued job stays queued while its keeper is off.
             unknown = {job.id for job in jobs if job.is_unknown and job.state is not JobState.QUEUED}
             self._is_live, self._unknown = True, unknown
-            time.sleep(_pause_after(started_at, SURVEY_INTERVAL_S))
+            time.sleep(pause_after(started_at, SURVEY_INTERVAL_S))
 
 
-def _has_permanent_peer(directory: Path) -> bool:
+def has_permanent_peer(directory: Path) -> bool:
     """``open_cluster`` would start a missing peer, keep a temporary one running, or replace an older one."""
     with PeerQuery(directory) as peer:
         return peer.protocol == PROTOCOL and not peer.welcome.ephemeral
 
 
-def _pause_after(started_at: float, shortest_s: float) -> float:
+def pause_after(started_at: float, shortest_s: float) -> float:
     return min(max(IDLE_FACTOR * (time.monotonic() - started_at), shortest_s), MAX_PAUSE_S)
 
 
@@ -134,7 +144,6 @@ def _may_change(sweep: Sweep) -> bool:
     )
 
 
-def _rank(job: Job) -> tuple[int, float]:
-    """The lowest loss comes first. The lines that have diverged follow, and then those without a loss."""
-    loss = job.furthest.metrics.get(LOSS)
-    return (2, 0.0) if loss is None else (1, 0.0) if isinstance(loss, str) else (0, loss)
+def _longest(curves: list[list[CurvePoint]]) -> list[tuple[int, float | None]]:
+    points = max(filter(None, curves), key=lambda points: (points[-1][0], len(points)), default=[])
+    return [(step, mean if count else None) for step, mean, count in points]

@@ -14,6 +14,7 @@ from textual.widgets import Footer, Static
 from frogzmq.cli.monitor.details import render
 from frogzmq.cli.monitor.feed import FabricFeed
 from frogzmq.cli.monitor.text import SORT_KEYS, ViewChoice, draw, draw_details
+from frogzmq.cli.monitor.worker_jobs import WorkerJobs
 from frogzmq.cli.query import PeerQuery
 from frogzmq.errors import FrogError
 
@@ -66,6 +67,7 @@ class PeekApp(App[FrogError]):
         super().__init__()
         self._peer = peer
         self._feed = feed
+        self._worker_jobs = WorkerJobs(peer.directory)
         self._interval_s = interval_s
         self._choice = ViewChoice()
         self._page = ""  # "details", "help", or empty for the overview
@@ -94,7 +96,8 @@ class PeekApp(App[FrogError]):
             return Group(draw_details(self._feed.read().overview(), self._choice), "", local_peer)
         if self._page == "help":
             return Text(HELP)
-        return draw(self._feed.read().overview(), self._choice, self.size.width - 1)
+        overview = self._worker_jobs.add_to(self._feed.read().overview())
+        return draw(overview, self._choice, self.size.width - 1)
 
     def action_page(self, page: str = "") -> None:
         self._page = "" if page == self._page else page

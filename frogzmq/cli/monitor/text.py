@@ -61,7 +61,9 @@ def draw(overview: Row, choice: ViewChoice, width: int) -> RenderableType:
     blocks: list[RenderableType] = [
         line for job in jobs for line in _job(job, shown_waits(job, overview), width)
     ]
-    blocks = blocks or [Text("No job is running on any reachable machine.", "dim")]
+    if not (jobs and jobs[0]["name"] == choice.job):
+        blocks += [line for job in overview.get("worker_jobs", ()) for line in _worker_job(job, width)]
+    blocks = blocks or [Text("No job is reporting. To list the jobs on workers, run `frogzmq jobs`.", "dim")]
     for job in jobs:
         if job["members"] and selected is None:
             members = [row for row in job["processes"] if row["member"]]
@@ -133,6 +135,15 @@ def _training(job: Row, width: int) -> Iterator[Text]:
         yield from _wrap([Text("  ") + values[0], *values[1:]], width)
     for warning in job["warnings"]:
         yield Text(f"  {warning}", "yellow")
+
+
+def _worker_job(job: Row, width: int) -> Iterator[Text]:
+    heading = Text.assemble(
+        (f"job {job['name']}", "bold"), f": {job['state']} on {', '.join(job['machines'])}"
+    )
+    facts = [] if job["step"] is None else [f"step {job['step']}"]
+    facts += [f"{name} {_metric_text(value)}" for name, value in job["metrics"].items()]
+    return _wrap([heading, *map(Text, facts)], width)
 
 
 def _metric_text(value: float | str) -> str:

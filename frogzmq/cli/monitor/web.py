@@ -25,6 +25,7 @@ from frogzmq.cli.monitor.fabric import FabricState, Row
 from frogzmq.cli.monitor.feed import FIRST_REPORTS_TIMEOUT_S, FabricFeed
 from frogzmq.cli.monitor.relevance import for_page
 from frogzmq.cli.monitor.sweeps import SweepFeed
+from frogzmq.cli.monitor.worker_jobs import WorkerJobs
 from frogzmq.cli.query import PeerQuery
 from frogzmq.errors import ConfigError, PeerUnreachable
 from frogzmq.platform import tcp
@@ -74,6 +75,7 @@ class LatestOverview:
 
     def follow(self, directory: Path) -> None:
         """Update the overview forever. Subscribe to the local peer only while there are recent requests."""
+        worker_jobs = WorkerJobs(directory)
         while True:
             with self._changed:
                 self._overview = None
@@ -82,8 +84,11 @@ class LatestOverview:
                 feed.follow_curves(time.monotonic() < self._curves_wanted_until)
                 feed.read_until_complete()
                 while time.monotonic() < self._wanted_until:
+                    overview = feed.state.overview() | {"curves": feed.state.curves()}
+                    if time.monotonic() < self._curves_wanted_until:  # by a page, and not only by Prometheus
+                        overview = worker_jobs.add_to(overview)
                     with self._changed:
-                        self._overview = feed.state.overview() | {"curves": feed.state.curves()}
+                        self._overview = overview
                         self._changed.notify_all()
                     feed.follow_curves(time.monotonic() < self._curves_wanted_until)
                     feed.read(UPDATE_INTERVAL_S)

@@ -151,6 +151,13 @@ function jobCard(job) {
     job.members ? memberTable(job) : []);
 }
 
+// Describes a job that only its worker reports, such as a script without a team.
+function workerJobLine(job) {
+  const metrics = Object.entries(job.metrics).map(([name, value]) => ` · ${name} ${formatMetric(value)}`);
+  return h("p", {}, h("b", {}, `Job ${job.name}`), " is ", coloredLabel(job.state), ` on ${job.machines.join(", ")}`,
+    job.step === null ? "" : ` · step ${job.step}`, metrics);
+}
+
 function table(machines) {
   const order = { "aria-sort": choice.ascending ? "ascending" : "descending" };
   patch(find("#machines thead tr"), COLUMNS.map(([title], index) =>
@@ -245,7 +252,9 @@ function draw() {
   setOptions("#job", [["", "all"], ...overview.jobs.map(({ name }) => [name, name])], job?.name ?? "");
   setOptions("#observer", machines.map((machine) => [machine.peer, machine.name]), observer);
   table(machines);
-  fill("#jobs", jobs.map(jobCard), "No job is running on any reachable machine.");
+  const workerJobs = job ? [] : overview.worker_jobs ?? [];
+  fill("#jobs", [...jobs.map(jobCard), ...workerJobs.map(workerJobLine)],
+    "No job is reporting. To list the jobs on workers, run: frogzmq jobs");
   fill("#reasons", machines.filter((m) => m.reason).map((m) => h("p", {}, `${m.name} is `, coloredLabel(m.state), `: ${m.reason}`)));
   fill("#map", networkMap(machines, observer));
   fill("#timeline", timeline(ops.filter((op) => op.seen_by === observer)), "No operation has gone through this machine's peer.");
@@ -268,24 +277,26 @@ function lossAxis(lines) {
   return { ceiling, isCut: ceiling < high, logarithmic: low > 0 && ceiling > 10 * low };
 }
 
-function sweepChart(lines, marks) {
-  const axis = lossAxis(lines);
+function sweepChart(name, lines, marks) {
+  if (!lines.some(({ points }) => points.length)) return [];
+  const axis = name.endsWith("loss") ? lossAxis(lines) : {};
   const { viewBox, axes, path, curve } = plot(lines.flatMap(({ points }) => points), { width: 480, height: 300, ...axis });
   const chosen = lines.find(({ line }) => line === choice.line);
   return h("figure", {},
-    h("figcaption", {}, h("span", {}, `loss${axis.logarithmic ? " (log scale)" : ""}`), h("span", {}, chosen ? `line ${chosen.line}` : "")),
-    h("svg", { viewBox, role: "img", "aria-label": "Loss of each line over the steps" }, axes,
+    h("figcaption", {}, h("span", {}, `${name}${axis.logarithmic ? " (log scale)" : ""}`), h("span", {}, chosen ? `line ${chosen.line}` : "")),
+    h("svg", { viewBox, role: "img", "aria-label": `${name} of each line over the steps` }, axes,
       lines.toReversed().map((row) => h("g", marks(row), curve(row.points), h("path", { class: "target", d: path(row.points) })))),
     axis.isCut ? note(`Losses above ${formatMetric(axis.ceiling, 3)} are drawn at the top edge.`) : []);
 }
 
-function sweepLegend(lines, marks, style) {
+function sweepLegend({ lines, metrics }, marks, style) {
   const metric = (value) => (value === null ? "–" : h("span", { class: typeof value === "string" ? "bad" : "" }, formatMetric(value)));
   const swatch = (row) => h("svg", { class: style(row), "aria-hidden": true }, h("path", { class: "curve", d: "M1,5h24" }));
   const columns = [["Line", (row) => [swatch(row), row.line]], ["State", (row) => coloredLabel(row.state)],
-    ["Step", (row) => row.step ?? "–"], ["Last loss", (row) => metric(row.loss)],
-    ...(lines.some((row) => row.eval_loss !== null) ? [["Eval loss", (row) => metric(row.eval_loss)]] : [])];
-  return h("div", { class: "legend scrolls" }, h("table", { "aria-label": "Lines, lowest loss first" },
+    ...metrics.map((name, index) => [name, (row) => metric(row.values[index])]),
+    ...(lines.some((row) => row.best_step !== null) ? [["Best step", (row) => row.best_step ?? "–"]] : []),
+    ["Step", (row) => row.step ?? "–"]];
+  return h("div", { class: "legend scrolls" }, h("table", { "aria-label": "Lines, best first" },
     h("thead", {}, h("tr", {}, columns.map(([title]) => h("th", {}, title)))),
     h("tbody", {}, lines.map((row) => h("tr", { ...marks(row, ""), tabindex: 0 }, columns.map(([, cell]) => h("td", {}, cell(row))))))));
 }
@@ -297,19 +308,23 @@ function drawSweep() {
   const { lines } = sweep;
   // Colors follow the line numbers, so they stay when two lines change places.
   const colored = lines.slice(0, COLORED_LINES).toSorted((a, b) => a.line - b.line);
-  const style = (row, index = colored.indexOf(row)) => (index < 0 ? "other" : `c${index % 6}${index < 6 ? "" : " dashed"}`);
+  const style = (row, index = colored.findIndex(({ line }) => line === row.line)) => (index < 0 ? "other" : `c${index % 6}${index < 6 ? "" : " dashed"}`);
   const marks = (row, base = style(row)) => ({ class: `${base}${row.line === choice.line ? " chosen" : ""}`, "data-line": row.line });
   const states = Object.entries(sweep.states).sort();
   const total = states.reduce((sum, [, count]) => sum + count, 0);
+  const charts = sweep.metrics.flatMap((name, index) =>
+    sweepChart(name, lines.map(({ line, curves }) => ({ line, points: curves[index] })), marks));
   setOptions("#sweep", names.map((name) => [name, name]), sweep.name);
   patch(find("#sweep-lines"), [
     h("p", {}, `${states.map(([state, count]) => `${count} ${state}`).join(", ")}.`,
+      sweep.sorted_by ? ` Sorted by ${sweep.sorted_by}, ${sweep.descending ? "highest" : "lowest"} first.` : "",
+      lines.some((row) => row.best_step !== null) ? " Lines with a best step show the evaluation of the model saved at that step." : "",
       sweep.diverged ? ` Lines whose loss is not finite: ${sweep.diverged} of ${total}.` : "",
-      total > lines.length ? ` Showing ${lines.length} of ${total} lines: those with the lowest loss, and running ones.` : "",
-      lines.length > COLORED_LINES ? ` The best ${COLORED_LINES} are in color.` : ""),
+      total > lines.length ? ` Showing ${lines.length} of ${total} lines: the first in this order, and running ones.` : "",
+      lines.length > COLORED_LINES ? ` The first ${COLORED_LINES} are in color.` : ""),
     h("div", { class: "overlay" },
-      lines.some(({ points }) => points.length) ? sweepChart(lines, marks) : note("No line has reported a loss. Only a Team reports one."),
-      sweepLegend(lines, marks, style)),
+      charts[0] ?? note("No line has reported a metric. To report one, call frogzmq.log(loss=value)."),
+      sweepLegend(sweep, marks, style), charts.slice(1)),
     note(`To see each line's arguments, run: frogzmq jobs ${sweep.name}`),
     ...(sweep.is_stale ? [h("p", { class: "warn" }, "This is the last recorded state. To keep it current, run: frogzmq peer")] : [])]);
 }

@@ -1,0 +1,96 @@
+"""``frogzmq jobs SWEEP``: the settings, metrics and failures of a sweep's lines, as a table or as CSV."""
+
+from __future__ import annotations
+
+import csv
+import io
+from collections import defaultdict
+
+from rich.cells import cell_len, set_cell_size
+
+from frogzmq.cli.formatting import ranks_text
+from frogzmq.cli.jobs import tables
+from frogzmq.cli.jobs.ranking import Ranking
+from frogzmq.cli.jobs.rows import job_row
+from frogzmq.cli.jobs.tables import EMPTY, GAP
+from frogzmq.cli.jobs.varied_arguments import NUMERIC, varied_arguments
+from frogzmq.remote.launcher.listing import Sweep
+from frogzmq.remote.launcher.sweeps import Lines
+from frogzmq.wire.reports import printable
+
+FORMULA_STARTS = ("=", "+", "-", "@")
+
+
+def print_sweep(sweep: Sweep, ranking: Ranking, written: Lines) -> None:
+    rows = [job_row(sweep.lines[number]) for number in ranking.scores]
+    cells = tables.job_columns(notes=[])
+    columns = [["line", *map(str, ranking.scores)], ["state", *map(cells["state"], rows)]]
+    for name, values in varied_arguments(sweep, written).items():
+        columns.append([name, *(values.get(number, EMPTY) for number in ranking.scores)])
+    for name in ranking.names:
+        scores = [score.get(name) for score in ranking.scores.values()]
+        columns.append([name, *map(tables.format_metric, scores)])
+    columns.append(["best step", *(str(row["best"]["step"]) if row["best"] else EMPTY for row in rows)])
+    columns += [[title, *map(cells[title], rows)] for title in ("step", "duration", "results", "machines")]
+    _print_in_blocks([column for column in columns if set(column[1:]) != {EMPTY}])
+
+    explained = defaultdict[tuple[str, str], list[int]](list)
+    for row in sorted(rows, key=lambda row: row["line"]):
+        if text := tables.note_for(row):
+            explained[row["state"], text].append(row["line"])
+    for (state, text), numbers in explained.items():
+        noun = "Line" if len(numbers) == 1 else "Lines"
+        print(printable(f"{noun} {ranks_text(numbers)} ({state}): {text}"))
+    if any(row["best"] for row in rows):
+        print("Lines with a best step show the evaluation of the model saved at that step.")
+    print(printable(f"{sweep}{tables.best_line(sweep, ranking)}"), flush=True)
+    if ranking.names and not ranking.metric:
+        tables.note("To rank the lines, add `--sort METRIC`, and `--descending` if higher is better.")
+    tables.note_unfetched([sweep])
+
+
+def _print_in_blocks(columns: list[list[str]]) -> None:
+    """Continue below with the columns that do not fit into the terminal, and repeat the first one there."""
+    first, *others = map(_padded, columns)
+    blocks = [first]
+    for column in others:
+        if cell_len(blocks[-1][0] + GAP + column[0]) > tables.width_limit():
+            blocks.append(first)
+        blocks[-1] = [line + GAP + cell for line, cell in zip(blocks[-1], column, strict=True)]
+    for block in blocks:
+        print(*(line.rstrip() for line in block), "", sep="\n")
+
+
+def _padded(column: list[str]) -> list[str]:
+    cells = list(map(printable, column))
+    width = max(map(cell_len, cells))
+    return [set_cell_size(cell, width) for cell in cells]
+
+
+def sweep_csv(sweep: Sweep, ranking: Ranking, written: Lines) -> str:
+    """The prefixes keep the user's names apart from the fixed headers, and from being read as formulas."""
+    arguments = varied_arguments(sweep, written)
+    text = io.StringIO()
+    writer = csv.writer(text, quoting=csv.QUOTE_NONNUMERIC)
+    for position, (number, score) in enumerate(ranking.scores.items()):
+        row = job_row(sweep.lines[number])
+        record = {
+            **{key: row[key] for key in ("line", "name", "state")},
+            **{f"arg:{name}": values.get(number) for name, values in arguments.items()},
+            **{f"metric:{name}": float(score[name]) if name in score else None for name in ranking.names},
+            "best_step": row["best"]["step"] if row["best"] else None,
+            **{key: row[key] for key in ("step", "duration_s", "output", "error")},
+            "detail": row["reason"] or tables.end_detail(row),
+            "machines": " ".join(machine["name"] for machine in row["machines"]),
+        }
+        if position == 0:
+            writer.writerow(record.keys())
+        writer.writerow(map(_escape_formula, record.values()))
+    return text.getvalue()
+
+
+def _escape_formula(cell: object) -> object:
+    """Put an apostrophe before text that a spreadsheet would evaluate."""
+    if not isinstance(cell, str) or NUMERIC.fullmatch(cell):
+        return cell
+    return f"'{cell}" if printable(cell).lstrip().startswith(FORMULA_STARTS) else cell
