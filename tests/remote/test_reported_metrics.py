@@ -87,13 +87,17 @@ from frogzmq.integrations.transformers import prepare_trainer
 
 class Model(torch.nn.Linear):
     def forward(self, x, labels):
-        return {"loss": (super().forward(x) - labels).square().mean()}
+        return {"loss": (super().forward(x) - labels).square().mean(), "logits": x}
 
 rows = [{"x": x, "labels": y} for x, y in data]
 args = transformers.TrainingArguments(
-    "out", max_steps=4, logging_steps=1, eval_strategy="steps", eval_steps=2, report_to=[], disable_tqdm=True
+    "out", max_steps=4, logging_steps=1, eval_strategy="steps", eval_steps=2, report_to=[], disable_tqdm=True,
+    save_steps=2, load_best_model_at_end=True, metric_for_best_model="score",
 )
-trainer = prepare_trainer(transformers.Trainer(Model(3, 1), args, train_dataset=rows, eval_dataset=rows))
+score = lambda _: {"score": 1 / trainer.state.global_step}
+trainer = prepare_trainer(
+    transformers.Trainer(Model(3, 1), args, train_dataset=rows, eval_dataset=rows, compute_metrics=score)
+)
 trainer.train()
 last = {name: value for entry in trainer.state.log_history for name, value in entry.items()}
 saw(trainer.state.global_step, loss=last["loss"], evaluation=last["eval_loss"])
@@ -108,6 +112,7 @@ class Model(lightning.LightningModule):
         return self.last
 
     def validation_step(self, batch):
+        self.log("eval_score", 1 / max(self.global_step, 1))
         self.log("val_loss", (self.model(batch[0]) - batch[1]).square().mean())
 
     def configure_optimizers(self):
@@ -115,7 +120,11 @@ class Model(lightning.LightningModule):
 
 module, loader = Model(), torch.utils.data.DataLoader(data, 8)
 module.model = model
-trainer = lightning.Trainer(strategy=TeamStrategy(), max_epochs=2, logger=False, enable_progress_bar=False)
+keep = lambda name: lightning.pytorch.callbacks.ModelCheckpoint(name, monitor=name, mode="max")
+trainer = lightning.Trainer(
+    strategy=TeamStrategy(), max_epochs=2, logger=False, enable_progress_bar=False,
+    callbacks=[keep("step"), keep("eval_score"), keep("val_loss")],
+)
 trainer.fit(module, loader, loader)
 saw(trainer.global_step, loss=module.last.item(), evaluation=trainer.callback_metrics["val_loss"].item())
 """,
@@ -192,7 +201,7 @@ def test_the_curve_continues_after_a_pause_and_ends_where_the_job_was_stopped(ma
 
 @pytest.mark.ecosystem
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_frameworks_report_their_step_and_losses(machines, tmp_path, framework):
+def test_frameworks_report_their_step_losses_and_best_model(machines, tmp_path, framework):
     pytest.importorskip(framework)
     run = Run(machines[0], tmp_path, FRAMEWORKS[framework])
     row = run.wait_for("finished", "failed")
@@ -201,3 +210,8 @@ def test_frameworks_report_their_step_and_losses(machines, tmp_path, framework):
     reported = [value for name, value in row["metrics"].items() if name in EVALUATION_LOSSES]
     assert reported == [pytest.approx(metrics["evaluation"])]
     assert ("learning_rate" in row["metrics"]) == (framework == "transformers")
+    best = row["best"]
+    assert (best["metric"], best["greater_is_better"], best["step"]) == ("eval_score", True, 2)
+    assert (best["metrics"].pop("eval_score"), row["metrics"]["eval_score"]) == (0.5, 0.25)
+    [earlier_loss] = best["metrics"].values()
+    assert earlier_loss > metrics["evaluation"]

@@ -9,10 +9,17 @@ from typing import Any
 
 import torch
 
+from frogzmq.client.progress import progress as monitored
 from frogzmq.integrations.lightning.packages import lookup
 from frogzmq.integrations.lightning.progress import Progress
+from frogzmq.integrations.lightning.validation import callback_values
 from frogzmq.integrations.schedules import passed_multiple
 from frogzmq.team.schedule import name_of
+
+
+def _selects_by_quality(callback: Any) -> bool:
+    """Return whether a callback keeps the best model. One that monitors a counter keeps the latest few."""
+    return getattr(callback, "monitor", None) not in (None, "step", "global_step", "epoch")
 
 
 def _relocated(state: dict[str, Any], directory: str) -> dict[str, Any]:
@@ -40,6 +47,7 @@ class ModelFiles:
         self._has_default_directory = callback.dirpath is None
         self._index: Path | None = None
         self._indexed_step = 0
+        self._best: tuple[int, dict[str, float]] | None = None  # the step and the metrics of the best file
 
     def join(self, run_id: str) -> None:
         """Find the files that this machine has saved for the run. The loggers must have their names."""
@@ -55,6 +63,8 @@ class ModelFiles:
         if state := self._read_index():
             callback.load_state_dict(state)
             self.replace_missing()
+            self._best = state.get("best_evaluation")
+            self._report_best()
 
     def _read_index(self) -> dict[str, Any]:
         if self._index is None or not self._index.exists():
@@ -104,10 +114,23 @@ class ModelFiles:
             score = float(callback.best_model_score)
             best = progress.best_scores.get(callback.state_key, score)
             progress.best_scores[callback.state_key] = (min if callback.mode == "min" else max)(best, score)
+            is_new = self._best is None or self._best[1].get(callback.monitor) != score
+            if is_new and score == progress.best_scores[callback.state_key]:
+                validation = progress.validation if progress.validated_step == self._indexed_step else {}
+                self._best = self._indexed_step, callback_values(validation) | {callback.monitor: score}
+                self._report_best()
         if self._index is not None and self._index.parent.is_dir():
             temporary = self._index.with_suffix(f".{os.getpid()}")
-            torch.save(callback.state_dict() | {"dirpath": str(callback.dirpath)}, temporary)
+            extra = {"dirpath": str(callback.dirpath), "best_evaluation": self._best}
+            torch.save(callback.state_dict() | extra, temporary)
             temporary.replace(self._index)
+
+    def _report_best(self) -> None:
+        """Report the best file's evaluation, unless an earlier callback keeps a best model too."""
+        callback = self.callback
+        first: Any = next(filter(_selects_by_quality, self._trainer.checkpoint_callbacks), None)
+        if self._best is not None and callback is first:
+            monitored.record_best(*self._best, callback.monitor, greater_is_better=callback.mode == "max")
 
     def warn_if_best_is_elsewhere(self, progress: Progress) -> None:
         callback = self.callback

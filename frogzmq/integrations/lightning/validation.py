@@ -36,7 +36,7 @@ def validate(trainer: Any, team: Team) -> dict[str, float]:
             connector.reset_results()
             restore_metrics(trainer, result)
             connector.log_eval_end_metrics(_tensors(result, _LOGGERS))
-            record_evaluation(team.step, _values(result, _CALLBACKS))
+            record_evaluation(team.step, callback_values(result))
             loop._on_evaluation_end()
             loop._on_evaluation_model_train()
     trainer.training = True
@@ -77,6 +77,11 @@ def restore_metrics(trainer: Any, result: dict[str, float]) -> None:
     connector._callback_metrics.update(_tensors(result, _CALLBACKS))
     connector._logged_metrics.update(_tensors(result, _LOGGERS))
     connector._progress_bar_metrics.update(_values(result, _PROGRESS_BAR))
+
+
+def callback_values(result: dict[str, float]) -> dict[str, float]:
+    """Return the metrics of a validation that a callback can monitor."""
+    return _values(result, _CALLBACKS)
 
 
 def _values(result: dict[str, float], kind: str) -> dict[str, float]:

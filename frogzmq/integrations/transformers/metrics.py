@@ -8,7 +8,8 @@ from typing import Any
 
 from transformers import TrainerState
 
-from frogzmq.integrations.names import FLOS, INPUT_TOKENS, INTERNAL_METRICS, TRL_TOKENS
+from frogzmq.client.progress import progress as monitored
+from frogzmq.integrations.names import FLOS, INPUT_TOKENS, INTERNAL_METRICS, TIMING_SUFFIXES, TRL_TOKENS
 from frogzmq.integrations.transformers.checks import HAS_INITIAL_STEP
 from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.team.batches import MicroBatches
@@ -19,6 +20,29 @@ def trl_metrics(trainer: Any, mode: str) -> dict[str, list[float]] | None:
     """Return the values that a TRL trainer has collected for its next log entry, or None for another."""
     metrics = getattr(trainer, "_metrics", None)
     return metrics.get(mode) if isinstance(metrics, dict) else None
+
+
+def evaluation_scores(results: Mapping[str, Any]) -> dict[str, float]:
+    """Return an evaluation's numbers without its timings. Losses come first, in case there are too many."""
+    return {
+        name: float(results[name])
+        for name in sorted(results, key=lambda name: not name.endswith("_loss"))
+        if isinstance(results[name], int | float) and not name.endswith(TIMING_SUFFIXES)
+    }
+
+
+def report_best_model(trainer: Any) -> None:
+    """Report the evaluation of the model that ``load_best_model_at_end`` loads, if there is one."""
+    args, state = trainer.args, trainer.state
+    if not args.load_best_model_at_end or state.best_global_step is None:
+        return
+    entries = [entry for entry in state.log_history if entry.get("step") == state.best_global_step]
+    results = {name: value for entry in entries for name, value in entry.items() if name.startswith("eval_")}
+    metric = "eval_" + args.metric_for_best_model.removeprefix("eval_")
+    scores = evaluation_scores(results) | {metric: state.best_metric}
+    monitored.record_best(
+        state.best_global_step, scores, metric, greater_is_better=bool(args.greater_is_better)
+    )
 
 
 def _preference_token_counts(inputs: Any) -> dict[str, float]:

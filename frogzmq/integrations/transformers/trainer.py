@@ -23,6 +23,7 @@ from frogzmq.integrations.transformers.checks import CALLER, check_training_attr
 from frogzmq.integrations.transformers.devices import disable_data_parallel
 from frogzmq.integrations.transformers.evaluation import SharedEvaluation
 from frogzmq.integrations.transformers.loop import TrainerLoop
+from frogzmq.integrations.transformers.metrics import evaluation_scores, report_best_model
 from frogzmq.integrations.transformers.output import OutputDirectory
 from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.integrations.transformers.trackers import LeaderCallbackHandler
@@ -225,6 +226,8 @@ class TeamTrainer(Trainer):
         self._team_loop.metrics.prepare_summary()
         self._team_loop = None
         self._team_progress.restore_best_weights()
+        if self._team_progress.best_weights:  # which may be from before this member joined
+            report_best_model(self)
         with self._team_output.locked():
             return super()._finalize_training(*args, **kwargs)
 
@@ -238,14 +241,14 @@ class TeamTrainer(Trainer):
         else:
             unit = self._team_progress.counters.evaluation_unit
             output = SharedEvaluation(self, self.team, dataloader, evaluate).run(unit)
-        losses = {name: value for name, value in (output.metrics or {}).items() if name.endswith("_loss")}
-        record_evaluation(self.state.global_step, losses)
+        record_evaluation(self.state.global_step, evaluation_scores(output.metrics or {}))
         return output
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         if self._team_loop is not None:
             if self.args.load_best_model_at_end and self.state.best_global_step == self.state.global_step:
                 self._team_progress.remember_best_weights()
+                report_best_model(self)
             if isinstance(self._team_checkpoint, TrainerCheckpoint):
                 self._team_checkpoint.is_requested = True
         with self._team_output.locked():
