@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -11,7 +12,13 @@ from pathlib import Path
 
 from filelock import FileLock, Timeout
 
-from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE, environment, path_for_user
+from frogzmq.config import (
+    RESTARTED_VARIABLE,
+    TRAINER_MARKER_PREFIX,
+    WORKER_JOB_VARIABLE,
+    environment,
+    path_for_user,
+)
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.files import write_atomic
 from frogzmq.platform.files import remove, remove_tree
@@ -95,10 +102,9 @@ class RunDirectory:
 
     def was_paused(self) -> bool:
         """Whether a worker has restarted this job, and the checkpoint here is not one that was shipped."""
-        marker = self._worker_marker()
-        if marker is None or environment().get(RESTARTED_VARIABLE) != "1":
+        if environment().get(RESTARTED_VARIABLE) != "1":
             return False
-        return marker.exists() and self._checkpoint_path.is_dir()
+        return any(marker.exists() for marker in self._worker_markers()) and self._checkpoint_path.is_dir()
 
     @property
     def is_shared_by_slurm_array(self) -> bool:
@@ -140,10 +146,16 @@ class RunDirectory:
         self._checkpoint_path.mkdir(exist_ok=True)
         write_atomic(self._checkpoint_path / _COMMAND_FILE, text, "the state of the run")
 
-    def _worker_marker(self) -> Path | None:
-        """Under a worker, return the file that shows that this job has opened the checkpoint before."""
+    def _worker_markers(self) -> list[Path]:
+        """Under a worker, return the files that show that this job has opened the checkpoint before.
+
+        One is named after the relative path, because the next attempt of a job has another directory.
+        """
         directory = environment().get(WORKER_JOB_VARIABLE)
-        return Path(directory, f"trainer-{name_of(str(self._root))[:16]}") if directory else None
+        if not directory:
+            return []
+        paths = {str(self._root), str(self._root).removeprefix(os.path.realpath(directory))}
+        return [Path(directory, TRAINER_MARKER_PREFIX + name_of(path)[:16]) for path in paths]
 
     def open_checkpoint(self, resume: bool) -> TrainerCheckpoint:
         """Return the team's checkpoint. Unless ``resume`` is set, that of an earlier run is moved aside."""
@@ -159,7 +171,7 @@ class RunDirectory:
                 logger.warning(
                     "There is no checkpoint in %s. Using another member's state, if any.", path_for_user(path)
                 )
-            if marker := self._worker_marker():
+            for marker in self._worker_markers():
                 marker.touch()
             if self._program_run is not None:
                 self._record_command(self._program_run.command)

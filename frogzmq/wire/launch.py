@@ -3,13 +3,15 @@
 A *worker* runs jobs for the machines that its owner has allowed. A *launcher* is the command that starts,
 follows or stops such a job. An *order* is an instruction that a launcher encrypts for all workers of a job,
 so that they can pass it on to each other but cannot forge it. A queued job's *keeper* is the worker that
-stores its order and its files until other workers have *claimed* it.
+stores its order and its files until other workers have *claimed* it. A job with retries also has a *backup*
+keeper, and each of its *attempts* is a job with its own id on the workers.
 """
 
 from __future__ import annotations
 
 from typing import Annotated, Any, Literal, TypeAlias
 
+from blake3 import blake3
 from pydantic import Field
 
 from frogzmq.compat import StrEnum
@@ -26,6 +28,7 @@ RelativePath = Annotated[str, Field(max_length=limits.PATH_CHARS)]
 UnixTime = Annotated[float, Field(ge=0, le=1e11)]
 ProcessCount = Annotated[int, Field(ge=0, le=4096)]
 DeviceCount = Annotated[int, Field(ge=0, le=limits.DEVICES)]
+RetryCount = Annotated[int, Field(ge=0, le=limits.RETRIES)]
 JobIds = Annotated[list[JobId], Field(max_length=limits.LISTED_JOBS)]
 LatestMetrics = Annotated[dict[MetricName, MetricValue], Field(max_length=MAX_METRICS)]
 
@@ -70,6 +73,21 @@ class SweepLine(WireModel):
         return f"{self.name}-{self.id[:6]}"
 
 
+class Attempt(WireModel):
+    """One run of a queued job that has retries."""
+
+    job: JobId
+    number: Annotated[int, Field(ge=1, le=limits.RETRIES + 1)]
+    keeper: HexId  #: The one that assigned it. During a partition, both keepers can use the same number.
+    follows_failure: bool = False  #: Whether an earlier attempt has failed.
+    resumes: JobId | None = None  #: An interrupted attempt on the same workers, whose output it starts with.
+
+    @property
+    def id(self) -> str:
+        """Its own id, which starts with the digits that users see, so all attempts have the job's name."""
+        return self.job[:6] + blake3(f"{self.job} {self.number} {self.keeper}".encode()).hexdigest(13)
+
+
 class JobSpec(WireModel):
     """An order to run a job."""
 
@@ -97,15 +115,34 @@ class JobSpec(WireModel):
     """Those of them that had no worker or would not take the job at its launch. It does not wait for them."""
     max_restarts: ProcessCount = 0  #: For each process of an elastic job.
     gpus: DeviceCount = 0  #: The accelerators that it gets on each worker. With 0, it gets the whole machine.
-    keeper: HexId | None = None  #: Set if the job is queued. Only this worker may assign it.
+    keeper: HexId | None = None  #: Set if the job is queued. Only this worker and the backup may assign it.
     sweep: SweepLine | None = None
     keeps_log: bool = False  #: Whether its log stays until a ``RecordedRequest``, like a queued job's.
     hooks: Text = ""  #: For ``--team`` and ``--as-backend``, the mode and its flags as JSON. Otherwise empty.
+    retries: RetryCount = 0
+    backup: HexId | None = None  #: With retries, the worker that takes over while the keeper is silent.
+    attempt: Attempt | None = None  #: Set by a worker, which also replaces ``id`` with that of the attempt.
+    time_limit_s: Annotated[float, Field(gt=0)] | None = None
+    gpu_memory_bytes: U63 | None = None  #: The free memory that each of its accelerators needs.
 
     @property
     def full_name(self) -> str:
-        """The name under which the job's processes rendezvous. It is unique to this launch."""
+        """The name that users see. It is unique to this launch."""
         return f"{self.name}-{self.id[:6]}"
+
+    @property
+    def rendezvous_name(self) -> str:
+        """The name under which the processes find each other, and not those of another attempt."""
+        return f"{self.name}-{self.id[:10]}" if self.attempt else self.full_name
+
+    @property
+    def job_id(self) -> str:
+        """The id that the launcher has chosen, which is the same in all attempts."""
+        return self.attempt.job if self.attempt else self.id
+
+    @property
+    def keepers(self) -> list[PeerId]:
+        return [peer for peer in (self.keeper, self.backup) if peer]
 
     @property
     def digests(self) -> list[str]:
@@ -126,6 +163,9 @@ class JobSpec(WireModel):
             "sweep",
             "gpus",
             "script",
+            "retries",
+            "backup",
+            "attempt",
         )
         fields = {name: getattr(self, name) for name in same} | fields
         return JobStatus(launcher=launcher, launcher_name=launcher_name, state=state, **fields)
@@ -147,6 +187,10 @@ class SealedOrder(WireModel):
     ciphertext: Annotated[bytes, Field(max_length=limits.ORDER_BYTES)]
     grants: Annotated[dict[HexId, bytes], Field(max_length=limits.JOB_WORKERS + 1)]
     """For each recipient, the ciphertext's key and digest, encrypted from the sender to that recipient."""
+
+    def emptied(self) -> SealedOrder:
+        """Return a copy that names the sender and the recipients, but has no content."""
+        return SealedOrder(sender=self.sender, ciphertext=b"", grants=dict.fromkeys(self.grants, b""))
 
 
 class JobState(StrEnum):
@@ -226,6 +270,20 @@ class JobStatus(WireModel):
     awaits_record: bool = False  #: Whether the worker keeps it until a ``RecordedRequest`` arrives.
     best: BestModel | None = None  #: As in the ``JobMetrics``.
     error: Text = ""  #: The exception or signal that made the script fail, if its log shows one.
+    retries: RetryCount = 0
+    backup: HexId | None = None
+    attempt: Attempt | None = None  #: From a keeper, the attempt that decides the job's state.
+    is_superseded: bool = False  #: Whether the launcher has the results of another attempt.
+    advice: Text = ""  #: Why free workers cannot take a waiting job, and how to change that.
+
+    @property
+    def job_id(self) -> str:
+        """The id that is the same in all attempts."""
+        return self.attempt.job if self.attempt else self.id
+
+    @property
+    def keepers(self) -> list[PeerId]:
+        return [peer for peer in (self.keeper, self.backup) if peer]
 
     @property
     def full_name(self) -> str:
@@ -259,6 +317,7 @@ class ReserveRequest(WireModel):
     id: JobId
     cancel: bool = False
     gpus: DeviceCount = 0  #: As in the ``JobSpec``.
+    gpu_memory_bytes: U63 | None = None
 
 
 class LaunchRequest(WireModel):
@@ -276,11 +335,13 @@ class JobStopRequest(WireModel):
 
 
 class QueueRequest(WireModel):
-    """Gives a keeper orders to run jobs, or to stop jobs that it keeps. The reply is ``Done``."""
+    """Gives a keeper orders to run jobs, or any worker orders to stop queued jobs. The reply is ``Done``."""
 
     type: Literal["queue"] = "queue"
     launches: Annotated[list[SealedOrder], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
     stops: Annotated[list[SealedOrder], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
+    forward_to: Annotated[list[HexId], Field(max_length=2)] = Field(default=[])
+    """Keepers that are offline. The receiver gives them the ``stops`` when they are back."""
 
 
 class MetricsRequest(WireModel):
@@ -295,6 +356,7 @@ class RecordedRequest(WireModel):
 
     type: Literal["recorded"] = "recorded"
     ids: JobIds
+    are_superseded: bool = False  #: Whether they are attempts whose files are not needed.
 
 
 class LogRequest(WireModel):
@@ -306,20 +368,55 @@ class LogRequest(WireModel):
     wait_s: Annotated[float, Field(ge=0, le=60)] = 0.0
 
 
+class Device(WireModel):
+    """An accelerator."""
+
+    name: Name
+    memory_bytes: U63 | None = None
+    free_bytes: U63 | None = None  #: None if its driver does not report that, or if a job is using it.
+    is_set_aside: bool = False  #: Whether it gets no queued jobs for now, because they keep failing on it.
+
+
 class Capacity(WireModel):
     """Which queued jobs a worker could run, once it is free."""
 
     launchers: Annotated[list[HexId], Field(max_length=limits.HOSTS)]  #: The machines that it allows.
-    devices: DeviceCount
+    devices: Annotated[list[Device], Field(max_length=limits.DEVICES)]
     unavailable: Text = ""  #: Why it takes no job at the moment, as in ``is paused``; empty if it does.
+    is_set_aside: bool = False  #: As in a ``Device``, for the whole machine.
+    is_busy: bool = False  #: Whether its jobs occupy the whole machine, or all its usable devices.
 
 
 class Receipt(StrEnum):
-    """A worker's answer to an ``Assignment``."""
+    """A worker's answer to an ``Assignment``. A later one in this list replaces an earlier one."""
 
     TAKEN = "taken"  #: It has the job and its files.
-    STOPPED = "stopped"  #: It has the job, and has received the order to stop it.
     DROPPED = "dropped"  #: It does not have the job, and will not run it.
+    INTERRUPTED = "interrupted"  #: The attempt has ended through no fault of the script, as in a reboot.
+    FAILED = "failed"  #: The attempt has failed.
+    STOPPED = "stopped"  #: The job was stopped, or has ended and has no retries.
+    FINISHED = "finished"  #: The attempt has finished.
+
+
+class AssignmentRecord(WireModel):
+    """What a keeper stores about an ``Assignment``."""
+
+    attempt: Attempt | None = None  #: None for a job without retries.
+    workers: Annotated[list[HexId], Field(max_length=limits.JOB_WORKERS)]
+    receipts: Annotated[
+        dict[HexId, Annotated[Receipt, Field(strict=False)]], Field(max_length=limits.JOB_WORKERS)
+    ] = Field(default={})
+
+
+class QueueProgress(WireModel):
+    """What has become of a queued job. Its two keepers send this to each other, and merge it."""
+
+    assignments: list[AssignmentRecord] = Field(default=[])
+    outcome: Annotated[JobState, Field(strict=False)] | None = None
+    """Set if it was stopped, or if its files could not be stored."""
+    reason: Text = ""
+    stop: SealedOrder | None = None
+    is_recorded: bool = False  #: Whether its launcher has its outcome and its results.
 
 
 class OrdersRequest(WireModel):
@@ -332,6 +429,11 @@ class OrdersRequest(WireModel):
     receipts: Annotated[
         dict[JobId, Annotated[Receipt, Field(strict=False)]], Field(max_length=limits.LISTED_JOBS)
     ] = Field(default={})
+    progress: Annotated[dict[JobId, QueueProgress], Field(max_length=limits.LISTED_JOBS)] = Field(default={})
+    """Changes to the jobs that both machines keep."""
+    stops: Annotated[list[SealedOrder], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
+    """Orders that the receiver has missed while it was offline."""
+    can_keep: bool = True  #: False while the sender cannot write its queue, so that a backup takes over.
 
 
 class FilesRequest(WireModel):
@@ -349,6 +451,7 @@ class FetchedRequest(WireModel):
     type: Literal["fetched"] = "fetched"
     id: JobId
     is_complete: bool  #: Whether no file was skipped, so that the worker may delete them.
+    other_files: bool = False  #: As in the ``FilesRequest``.
 
 
 class CleanRequest(WireModel):
@@ -389,14 +492,6 @@ class FilesReply(WireModel):
     omitted: Text = ""  #: Sentences about files that cannot be sent; empty if there are none.
 
 
-class Device(WireModel):
-    """An accelerator."""
-
-    name: Name
-    memory_bytes: U63 | None = None
-    free_bytes: U63 | None = None  #: None if its driver does not report that.
-
-
 class WorkerStatus(WireModel):
     """A worker and its recent jobs, newest first."""
 
@@ -415,6 +510,10 @@ class WorkerStatus(WireModel):
     """None until the worker has counted them."""
     memory_bytes: U63 | None = None
     free_disk_bytes: U63 | None = None
+    is_set_aside: bool = False  #: As in its ``Capacity``.
+    health: Text = ""  #: Why it or its devices are set aside, and for how long; empty if none is.
+    polled_by: Annotated[list[HexId], Field(max_length=limits.JOB_WORKERS)] | None = None
+    """The workers that ask it for queued jobs. None if it has just started, or if there are too many."""
 
 
 class LogReply(WireModel):
@@ -436,20 +535,24 @@ class KnownJob(WireModel):
 
 
 class QueueOffer(WireModel):
-    """The oldest waiting job of a keeper that the receiver could run."""
+    """The next waiting job of a keeper that the receiver could run."""
 
     id: JobId
     queued_at: UnixTime  #: By the keeper's clock.
     launch: SealedOrder
+    has_failed_everywhere: bool = False  #: If so, it comes after its owner's other jobs.
+    has_lost_results: bool = False  #: If so, it comes after all other jobs.
 
 
 class Assignment(WireModel):
-    """A keeper's final choice of a job's workers. It is repeated until the receiver sends a ``Receipt``."""
+    """A keeper's choice of workers. It is repeated until the receiver sends its last ``Receipt``."""
 
-    id: JobId
+    id: JobId  #: That of the ``attempt``, if there is one.
     workers: Annotated[list[HexId], Field(max_length=limits.JOB_WORKERS)]
     launch: SealedOrder | None = None  #: None if the receiver has it, or if the job was stopped.
     stop: SealedOrder | None = None
+    attempt: Attempt | None = None
+    cancel: Text = ""  #: Why the attempt has to end; empty unless it has to.
 
 
 class OrdersReply(WireModel):
@@ -458,3 +561,8 @@ class OrdersReply(WireModel):
     jobs: Annotated[list[KnownJob], Field(max_length=limits.LISTED_JOBS)]
     offer: QueueOffer | None = None
     assignments: Annotated[list[Assignment], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
+    is_stored: bool = False  #: Whether the request had ``progress`` or ``stops``, and they are stored.
+    turns: Annotated[dict[HexId, U63], Field(max_length=limits.QUEUE_OWNERS)] = Field(default={})
+    """For each launching machine, the logical time at which one of its jobs was last assigned."""
+    working: Annotated[list[Name], Field(max_length=limits.DEVICES)] | None = None
+    """Hashes of the programs that run, or have run, without failing on this worker."""

@@ -71,7 +71,7 @@ class Job:
 
 
 class Observer(QueueWorld):
-    """Plays the jobs' processes, and checks the invariants. FIFO and speed are checked if ``is_calm``."""
+    """Plays the jobs' processes, and checks the invariants. Order and speed are checked if ``is_calm``."""
 
     def __init__(self, directory: Path, seed: int, *, is_calm: bool) -> None:
         super().__init__(directory, workers=(2, 3, 3, 4)[seed % 4], seed=seed)
@@ -102,7 +102,8 @@ class Observer(QueueWorld):
         assert spec.min_nodes <= len({*workers}) <= spec.max_nodes
         job.assigned = workers
         for other in self.jobs.values() if self.is_calm else ():
-            if other.is_waiting and other.number < job.number and {*other.able} & {*machines}:
+            is_older = other.launcher is job.launcher and other.number < job.number
+            if other.is_waiting and is_older and {*other.able} & {*machines}:
                 self.seen["job passes one that needs an offline machine"] += not self._is_possible(other)
                 is_known = other.spec.keeper == spec.keeper or other.queued_at < job.queued_at - 0.01
                 is_known &= self.clock.now > max(other.queued_at, self.online_at) + NOTICE_S
@@ -202,9 +203,14 @@ class Observer(QueueWorld):
             machine.live[spec.id].exit(code)
 
     def _check_speed(self) -> None:
-        """A job must start once enough workers are free that have no older job to wait for."""
+        """A job must start once enough workers are free that have no earlier job to wait for."""
         now, taken = self.clock.now, set(self.offline)
-        for job in sorted(self.jobs.values(), key=lambda job: job.number):
+        turns = self.workers[-1].worker.storage.queue.turns.times
+
+        def rank(job: Job) -> tuple[bool, int, int]:
+            return job.assigned is None, turns.get(job.launcher.id, 0), job.number
+
+        for job in sorted(self.jobs.values(), key=rank):
             if not job.number or job.is_stopped or job.has_formed or not self._is_possible(job):
                 continue
             free = [each for each in job.able if each not in taken and _has_capacity(each, job.spec.gpus)]

@@ -59,7 +59,9 @@ class FakeWorkspace:
         self._world = world
         self._spec = spec
 
-    def prepare(self, launcher: str, *, has_run: bool, devices: Sequence[int]) -> SimpleNamespace:
+    def prepare(
+        self, launcher: str, *, has_run: bool, devices: Sequence[int], resumes: str
+    ) -> SimpleNamespace:
         if not self.cancel.is_set():
             self._world.on_prepare(self._world.current, self._spec, devices)
             self.has_files = True
@@ -165,6 +167,8 @@ class Machine(VirtualWorker):
             if isinstance(result, OrdersReply | ServiceUnavailable):
                 replies[peer] = result if isinstance(result, OrdersReply) else OrdersReply(jobs=[])
         self.rounds.end(replies, asked_at)
+        for reply in replies.values():
+            self.world.on_reply(self, reply)
         self._is_in_round = False
         self.later(0 if self._is_woken else orders.ASK_INTERVAL_S, partial(self._begin_round, self._timer))
 
@@ -302,6 +306,9 @@ class QueueWorld(World):
     # ----------------------------------------------------------------------------------- the observers
     def on_poll(self, keeper: Machine, asker: Machine, request: Any, reply: OrdersReply) -> None:
         """Called with every reply to a worker, even one that is lost or that it sends to itself."""
+
+    def on_reply(self, machine: Machine, reply: OrdersReply) -> None:
+        """Called with every reply from another worker on which a worker has acted."""
 
     def on_handled(self, machine: Machine, request: Any, reply: Any) -> None:
         """Called with every request that arrives, and its reply or error."""

@@ -31,7 +31,7 @@ from frogzmq.platform.files import remove_tree
 from frogzmq.remote import environments
 from frogzmq.remote.sealing import seal_order
 from frogzmq.remote.snapshots import Snapshot, Tree, add_snapshot
-from frogzmq.remote.worker import admission, downloads, exports, job, rounds, service, storage
+from frogzmq.remote.worker import admission, downloads, exports, job, occupancy, rounds, service, storage
 from frogzmq.remote.worker.processes import working_dir
 from frogzmq.remote.worker.queue import driver
 from frogzmq.remote.worker.records import NAME_CHARS
@@ -284,7 +284,7 @@ class World(ExitStack):
         return [
             *(
                 (module, "time", self.clock)
-                for module in (admission, driver, exports, job, rounds, service, storage)
+                for module in (admission, driver, exports, job, occupancy, rounds, service, storage)
             ),
             *((module, "time", never_sleeps) for module in (checkout, importing)),
             (job, "JobProcesses", self._start_processes),
@@ -313,6 +313,7 @@ class World(ExitStack):
         assert is_shared, "A job that has the whole machine runs alone."
         self.on_start(machine, spec)
         machine.live[spec.id] = FakeProcesses(machine, spec, options["on_output"], options["on_exit"])
+        machine.live[spec.id].is_restart = options["is_restart"]
         return machine.live[spec.id]
 
     def _download(self, store: Store, digests: Sequence[str]) -> None:

@@ -57,6 +57,7 @@ class JobContext:
         announce: Prints an event, and adds it to the event log.
         ask_workers: Starts a round of requests to the other workers.
         spawn: Runs a function that blocks in a new thread.
+        evict: Frees some disk space, or returns False. The worker's ``Storage`` sets it.
     """
 
     resources: Resources
@@ -65,6 +66,7 @@ class JobContext:
     announce: Callable[[str, str], None]
     ask_workers: Callable[[], None]
     spawn: Callable[[Callable[[], None]], None] = _start_thread
+    evict: Callable[[], bool] = lambda: False
 
     def in_background(self, work: Callable[[], None], completion: Callable[[str], None]) -> None:
         """Call ``work`` in a thread, and then ``completion`` with the error's text or an empty string."""
@@ -107,7 +109,9 @@ class Job:
         self._exports: dict[bool, Export] = {}  # by whether it is of the other files
         self.attendance = Attendance()
         self._origin = origin
-        self.machine = Lifecycle(origin, elastic=record.spec.elastic, now=time.monotonic())
+        self.machine = Lifecycle(
+            origin, elastic=record.spec.elastic, now=time.monotonic(), time_limit_s=record.spec.time_limit_s
+        )
         self.machine.exit_code = record.exit_code
         if record.outcome is not None and record.ended_at is not None:
             self.machine = Lifecycle.ended(Outcome(record.outcome, record.reason), record.exit_code)
@@ -115,6 +119,9 @@ class Job:
     def begin(self) -> None:
         """Prepare the job, or finish ending it if its outcome was decided before a restart."""
         if self.has_ended:
+            if self.record.spec.env:  # an earlier release has written the record
+                self.record.forget_variables()
+                self.save()
             return
         if self._origin is Origin.RESTART:
             self._context.call_soon(self._recover)
@@ -133,7 +140,7 @@ class Job:
     @property
     def results(self) -> Results:
         has_results = self.has_ended and self.record.starts > 0 and self.workspace.outputs.has_results
-        return self.record.fetched if has_results else Results.NONE
+        return self.record.fetched if has_results and not self.record.is_superseded else Results.NONE
 
     @property
     def activity(self) -> object:
@@ -172,6 +179,7 @@ class Job:
             metrics=metrics.latest,
             best=metrics.best,
             error=record.error,
+            is_superseded=record.is_superseded,
             awaits_record=record.awaits_record,
         )
 
@@ -254,10 +262,15 @@ class Job:
             self._context.announce("paused", f"Job {self.name} is paused. {machine.unavailable}")
         if machine.outcome is None:
             return
+        if machine.has_timed_out and not record.has_timed_out:
+            self.log.note(f"Stopping the job. {machine.outcome.reason}")
         if record.outcome is None and machine.exit_code:  # the script has failed by itself
             record.error = failure_cause.find_cause(self._log_tail())
         record.outcome, record.reason = machine.outcome
         record.exit_code = machine.exit_code
+        record.is_interrupted |= machine.is_interrupted
+        record.has_timed_out |= machine.has_timed_out
+        record.forget_variables()
         if self.has_ended:
             record.ended_at = time.time()
             record.metrics = read_metrics(self.directory).model_copy(update={"curves": {}})
@@ -316,9 +329,13 @@ class Job:
     def _prepare(self) -> None:
         launcher = peer_id_of(self.record.order.sender)
         prepare = partial(
-            self.workspace.prepare, launcher, has_run=self.record.starts > 0, devices=self.record.devices
+            self.workspace.prepare,
+            launcher,
+            has_run=self.record.starts > 0,
+            devices=self.record.devices,
+            resumes=self.record.resumes,
         )
-        self._installation = space.retry(self.directory, prepare, self._context.resources.evict)
+        self._installation = space.retry(self.directory, prepare, self._context.evict)
 
     def _collect(self) -> None:
         self.record.other_files = self.workspace.collect(has_run=self.record.starts > 0)
@@ -343,7 +360,7 @@ class Job:
                 self.directory,
                 record.spec,
                 self._installation,
-                is_restart=is_restart,
+                is_restart=is_restart or bool(record.resumes),
                 on_output=self.log.append,
                 on_exit=lambda code: self._context.call_soon(partial(self.post, lifecycle.Exited(code))),
             )

@@ -6,6 +6,7 @@ import enum
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, ClassVar, NamedTuple, TypeAlias
 
 from frogzmq.wire.launch import JobState, exit_text
@@ -132,15 +133,25 @@ class Lifecycle:
         exit_code: That of the processes, unless they exited because of a pause or a shortage.
         shortage: Why the job cannot reach its minimum size; empty if it can.
         stop_requester: The name of the machine that has ordered the team to stop, if any.
+        is_interrupted: Whether it fails because of a pause or a restart of the worker.
+        has_timed_out: Whether its time limit has stopped it.
+        run_s: How long its processes have run since the worker started.
     """
 
-    def __init__(self, origin: Origin, *, elastic: bool, now: float) -> None:
+    def __init__(
+        self, origin: Origin, *, elastic: bool, now: float, time_limit_s: float | None = None
+    ) -> None:
         self.phase = Phase.PREPARING
         self.outcome: Outcome | None = None
         self.exit_code: int | None = None
         self.unavailable = ""
         self.stop_requester = ""
         self.shortage = ""
+        self.is_interrupted = False
+        self.has_timed_out = False
+        self.run_s = 0.0
+        self._last_event_at = now
+        self._time_limit_s = time_limit_s or math.inf
         self._origin = origin
         self._elastic = elastic
         self._launch_window_end = now + LAUNCH_WINDOW_S if origin is Origin.LAUNCHER else -math.inf
@@ -163,9 +174,13 @@ class Lifecycle:
         if outcome is None and self._origin is Origin.RESTART and not self._elastic:
             reason = "The worker was killed, and a job with a fixed number of machines cannot be rejoined."
             outcome = Outcome(JobState.FAILED, reason)
+            self.is_interrupted = True
         return [Effect.PREPARE] if outcome is None else self._collect(outcome)
 
     def handle(self, event: Event, now: float) -> list[Effect]:
+        if self.phase is Phase.RUNNING:
+            self.run_s += now - self._last_event_at
+        self._last_event_at = now
         return self._HANDLERS[type(event)](self, event, now)
 
     @property
@@ -190,11 +205,20 @@ class Lifecycle:
             return [Effect.KILL]
         if now >= self._terminate_at:
             return self._terminate()
-        if not self.unavailable:
-            if self.phase is Phase.HELD:
-                return self._check(now, RESUME_CHECK_S)
-            return self._run() if self.phase is Phase.CHECKING and now >= self._check_deadline else []
+        if self.phase is Phase.RUNNING and self.run_s >= self._time_limit_s:
+            self.has_timed_out = True
+            reason = f"It reached its time limit of {timedelta(seconds=round(self._time_limit_s))}."
+            return self._on_stop(Stop(reason, STOP_GRACE_S, requester="the worker for --time-limit"), now)
+        if self.unavailable:
+            return self._pause(now)
+        if self.phase is Phase.HELD:
+            return self._check(now, RESUME_CHECK_S)
+        return self._run() if self.phase is Phase.CHECKING and now >= self._check_deadline else []
+
+    def _pause(self, now: float) -> list[Effect]:
         if not self._elastic:
+            if self.outcome is None:
+                self.is_interrupted = True
             reason = f"{self.unavailable} A job with a fixed number of machines cannot be paused."
             return self._end(Outcome(JobState.FAILED, reason), now + LEAVE_GRACE_S) or self._terminate()
         if self.phase is Phase.RUNNING:

@@ -49,7 +49,12 @@ def working_dir(directory: Path) -> Path:
 
 def launcher_arguments(spec: JobSpec, nproc: int) -> list[str]:
     """Return the arguments of ``job_main`` that follow the worker's pid."""
-    fields = {"job": spec.full_name, "nproc": nproc, "node_rank": -1, "timeout_s": max(spec.timeout_s, 1)}
+    fields = {
+        "job": spec.rendezvous_name,
+        "nproc": nproc,
+        "node_rank": -1,
+        "timeout_s": max(spec.timeout_s, 1),
+    }
     fields |= {"nnodes": spec.min_nodes, "max_nodes": spec.max_nodes if spec.elastic else None}
     fields |= {"max_restarts": spec.max_restarts}
     if spec.hooks:
@@ -63,7 +68,7 @@ def _queue_variables(directory: Path, spec: JobSpec) -> dict[str, str]:
     """Return the variables with which a queued job stays out of other jobs' teams and checkpoints."""
     output = os.path.realpath(working_dir(directory) / spec.output)
     values = {
-        QUEUED_JOB_VARIABLE: spec.keeper and spec.full_name,
+        QUEUED_JOB_VARIABLE: spec.keeper and spec.rendezvous_name,
         SWEEP_LINE_VARIABLE: spec.sweep and f"{spec.sweep.full_name}:{spec.sweep.line}",
         JOB_OUTPUT_VARIABLE: spec.sweep and spec.output and output,
     }

@@ -57,6 +57,15 @@ class JobRecord(BaseModel):
     is_recorded: bool = False  # whether its launcher has stored its log
     error: str = ""  # the exception or signal that made the script fail
     are_other_files_fetched: bool = False  # by its launcher
+    is_interrupted: bool = False  # by a pause or a restart of the worker
+    resumes: str = ""  # the directory's name of the interrupted attempt whose output it starts with
+    has_timed_out: bool = False
+    is_superseded: bool = False  # by another attempt, whose results its launcher has
+
+    def forget_variables(self) -> None:
+        """Remove the values of ``--env``, also from the order, which this machine could decrypt."""
+        self.spec = self.spec.model_copy(update={"env": {}})
+        self.order = self.order.emptied()
 
     @property
     def awaits_record(self) -> bool:
@@ -87,6 +96,9 @@ class JobRecord(BaseModel):
         paths = _paths(directory)
         try:
             write_atomic(paths[None], self.model_dump_json(), "job's record", private=True)
+            if self.outcome is not None:  # a copy that was renamed below still has the variables
+                with suppress(OSError):
+                    files.remove(paths[self.outcome])
         except ConfigError:
             with suppress(OSError):  # renaming needs no space, and a job that has ended must never run again
                 files.replace(paths[None], paths[self.outcome])

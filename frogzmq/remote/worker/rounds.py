@@ -11,6 +11,7 @@ from frogzmq.errors import FrogError
 from frogzmq.keys.keys import peer_id_of
 from frogzmq.remote.sealing import OrderT
 from frogzmq.remote.worker import lifecycle, orders
+from frogzmq.remote.worker.health import MACHINE
 from frogzmq.remote.worker.job import Job
 from frogzmq.remote.worker.lifecycle import Origin
 from frogzmq.remote.worker.queue.claims import Answer, Candidate, Claims, assigned_spec
@@ -21,6 +22,7 @@ from frogzmq.wire.launch import (
     Assignment,
     Capacity,
     JobSpec,
+    JobState,
     OrdersReply,
     OrdersRequest,
     QueueOffer,
@@ -36,15 +38,17 @@ class Rounds:
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
         self._storage = worker.storage
-        self._claims = Claims()
+        self._queue = worker.storage.queue
+        self._claims = Claims(self._queue.turns)
         self._request = OrdersRequest()
+        self._keeper_requests: dict[PeerId, OrdersRequest] = {}
         self._no_space = ""
         self._joining: JobSpec | None = None  # an elastic job that comes before the queued ones
 
     def begin(self, names: Mapping[PeerId, str]) -> set[PeerId]:
         """Return the machines that must be asked: the jobs' other workers, and the keepers."""
         worker = self._worker
-        if self._no_space or self._claims.oldest:
+        if self._no_space or self._claims.first:
             self._no_space = self._storage.no_space(worker.name)
         with worker.context.changed:
             worker.names = names
@@ -52,35 +56,80 @@ class Rounds:
             self._request = OrdersRequest(
                 known=[spec.id for spec in specs] or list(islice(reversed(self._storage.jobs), 1)),
                 capacity=self._capacity(),
+                can_keep=self._queue.can_write,
             )
             self._claims.begin_round(self._fits, time.monotonic())
+            self._keeper_requests = self._requests_to_keepers()
             specs += filter(None, [self._joining])
-            return {*self._claims.keepers, *(peer for spec in specs for peer in spec.workers)}
+            return {*self._keeper_requests, *(peer for spec in specs for peer in spec.workers)}
 
     def request(self, peer: PeerId) -> OrdersRequest:
-        fields = {"claim": self._claims.claim_for(peer), "receipts": self._claims.receipts_for(peer)}
-        return self._request.model_copy(update=fields)
+        return self._keeper_requests.get(peer, self._request)
+
+    def _requests_to_keepers(self) -> dict[PeerId, OrdersRequest]:
+        progress = self._queue.replication.take()
+        stops = self._queue.forwarded_stops.next_parts()
+        requests = {}
+        for keeper in {*self._claims.keepers, *progress, *stops}:
+            fields = {
+                "claim": self._claims.claim_for(keeper),
+                "receipts": self._current_receipts(keeper),
+                "progress": progress.get(keeper, {}),
+                "stops": stops.get(keeper, []),
+            }
+            requests[keeper] = self._request.model_copy(update=fields)
+        return requests
+
+    def _current_receipts(self, keeper: PeerId) -> dict[str, Receipt]:
+        """Update the receipts, so that a keeper learns of an attempt's end before it assigns the next job."""
+        receipts = dict(self._claims.receipts_for(keeper))
+        for job_id in receipts:
+            job = self._storage.jobs.get(job_id)
+            if job is not None and job.record.spec.attempt and job.has_ended:
+                receipts[job_id] = self._last_receipt(job)
+        return receipts
+
+    def _last_receipt(self, job: Job) -> Receipt:
+        """Return how an attempt has ended."""
+        record = job.record
+        if record.outcome is JobState.FINISHED:
+            return Receipt.FINISHED
+        if record.stop is not None or record.has_timed_out:
+            return Receipt.STOPPED
+        if record.outcome is JobState.FAILED and not record.is_interrupted:
+            return Receipt.FAILED
+        # After a reboot, wait until this worker can claim the next attempt, because it has the output.
+        is_starting = self._worker.context.resources.devices() is None
+        return Receipt.TAKEN if is_starting or self._worker.is_exiting else Receipt.INTERRUPTED
 
     def _capacity(self) -> Capacity:
-        worker = self._worker
-        devices = worker.context.resources.devices()
-        obstacles = {"is paused": worker.unavailable(), "has no space": self._no_space}
-        obstacles["is starting"] = "counting" * (devices is None)
+        worker, occupancy = self._worker, self._worker.occupancy
+        devices = occupancy.devices()
+        obstacles = {
+            "is paused": worker.unavailable(),
+            "has no space": self._no_space,
+            "is starting": devices is None,
+        }
         return Capacity(
             launchers=[worker.peer, *map(peer_id_of, worker.policy.settings.allowed)][: limits.HOSTS],
-            devices=len(devices or ()),
+            devices=devices or [],
             unavailable=next((text for text, cause in obstacles.items() if cause), ""),
+            is_set_aside=MACHINE in occupancy.set_aside(),
+            is_busy=occupancy.is_busy(),
         )
 
-    def _fits(self, gpus: int) -> bool:
-        is_available = not (self._worker.unavailable() or self._no_space or self._joining)
-        return is_available and self._worker.fits(gpus)
+    def _fits(self, spec: JobSpec) -> bool:
+        worker = self._worker
+        is_available = not (worker.unavailable() or self._no_space or self._joining)
+        return is_available and worker.fits(spec.gpus) and worker.occupancy.best_devices(spec) is not None
 
     def end(self, replies: Mapping[PeerId, OrdersReply], asked_at: float) -> None:
         """Act on the replies to a request that was sent after ``asked_at``."""
         worker = self._worker
         worker.tick()  # so that it takes no job after a pause or a denial
         with worker.context.changed:
+            for peer, reply in replies.items():
+                self._learn(peer, reply)
             own = worker.list_orders(worker.peer, self.request(worker.peer))  # it may be a keeper too
         answers = {**replies, worker.peer: own}
         if any(row.launch for reply in answers.values() for row in reply.assignments) or any(
@@ -99,6 +148,18 @@ class Rounds:
             self._join(reports)
             if self._claims.has_changed(self._fits):
                 worker.context.ask_workers()
+
+    def _learn(self, peer: PeerId, reply: OrdersReply) -> None:
+        """Take in the parts of a reply that concern no job of this worker."""
+        self._queue.turns.merge(reply.turns)
+        if reply.working is not None:
+            self._worker.occupancy.health.on_report(peer, reply.working, time.monotonic())
+        if reply.is_stored:
+            has_more = self._queue.replication.on_stored(peer)
+            if stops := self.request(peer).stops:
+                self._queue.forwarded_stops.remove(peer, stops)
+            if has_more or stops:
+                self._worker.context.ask_workers()
 
     def _verify(self, job_id: str, sealed: SealedOrder | None, kind: type[OrderT]) -> OrderT | None:
         return orders.verify(self._worker.keys, self._worker.policy.allows, job_id, sealed, kind)
@@ -124,11 +185,15 @@ class Rounds:
 
     def _join(self, reports: orders.Replies) -> None:
         """Join a running elastic job, unless a queued job is older. A claim is withdrawn first."""
-        worker, queued = self._worker, self._claims.oldest
+        worker, queued = self._worker, self._claims.first
         self._joining = None
         for spec, order in orders.joinable_jobs(worker.keys, worker.policy.allows, reports):
-            is_next = not (queued and queued.queued_at < spec.created_at)
+            is_next = not (queued and queued.offer.queued_at < spec.created_at)
             if is_next and self._is_new(spec.id) and worker.fits(spec.gpus):
+                if spec.keeper and worker.occupancy.best_devices(spec) is None:
+                    continue
+                if worker.memory_shortage(spec.gpus, spec.gpu_memory_bytes):
+                    continue
                 self._joining = spec
                 if self._claims.is_bound:
                     return
@@ -147,9 +212,9 @@ class Rounds:
 
     def _candidate(self, keeper: PeerId, offer: QueueOffer) -> Candidate | None:
         spec = self._verify(offer.id, offer.launch, JobSpec)
-        if spec is None or spec.keeper != keeper or not self._could_run(spec):
+        if spec is None or keeper not in spec.keepers or not self._could_run(spec):
             return None
-        return Candidate(offer.queued_at, offer.id, spec.gpus, keeper)
+        return Candidate(offer, spec, peer_id_of(offer.launch.sender), keeper)
 
     def _could_run(self, spec: JobSpec) -> bool:
         devices = self._worker.context.resources.devices()
@@ -158,13 +223,21 @@ class Rounds:
     def _take(self, keeper: PeerId, row: Assignment) -> Receipt | None:
         """Start or stop an assigned job. Return None while this worker still needs its keeper."""
         worker = self._worker
-        is_stopped = self._pass_stop(row.id, row.stop)
+        job_id = row.attempt.job if row.attempt else row.id
+        is_stopped = self._pass_stop(job_id, row.stop)
         if (job := self._storage.jobs.get(row.id)) is not None:
-            if is_stopped or job.has_ended:
+            if job.record.spec.attempt is None and (is_stopped or job.has_ended):
                 return Receipt.STOPPED
-            return Receipt.TAKEN if job.workspace.has_files else None
-        spec = self._verify(row.id, row.launch, JobSpec)
-        spec = spec and assigned_spec(spec, keeper, row.workers, worker.peer)
+            if job.has_ended:
+                return self._last_receipt(job)
+            may_cancel = job.record.spec.attempt and keeper in job.record.spec.keepers
+            if row.cancel and may_cancel and job.machine.outcome is None:
+                job.post(lifecycle.Stop(row.cancel, lifecycle.STOP_GRACE_S))
+            return Receipt.TAKEN if job.workspace.has_files or job.record.starts else None
+        if row.attempt and job_id in self._storage.past:
+            return Receipt.STOPPED
+        spec = self._verify(job_id, row.launch, JobSpec)
+        spec = spec and assigned_spec(spec, keeper, row, worker.peer)
         if not spec or not row.launch or not self._is_new(row.id) or not self._could_run(spec):
             return Receipt.DROPPED
         if worker.fits(spec.gpus):

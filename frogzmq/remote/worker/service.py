@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from datetime import datetime
 from itertools import chain, islice
 from pathlib import Path
@@ -11,7 +12,7 @@ from typing import TypeVar
 
 from frogzmq import __version__
 from frogzmq.client.job_metrics import read_metrics
-from frogzmq.errors import ConfigError, FrogError
+from frogzmq.errors import ConfigError, FrogError, WireError
 from frogzmq.files import describe_os_error, disk_of
 from frogzmq.keys.keys import KeyPair, peer_id_of
 from frogzmq.platform import files
@@ -19,13 +20,15 @@ from frogzmq.platform.memory import total_memory
 from frogzmq.remote.channel import BODY_BYTES
 from frogzmq.remote.names import join_names, quote_job
 from frogzmq.remote.sealing import open_order
-from frogzmq.remote.slots import allot, count_gpus
+from frogzmq.remote.slots import count_gpus, lacks_memory
 from frogzmq.remote.worker import lifecycle
 from frogzmq.remote.worker.admission import RefusalLimiter, Reservation
+from frogzmq.remote.worker.health import MACHINE
 from frogzmq.remote.worker.job import Job, JobContext
 from frogzmq.remote.worker.lifecycle import Origin
+from frogzmq.remote.worker.occupancy import Occupancy
 from frogzmq.remote.worker.orders import can_be_joined
-from frogzmq.remote.worker.queue.keeper import Entry
+from frogzmq.remote.worker.queue.entries import Entry
 from frogzmq.remote.worker.records import JobRecord, new_job_dir
 from frogzmq.remote.worker.settings import Policy
 from frogzmq.remote.worker.storage import Storage
@@ -64,7 +67,7 @@ class Worker:
         self._changed = context.changed
         self.storage = Storage(directory, context)
         self._jobs = self.storage.jobs
-        self._active = list(self._jobs.values())  # and some that have ended since it was last used
+        self.occupancy = Occupancy(self._jobs, context.resources)
         self._past = self.storage.past
         self._queue = self.storage.queue
         self._allowed: set[str] | None = None  # when the queue was last checked for revoked launchers
@@ -82,8 +85,7 @@ class Worker:
     @property
     def active(self) -> list[Job]:
         """The jobs that have not ended. Hold the lock to use them."""
-        self._active = [job for job in self._active if not job.has_ended]
-        return list(self._active)
+        return self.occupancy.active
 
     def unavailable(self) -> str:
         if self.is_exiting:
@@ -138,17 +140,16 @@ class Worker:
                 case launch.LaunchRequest():
                     return self._launch(request.order, no_space)
                 case launch.JobStopRequest():
-                    self._require_allowed(request.order.sender, request.type)
-                    order = open_order(self.keys, request.order, StopOrder)
-                    self.stop(order, request.order)
+                    order, sealed = self._open_stop(request.order)
+                    self.stop(order, sealed)
                     return self._find(order.id).status()
                 case launch.QueueRequest():
-                    self._stop_queued(request.stops)
+                    self._stop_queued(list(map(self._open_stop, request.stops)), request.forward_to)
                     self._enqueue(request.launches, no_space)
                 case launch.MetricsRequest():
                     return read_metrics(self._find(request.id).directory)
                 case launch.RecordedRequest():
-                    self._mark_recorded(sender, request.ids)
+                    self._mark_recorded(sender, request)
                 case launch.LogRequest():
                     return self._read_log(sender, request)
                 case launch.FilesRequest():
@@ -160,12 +161,14 @@ class Worker:
     def _status(self, viewer: PeerId, request: launch.StatusRequest) -> launch.WorkerStatus:
         no_space, max_bytes = self.storage.no_space(self.name), self.storage.max_content_bytes()
         with self._changed:
-            specs = {job_id: entry.spec for job_id, entry in self._queue.entries.items()}
+            entries = self._queue.entries.items()
+            specs = {job_id: entry.spec for job_id, entry in entries if not entry.progress.is_recorded}
             specs |= {job_id: job.record.spec for job_id, job in self._jobs.items()}
             keys = [
                 (spec.created_at, spec.id)
                 for spec in specs.values()
-                if request.only is None or request.only in (spec.id, spec.sweep and spec.sweep.id)
+                if request.only is None
+                or request.only in (spec.id, spec.job_id, spec.sweep and spec.sweep.id)
             ]
             ids = [key[1] for key in sorted(keys, reverse=True) if not request.before or key < request.before]
             describe = self._queue.describer(viewer, self._name_of_peer)
@@ -181,9 +184,12 @@ class Worker:
                 queue=[row for row in rows if row.id not in self._jobs],
                 has_more=len(rows) < len(ids),
                 version=__version__,
-                devices=self.context.resources.devices(),
+                devices=self.occupancy.devices(),
                 memory_bytes=total_memory(),
                 free_disk_bytes=disk_of(self.storage.jobs_dir).free,
+                is_set_aside=MACHINE in self.occupancy.set_aside(),
+                health=self.occupancy.describe_health(),
+                polled_by=self._queue.polled_by(),
             )
 
     def _require_allowed(self, key: str, action: str) -> None:
@@ -217,14 +223,23 @@ class Worker:
             raise ConfigError(f"The worker on {self.name} has no job {job_id[:6]}.")
         return self._jobs[job_id]
 
-    def _allot(self, gpus: int, jobs: Iterable[Job]) -> list[int] | None:
-        total = len(self.context.resources.devices() or ()) if gpus else 0
-        return allot(gpus, total, [job.record.devices for job in jobs])
-
     def fits(self, gpus: int) -> bool:
         """Return whether a job that no launcher has announced could start now. Hold the lock to call this."""
-        is_free = self._allot(gpus, self.active) is not None
+        is_free = self.occupancy.allot(gpus, self.active) is not None
         return is_free and not self.is_exiting and not self._reservation.rival_of("")
+
+    def memory_shortage(self, gpus: int, min_bytes: int | None) -> str:
+        """Return why the free GPUs lack memory for a job with --gpus or --gpu-memory, or an empty string."""
+        if not gpus and not min_bytes:
+            return ""
+        devices = self.occupancy.devices() or []
+        filled = [index for index, device in enumerate(devices) if lacks_memory(device, min_bytes)]
+        if devices and self.occupancy.allot(gpus, self.active, filled) is not None:
+            return ""
+        return (
+            f"{self.name} has too few GPUs with enough free memory; see `frogzmq jobs`. To wait for them, "
+            "pass --queue. If the job needs less memory, say how much with --gpu-memory."
+        )
 
     def _wait_for_turn(self, job_id: str, gpus: int) -> None:
         """Wait briefly while another job is about to end or about to be launched."""
@@ -232,8 +247,11 @@ class Worker:
         def is_decided() -> bool:
             if gpus and self.context.resources.devices() is None:
                 return False
-            if self._allot(gpus, self.active) is None:
-                return self._allot(gpus, (job for job in self.active if job.machine.outcome is None)) is None
+            if self.occupancy.allot(gpus, self.active) is None:
+                return (
+                    self.occupancy.allot(gpus, (job for job in self.active if job.machine.outcome is None))
+                    is None
+                )
             return not self._reservation.rival_of(job_id)
 
         self._changed.wait_for(lambda: job_id in self._jobs or is_decided(), PREVIOUS_JOB_WAIT_S)
@@ -245,6 +263,8 @@ class Worker:
         else:
             self._wait_for_turn(request.id, request.gpus)
             self._require_devices(request.id, request.gpus)
+            if shortage := self.memory_shortage(request.gpus, request.gpu_memory_bytes):
+                raise ConfigError(shortage)
             self._reservation.take(request.id, self._name_of(sender))
 
     def _launch(self, order: SealedOrder, no_space: str) -> JobStatus:
@@ -262,7 +282,7 @@ class Worker:
             raise ConfigError(
                 f"Only {record.launcher_name} can change job {job.name}, because it launched it."
             )
-        record.order = order
+        record.order = order.emptied() if record.outcome else order
         record.spec = record.spec.model_copy(update={"workers": spec.workers, "unwilling": spec.unwilling})
         job.save()
         return job.status(peer_id_of(order.sender))
@@ -272,6 +292,9 @@ class Worker:
         name = self._name_of(order.sender)
         directory = new_job_dir(self.storage.jobs_dir, spec.id)
         record = JobRecord(spec=spec, order=order, launcher_name=name, accepted_at=time.time())
+        earlier = self._jobs.get(spec.attempt.resumes or "") if spec.attempt else None
+        if earlier is not None and earlier.record.spec.job_id == spec.job_id and earlier.has_ended:
+            record.resumes = earlier.directory.name
         try:
             record.devices = self._check_acceptable(spec)
             if no_space:
@@ -287,7 +310,7 @@ class Worker:
             self._log_refusal(order.sender, spec.id, f"Refused job {spec.full_name} from {name}. {error}")
             raise
         job = self._jobs[spec.id] = Job(directory, record, origin, self.context)
-        self._active.append(job)
+        self.occupancy.add(job)
         job.begin()
         self._reservation.release(spec.id)
         self._changed.notify_all()
@@ -314,7 +337,9 @@ class Worker:
             raise ConfigError(
                 f"{reason} Until then, {self.name} accepts only elastic jobs (--nnodes MIN:MAX)."
             )
-        return devices
+        if spec.keeper is None and (shortage := self.memory_shortage(spec.gpus, spec.gpu_memory_bytes)):
+            raise ConfigError(shortage)
+        return self.occupancy.best_devices(spec) or devices
 
     def _require_devices(self, job_id: str, gpus: int) -> list[int]:
         """Return the devices that a job would get, or raise ``ConfigError`` if the worker is not free."""
@@ -323,7 +348,7 @@ class Worker:
             raise ConfigError(f"{self.name} is still counting its GPUs. Try again, or pass --queue.")
         if gpus > len(present):
             raise ConfigError(f"{self.name} has {count_gpus(len(present))}, but --gpus asks for {gpus}.")
-        devices = self._allot(gpus, self.active)
+        devices = self.occupancy.allot(gpus, self.active)
         if devices is None:
             job = self.active[0]
             raise ConfigError(
@@ -345,25 +370,34 @@ class Worker:
     def _mark_fetched(self, sender: str, request: launch.FetchedRequest) -> None:
         """A queued job's results stay for its launcher, which may be offline while others look at them."""
         job = self._find(request.id)
-        if job.results.must_be_kept and (job.record.spec.keeper is None or sender == job.record.order.sender):
+        if job.record.spec.keeper is not None and sender != job.record.order.sender:
+            return
+        if request.other_files:
+            job.record.are_other_files_fetched |= request.is_complete
+            job.save()
+        elif job.results.must_be_kept:
             job.record.fetched = Results.FETCHED if request.is_complete else Results.PARTLY_FETCHED
             job.save()
 
-    def _mark_recorded(self, sender: str, job_ids: list[str]) -> None:
-        """Only a job's launcher can release its log."""
-        for job in filter(None, map(self._jobs.get, job_ids)):
-            if job.has_ended and job.record.awaits_record and job.record.order.sender == sender:
-                job.record.is_recorded = True
+    def _mark_recorded(self, sender: str, request: launch.RecordedRequest) -> None:
+        """Release the logs of jobs, and the files of superseded attempts. Only their launcher may do that."""
+        for job in filter(None, map(self._jobs.get, request.ids)):
+            record = job.record
+            is_superseded = request.are_superseded and record.spec.attempt is not None
+            if job.has_ended and record.order.sender == sender and (record.awaits_record or is_superseded):
+                record.is_recorded = True
+                if is_superseded:
+                    record.is_superseded, record.other_files = True, ""
                 job.save()
-        entries = filter(None, map(self._queue.entries.get, job_ids))
-        self._queue.remove([entry.spec.id for entry in entries if entry.order.sender == sender])
+        entries = filter(None, map(self._queue.entries.get, request.ids))
+        self._queue.on_recorded({entry.spec.id for entry in entries if entry.order.sender == sender})
 
     def _enqueue(self, sealed: list[SealedOrder], no_space: str) -> None:
         new = []
         for order in sealed:
             self._require_allowed(order.sender, "launch")
             spec = open_order(self.keys, order, JobSpec)
-            if spec.keeper != self.peer:
+            if self.peer not in spec.keepers:
                 raise ConfigError(f"{self.name} is not the keeper of job {spec.full_name}.")
             if spec.id not in self._queue.entries and spec.id not in self._jobs:
                 self._check_new(spec)
@@ -377,14 +411,32 @@ class Worker:
         self.context.announce("queued", f"{self._name_of(new[0][1].sender)} has queued {names} here.")
         self.context.ask_workers()
 
-    def _stop_queued(self, sealed: list[SealedOrder]) -> None:
-        stops = {}
-        for each in sealed:
-            self._require_allowed(each.sender, "stop")
-            order = open_order(self.keys, each, StopOrder)
-            stops[order.id] = self._stop_reason(order, each), each
-        self._queue.stop(stops)
-        self._past.add(*(stops.keys() - self._queue.entries.keys() - self._jobs.keys()))
+    def _open_stop(self, sealed: SealedOrder) -> tuple[StopOrder, SealedOrder]:
+        self._require_allowed(sealed.sender, "stop")
+        return open_order(self.keys, sealed, StopOrder), sealed
+
+    def _stop_queued(self, stops: list[tuple[StopOrder, SealedOrder]], forward_to: list[PeerId]) -> None:
+        """Stop jobs that this worker keeps or runs, and keep them from starting here later."""
+        self._past.add(*(order.id for order, _ in stops if order.id not in self._jobs))  # in one write
+        for order, sealed in stops:
+            self.stop(order, sealed)
+        self._queue.stop({order.id: (self._stop_reason(order, sealed), sealed) for order, sealed in stops})
+        for keeper in forward_to:
+            self._queue.forwarded_stops.add(keeper, {order.id: sealed for order, sealed in stops})
+
+    def _store_updates(self, peer: PeerId, request: launch.OrdersRequest) -> bool:
+        """Apply what a poll passes on to this keeper. Return whether there was any, and it is stored."""
+        stops = []
+        for sealed in request.stops:
+            with suppress(ConfigError, WireError):
+                stops.append(self._open_stop(sealed))
+        try:
+            if stops:
+                self._stop_queued(stops, [])
+            self._queue.merge(peer, request.progress)
+        except ConfigError:
+            return False
+        return bool(request.stops or request.progress)
 
     def _stop_reason(self, order: StopOrder, sealed: SealedOrder) -> str:
         name = self._name_of(sealed.sender)
@@ -394,10 +446,15 @@ class Worker:
 
     def stop(self, order: StopOrder, sealed: SealedOrder) -> None:
         """Execute an order from an allowed machine. Hold the lock to call this."""
-        job = self._jobs.get(order.id)
-        if job is None:
-            self._past.add(order.id)
+        if order.id in self._jobs:
+            self._stop_job(self._jobs[order.id], order, sealed)
             return
+        for job in self.active:
+            if job.record.spec.job_id == order.id:
+                self._stop_job(job, order, sealed)
+        self._past.add(order.id)
+
+    def _stop_job(self, job: Job, order: StopOrder, sealed: SealedOrder) -> None:
         if job.record.stop is None or (order.force and job.record.stop != sealed and not job.has_ended):
             job.record.stop = sealed
             job.save()
@@ -437,12 +494,16 @@ class Worker:
         past = [job_id for job_id in request.known if job_id in self._past and job_id not in self._jobs]
         if past and self._past.save():  # otherwise the job could still start after a crash
             rows[len(known) : len(known)] = [KnownJob(id=job_id, state=JobState.STOPPED) for job_id in past]
+        is_stored = self._store_updates(peer, request)
         offer, assignments = self._queue.answer(peer, request)
         fitted = _fit(chain(islice(assignments, MAX_ASSIGNMENTS), filter(None, [offer]), rows))
         return launch.OrdersReply(
             jobs=[row for row in fitted if isinstance(row, KnownJob)],
             offer=offer if offer in fitted else None,
             assignments=[row for row in fitted if isinstance(row, launch.Assignment)],
+            is_stored=is_stored,
+            turns=self._queue.turns.times,
+            working=self.occupancy.working(),
         )
 
 

@@ -53,6 +53,7 @@ class Storage:
         self._changed = context.changed
         self._resources = context.resources
         self._announce = context.announce
+        context.evict = self.evict
         self._kept_bytes: dict[Job, int] = {}  # the sizes of older jobs with other files, without the project
         self._recent_bytes: dict[Job, int] = {}  # the sizes of the jobs that have ended last
         self._busy = threading.Lock()  # held while files are deleted
@@ -265,14 +266,16 @@ def find_ended_jobs(directory: Path, names: Sequence[str] | None) -> list[str]:
     for name in names:
         is_id = len(name) >= SHOWN_ID_CHARS
         matches = [
-            spec.id for spec in specs if name == spec.full_name or (is_id and spec.id.startswith(name))
+            spec
+            for spec in specs
+            if name == spec.full_name or (is_id and name in (spec.id[: len(name)], spec.job_id[: len(name)]))
         ]
-        if len(matches) != 1:
+        if len({spec.job_id for spec in matches}) != 1:  # the attempts of a job have the same name
             raise ConfigError(
                 f"{name!r} is not the full name of a job that has ended here. `frogzmq worker status` lists "
                 "the jobs. Nothing was deleted."
             )
-        ids += matches
+        ids += [spec.id for spec in matches]
     return ids
 
 

@@ -46,6 +46,11 @@ def check_spec(spec: JobSpec) -> None:
         raise ConfigError(f"{spec.script[:200]!r} is not the name of a Python module.")
     if not 1 <= spec.min_nodes <= spec.max_nodes:
         raise ConfigError(f"{spec.min_nodes}:{spec.max_nodes} is not a valid range of machines.")
+    if spec.retries and spec.min_nodes < spec.max_nodes:
+        raise ConfigError(
+            "--retries cannot be combined with a range in --nnodes, because such a job replaces its lost "
+            "machines by itself. Give one number, or leave out --retries."
+        )
     if spec.hooks:
         Hooks.decode(spec.hooks)
     _check_directories(spec)

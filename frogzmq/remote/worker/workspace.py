@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
@@ -12,7 +13,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from frogzmq.client.store import StoreClient
-from frogzmq.config import GPU_INDICES_VARIABLE, MEMORY_SHARE_VARIABLE
+from frogzmq.config import GPU_INDICES_VARIABLE, MEMORY_SHARE_VARIABLE, TRAINER_MARKER_PREFIX
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import describe_os_error, disk_of, expand_path
 from frogzmq.local_launcher.scripts import names_command
@@ -29,6 +30,7 @@ from frogzmq.remote.worker.downloads import Downloader
 from frogzmq.remote.worker.loans import Loan
 from frogzmq.remote.worker.outputs import Outputs
 from frogzmq.remote.worker.processes import Installation, working_dir
+from frogzmq.remote.worker.validation import resolve_inside
 from frogzmq.runtime.directories import is_listening
 from frogzmq.store.disk import Store
 from frogzmq.types import PeerId
@@ -105,10 +107,13 @@ class Workspace:
         ]
         self.outputs = Outputs(self._root, spec, resources.store)
 
-    def prepare(self, launcher: PeerId, *, has_run: bool, devices: Sequence[int] = ()) -> Installation:
+    def prepare(
+        self, launcher: PeerId, *, has_run: bool, devices: Sequence[int] = (), resumes: str = ""
+    ) -> Installation:
         """Fetch the files and install the dependencies. After a restart, the working directory is kept.
 
         ``devices`` are positions in ``Resources.devices()``. Without any, the job gets the whole machine.
+        ``resumes`` is the directory's name of an earlier attempt, whose output replaces the shipped one.
         """
         spec = self._spec
         resources = self._resources
@@ -119,7 +124,7 @@ class Workspace:
             resources.store,
             resources.runtime_dir,
             resources.env,
-            [launcher, *filter(None, [spec.keeper])],
+            [launcher, *spec.keepers],
             spec.workers,
             self.cancel,
             self._report,
@@ -127,7 +132,7 @@ class Workspace:
         )
         if spec.output:
             spare_space.allocate(resources.directory)
-        models = self._fetch_files(downloader, has_run)
+        models = self._fetch_files(downloader, has_run, resumes)
         self.has_files = True
         env |= huggingface.prepare_cache(self._directory / "hf", models, env)
         if models and huggingface.OFFLINE_VARIABLE not in {**resources.env, **spec.env}:
@@ -170,7 +175,7 @@ class Workspace:
             self._note(f"{error} Running one process. To run more, launch the job with --nproc-per-node.")
             return 1
 
-    def _fetch_files(self, downloader: Downloader, has_run: bool) -> dict[str, Path]:
+    def _fetch_files(self, downloader: Downloader, has_run: bool, resumes: str) -> dict[str, Path]:
         """Fill the working directory, and return the paths of the models by name."""
         spec, cache = self._spec, self._resources.checkouts
         self._inputs.enter_context(cache.reserve([share.digest for share in (*spec.shares, *spec.models)]))
@@ -178,7 +183,9 @@ class Workspace:
             self._inputs.enter_context(self._resources.store.hold(digest))
         if not self._root.exists():
             snapshot = Snapshot(spec.project, spec.project_attributes)
-            downloader.use(snapshot.digests, _PROJECT, lambda: self._write_project(snapshot, downloader))
+            downloader.use(
+                snapshot.digests, _PROJECT, partial(self._write_project, snapshot, downloader, resumes)
+            )
         if not self._root.is_dir():
             raise ConfigError("The job's working directory is a file.")
         for loan in self._loans:
@@ -187,7 +194,7 @@ class Workspace:
             each.name: cache.get(each.digest, each.name, downloader, read_only=True) for each in spec.models
         }
 
-    def _write_project(self, snapshot: Snapshot, downloader: Downloader) -> None:
+    def _write_project(self, snapshot: Snapshot, downloader: Downloader, resumes: str) -> None:
         downloader.require(snapshot.content)
         tree = Tree.read(self._resources.store, snapshot)
         incoming = self._directory / "incoming"
@@ -195,7 +202,21 @@ class Workspace:
         downloader.write(snapshot.content, _PROJECT, incoming, is_cached=False)
         if failed := tree.apply(incoming):
             self._note(f"Warning: This system cannot create these links: {join_names(failed)}.")
+        if resumes and self._spec.output:
+            self._copy_output(self._directory.with_name(resumes), incoming)
         files.replace(incoming, self._root)
+
+    def _copy_output(self, earlier: Path, root: Path) -> None:
+        """Copy the output of the attempt in ``earlier``. Moving it would lose it if this one cannot start."""
+        source = resolve_inside(working_dir(earlier), self._spec.output)
+        if not source.is_dir():
+            return
+        self._note(f"{self._spec.output} has the files of the interrupted attempt, so the script can resume.")
+        target = resolve_inside(root, self._spec.output)
+        files.remove_tree(target)
+        shutil.copytree(source, target, symlinks=True, copy_function=_copy_regular_file)
+        for marker in earlier.glob(f"{TRAINER_MARKER_PREFIX}*"):
+            (self._directory / marker.name).touch()
 
     def collect(self, *, has_run: bool) -> str:
         """Release the inputs of a job that has ended. Return a summary of its other files."""
@@ -229,6 +250,12 @@ class Workspace:
         for path in list(self._directory.glob("*")):
             if path.suffix != ".json":
                 files.remove_tree(path)
+
+
+def _copy_regular_file(source: str, target: str) -> None:
+    """Copy a file, unless it is a socket or a pipe that a killed process has left."""
+    if os.path.isfile(source):
+        shutil.copy2(source, target)
 
 
 def _limit_to_devices(

@@ -8,9 +8,10 @@ from support.virtual_workers import Launcher, World
 
 from frogzmq.errors import ConfigError
 from frogzmq.remote.worker.queue import driver
+from frogzmq.remote.worker.queue.keeper import CATCH_UP_S
 from frogzmq.remote.worker.settings import SettingsFile
 from frogzmq.wire import launch, limits
-from frogzmq.wire.launch import Assignment, JobState, OrdersReply, QueueOffer, Share
+from frogzmq.wire.launch import Assignment, Attempt, JobState, OrdersReply, QueueOffer, Share
 
 
 @pytest.fixture
@@ -98,6 +99,96 @@ def test_a_keeper_cannot_choose_other_workers_than_the_order_allows(world, names
     assert b.status(spec) is None
 
 
+@pytest.mark.parametrize(("retries", "number", "is_run"), [(0, 1, False), (1, 3, False), (1, 2, True)])
+def test_a_keeper_cannot_assign_more_attempts_than_the_order_allows(world, retries, number, is_run):
+    a, b, _ = world.workers
+    spec = world.spec(world.workers, keeper=a.id, max_nodes=1, retries=retries)
+    attempt = Attempt(job=spec.id, number=number, keeper=a.id)
+    assignment = Assignment(id=attempt.id, workers=[b.id], launch=world.seal(spec), attempt=attempt)
+    poll(b, forged={a: OrdersReply(jobs=[], assignments=[assignment])})
+    assert bool(b.live) == is_run
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+def test_only_a_keeper_can_cancel_and_only_a_job_with_retries(world, retries):
+    a, b, c = world.workers
+    enqueue(world, a, retries=retries)
+    poll(b, a, rounds=2)
+    row = Assignment(id=b.processes.spec.id, workers=[b.id], cancel="Another attempt has finished.")
+    for sender in c, a:
+        poll(b, forged={sender: OrdersReply(jobs=[], assignments=[row])})
+        assert b.processes.is_terminated == (sender is a and retries > 0)
+
+
+def test_a_worker_that_is_not_the_backup_can_neither_end_a_job_nor_write_its_own_stop(world):
+    a, b, c = world.workers
+    spec = enqueue(world, a, retries=1, backup=b.id)
+    progress = {spec.id: launch.QueueProgress(outcome=JobState.STOPPED)}
+    a.handle(c, launch.OrdersRequest(progress=progress, stops=[world.seal(launch.StopOrder(id=spec.id), c)]))
+    assert queue_of(a)[spec.id].state is JobState.QUEUED
+    a.handle(b, launch.OrdersRequest(progress=progress))
+    assert queue_of(a)[spec.id].state is JobState.STOPPED
+
+
+@pytest.mark.parametrize("is_interrupted", [True, False])
+def test_the_next_attempt_finds_the_output_only_of_an_interrupted_one(world, is_interrupted):
+    a, b, _ = world.workers
+    project = world.add("resumed", {"train.py": b"pass", "out/shipped": b"old"})
+    enqueue(
+        world,
+        b,
+        [b],
+        retries=1,
+        elastic=False,
+        project=project.content,
+        project_attributes=project.attributes,
+    )
+    poll(b, rounds=3)
+    (b.processes.root / "out/shipped").unlink()
+    write_tree(b.processes.root, {"out/checkpoint": b"step 7", "scratch": b""})
+    if is_interrupted:
+        b.restart()
+    else:
+        b.processes.exit(1)
+    b.settle()
+    world.clock.now += CATCH_UP_S
+    poll(b, a, rounds=4)
+    output = {"out/checkpoint": b"step 7"} if is_interrupted else {"out/shipped": b"old"}
+    assert read_tree(b.processes.root) == {"train.py": b"pass"} | output
+
+
+def test_a_trainer_resumes_from_the_checkpoint_of_the_interrupted_attempt(world, monkeypatch):
+    from frogzmq.integrations.run_directory import RunDirectory
+
+    def run_directory():
+        monkeypatch.setenv("FROGZMQ_WORKER_JOB", str(a.processes.root.parent))
+        monkeypatch.setenv("FROGZMQ_RESTARTED", str(int(a.processes.is_restart)))
+        (a.processes.root / "out/_team").mkdir(parents=True, exist_ok=True)
+        return RunDirectory(str(a.processes.root.resolve() / "out"))
+
+    a, _, _ = world.workers
+    enqueue(world, a, [a], retries=1, elastic=False)
+    poll(a, rounds=3)
+    assert not run_directory().was_paused()
+    run_directory().open_checkpoint(resume=False)
+    a.restart()
+    world.clock.now += CATCH_UP_S
+    poll(a, rounds=5)
+    assert run_directory().was_paused()
+
+
+def test_only_the_launcher_releases_a_queued_jobs_other_files(world):
+    a, _, _ = world.workers
+    spec = enqueue(world, a)
+    poll(a, rounds=3)
+    write_tree(a.processes.root, {"out/model": b"", "lightning_logs/best.ckpt": b""})
+    finish(a)
+    for sender in reversed(world.launchers):
+        a.handle(sender, launch.FetchedRequest(id=spec.id, is_complete=True, other_files=True))
+        assert a.worker.storage.jobs[spec.id].record.are_other_files_fetched == (sender is world.launchers[0])
+    assert a.status(spec).results == "unfetched"
+
+
 def test_bogus_offers_do_not_block_a_worker(world):
     a, b, c = world.workers
     spec, orders = forgeries(world)
@@ -121,9 +212,9 @@ def test_only_its_keeper_starts_or_stores_a_queued_order(world):
 def test_a_machine_that_is_not_addressed_can_neither_claim_nor_release_a_job(world):
     a, _, _ = world.workers
     spec, stranger = enqueue(world, a), Launcher(world.directory / "stranger")
-    capacity = launch.Capacity(launchers=[world.launchers[0].id], devices=0)
+    capacity = launch.Capacity(launchers=[world.launchers[0].id], devices=[])
     request = launch.OrdersRequest(capacity=capacity, claim=spec.id, receipts={spec.id: "dropped"})
-    assert a.handle(stranger, request) == OrdersReply(jobs=[])
+    assert a.handle(stranger, request) == OrdersReply(jobs=[], working=[])
     order = world.seal(launch.StopOrder(id=spec.id), stranger)
     for sender in stranger, world.launchers[0]:
         with pytest.raises(ConfigError, match="not allowed"):
@@ -288,6 +379,7 @@ def test_a_damaged_queue_file_costs_only_its_own_jobs(world, content):
     a.restart()
     a.settle()
     assert any(kind == "warning" and damaged.id in text for kind, text in a.events)
+    world.clock.now += CATCH_UP_S
     poll(b, a, rounds=2)
     assert list(b.live) == [intact.id]
 

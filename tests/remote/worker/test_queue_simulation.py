@@ -6,10 +6,12 @@ import pytest
 from support.queue_simulation import Simulation
 
 from frogzmq.platform.files import remove_tree
-from frogzmq.remote.worker import service
+from frogzmq.remote.worker import occupancy
 from frogzmq.remote.worker.queue.claims import Claims
 from frogzmq.remote.worker.queue.driver import JobQueue
-from frogzmq.remote.worker.queue.keeper import Keeper
+from frogzmq.remote.worker.queue.roster import Choice, Roster
+from frogzmq.remote.worker.queue.turns import Turns
+from frogzmq.wire.launch import QueueProgress
 
 KINDS = ["whole-machine job", *(f"job with {count} GPUs" for count in (1, 2, 3))]
 KINDS += ["fixed job", "N:N job", "MIN:MAX job"]
@@ -94,21 +96,31 @@ def never_withdraw(self, fits, wanted=Claims._wanted):
 
 
 def store_no_assignment(self, batch, entries, write=JobQueue._write):
-    write(self, batch, [entry.changed(assigned=[], receipts={}) for entry in entries])
+    write(
+        self,
+        batch,
+        [
+            entry.model_copy(update={"progress": QueueProgress()}) if entry.order.ciphertext else entry
+            for entry in entries
+        ],
+    )
 
 
 def store_nothing(self, batch, entries):
     pass
 
 
-def share_devices(gpus, total, held, allot=service.allot):
+def share_devices(gpus, total, held, excluded, allot=occupancy.allot):
     devices = allot(gpus, total, held)
     return devices and list(range(gpus))
 
 
-def offer_the_newest(self, changes, apply=Keeper.apply):
-    apply(self, changes)
-    self.entries = dict(sorted(self.entries.items(), key=lambda pair: -pair[1].queued_at))
+def rank_the_newest_first(self, owner, offer, rank=Turns.rank):
+    return rank(self, owner, offer)._replace(queued_at=-offer.queued_at)
+
+
+def ignore_shortages(self, needs, now):
+    return Choice(frozenset(peer for peer in needs.workers if not self.obstacle(needs, peer, now)))
 
 
 @pytest.mark.parametrize(
@@ -118,9 +130,9 @@ def offer_the_newest(self, changes, apply=Keeper.apply):
         (Claims, "has_changed", lambda *_: True, 0, "spin"),
         (JobQueue, "_write", store_no_assignment, 11, "assigned twice"),
         (JobQueue, "_write", store_nothing, 2, "stuck or lost"),
-        (Keeper, "_obstacles", lambda *_: {}, 20, "does not start"),
-        (Keeper, "apply", offer_the_newest, 0, "overtook|does not start"),
-        (service, "allot", share_devices, 0, "same device"),
+        (Roster, "choose", ignore_shortages, 20, "does not start"),
+        (Turns, "rank", rank_the_newest_first, 0, "overtook|does not start"),
+        (occupancy, "allot", share_devices, 0, "same device"),
     ],
 )
 def test_the_checks_notice_a_broken_rule(tmp_path, monkeypatch, target, name, mutation, first_seed, error):

@@ -7,15 +7,19 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal
 
-from pydantic import BaseModel, ValidationError
+from pydantic import ValidationError
 
 from frogzmq.errors import ConfigError
 from frogzmq.files import describe_os_error, write_atomic
 from frogzmq.platform import files
 from frogzmq.remote.worker.job import JobContext
-from frogzmq.remote.worker.queue.keeper import Content, Entry, Keeper
+from frogzmq.remote.worker.queue.batches import Batch, parse_batch
+from frogzmq.remote.worker.queue.entries import Content, Entry
+from frogzmq.remote.worker.queue.forwarding import ForwardedStops
+from frogzmq.remote.worker.queue.keeper import Keeper
+from frogzmq.remote.worker.queue.reasons import Reasons
+from frogzmq.remote.worker.queue.replication import Replication
 from frogzmq.remote.worker.queue.stock import Stock
 from frogzmq.remote.worker.records import PastJobs, visible_arguments
 from frogzmq.types import PeerId
@@ -27,47 +31,51 @@ from frogzmq.wire.launch import (
     JobStatus,
     OrdersRequest,
     QueueOffer,
+    QueueProgress,
     SealedOrder,
 )
 
 RETRY_S = 30.0  # A keeper that cannot write offers no job for this long, so that it blocks no worker.
 
 
-class _Batch(BaseModel):
-    """A file in ``queue/``. It is private, because the specs may contain secrets."""
-
-    format: Literal[1] = 1
-    entries: list[Entry]
-
-
 class JobQueue:
     """The jobs that this worker keeps. Hold the worker's lock to use it.
 
     A method that changes jobs raises ``ConfigError`` if it cannot store that.
+
+    Attributes:
+        can_write: Whether the latest write has succeeded.
     """
 
     def __init__(self, directory: Path, context: JobContext, past: PastJobs) -> None:
         self._directory = directory / "queue"
         self._context = context
         self._past = past
-        self._me = PeerId("")
+        self.can_write = True
         self._problem = ("", -math.inf)  # the latest error in writing, and until when it applies
         self._stock = Stock(context, self._fail)
         self._keeper = Keeper(self._load(), self._stock, time.monotonic())
+        self.turns = self._keeper.turns
+        self.replication = Replication(self._keeper)
+        self.forwarded_stops = ForwardedStops(directory)
 
     def _load(self) -> Iterator[Entry]:
         for path in self._directory.glob("[!.]*.json"):
             try:
-                yield from _Batch.model_validate_json(path.read_bytes()).entries
+                yield from parse_batch(path.read_bytes())
             except (OSError, ValidationError):
                 self._context.announce("warning", f"Cannot read {path}. The jobs in it will not run.")
 
     def begin(self, me: PeerId) -> None:
-        self._me = me
+        self._keeper.me = me
+        self.replication.on_change(self.entries)
         self._restock()
 
     def maintain(self) -> None:
-        """Some time after a failed write, download again what could not be stored."""
+        """Forget the jobs that nobody needs, and download again what a failed write has lost."""
+        done = [entry for entry in self.entries.values() if entry.progress.is_recorded and entry.is_settled]
+        with suppress(ConfigError):
+            self._forget([entry for entry in done if not self.replication.is_pending(entry.spec.id)])
         if self._problem[0] and time.monotonic() >= self._problem[1]:
             self._problem = "", -math.inf
             self._restock()
@@ -79,19 +87,28 @@ class JobQueue:
     @property
     def digests(self) -> set[str]:
         """The content that workers may still fetch from here."""
-        return {
-            digest for each in self.entries.values() if not each.is_settled for digest in each.needs.content
-        }
+        return {digest for entry in self._needing_files() for digest in entry.needs.content}
+
+    def _needing_files(self) -> list[Entry]:
+        return [entry for entry in self.entries.values() if entry.can_be_assigned or entry.is_being_delivered]
+
+    def polled_by(self) -> list[PeerId] | None:
+        """Return the value for a ``WorkerStatus``."""
+        roster, now = self._keeper.roster, time.monotonic()
+        peers = list(roster.present(now))
+        return None if roster.is_starting(now) or len(peers) > limits.JOB_WORKERS else peers
 
     def add(self, orders: Sequence[tuple[JobSpec, SealedOrder]], launcher_name: Callable[[str], str]) -> None:
         """Queue the jobs that are new, all or none of them."""
         new = {spec.id: (spec, order) for spec, order in orders if spec.id not in self.entries}
         excess = len(self.entries) + len(new) - limits.QUEUED_JOBS
         if excess > 0:
-            settled = [job_id for job_id, entry in self.entries.items() if entry.is_settled]
+            settled = [
+                entry for entry in self.entries.values() if entry.is_settled or entry.progress.is_recorded
+            ]
             if len(settled) < excess:
                 raise ConfigError(f"The queue is full. It holds at most {limits.QUEUED_JOBS:,} jobs.")
-            self.remove(settled[:excess])
+            self._forget(settled[:excess])
         batch = next(iter(new), "")
         times = self._keeper.arrival_times(time.time())
         self._commit(
@@ -104,9 +121,7 @@ class JobQueue:
     def stop(self, stops: Mapping[str, tuple[str, SealedOrder]]) -> None:
         """Stop jobs, for a reason and by an order that is passed on to their workers."""
         self._commit(
-            entry.changed(
-                outcome=entry.outcome or JobState.STOPPED, reason=entry.reason or reason, stop=order
-            )
+            entry.merged(QueueProgress(outcome=JobState.STOPPED, reason=limits.clip(reason), stop=order))
             for job_id, (reason, order) in stops.items()
             if (entry := self.entries.get(job_id))
         )
@@ -115,55 +130,83 @@ class JobQueue:
         """End the waiting jobs for which there is a reason. Return False if the disk prevents that."""
         if self._problem[0]:
             return False
-        waiting = (entry for entry in self.entries.values() if entry.is_waiting)
+        ended, dropped = [], []
+        for entry in self.entries.values():
+            if entry.can_be_assigned and (reason := reason_for(entry)):
+                if entry.spec.keeper == self._keeper.me:
+                    ended.append(entry.merged(QueueProgress(outcome=outcome, reason=reason)))
+                else:  # the job continues without a backup
+                    dropped.append(entry)
         with suppress(ConfigError):
-            self._commit(
-                entry.changed(outcome=outcome, reason=text)
-                for entry in waiting
-                if (text := reason_for(entry))
-            )
+            self._commit(ended)
+            self._delete(dropped)
         return not self._problem[0]
 
     def _fail(self, content: Content, error: str) -> None:
         reason = limits.clip(f"Its keeper cannot store its files. {error}")
-        self.end_waiting(JobState.FAILED, lambda entry: reason * (entry.needs.content == content))
+        self.end_waiting(JobState.FAILED, lambda entry: reason if entry.needs.content == content else "")
 
-    def remove(self, job_ids: Collection[str]) -> None:
-        """Forget the jobs that are settled. Their orders cannot be queued again."""
-        settled = [entry for each in job_ids if (entry := self.entries.get(each)) and entry.is_settled]
-        self._past.add(*(entry.spec.id for entry in settled))
-        for batch in {entry.batch for entry in settled} if self._past.save() else ():
-            gone = {entry.spec.id for entry in settled if entry.batch == batch}
+    def on_recorded(self, job_ids: Collection[str]) -> None:
+        """Let go of jobs whose launcher has their outcomes. They get no further attempts."""
+        entries = [self.entries[job_id] for job_id in job_ids]
+        self._commit(entry.merged(QueueProgress(is_recorded=True)) for entry in entries if entry.spec.retries)
+        self._forget([entry for entry in entries if not entry.spec.retries and entry.is_settled])
+
+    def _forget(self, entries: Collection[Entry]) -> None:
+        """Delete entries. Their orders cannot be queued again."""
+        self._past.add(*(entry.spec.id for entry in entries))
+        if self._past.save():
+            self._delete(entries)
+
+    def _delete(self, entries: Collection[Entry]) -> None:
+        for batch in {entry.batch for entry in entries}:
+            gone = {entry.spec.id for entry in entries if entry.batch == batch}
             self._write(batch, [each for each in self._batch(batch).values() if each.spec.id not in gone])
             for job_id in gone:
                 del self._keeper.entries[job_id]
+        if entries:
+            self._restock()
+
+    def merge(self, peer: PeerId, progress: Mapping[str, QueueProgress]) -> None:
+        """Add what the other keeper of these jobs knows."""
+        received = {
+            job_id: theirs
+            for job_id, theirs in progress.items()
+            if self.replication.other_keeper(job_id) == peer
+        }
+        self._store(self.entries[job_id].merged(theirs) for job_id, theirs in received.items())
+        self.replication.on_merged(received)
 
     def answer(self, peer: PeerId, request: OrdersRequest) -> tuple[QueueOffer | None, Iterator[Assignment]]:
         """Handle a worker's poll."""
         now = time.monotonic()
-        changes = self._keeper.on_poll(peer, request, now)
         with suppress(ConfigError):  # the worker repeats its claim and its receipts
-            self._commit(changes)
+            self._commit(self._keeper.on_poll(peer, request, now))
+            if request.claim is not None:
+                self._commit(self._keeper.on_claim(peer, request.claim, now))
         offer = None if self._problem[0] else self._keeper.offer(peer, now)
-        return offer, self._keeper.assignments(peer, request.known)
+        return offer, self._keeper.assignments(peer, request.known, now)
 
     def describer(self, viewer: PeerId, name_of: Callable[[PeerId], str]) -> Callable[[str], JobStatus]:
         """Return a function that describes a job to the machine ``viewer``."""
-        now = time.monotonic()
-        reasons = self._keeper.reasons(name_of, now)
+        reasons = Reasons(self._keeper, name_of, time.monotonic())
         problem = self._problem[0]
 
         def describe(job_id: str) -> JobStatus:
             entry = self.entries[job_id]
-            has_files = not entry.is_waiting or entry.needs.content in self._stock
+            is_waiting = entry.is_waiting(reasons.losses)
+            record = entry.best_assignment(reasons.losses)
+            has_files = not entry.can_be_assigned or entry.needs.content in self._stock
             done, total = (0, 0) if has_files else self._stock.progress(entry.needs.content)
-            detail = reasons[job_id] if has_files else "Its keeper is downloading the files."
+            detail = reasons.detail(entry) if has_files else "Its keeper is downloading the files."
             return entry.spec.status(
                 entry.needs.launcher,
                 entry.launcher_name,
-                entry.state,
-                workers=entry.assigned,
-                detail=limits.clip(problem if problem and entry.is_waiting else detail),
+                entry.state(reasons.losses),
+                workers=record.workers if record and not is_waiting else [],
+                attempt=record.attempt if record else None,
+                detail=limits.clip(problem if problem and is_waiting else detail),
+                advice=limits.clip(reasons.advice(entry.needs)) if is_waiting else "",
                 has_files=has_files,
                 done_bytes=done,
                 total_bytes=total,
@@ -177,12 +220,22 @@ class JobQueue:
         return {job_id: entry for job_id, entry in self.entries.items() if entry.batch == name}
 
     def _commit(self, changes: Iterable[Entry]) -> None:
+        """Store this keeper's own changes, which the other keeper then needs."""
+        changes = list(changes)
+        try:
+            self._store(changes)
+        finally:  # some batches may have been written
+            self.replication.on_change(entry.spec.id for entry in changes)
+
+    def _store(self, changes: Iterable[Entry]) -> None:
         batches: dict[str, dict[str, Entry]] = {}
         for entry in changes:
-            batches.setdefault(entry.batch, {})[entry.spec.id] = entry
+            known = self.entries.get(entry.spec.id)
+            if known is None or known.progress != entry.progress:
+                batches.setdefault(entry.batch, {})[entry.spec.id] = entry
         for name, changed in batches.items():
             self._write(name, list((self._batch(name) | changed).values()))
-            self._keeper.apply(changed.values())
+            self._keeper.apply(changed.values(), time.monotonic())
         if batches:
             self._restock()
 
@@ -191,15 +244,17 @@ class JobQueue:
         try:
             files.make_private_dir(self._directory)
             if entries:
-                write_atomic(path, _Batch(entries=entries).model_dump_json(), "queue", private=True)
+                write_atomic(path, Batch(entries=entries).model_dump_json(), "queue", private=True)
             else:
                 files.remove(path)
             files.sync_directory(self._directory)
         except (OSError, ConfigError) as error:
             cause = f"{describe_os_error(error, path)}." if isinstance(error, OSError) else error
             self._problem = f"Its keeper cannot update {self._directory}: {cause}", time.monotonic() + RETRY_S
+            self.can_write = False
             raise ConfigError(self._problem[0]) from None
+        self.can_write = True
 
     def _restock(self) -> None:
-        needs = [entry.needs for entry in self.entries.values() if not entry.is_settled]
-        self._stock.keep({each.content: each for each in needs}, self._me)
+        wanted = {entry.needs.content: entry.needs for entry in self._needing_files()}
+        self._stock.keep(wanted, self._keeper.me)

@@ -7,117 +7,48 @@ caller invokes only after it has stored them. No worker therefore learns of an a
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Iterable, Iterator
-from functools import cached_property
-from typing import Any, NamedTuple, TypeAlias
+from collections.abc import Container, Iterable, Iterator
 
-from pydantic import BaseModel, ConfigDict
-
-from frogzmq.keys.keys import peer_id_of
-from frogzmq.remote.names import join_names
-from frogzmq.remote.slots import count_gpus
+from frogzmq.remote.worker.queue.entries import AttemptState, Content, Entry, Losses, Needs
+from frogzmq.remote.worker.queue.roster import Roster
+from frogzmq.remote.worker.queue.turns import Turns
 from frogzmq.types import PeerId
-from frogzmq.wire.launch import (
-    Assignment,
-    Capacity,
-    JobSpec,
-    JobState,
-    OrdersRequest,
-    QueueOffer,
-    Receipt,
-    SealedOrder,
-)
+from frogzmq.wire.launch import Assignment, AssignmentRecord, OrdersRequest, QueueOffer
 
 CLAIM_S = 8.0  # A claim that is not repeated expires, well before its worker abandons it.
-PRESENCE_S = 30.0  # A worker that has not polled for this long counts as offline.
-STARTUP_S = 6.0  # Until then, a worker that has not polled yet counts as present.
+CATCH_UP_S = 10.0  # after a restart or a partition, to learn which jobs were stopped or have run meanwhile
 MIN_SPACING_S = 1e-3  # between two jobs' times of arrival
-
-Content: TypeAlias = tuple[str, ...]  # the digests of a job's files
-
-
-class Needs(NamedTuple):
-    """What decides whether a job can run. The lines of a sweep have the same needs."""
-
-    launcher: PeerId
-    workers: tuple[PeerId, ...]
-    machines: int
-    gpus: int
-    content: Content
-
-
-class Entry(BaseModel):
-    """A job on its keeper."""
-
-    model_config = ConfigDict(frozen=True)
-
-    spec: JobSpec
-    order: SealedOrder
-    launcher_name: str
-    queued_at: float  # Unix time
-    batch: str  # Entries that arrived together are stored together.
-    assigned: list[PeerId] = []  # set once
-    receipts: dict[PeerId, Receipt] = {}
-    outcome: JobState | None = None  # set if it was stopped, or if its files could not be stored
-    reason: str = ""
-    stop: SealedOrder | None = None
-
-    @cached_property
-    def needs(self) -> Needs:
-        spec = self.spec
-        launcher = peer_id_of(self.order.sender)
-        return Needs(launcher, tuple(spec.workers), spec.min_nodes, spec.gpus, tuple(spec.digests))
-
-    @property
-    def is_waiting(self) -> bool:
-        return not self.assigned and self.outcome is None
-
-    def is_owed_to(self, peer: PeerId) -> bool:
-        """Return whether a worker has yet to confirm its assignment, or the order to stop."""
-        receipt = self.receipts.get(peer)
-        return peer in self.assigned and (not receipt or (receipt is Receipt.TAKEN and self.stop is not None))
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether no worker needs anything more from the keeper."""
-        return not self.is_waiting and not any(map(self.is_owed_to, self.assigned))
-
-    @property
-    def state(self) -> JobState:
-        if self.is_settled and all(receipt is Receipt.DROPPED for receipt in self.receipts.values()):
-            return self.outcome or JobState.STOPPED
-        if self.outcome is not None and not self.is_settled:
-            return JobState.STOPPING
-        return JobState.RUNNING if self.is_settled else JobState.QUEUED
-
-    def changed(self, **fields: Any) -> Entry:
-        return self.model_copy(update=fields)
-
-
-class _Poll(NamedTuple):
-    at: float
-    capacity: Capacity
-    claim: str | None
 
 
 class Keeper:
-    """The jobs that one worker keeps, and what it has heard from the others since it started.
+    """The jobs that one worker keeps, as their keeper or as their backup.
 
     Args:
         stocked: The content that this machine has completely. Only jobs with such content are offered.
 
     Attributes:
+        me: This machine.
         entries: By id, oldest first.
     """
 
     def __init__(self, entries: Iterable[Entry], stocked: Container[Content], now: float) -> None:
-        self.entries = {each.spec.id: each for each in sorted(entries, key=lambda each: each.queued_at)}
+        self.me = PeerId("")
+        self.entries: dict[str, Entry] = {}
+        self.roster = Roster(now)
+        self.turns = Turns()
         self._stocked = stocked
-        self._started_at = now
-        self._polls: dict[PeerId, _Poll] = {}
+        self._claims: dict[PeerId, tuple[str, float]] = {}  # the job, and when it was last claimed
+        self._caught_up_at = -math.inf
+        self.apply(sorted(entries, key=lambda entry: entry.queued_at), now)
+        if any(entry.can_be_assigned for entry in self.entries.values()):
+            self._caught_up_at = now + CATCH_UP_S
 
-    def apply(self, changes: Iterable[Entry]) -> None:
-        self.entries |= {entry.spec.id: entry for entry in changes}
+    def apply(self, changes: Iterable[Entry], now: float) -> None:
+        for entry in changes:
+            self.entries[entry.spec.id] = entry
+            self.roster.expect(entry.spec.keepers, now)
+            for record in entry.progress.assignments:
+                self.roster.expect(record.workers, now)
 
     def arrival_times(self, unix_time: float) -> Iterator[float]:
         """Yield the times of new entries. They follow all others, even if the clock has been set back."""
@@ -125,88 +56,104 @@ class Keeper:
         while True:
             yield (last := max(unix_time, last + MIN_SPACING_S))
 
+    def is_in_charge(self, needs: Needs, now: float) -> bool:
+        return needs.keepers[0] == self.me or not self.roster.is_keeping(needs.keepers[0], now)
+
     def on_poll(self, peer: PeerId, request: OrdersRequest, now: float) -> list[Entry]:
-        """Note a worker's capacity, claim and receipts. Assign the job that it claims, if enough do."""
-        self._polls = {other: poll for other, poll in self._polls.items() if now - poll.at < PRESENCE_S}
-        changes = [
-            entry.changed(receipts=entry.receipts | {peer: receipt})
-            for job_id, receipt in request.receipts.items()
-            if (entry := self.entries.get(job_id)) and entry.is_owed_to(peer)
-            if entry.receipts.get(peer) is not receipt
-        ]
-        if request.capacity is None:
-            return changes
-        self._polls[peer] = _Poll(now, request.capacity, None)
-        entry = self._oldest_for(peer, now) if request.claim in self.entries else None
-        if entry is None or entry.spec.id != request.claim:
-            return changes
-        self._polls[peer] = _Poll(now, request.capacity, request.claim)
+        """Note a worker's capacity and receipts. Apply the result before calling ``on_claim``."""
+        self._claims.pop(peer, None)
+        if request.capacity is not None:
+            has_returned = self.roster.on_poll(peer, request.capacity, now, can_keep=request.can_keep)
+            if has_returned and any(
+                job.spec.retries and job.can_be_assigned for job in self.entries.values()
+            ):
+                self._caught_up_at = now + CATCH_UP_S
+        changes: dict[str, Entry] = {}
+        for entry, record in self._unconfirmed(peer):
+            receipt = request.receipts.get(entry.id_of(record))
+            if receipt is not None and receipt is not record.receipts.get(peer):
+                changes[entry.spec.id] = changes.get(entry.spec.id, entry).confirmed(record, peer, receipt)
+        return list(changes.values())
+
+    def on_claim(self, peer: PeerId, job_id: str, now: float) -> list[Entry]:
+        """Note a worker's claim. Assign the job if enough workers claim it."""
+        offer = self.offer(peer, now)
+        if offer is None or offer.id != job_id:
+            return []
+        entry = self.entries[job_id]
+        self._claims[peer] = job_id, now
         claimants = [
-            other
-            for other, poll in self._polls.items()
-            if poll.claim == request.claim and now - poll.at < CLAIM_S
+            worker
+            for worker, (claimed, at) in self._claims.items()
+            if claimed == job_id and now - at < CLAIM_S
         ]
-        if len(claimants) >= entry.spec.min_nodes:
-            changes.append(entry.changed(assigned=sorted(claimants)[: entry.spec.max_nodes]))
-        return changes
+        if len(claimants) < entry.spec.min_nodes:
+            return []
+        self.turns.take(entry.needs.launcher)
+        return [entry.assigned_to(sorted(claimants)[: entry.spec.max_nodes], self.me)]
 
     def offer(self, peer: PeerId, now: float) -> QueueOffer | None:
-        entry = self._oldest_for(peer, now)
-        return QueueOffer(id=entry.spec.id, queued_at=entry.queued_at, launch=entry.order) if entry else None
+        """Return the first job that a worker could run. Jobs that lack workers do not block later ones."""
+        if now < self._caught_up_at or peer not in self.roster.present(now):
+            return None
+        offers = {}
+        for (needs, has_lost_results), entry in self._oldest_of_each_kind(now).items():
+            choice = self.roster.choose(needs, now)
+            if peer in choice.workers and needs.content in self._stocked and self.is_in_charge(needs, now):
+                offer = QueueOffer(
+                    id=entry.spec.id,
+                    queued_at=entry.queued_at,
+                    launch=entry.order,
+                    has_failed_everywhere=choice.has_failed_everywhere,
+                    has_lost_results=has_lost_results,
+                )
+                offers[self.turns.rank(needs.launcher, offer)] = offer
+        return offers[min(offers)] if offers else None
 
-    def assignments(self, peer: PeerId, known: Container[str]) -> Iterator[Assignment]:
-        for job_id, entry in self.entries.items():
-            if entry.assigned and entry.is_owed_to(peer):
-                order = None if entry.outcome or job_id in known else entry.order
-                yield Assignment(id=job_id, workers=entry.assigned, launch=order, stop=entry.stop)
+    def _oldest_of_each_kind(self, now: float) -> dict[tuple[Needs, bool], Entry]:
+        """Return the oldest waiting jobs, by their needs and by whether their results were lost."""
+        losses = self.roster.losses(now)
+        oldest: dict[tuple[Needs, bool], Entry] = {}
+        for entry in self.entries.values():
+            if entry.is_waiting(losses):
+                is_lost = entry.attempt_count > 0 and entry.best_state(losses) is AttemptState.RESULTS_LOST
+                oldest.setdefault((entry.needs, is_lost), entry)
+        return oldest
 
-    def _oldest_for(self, peer: PeerId, now: float) -> Entry | None:
-        """Skip the jobs that lack workers, so that they do not block later ones."""
-        skipped: set[Needs] = set()
-        for entry in self.entries.values() if peer in self._polls else ():
-            if entry.is_waiting and (needs := entry.needs) not in skipped:
-                is_able = peer in needs.workers and not self._obstacle(needs, peer, now)
-                if is_able and needs.content in self._stocked and not self._obstacles(needs, now):
-                    return entry
-                skipped.add(needs)
-        return None
+    def _unconfirmed(self, peer: PeerId) -> Iterator[tuple[Entry, AssignmentRecord]]:
+        for entry in self.entries.values():
+            for record in entry.unconfirmed.get(peer, ()):
+                yield entry, record
 
-    def _obstacles(self, needs: Needs, now: float) -> dict[PeerId, str]:
-        """Return why workers cannot run a job even when they are free. Empty if enough of them can."""
-        found = {peer: text for peer in needs.workers if (text := self._obstacle(needs, peer, now))}
-        return found if len(needs.workers) - len(found) < needs.machines else {}
+    def assignments(self, peer: PeerId, known: Container[str], now: float) -> Iterator[Assignment]:
+        for entry, record in self._unconfirmed(peer):
+            assigned_id = entry.id_of(record)
+            cancel = self._reason_to_cancel(entry, record, now) if record.attempt else ""
+            may_start = entry.is_being_delivered and entry.is_latest(record) and not entry.progress.outcome
+            has_order = assigned_id in known or peer in record.receipts
+            yield Assignment(
+                id=assigned_id,
+                workers=record.workers,
+                launch=entry.order if may_start and not cancel and not has_order else None,
+                stop=entry.progress.stop,
+                attempt=record.attempt,
+                cancel=cancel,
+            )
 
-    def _obstacle(self, needs: Needs, peer: PeerId, now: float) -> str:
-        poll = self._polls.get(peer)
-        if poll is None or now - poll.at >= PRESENCE_S:
-            return "" if now < self._started_at + STARTUP_S else "is offline or runs no worker"
-        if needs.launcher not in poll.capacity.launchers:
-            return "does not allow its owner"
-        if poll.capacity.unavailable:
-            return poll.capacity.unavailable
-        return f"has {count_gpus(poll.capacity.devices)}" if poll.capacity.devices < needs.gpus else ""
-
-    def reasons(self, name_of: Callable[[PeerId], str], now: float) -> dict[str, str]:
-        """Return a sentence for each job, which explains why it waits or how it has left the queue."""
-        shortages: dict[Needs, str] = {}
-        reasons = {}
-        ahead = 0
-        for job_id, entry in self.entries.items():
-            if not entry.is_waiting:
-                names = join_names(map(name_of, entry.assigned))
-                is_refused = entry.state is JobState.STOPPED
-                text = f"{names} no longer accepts it." if is_refused else f"It was assigned to {names}."
-                reasons[job_id] = entry.reason or text
-                continue
-            if (needs := entry.needs) not in shortages:
-                lacking = [f"{name_of(peer)} {text}" for peer, text in self._obstacles(needs, now).items()]
-                shortages[needs] = f"It needs {_workers(needs)}, but {join_names(lacking)}." * bool(lacking)
-            turn = f"Behind {ahead:,} job{'s' * (ahead > 1)}." if ahead else f"Waiting for {_workers(needs)}."
-            reasons[job_id] = shortages[needs] or turn
-            ahead += not shortages[needs]
-        return reasons
-
-
-def _workers(needs: Needs) -> str:
-    machines = "a free worker" if needs.machines == 1 else f"{needs.machines} free workers"
-    return f"{machines} with {count_gpus(needs.gpus)}" if needs.gpus else machines
+    def _reason_to_cancel(self, entry: Entry, record: AssignmentRecord, now: float) -> str:
+        """Return why an attempt has to end. If two are running, both continue until one has finished."""
+        if entry.progress.stop is not None:  # the order may not be addressed to this attempt's workers
+            return entry.progress.reason
+        losses = self.roster.losses(now)
+        relevant_losses = Losses() if entry.progress.is_recorded else losses
+        state = entry.state_of(record, relevant_losses)
+        if state is not AttemptState.FINISHED and entry.best_state(relevant_losses) is AttemptState.FINISHED:
+            return "Another attempt has finished."
+        # A team would wait for its lost member forever, and occupy workers that the next attempt needs.
+        lost = losses.unavailable.intersection(record.workers)
+        is_stuck = 0 < len(lost) < len(record.workers) and state < AttemptState.RESULTS_LOST
+        if is_stuck and now >= self._caught_up_at and self.is_in_charge(entry.needs, now):
+            can_move = entry.is_waiting(losses) and self.roster.choose(entry.needs, now).workers
+            if can_move or not entry.is_latest(record):
+                return "Another worker of this attempt is offline or paused."
+        return ""

@@ -11,7 +11,7 @@ from functools import partial
 from frogzmq.errors import StoreFull
 from frogzmq.remote.worker.downloads import Downloader
 from frogzmq.remote.worker.job import JobContext
-from frogzmq.remote.worker.queue.keeper import Content, Needs
+from frogzmq.remote.worker.queue.entries import Content, Needs
 from frogzmq.store.disk import Store
 from frogzmq.types import PeerId
 
@@ -67,7 +67,7 @@ class Stock:
             store,
             resources.runtime_dir,
             resources.env,
-            [needs.launcher],
+            [needs.launcher, *needs.keepers],
             needs.workers,
             item.cancel,
             item.report,
