@@ -161,7 +161,7 @@ def run(  # noqa: PLR0913  one parameter per option
         typer.Option(
             min=1,
             help="Seconds to wait for all machines to join. Not used with --nnodes MIN:MAX, unless the job "
-            "is queued.",
+            "is queued. To limit how long a job runs, use --time-limit.",
         ),
     ] = 1800,
     team: hook_options.Team = False,
@@ -181,7 +181,10 @@ def run(  # noqa: PLR0913  one parameter per option
     queue: options.Queue = False,
     sweep: options.SweepFile = None,
     rerun: options.Rerun = None,
+    retries: options.Retries = None,
+    time_limit: options.TimeLimit = None,
     gpus: options.Gpus = None,
+    gpu_memory: options.GpuMemory = None,
     runtime: RuntimeDir = None,
 ) -> None:
     """Run a training script on one or more machines, like torchrun but without a master address.
@@ -219,7 +222,16 @@ def run(  # noqa: PLR0913  one parameter per option
         how = LaunchOptions(
             ",".join(on), job, nnodes, nproc_per_node or 0, timeout, detach, runtime, max_restarts
         )
-        how = how._replace(gpus=gpus or 0, queue=queue, sweep=sweep, rerun=rerun, hooks=hooks)
+        how = how._replace(
+            gpus=gpus or 0,
+            queue=queue,
+            sweep=sweep,
+            rerun=rerun,
+            hooks=hooks,
+            retries=retries or 0,
+            time_limit_s=options.read_time_limit(time_limit),
+            gpu_memory_bytes=options.read_gpu_memory(gpu_memory),
+        )
         raise typer.Exit(launch(line, how))
     given: dict[str, object] = {
         "--share": share,
@@ -229,6 +241,7 @@ def run(  # noqa: PLR0913  one parameter per option
         "--queue": queue,
     }
     given |= {"--sweep": sweep, "--rerun": rerun, "--gpus": gpus}
+    given |= {"--retries": retries, "--time-limit": time_limit, "--gpu-memory": gpu_memory}
     for option, value in (given | {"--max-restarts": max_restarts is not None}).items():
         if value:
             raise ConfigError(

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from frogzmq.config import as_bytes
+from frogzmq.errors import ConfigError
 from frogzmq.wire import limits
 
 RuntimeDir = Annotated[
@@ -98,7 +102,7 @@ Rerun = Annotated[
         "--rerun",
         metavar="LINES",
         help="With --sweep: queue only these lines of the file's latest sweep again: failed, stopped, "
-        "unknown or line numbers, separated by commas.",
+        "queued, unknown, line numbers or ranges such as 3-7, separated by commas.",
     ),
 ]
 Gpus = Annotated[
@@ -112,3 +116,61 @@ Gpus = Annotated[
         "the whole machine.",
     ),
 ]
+GpuMemory = Annotated[
+    str | None,
+    typer.Option(
+        "--gpu-memory",
+        metavar="SIZE",
+        help="With --on: use only GPUs that have this much free memory, such as 20GB. Default: for queued "
+        "jobs and with --gpus, half of each GPU's memory.",
+    ),
+]
+Retries = Annotated[
+    int | None,
+    typer.Option(
+        "--retries",
+        metavar="N",
+        min=0,
+        max=limits.RETRIES,
+        help="With --queue or --sweep: run a job again up to N times if it fails, or if its worker reboots, "
+        "pauses or is lost. A second worker then keeps a copy of the queue. Default: 0.",
+    ),
+]
+TimeLimit = Annotated[
+    str | None,
+    typer.Option(
+        "--time-limit",
+        metavar="DURATION",
+        help="With --on: stop a job once it has run for this long, such as 90min or 8h, as 'frogzmq stop' "
+        "does.",
+    ),
+]
+
+_SECONDS = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
+_DURATION_PART = re.compile(r"(\d{1,6}(?:\.\d+)?) *(min|[smhd]) *")
+_MAX_TIME_LIMIT_S = 1000 * _SECONDS["d"]
+
+
+def read_time_limit(text: str | None) -> float | None:
+    """Return the seconds in a duration such as ``8h`` or ``1h 30m``, which is how ``jobs`` shows them."""
+    if text is None:
+        return None
+    seconds = sum(float(count) * _SECONDS[unit] for count, unit in _DURATION_PART.findall(text.lower()))
+    if _DURATION_PART.sub("", text.lower()).strip() or not 1 <= seconds <= _MAX_TIME_LIMIT_S:
+        raise ConfigError(
+            f"--time-limit {text}: Give a duration from 1s to 1000d with its unit, such as 90min or 1h30m."
+        )
+    return seconds
+
+
+def read_gpu_memory(text: str | None) -> int | None:
+    """Return the bytes in a size. A small number without a unit is refused, because it means gigabytes."""
+    if text is None:
+        return None
+    with suppress(ValueError, OverflowError):
+        size = as_bytes(text)
+        if isinstance(size, int) and (size == 0 or 10**6 <= size < 1 << 50):
+            return size
+    raise ConfigError(
+        f"--gpu-memory {text}: Give a size with its unit, such as 20GB or 512MiB, or 0 for any GPU."
+    )

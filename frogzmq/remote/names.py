@@ -11,6 +11,7 @@ from frogzmq.text import list_some
 
 MAX_NAMED = 5  # in one message
 SHOWN_ID_CHARS = 6
+ATTEMPT_ID_CHARS = 10  # The attempts of a job have its first six digits in common.
 _CHUNK = re.compile(r"(?:.*/|)chunks/[0-9a-f]{64}")
 
 

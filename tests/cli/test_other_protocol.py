@@ -25,7 +25,8 @@ from frogzmq.core.settings import CoreSettings
 from frogzmq.errors import ConfigError, from_code
 from frogzmq.keys.keys import load_or_create
 from frogzmq.keys.known_hosts import KnownHostsData
-from frogzmq.remote.launcher.listing import Job, explain_missing
+from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.listing import explain_missing
 from frogzmq.remote.launcher.machines import Absence, Cause
 from frogzmq.remote.launcher.placement import Demand, place
 from frogzmq.wire.launch import JobState, WorkerStatus

@@ -15,7 +15,8 @@ from frogzmq.cli.jobs.rows import job_row
 from frogzmq.cli.jobs.varied_arguments import varied_arguments
 from frogzmq.cli.monitor.sweeps import SweepFeed
 from frogzmq.errors import ConfigError
-from frogzmq.remote.launcher.listing import Job, list_sweeps
+from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.listing import list_sweeps
 from frogzmq.remote.launcher.sweeps import expand
 from frogzmq.wire.launch import BestModel, JobState, SweepLine, exit_text
 

@@ -16,7 +16,7 @@ from frogzmq.cli.jobs.team_output import HOLD_S, MAX_HELD_LINES, OutputMerger
 from frogzmq.local_launcher import output
 from frogzmq.local_launcher.bar_records import BarExtractor, encode_bars, encode_snapshots
 from frogzmq.local_launcher.screen import RankScreen, Row
-from frogzmq.remote.launcher.listing import Job
+from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.supervisor import Notice, Supervisor
 from frogzmq.wire.launch import JobState
 

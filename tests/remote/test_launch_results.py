@@ -13,14 +13,14 @@ from support.launches import A, B, C, status
 from frogzmq.errors import PeerUnreachable
 from frogzmq.platform import files as platform_files
 from frogzmq.remote.launcher import records
-from frogzmq.remote.launcher.listing import Job
+from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.results import Delivery, Offer
 from frogzmq.remote.project import OTHER_VERSIONS
 from frogzmq.remote.snapshots import add_snapshot
 from frogzmq.store.disk import Store
 from frogzmq.store.importing import add_path
 from frogzmq.store.scanning import Scope, scan
-from frogzmq.wire.launch import JobState, Results
+from frogzmq.wire.launch import Attempt, JobState, Results
 
 
 def write(root: Path, files: dict[str, str]) -> None:
@@ -76,7 +76,7 @@ class Laptop:
         )
         return number
 
-    def deliver(self, number, finished, stopped=None, directory=None, **options):
+    def deliver(self, number, finished, stopped=None, directory=None, attempt=0, **options):
         statuses, offers = {}, []
         for machine, files in (finished | (stopped or {})).items():
             write(self.root / "work", files)
@@ -87,6 +87,9 @@ class Laptop:
             shutil.rmtree(self.root / "work")
             state = JobState.FINISHED if machine in finished else JobState.STOPPED
             fields = {"id": str(number) * 32, "created_at": float(number), "output": "out"}
+            if attempt:
+                fields["attempt"] = Attempt(job=fields["id"], number=attempt, keeper=A.peer)
+                fields["id"] = fields["attempt"].id
             statuses[machine] = status(state, results=Results.UNFETCHED, **fields)
         self.delivery = Delivery(
             Job(statuses), directory or self.out, self.records, self.messages.append, **options
@@ -104,6 +107,20 @@ def laptop(tmp_path):
     laptop = Laptop(tmp_path)
     with laptop.store:
         yield laptop
+
+
+def test_the_files_of_two_attempts_never_mix(laptop):
+    write(laptop.out, {"shipped": "old"})
+    job = laptop.launch()
+    first = {"shipped": "1", "model": "1", "checkpoint-9/weights": "1"}
+    laptop.deliver(job, {A: first}, attempt=1)
+    write(laptop.out, {"notes": "mine"})
+    assert laptop.deliver(job, {B: {"shipped": "old", "model": "2"}}, attempt=2)
+    [aside] = (laptop.out / OTHER_VERSIONS).glob("job=*")
+    assert read(aside) == first
+    shutil.rmtree(aside)
+    assert read(laptop.out) == {"shipped": "old", "model": "2", "notes": "mine"}
+    assert not (laptop.out / "checkpoint-9").exists()
 
 
 def test_machines_are_merged_and_other_versions_do_not_pile_up(laptop):

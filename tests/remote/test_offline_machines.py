@@ -18,7 +18,7 @@ from frogzmq.remote.launcher import cluster as cluster_module
 from frogzmq.remote.launcher import recording
 from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.follower import read_log
-from frogzmq.remote.launcher.listing import Job
+from frogzmq.remote.launcher.job import Job
 from frogzmq.wire import launch
 from frogzmq.wire.launch import JobState, Results
 

@@ -12,7 +12,7 @@ from support.stores import write_tree
 from frogzmq.cli.jobs.drafts import LaunchOptions, draft_spec
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.contents import CommandLine, Surroundings, SweepOutputs, check_contents
-from frogzmq.remote.launcher.listing import Job
+from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.provenance import record_outputs
 from frogzmq.remote.launcher.records import DeliveryRecord, Records, fingerprint
 from frogzmq.store.disk import Store

@@ -202,10 +202,45 @@ def test_jobs_wait_while_their_keeper_is_off_and_one_that_needs_an_absent_worker
     site.a.stop_worker(signal.SIGKILL)
     site.b.frogzmq("worker", "resume")
     site.wait_for(pair, state="queued", reason="Its keeper a runs no worker")
-    assert "can be stopped once a is back" in site.laptop.frogzmq("stop", pair, "--timeout", "1", code=2)
     site.start_worker(site.a)
     site.wait_for(pair, state="finished")
     assert site.starts() == ["single", "pair", "pair"]
+
+
+def test_the_lines_of_a_keeper_that_is_off_can_be_stopped_and_moved(site):
+    site.open_gate()
+    site.a.frogzmq("worker", "pause")
+    site.b.frogzmq("worker", "pause")
+    name = site.sweep(["stopped", "moved", "also-moved", "kept"])
+    site.a.stop_worker(signal.SIGKILL)
+    site.a.frogzmq("worker", "resume")
+    site.b.frogzmq("worker", "resume")
+    with Command(site.laptop, "stop", "rates.txt:1") as command:
+        assert "It gets the order from the other workers when it is back." in command.finish()
+    site.run("--rerun", "2-3", *SWEEP)
+    assert [job["state"] for job in site.jobs(name)] == ["stopped", "finished", "finished", "queued"]
+    site.start_worker(site.a)
+    site.wait_until_idle()
+    assert site.starts() == ["moved", "also-moved", "kept"]
+
+
+def test_an_attached_command_follows_every_attempt_and_exits_with_the_last_ones_code(site):
+    site.open_gate()
+    (site.shared / "break-bad").touch()
+    text = site.run("--queue", "--retries", "1", "train.py", "--rate", "bad", code=3)
+    assert site.starts() == ["bad", "bad"]
+    assert "b keeps a copy of the queue, and takes over if a is off." in text
+    first = re.search(r"Attempt 1 on [ab]: Failed with exit code 3.*`frogzmq logs (\w+)`", text)[1]
+    assert "training with bad" in site.laptop.frogzmq("logs", first)
+    site.run("--queue", "--retries", "1", "--output", "out", "train.py", "--rate", "good", "--out", "out")
+    assert Path("out/model").read_text().startswith("good")
+
+
+@pytest.mark.parametrize("options", [("--queue", "--retries", "1"), ("--nnodes", "1")])
+def test_a_time_limit_stops_a_job_that_hangs(site, options):
+    text = site.run(*options, "--time-limit", "2s", "train.py", "--rate", "hung", code=130)
+    assert "It reached its time limit of 0:00:02." in text
+    assert "Attempt 2" not in text
 
 
 def test_only_the_machines_that_a_job_addresses_see_its_arguments(site):

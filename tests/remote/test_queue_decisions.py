@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 from support.launches import A, B, C, status
 
+from frogzmq.cli import options
 from frogzmq.cli.jobs import tables
 from frogzmq.errors import ConfigError, PeerUnreachable
 from frogzmq.remote.launcher import history as history_module
@@ -193,3 +194,37 @@ def test_the_history_drops_its_oldest_launches(tmp_path, monkeypatch):
             record.runs[digit * 32] = RunRecord(info=status(QUEUED, id=digit * 32, created_at=float(digit)))
     history.prune()
     assert [run.info.id[0] for run in history.runs()] == ["3", "2"]
+
+
+def test_rerun_takes_ranges_that_skip_comments_and_moves_queued_lines():
+    answers = {A: worker(queue=[line(9, QUEUED)]), B: worker(*(line(n, FINISHED) for n in (1, 2, 4, 7)))}
+    [sweep] = list_launches(list_jobs(answers))
+    for choice, numbers in {"2-5": [2, 4], "1, 4 - 7": [1, 4, 7], "queued,7-7": [7, 9]}.items():
+        assert sweeps.select_reruns(choice, sweep, sweep.lines) == numbers
+    for choice, error in {"5-2": "lower number", "3-": "or ranges", "1-999999999": "9 has not ended"}.items():
+        with pytest.raises(ConfigError, match=error):
+            sweeps.select_reruns(choice, sweep, sweep.lines)
+
+
+def test_a_worker_whose_gpus_can_never_have_the_memory_is_left_out():
+    def with_gpu(gib):
+        return worker().model_copy(
+            update={"devices": [Device(name="GPU", memory_bytes=gib << 30, free_bytes=0)]}
+        )
+
+    answers = {A: worker(), B: with_gpu(8), C: with_gpu(24)}
+    demand = Demand(False, False, gpu_memory_bytes=20 << 30)
+    assert place_in_queue(answers, demand, "laptop", 1).addressed == [C]
+    with pytest.raises(ConfigError, match="no GPUs with the 30.0 GiB that --gpu-memory asks for"):
+        place_in_queue(answers, demand._replace(gpu_memory_bytes=30 << 30), "laptop", 1)
+
+
+def test_time_limits_and_gpu_memory_need_their_units():
+    assert {options.read_time_limit(text) for text in ("5400s", "90m", "90 min", "1.5H", "1h 30m")} == {5400}
+    assert [options.read_gpu_memory(text) for text in ("0", "20GB", "1.5 GiB")] == [0, 20e9, 3 << 29]
+    for text in ("", "10", "0s", "-1h", "1:30", "1h30", "5ms", "1,5h", "9" * 400 + "d"):
+        with pytest.raises(ConfigError, match="--time-limit .* with its unit"):
+            options.read_time_limit(text)
+    for text in ("", "24", "16000", "-1GB", "lots", "9" * 400):
+        with pytest.raises(ConfigError, match="--gpu-memory .* with its unit"):
+            options.read_gpu_memory(text)

@@ -16,6 +16,7 @@ from frogzmq.cli.jobs.tables import EMPTY, GAP
 from frogzmq.cli.jobs.varied_arguments import NUMERIC, varied_arguments
 from frogzmq.remote.launcher.listing import Sweep
 from frogzmq.remote.launcher.sweeps import Lines
+from frogzmq.remote.names import join_names
 from frogzmq.wire.reports import printable
 
 FORMULA_STARTS = ("=", "+", "-", "@")
@@ -31,13 +32,20 @@ def print_sweep(sweep: Sweep, ranking: Ranking, written: Lines) -> None:
         scores = [score.get(name) for score in ranking.scores.values()]
         columns.append([name, *map(tables.format_metric, scores)])
     columns.append(["best step", *(str(row["best"]["step"]) if row["best"] else EMPTY for row in rows)])
-    columns += [[title, *map(cells[title], rows)] for title in ("step", "duration", "results", "machines")]
+    columns += [
+        [title, *map(cells[title], rows)] for title in ("step", "duration", "attempt", "results", "machines")
+    ]
     _print_in_blocks([column for column in columns if set(column[1:]) != {EMPTY}])
 
-    explained = defaultdict[tuple[str, str], list[int]](list)
+    explained = defaultdict[tuple[str, str], set[int]](set)
     for row in sorted(rows, key=lambda row: row["line"]):
         if text := tables.note_for(row):
-            explained[row["state"], text].append(row["line"])
+            explained[row["state"], text].add(row["line"])
+        # The last attempt may have been on a broken worker, whose error would hide that of the script.
+        for attempt in row["other_attempts"]:
+            if attempt["error"] not in ("", row["error"]):
+                where = join_names(machine["name"] for machine in attempt["machines"])
+                explained[f"an attempt on {where}", attempt["error"]].add(row["line"])
     for (state, text), numbers in explained.items():
         noun = "Line" if len(numbers) == 1 else "Lines"
         print(printable(f"{noun} {ranks_text(numbers)} ({state}): {text}"))
@@ -68,7 +76,7 @@ def _padded(column: list[str]) -> list[str]:
 
 
 def sweep_csv(sweep: Sweep, ranking: Ranking, written: Lines) -> str:
-    """The prefixes keep the user's names apart from the fixed headers, and from being read as formulas."""
+    """Return the table as CSV. Prefixes keep the user's names from being read as headers or formulas."""
     arguments = varied_arguments(sweep, written)
     text = io.StringIO()
     writer = csv.writer(text, quoting=csv.QUOTE_NONNUMERIC)

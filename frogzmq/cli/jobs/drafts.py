@@ -44,6 +44,9 @@ class LaunchOptions(NamedTuple):
     sweep: str | None = None
     rerun: str | None = None
     hooks: Hooks | None = None
+    retries: int = 0
+    time_limit_s: float | None = None
+    gpu_memory_bytes: int | None = None
 
     def is_elastic(self, by_default: bool) -> bool:
         """Return whether the job is elastic. ``--team`` and ``--as-backend`` decide that by themselves."""
@@ -91,6 +94,9 @@ def draft_spec(command: CommandLine, contents: Contents, options: LaunchOptions,
         timeout_s=float(options.timeout_s),
         workers=[],
         gpus=options.gpus,
+        gpu_memory_bytes=options.gpu_memory_bytes,
+        retries=options.retries,
+        time_limit_s=options.time_limit_s,
         keeps_log=True,
         hooks=options.hooks.encode() if options.hooks else "",
     )

@@ -17,7 +17,8 @@ from frogzmq.errors import FrogError, PeerUnreachable
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.remote.launcher.contents import Contents
 from frogzmq.remote.launcher.history import launch_id
-from frogzmq.remote.launcher.listing import Job, list_jobs
+from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.listing import list_jobs
 from frogzmq.remote.launcher.machines import Absence, Machine
 from frogzmq.remote.launcher.paths import overlap
 from frogzmq.remote.launcher.records import AwaitedRecord, DeliveryKind, Records
@@ -51,7 +52,7 @@ class Fetch:
         job, say = self._job, self._display.say
         if not job.info.output:
             return True
-        launch = self._records.launch(job.info.id)
+        launch = self._records.launch(job.job_id)
         # The working directory of the launch may have been moved or deleted.
         directory = output or (Path(launch.directory) if launch and Path(launch.root).is_dir() else None)
         if directory is None:
@@ -75,7 +76,7 @@ class Fetch:
                 f"has not reported the end of the job. To fetch the rest later, run `{command}`."
             )
         elif len(received) == len(machines):
-            self._records.settle(job.info.id)
+            self._records.settle(job.job_id)
         return is_stored
 
     def other_files(self, directory: Path) -> bool:
@@ -84,11 +85,16 @@ class Fetch:
         if not machines:
             self._display.say(
                 f"No reachable worker has other files of job {self._job.full_name}. The job wrote none, or "
-                "they were deleted: a worker keeps them only for its most recent jobs."
+                "they were deleted to make room for newer jobs."
             )
             return False
         command = f"frogzmq logs {self._name} --other-files {quote(directory)}"
-        return self._deliver(machines, directory, "others", command, again=True)[1]
+        received, is_stored = self._deliver(machines, directory, "others", command, again=True)
+        for machine, is_complete in received.items():
+            with suppress(FrogError):  # the worker then keeps the files
+                request = FetchedRequest(id=self._job.id, is_complete=is_complete, other_files=True)
+                self._cluster.request(machine, request, Done)
+        return is_stored
 
     def list_other_files(self) -> None:
         statuses = {machine: status for machine, status in self._job.statuses.items() if status.other_files}
@@ -188,7 +194,7 @@ def fetch_previous_results(cluster: Cluster, awaited: AwaitedRecord, name: str, 
     answers = Survey(
         cluster, [each for each in cluster.machines if each.peer in awaited.workers]
     ).of_connected()
-    job = next((job for job in list_jobs(answers) if job.info.id == awaited.id), None)
+    job = next((job for job in list_jobs(answers) if job.job_id == awaited.id), None)
     silent = [
         machine
         for machine, answer in answers.items()
@@ -224,7 +230,7 @@ def warn_about_unfetched(
     names = []
     for job in list_jobs(answers) if contents.output else ():
         info = job.info
-        is_open = job.results is Results.UNFETCHED and info.id != awaited_id
+        is_open = job.results is Results.UNFETCHED and info.job_id != awaited_id
         if is_open and info.launcher == cluster.calls.me.peer and overlap(info.output, contents.output):
             project = records.project(launch_id(info))  # its directory may have been renamed
             if project and (Path(project.root) == contents.root or not os.path.isdir(project.root)):
@@ -241,7 +247,7 @@ def latest_jobs(records: Records, jobs: list[Job], root: Path, outputs: Collecti
     wanted, found = set(outputs), {}
     for job in jobs:
         output = job.info.output if job.known or not job.has_ended else ""  # otherwise it has never run
-        if output in wanted and (launch := records.launch(job.id)) and Path(launch.root) == root:
+        if output in wanted and (launch := records.launch(job.job_id)) and Path(launch.root) == root:
             found[output] = job
             wanted.remove(output)
     return found

@@ -53,10 +53,12 @@ def launch(command: CommandLine, options: LaunchOptions) -> int:
         raise ConfigError("--timeout: With --on, give a finite number of seconds.")
     if options.rerun is not None and options.sweep is None:
         raise ConfigError("--rerun requires --sweep. Repeat the command that launched the sweep, and add it.")
+    is_queued = options.queue or options.sweep is not None
+    if options.retries and not is_queued:
+        raise ConfigError("--retries applies only to queued jobs. Add --queue or --sweep.")
     _check_team_checkpoint(command, options.hooks)
     state = state_dir(locate_runtime_dir(explicit=options.runtime)[0])
     try:
-        is_queued = options.queue or options.sweep is not None
         code = (queue if is_queued else _launch)(command, options, Records(state))
         History(state).prune()
         return code
@@ -98,7 +100,14 @@ def _launch(command: CommandLine, options: LaunchOptions, records: Records) -> i
         contents = check_contents(command, here, display.say)
         is_elastic = bool(contents.elastic_api) if options.nnodes is None else ":" in options.nnodes
         is_elastic = options.is_elastic(by_default=is_elastic)
-        demand = Demand(is_elastic, not options.is_all, nnodes, contents.largest_bytes, options.gpus)
+        demand = Demand(
+            is_elastic,
+            not options.is_all,
+            nnodes,
+            contents.largest_bytes,
+            options.gpus,
+            options.gpu_memory_bytes,
+        )
         spec = draft_spec(command, contents, options, is_elastic)
         with open_cluster(options.runtime, persistent=True) as cluster:
             seal_order(cluster.keys, [], spec)  # fails if it is too large
@@ -154,7 +163,10 @@ def _reserve(cluster: Cluster, job_id: str, answers: Answers, demand: Demand) ->
     """Choose and reserve the machines. If another launch takes one first, choose again."""
     refusals: Answers = {}
     while refusal := cluster.reserve(
-        (placement := _place(cluster, answers, demand)).accepting, job_id, demand.gpus
+        (placement := _place(cluster, answers, demand)).accepting,
+        job_id,
+        demand.gpus,
+        demand.gpu_memory_bytes,
     ):
         refusals |= refusal
         answers = _survey(cluster, list(answers), demand) | refusals

@@ -23,8 +23,8 @@ from frogzmq.platform.signals import exit_status
 from frogzmq.remote.launcher.cluster import HISTORY_WAIT_S, Answers, Cluster, Survey
 from frogzmq.remote.launcher.follower import Follower
 from frogzmq.remote.launcher.history import History
+from frogzmq.remote.launcher.job import Job, attempt_number
 from frogzmq.remote.launcher.listing import (
-    Job,
     Sweep,
     explain_missing,
     find_job,
@@ -35,7 +35,7 @@ from frogzmq.remote.launcher.listing import (
 from frogzmq.remote.launcher.machines import Cause, Machine
 from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.remote.launcher.supervisor import Supervisor, describe
-from frogzmq.remote.names import quote_job
+from frogzmq.remote.names import join_names, quote_job
 from frogzmq.wire.launch import JobState, Results
 from frogzmq.wire.reports import printable
 
@@ -54,7 +54,9 @@ def show_logs(runtime: Path | None, name: str, destinations: Destinations, *, fo
             raise ConfigError(explain_missing(name, answers))
         destinations = _check_destinations(job, destinations, follow)
         confirm_owner(job, me, "Fetch its files" * any(destinations), yes=yes)
-        if isinstance(job, Job) and (job.statuses or job.has_ended or not follow or not job.info.keeper):
+        if isinstance(job, Job) and job.is_attempt and not job.parts:  # it was named by its own id
+            return _show_job(cluster, job, destinations, display, follow=False)
+        if isinstance(job, Job) and not (follow and _needs_polling(job)):
             return _show_job(cluster, job, destinations, display, follow=follow)
         watch = Watch(cluster, job.info, display, is_sweep=isinstance(job, Sweep))
         if follow:
@@ -63,6 +65,11 @@ def show_logs(runtime: Path | None, name: str, destinations: Destinations, *, fo
             if isinstance(job, Sweep):
                 return SweepSession(watch, destinations).run(follow=follow)
             return follow_queued(watch, destinations)
+
+
+def _needs_polling(job: Job) -> bool:
+    """Return whether a job's workers are not known yet, or may change."""
+    return bool(job.info.retries or (job.info.keeper and not job.statuses and not job.has_ended))
 
 
 def _is_reported(name: str, me: str, answers: Answers) -> bool:
@@ -100,12 +107,19 @@ def _show_job(
             session.watch()
         return session.conclude(destinations, silent)
     is_complete = _print_logs(cluster, job, display, job.remembered | job.statuses)
+    return _conclude(cluster, job, destinations, display, follow=follow) or (0 if is_complete else EXIT_ERROR)
+
+
+def _conclude(
+    cluster: Cluster, job: Job, destinations: Destinations, display: JobDisplay, *, follow: bool
+) -> int:
+    """Print a job's state, fetch its files, and return the command's exit code."""
     display.say(f"Job {job.full_name}: {job.label}. {job.reason}".rstrip())
     for machine, status in (job.remembered | job.statuses).items():
         display.line(
             f"  {machine.name}: {'' if machine in job.known else 'When last seen: '}{describe(status)}"
         )
-    is_complete &= _fetch(cluster, job, destinations, display, follow=follow)
+    is_complete = _fetch(cluster, job, destinations, display, follow=follow)
     explain_omissions(cluster, job, display)
     Recorder(cluster, display.say).record_all([job])
     return (_exit_code(job) if follow else 0) or (0 if is_complete else EXIT_ERROR)
@@ -117,7 +131,7 @@ def _fetch(
     """Fetch what the user has asked for, or say how. Return False on a failure."""
     fetch, is_complete = Fetch(cluster, job, display), True
     command = _fetch_command(job, cluster.calls.me.peer)
-    if destinations.results is not None and job.statuses:
+    if job.statuses and (destinations.results is not None or (follow and job.has_ended)):
         is_complete = fetch.results(destinations.results, silent_machines(job))
     elif job.results is Results.UNFETCHED:
         is_complete = bool(job.statuses) or not (follow or destinations.results)
@@ -149,6 +163,8 @@ def follow_queued(watch: Watch, destinations: Destinations) -> int:
     """Wait until a worker has a queued job, and then follow it like any other."""
     cluster, display = watch.cluster, watch.display
     for [job] in watch.rounds():
+        if job.info.retries:
+            return _follow_attempts(watch, destinations)
         if job.statuses or job.has_ended:
             break
         watch.explain(job.reason)
@@ -161,6 +177,31 @@ def follow_queued(watch: Watch, destinations: Destinations) -> int:
         session.watch()
     with watch.interrupts.released():
         return session.conclude(destinations, silent_machines(job))
+
+
+def _follow_attempts(watch: Watch, destinations: Destinations) -> int:
+    """Print the output of a job with retries, wherever it runs, and fetch the attempt that counts."""
+    cluster, display = watch.cluster, watch.display
+    printer = LogPrinter(cluster, display)
+    for [job] in watch.rounds():
+        printer.report_attempts(job)
+        watch.explain(job.reason or _describe_attempt(job))
+        display.expect(machine.name for machine in job.statuses)
+        for machine in job.known:
+            printer.print(job, machine)
+        if job.has_ended:
+            release(cluster, job.job_id)
+            break
+    display.flush()
+    with watch.interrupts.released():
+        return _conclude(cluster, job, destinations, display, follow=True)
+
+
+def _describe_attempt(job: Job) -> str:
+    if job.state not in (JobState.PREPARING, JobState.RUNNING, JobState.PAUSED):
+        return ""
+    where = join_names(machine.name for machine in job.statuses)
+    return f"Attempt {attempt_number(job.info)} of {job.info.retries + 1} is {job.state} on {where}."
 
 
 def confirm_owner(job: Job | Sweep, me: str, action: str, *, yes: bool) -> None:
@@ -199,6 +240,7 @@ def _print_logs(cluster: Cluster, job: Job, display: JobDisplay, machines: Colle
     """Print what the ``machines`` have logged so far. Return whether all of it could be read."""
     display.align(machine.name for machine in job.remembered | job.statuses)
     printer = LogPrinter(cluster, display)
+    printer.report_attempts(job)
     is_complete = True
     for machine in machines:
         problem = printer.print(job, machine)
@@ -238,14 +280,30 @@ def stop_queued(cluster: Cluster, job: Job | Sweep, *, force: bool, timeout_s: f
         )
         for reason in dict.fromkeys(each.reason or "It has not stopped in time." for each in remaining):
             display.say(reason)
-        undelivered = [each for each in remaining if each.absent_keeper and not each.statuses]
-        if remaining:
-            display.say(undelivered[0].stop_advice if undelivered else "The request stays in effect.")
+        is_delivered = _report_delivery(watch, remaining)
         if any(each.results is Results.UNFETCHED for each in jobs):
             display.say(f"To fetch its results, run `{_fetch_command(job, cluster.calls.me.peer)}`.")
-    if undelivered or any(each.statuses for each in remaining):
+    if not is_delivered or any(each.statuses for each in remaining):
         return EXIT_ERROR
     return EXIT_CHECK_FAILED if remaining else 0
+
+
+def _report_delivery(watch: Watch, remaining: list[Job]) -> bool:
+    """Say how offline keepers learn of a stop. Return whether that works without this machine."""
+    is_delivered = all(job.job_id in watch.stopper.accepted for job in (*watch.withdrawn, *remaining))
+    keepers = join_names(sorted({job.absent_keeper[0].name for job in watch.withdrawn if job.absent_keeper}))
+    if keepers and is_delivered:
+        watch.display.say(
+            f"{keepers} does not answer. It gets the order from the other workers when it is back."
+        )
+    elif keepers:
+        watch.display.say(
+            f"warning: {keepers} does not answer, and no other worker can pass the order on. Once it can be "
+            "reached, run `frogzmq jobs`, which delivers the order. Until then, it may run the jobs."
+        )
+    elif remaining:
+        watch.display.say("The request stays in effect." if is_delivered else "Run the command again later.")
+    return is_delivered
 
 
 def stop_job(cluster: Cluster, job: Job, *, force: bool, timeout_s: float) -> int:

@@ -13,8 +13,9 @@ from frogzmq.cli.jobs.rows import job_row, jobs_of, worker_row
 from frogzmq.cli.jobs.tables import note, print_jobs, print_workers
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.cluster import HISTORY_WAIT_S, Answers, Survey
+from frogzmq.remote.launcher.idle_workers import explain_idle_workers
+from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import (
-    Job,
     Sweep,
     explain_missing,
     find_job,
@@ -90,6 +91,8 @@ def _report_workers(answers: Answers, jobs: list[Job], *, as_json: bool, is_name
         print("No worker was found. Start one on each machine with `frogzmq worker --allow NAME`.")
     if not is_named:
         print_workers(workers, has_table=_has_worker(answers))
+    for text in explain_idle_workers(answers, jobs):
+        note(text)
 
 
 def _write_csv(path: Path, text: str) -> None:

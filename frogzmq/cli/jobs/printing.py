@@ -12,8 +12,11 @@ from frogzmq.errors import FrogError
 from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.follower import read_log
 from frogzmq.remote.launcher.history import History
-from frogzmq.remote.launcher.listing import Job
+from frogzmq.remote.launcher.job import Job, attempt_number
 from frogzmq.remote.launcher.machines import Machine
+from frogzmq.remote.launcher.placement import as_sentence
+from frogzmq.remote.launcher.supervisor import describe
+from frogzmq.remote.names import ATTEMPT_ID_CHARS
 from frogzmq.wire import limits
 
 Part = tuple[int, bytes, int]  # where the data begins, the data, and the size of the log
@@ -27,6 +30,7 @@ class LogPrinter:
         self._display = display
         self._history = History(state_dir(cluster.calls.directory))
         self._offsets: dict[tuple[str, Machine], int] = {}
+        self._reported: set[str] = set()
 
     def print(self, job: Job, machine: Machine, prefix: str = "") -> str:
         """Print what a machine has logged so far. Return why a part may be missing, or an empty string."""
@@ -51,6 +55,20 @@ class LogPrinter:
         except FrogError as error:
             return str(error)
         return ""
+
+    def report_attempts(self, job: Job, prefix: str = "") -> None:
+        """Say once how each attempt that does not count has ended."""
+        for attempt in job.other_attempts:
+            if attempt.has_ended and attempt.id not in self._reported:
+                self._reported.add(attempt.id)
+                for machine, status in attempt.known.items():
+                    if (attempt.id, machine) in self._offsets:
+                        self.print(attempt, machine, prefix)
+                        self._display.end_output(prefix + machine.name)
+                    subject = f"{prefix}attempt {attempt_number(status)}".capitalize()
+                    outcome = f"{describe(status)} {as_sentence(status.error)}".rstrip()
+                    command = f"frogzmq logs {attempt.id[:ATTEMPT_ID_CHARS]}"
+                    self._display.say(f"{subject} on {machine.name}: {outcome} See `{command}`.")
 
     def _copy(self, key: tuple[str, Machine], source: str, read: Callable[[int], Part]) -> None:
         offset = self._offsets.get(key, 0)

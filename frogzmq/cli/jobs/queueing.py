@@ -14,7 +14,7 @@ from frogzmq.cli.jobs.manage import follow_queued
 from frogzmq.cli.jobs.session import Destinations
 from frogzmq.cli.jobs.sweep_plan import SweepPlan
 from frogzmq.cli.jobs.sweeps import SweepSession
-from frogzmq.cli.jobs.watching import Watch, in_batches
+from frogzmq.cli.jobs.watching import Watch
 from frogzmq.commands import EXIT_ERROR
 from frogzmq.config import environment, state_dir
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreachable
@@ -22,16 +22,19 @@ from frogzmq.remote.launcher import cautions
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.remote.launcher.contents import CommandLine, Contents, Surroundings, check_contents
 from frogzmq.remote.launcher.history import History, RunRecord, launch_id
-from frogzmq.remote.launcher.listing import Job, list_jobs
+from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.listing import list_jobs
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.placement import Demand, QueuePlacement, place_in_queue
 from frogzmq.remote.launcher.provenance import record_outputs
 from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.shipping import add_contents
+from frogzmq.remote.launcher.stopping import in_batches
 from frogzmq.remote.launcher.sweeps import NUMBER
 from frogzmq.remote.sealing import seal_order
+from frogzmq.remote.worker.validation import check_spec
 from frogzmq.store.disk import Store
-from frogzmq.text import format_bytes
+from frogzmq.text import format_bytes, plural
 from frogzmq.wire.launch import Done, JobSpec, JobState, JobStatus, QueueRequest, SealedOrder, WorkerStatus
 
 SEND_ATTEMPTS = 3  # A keeper ignores the orders that it already has.
@@ -64,9 +67,18 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
             by_default=bool(contents.elastic_api) or ":" in (options.nnodes or "")
         )
         spec = draft_spec(command, contents, options, is_elastic)
+        spec = spec.model_copy(update={"min_nodes": nnodes[0], "max_nodes": nnodes[1]})
+        check_spec(spec)
         for each in plan.specs(spec) if plan else [spec]:
             _check_size(cluster, each)
-        demand = Demand(is_elastic, not options.is_all, nnodes, contents.largest_bytes, options.gpus)
+        demand = Demand(
+            is_elastic,
+            not options.is_all,
+            nnodes,
+            contents.largest_bytes,
+            options.gpus,
+            options.gpu_memory_bytes,
+        )
         history = History(state_dir(cluster.calls.directory))
         earlier = list_jobs(answers, history.runs()) if contents.output_files else []
         if contents.output_files.get(contents.output):
@@ -76,7 +88,8 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
         warn_about_unfetched(cluster, answers, contents, awaited_id, display)
         shipment = add_contents(store, contents, stack, display.progress)
         peers = {"workers": [each.peer for each in placement.addressed], "keeper": placement.keeper.peer}
-        fields = {"id": plan.id if plan else spec.id, "min_nodes": nnodes[0], "max_nodes": nnodes[1]}
+        backup = placement.backup.peer if placement.backup and options.retries else None
+        fields = {"id": plan.id if plan else spec.id, "backup": backup}
         spec = with_content(cluster, spec, shipment).model_copy(update=fields | peers)
         specs = plan.specs(spec) if plan else [spec]
         record_launch(records, spec, contents, [placement.keeper])
@@ -127,11 +140,12 @@ def _describe(specs: Sequence[JobSpec], size: int) -> str:
     machines = (
         f"{spec.min_nodes} to {spec.max_nodes}" if spec.max_nodes > spec.min_nodes else str(spec.min_nodes)
     )
-    kind = (
-        "is elastic, and continues after a pause"
-        if spec.elastic
-        else "is not elastic, so a pause makes it fail"
-    )
+    if spec.retries:
+        kind = f"is retried up to {plural(spec.retries, 'time')} after a failure or an interruption"
+    elif spec.elastic:
+        kind = "is elastic, and continues after a pause"
+    else:
+        kind = "is not elastic, so a pause makes it fail. To have it run again, pass --retries"
     return (
         f"Queueing {subject}, with {format_bytes(size)} of files. "
         f"{'Each job' if spec.sweep else 'It'} runs on {machines} free worker{'s' * (spec.max_nodes > 1)}. "
@@ -147,6 +161,8 @@ def _submit(
     infos = [_info(cluster, spec) for spec in specs]
     with watch.interrupts.catching():
         orders = [seal_order(cluster.keys, keys, spec) for spec in specs]
+        if plan:
+            plan.stop_replaced(cluster, watch.recorder.history)
         with watch.recorder.history.edit(launch_id(infos[0])) as launch:
             launch.runs |= {info.id: RunRecord(info=info) for info in infos}
             if plan:
@@ -154,6 +170,8 @@ def _submit(
         _send(watch, keeper, orders, infos)
         is_stored = _await_files(watch, keeper, {spec.id for spec in specs})
         if is_stored:
+            if specs[0].retries:
+                display.say(_set_up_backup(watch, placement, orders, {spec.id for spec in specs}))
             offline = "so it must stay online" if keeper.is_local else "so this machine can go offline"
             display.say(f"{keeper} keeps the queue and has all files, {offline}.")
         if detach and not watch.is_stopping:
@@ -172,10 +190,7 @@ def _send(watch: Watch, keeper: Machine, orders: list[SealedOrder], infos: list[
     sent = 0
     try:
         for batch in in_batches(orders):
-            for remaining in reversed(range(SEND_ATTEMPTS)):
-                with suppress(*(PeerUnreachable, DeadlineExceeded) * bool(remaining)):
-                    watch.cluster.attempt(keeper, QueueRequest(launches=batch), Done)
-                    break
+            _send_batch(watch.cluster, keeper, batch)
             sent += len(batch)
     except FrogError as error:
         # If the keeper has received some of these after all, its report replaces this.
@@ -186,11 +201,47 @@ def _send(watch: Watch, keeper: Machine, orders: list[SealedOrder], infos: list[
         raise ConfigError(f"Cannot queue on {keeper.name}: {error}{partly}") from None
 
 
+def _send_batch(cluster: Cluster, keeper: Machine, orders: list[SealedOrder]) -> None:
+    for _ in range(SEND_ATTEMPTS - 1):
+        with suppress(PeerUnreachable, DeadlineExceeded):
+            cluster.attempt(keeper, QueueRequest(launches=orders), Done)
+            return
+    cluster.attempt(keeper, QueueRequest(launches=orders), Done)
+
+
+def _set_up_backup(
+    watch: Watch, placement: QueuePlacement, orders: list[SealedOrder], job_ids: set[str]
+) -> str:
+    """Give the second keeper the jobs, wait until it has their files, and return a message for the user."""
+    backup = placement.backup
+    consequence = f"so the queue waits whenever {placement.keeper.name} is off."
+    if backup is None:
+        return f"No other worker can keep a copy, {consequence}"
+    try:
+        for batch in in_batches(orders):
+            _send_batch(watch.cluster, backup, batch)
+        for jobs in watch.rounds():
+            entries = [job.entries.get(backup) for job in jobs if job.job_id in job_ids and not job.has_ended]
+            lacking = [entry for entry in entries if entry is None or not entry.has_files]
+            if not lacking:
+                return (
+                    f"{backup} keeps a copy of the queue, and takes over if {placement.keeper.name} is off."
+                )
+            if (entry := lacking[0]) is None or watch.is_stopping:
+                break
+            watch.display.activity(backup.name, "Downloading the files", entry.done_bytes, entry.total_bytes)
+    except FrogError as error:
+        return f"warning: {backup.name} cannot keep a copy, {consequence} {error}"
+    finally:
+        watch.display.activity(backup.name, "")
+    return f"warning: {backup.name} has not stored a copy of the files, {consequence}"
+
+
 def _await_files(watch: Watch, keeper: Machine, job_ids: set[str]) -> bool:
     """Return whether the keeper has the files. Ctrl-C ends the wait."""
     try:
         for jobs in watch.rounds():
-            own = [job for job in jobs if job.id in job_ids]
+            own = [job for job in jobs if job.job_id in job_ids]
             if watch.is_stopping:
                 return False
             if failed := next((job for job in own if not job.known and job.state is JobState.FAILED), None):

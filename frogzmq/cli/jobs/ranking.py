@@ -8,7 +8,8 @@ from dataclasses import dataclass
 
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.names import INTERNAL_METRICS
-from frogzmq.remote.launcher.listing import Job, Sweep
+from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.listing import Sweep
 from frogzmq.wire.launch import BestModel
 from frogzmq.wire.metrics import EVALUATION_LOSSES, LOSS, MetricValue
 from frogzmq.wire.reports import printable

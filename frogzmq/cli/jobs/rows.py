@@ -6,8 +6,10 @@ from typing import Any
 
 from frogzmq.cli.formatting import Row
 from frogzmq.cli.jobs.ranking import best_model, latest_metrics
-from frogzmq.remote.launcher.listing import Job, Sweep, silent_machines
+from frogzmq.remote.launcher.job import Job, attempt_number
+from frogzmq.remote.launcher.listing import Sweep, silent_machines
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
+from frogzmq.remote.slots import unusable_devices
 from frogzmq.wire.launch import JobState, WorkerStatus
 from frogzmq.wire.metrics import LOSS
 
@@ -37,7 +39,7 @@ def job_row(job: Job) -> Row:
     errors = [status.error for status in by_end if status.error]
     return {
         "name": job.full_name,
-        "id": info.id,
+        "id": info.job_id,
         "state": "unknown" if may_run_elsewhere else job.label,
         "elastic": info.elastic,
         "created_at": info.created_at,
@@ -57,11 +59,15 @@ def job_row(job: Job) -> Row:
         "metrics": metrics,
         "best": best.model_dump() if best else None,
         "error": errors[0] if errors and job.state is JobState.FAILED else "",
+        "retries": info.retries,
+        "attempt": attempt_number(info) if job.is_attempt else None,
+        "other_attempts": [{**job_row(attempt), "id": attempt.id} for attempt in job.other_attempts],
+        "advice": info.advice,
     }
 
 
 def worker_row(machine: Machine, answer: WorkerStatus | Absence) -> Row:
-    names = ("version", "devices", "memory_bytes", "free_disk_bytes")
+    names = ("version", "devices", "memory_bytes", "free_disk_bytes", "is_set_aside", "health")
     row: dict[str, Any] = {"name": machine.name, "peer": machine.peer}
     if isinstance(answer, Absence):
         facts = dict.fromkeys((*names, "jobs", "free_devices"))
@@ -71,7 +77,8 @@ def worker_row(machine: Machine, answer: WorkerStatus | Absence) -> Row:
     else:
         row |= {"state": "paused" if answer.unavailable else "available", "detail": answer.unavailable}
     active = [job for job in answer.jobs if not job.state.is_final]
-    total = len(answer.devices or ())
+    devices = answer.devices or []
+    usable = len(devices) - len(unusable_devices(devices, None))
     row["jobs"] = [job.full_name for job in active]
-    row["free_devices"] = max(total - sum(job.gpus or total for job in active), 0)
+    row["free_devices"] = max(usable - sum(job.gpus or usable for job in active), 0)
     return row | answer.model_dump(include={*names})

@@ -17,7 +17,7 @@ from frogzmq.config import state_dir
 from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.follower import Absent, Follower, Report
 from frogzmq.remote.launcher.history import launch_id
-from frogzmq.remote.launcher.listing import Job
+from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.omissions import explain_failure
 from frogzmq.remote.launcher.recording import Recorder

@@ -19,8 +19,8 @@ from frogzmq.config import state_dir
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable
 from frogzmq.remote.launcher.cluster import Answers, Survey
 from frogzmq.remote.launcher.history import History
+from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import (
-    Job,
     Run,
     Sweep,
     explain_missing,

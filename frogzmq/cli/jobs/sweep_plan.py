@@ -15,9 +15,11 @@ from frogzmq.remote.launcher import cautions, sweeps
 from frogzmq.remote.launcher.cluster import Answers, Cluster
 from frogzmq.remote.launcher.contents import CommandLine, SweepOutputs, output_directory, read_variables
 from frogzmq.remote.launcher.history import History, Launch
-from frogzmq.remote.launcher.listing import NAME_CHARS, Job, launch_name, list_jobs, list_sweeps
+from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.listing import NAME_CHARS, launch_name, list_jobs, list_sweeps
 from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.remote.launcher.records import Records
+from frogzmq.remote.launcher.stopping import Stopper, needs_stop
 from frogzmq.remote.launcher.sweep_file import read_sweep
 from frogzmq.remote.names import quote_job
 from frogzmq.remote.worker.validation import check_spec
@@ -58,6 +60,7 @@ class SweepPlan:
         if len(set(self._all_outputs)) < len(self._all_outputs):  # as with `{n}/../out`
             sweeps.require_own_outputs(self._all_outputs[0])
         self._before: sweeps.Lines = {}  # the lines as they last ran, for --rerun
+        self._replaced: dict[str, Job] = {}  # the earlier jobs of those lines that could still run
         self.id = secrets.token_hex(16)
         self._name = (options.name or launch_name(Path(self._file).name))[:SWEEP_NAME_CHARS]
 
@@ -102,7 +105,8 @@ class SweepPlan:
         if job.has_ended and job.results is Results.UNFETCHED:
             _fetch_first(cluster, job, display, is_wanted=is_same or not is_rerun)
         is_awaited = job.results is Results.UNFETCHED and not is_rerun
-        return job.is_active or (not is_same and (is_awaited or any((self._root / line.output).glob("*"))))
+        is_active = job.is_active and job.id not in self._replaced
+        return is_active or (not is_same and (is_awaited or any((self._root / line.output).glob("*"))))
 
     def _select_reruns(self, choice: str, jobs: list[Job], history: History, display: JobDisplay) -> bool:
         origin = os.fspath(self._root), os.path.abspath(self._file)
@@ -113,13 +117,21 @@ class SweepPlan:
                 f"--rerun: This machine's history has no sweep of {self._file} from this directory. To run "
                 "all its lines, leave out --rerun."
             )
-        numbers = sweeps.select_reruns(choice, sweep)
+        numbers = sweeps.select_reruns(choice, sweep, self._text)
         sweeps.require_in_place(numbers, self._text, launch.lines, self._file)
         if not numbers:
             display.say(f"No line matches --rerun {choice}, so nothing was queued. {sweep}")
         self.id, self._name, self._before = sweep.id, sweep.place.name, launch.lines
         self.lines = {number: self.lines[number] for number in numbers}
+        earlier = [job for number, job in sweep.lines.items() if number in self.lines]
+        self._replaced = {job.id: job for job in earlier if needs_stop(job)}
         return bool(numbers)
+
+    def stop_replaced(self, cluster: Cluster, history: History) -> None:
+        """Stop the jobs that ``--rerun`` replaces, so that no line waits in two queues."""
+        jobs = list(self._replaced.values())
+        Stopper(cluster, reason="its line was queued again").send(jobs)
+        history.withdraw(jobs)
 
     def _warn(self, display: JobDisplay) -> None:
         for warning in self._warnings:

@@ -11,7 +11,8 @@ from frogzmq.cli.jobs.session import Destinations, explain_omissions, release
 from frogzmq.cli.jobs.watching import Watch
 from frogzmq.commands import EXIT_CHECK_FAILED, EXIT_ERROR, EXIT_INTERRUPTED
 from frogzmq.config import state_dir
-from frogzmq.remote.launcher.listing import Job, Sweep, list_sweeps
+from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.listing import Sweep, list_sweeps
 from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.supervisor import describe
 from frogzmq.remote.launcher.sweeps import NUMBER
@@ -65,6 +66,7 @@ class SweepSession:
 
     def _advance(self, number: int, job: Job, *, follow: bool) -> None:
         prefix, say = f"line {number}, ", self._display.say
+        self._printer.report_attempts(job, prefix)
         statuses = job.remembered | job.statuses
         where = join_names(machine.name for machine in statuses)
         if job.statuses and job.state in (JobState.RUNNING, JobState.PAUSED):
@@ -110,7 +112,7 @@ class SweepSession:
 
     def _is_lost(self, number: int, job: Job, directory: Path | None) -> bool:
         """Report a finished line whose results are neither in their directory nor on a worker."""
-        launch = Records(state_dir(self._watch.cluster.calls.directory)).launch(job.id)
+        launch = Records(state_dir(self._watch.cluster.calls.directory)).launch(job.job_id)
         directory = directory or (Path(launch.directory) if launch else None)
         is_deleted = job.state is JobState.FINISHED and bool(job.info.output) and not job.statuses
         if is_lost := is_deleted and not (directory and directory.exists()):

@@ -14,7 +14,8 @@ from frogzmq.cli.formatting import Row, format_duration
 from frogzmq.cli.jobs.ranking import Ranking, best_model, rank_lines
 from frogzmq.cli.jobs.rows import job_row, jobs_of
 from frogzmq.platform.processes import shell_command
-from frogzmq.remote.launcher.listing import Job, Sweep
+from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.listing import Sweep
 from frogzmq.remote.launcher.machines import Cause
 from frogzmq.remote.names import quote_job
 from frogzmq.text import format_bytes
@@ -161,6 +162,9 @@ def job_columns(notes: list[str]) -> Columns:
     return {
         "job": lambda row: row["name"],
         "state": lambda row: row["state"],
+        "attempt": lambda row: (
+            f"{row['attempt']} of {row['retries'] + 1}" if (row["attempt"] or 0) > 1 else EMPTY
+        ),
         "results": lambda row: EMPTY if row["results"] == Results.NONE else row["results"],
         "launched": lambda row: f"{format_duration(max(1.0, time.time() - row['created_at']))} ago",
         "owner": lambda row: row["launcher"],
@@ -205,9 +209,13 @@ def print_workers(machines: list[Row], *, has_table: bool) -> None:
 def _use(row: Row) -> str:
     if row["state"] != "available":
         return str(row["state"])
-    if row["jobs"] and row["free_devices"]:
+    if row["is_set_aside"]:
+        return "set aside"
+    if row["jobs"] and not row["free_devices"]:
+        return "busy"
+    if row["free_devices"] < len(row["devices"] or ()):
         return f"{row['free_devices']} of {len(row['devices'])} GPUs free"
-    return "busy" if row["jobs"] else "free"
+    return "free"
 
 
 def _devices(row: Row) -> str:

@@ -4,26 +4,23 @@ from __future__ import annotations
 
 import math
 import time
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 
 from frogzmq.cli.jobs import interrupts
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.cli.jobs.interrupts import Interrupts
 from frogzmq.errors import FrogError
-from frogzmq.remote.channel import BODY_BYTES
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.remote.launcher.history import launch_id
-from frogzmq.remote.launcher.listing import Job, Run, list_jobs
+from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.listing import Run, list_jobs
 from frogzmq.remote.launcher.machines import Absence, Cause
 from frogzmq.remote.launcher.recording import Recorder
+from frogzmq.remote.launcher.stopping import Stopper, needs_stop
 from frogzmq.remote.launcher.supervisor import ABSENCE_GRACE_S, ABSENCE_TIMEOUT_S
 from frogzmq.remote.names import quote_job
-from frogzmq.remote.sealing import seal_order
-from frogzmq.types import PeerId
-from frogzmq.wire import limits
-from frogzmq.wire.launch import Done, JobStatus, JobStopRequest, QueueRequest, SealedOrder, StopOrder
+from frogzmq.wire.launch import JobStatus
 
 MIN_INTERVAL_S = 0.5
 IDLE_FACTOR = (
@@ -32,27 +29,13 @@ IDLE_FACTOR = (
 TICK_S = 0.1
 
 
-def in_batches(orders: Iterable[SealedOrder]) -> Iterator[list[SealedOrder]]:
-    """Divide orders into lists that fit into a request."""
-    batch: list[SealedOrder] = []
-    size = 0
-    for order in orders:
-        length = len(order.model_dump_json()) + 1
-        if batch and (size + length > BODY_BYTES or len(batch) == limits.LISTED_JOBS):
-            yield batch
-            batch, size = [], 0
-        batch.append(order)
-        size += length
-    if batch:
-        yield batch
-
-
 class Watch:
     """Watches the job that ``info`` describes, or with ``is_sweep`` its whole sweep.
 
     Attributes:
         jobs: As of the latest poll, newest first.
         is_stopping: Whether the jobs are ordered to stop in each round, until they have ended.
+        withdrawn: The jobs that were stopped while their keepers were offline.
     """
 
     def __init__(self, cluster: Cluster, info: JobStatus, display: JobDisplay, *, is_sweep: bool) -> None:
@@ -64,11 +47,11 @@ class Watch:
         self.jobs: list[Job] = []
         self.is_stopping = False
         self._launch_id = launch_id(info)
-        self._id = self._launch_id if is_sweep else info.id
+        self._id = self._launch_id if is_sweep else info.job_id
         self._runs = {info.id: Run(info, {})}  # another machine's jobs are not in the history
         self._machines = {machine.peer: machine for machine in cluster.machines}
-        self._stop = StopOrder(id=info.id)
-        self._delivered: set[tuple[str, str, frozenset[str]]] = set()  # stops, by job, machine and workers
+        self.stopper = Stopper(cluster)
+        self.withdrawn: list[Job] = []
         self._due_at = -math.inf
         self._shown_reason = ""
 
@@ -83,7 +66,8 @@ class Watch:
                 self.stop(force=force, reason=interrupts.REASON)
             self._poll(0.0 if self.is_stopping else pause_per_job_s)
             if self.is_stopping:
-                self._send_stops([job for job in self.jobs if not job.has_ended])
+                self.stopper.send(list(filter(needs_stop, self.jobs)))
+                self.withdrawn += self.recorder.history.withdraw(self.jobs)
             yield self.jobs
             remaining = [job for job in self.jobs if not job.has_ended]
             if not all(map(_is_out_of_reach, remaining)):
@@ -100,8 +84,7 @@ class Watch:
 
     def stop(self, *, force: bool, reason: str = "") -> None:
         self.is_stopping = True
-        self._stop = self._stop.model_copy(update={"force": force, "reason": reason})
-        self._delivered.clear()
+        self.stopper = Stopper(self.cluster, force=force, reason=reason)
         self._due_at = -math.inf
 
     def _poll(self, pause_per_job_s: float) -> None:
@@ -113,45 +96,19 @@ class Watch:
             answers |= Survey(self.cluster, connected, self._id).of_connected()
         self.cluster.require_peer(f"The workers continue. To follow them, run `frogzmq logs -f {self.name}`.")
         stored = self.recorder.history.runs(self._launch_id)
-        runs = self._runs | {run.info.id: run for run in stored if self._id in (run.info.id, self._launch_id)}
+        runs = self._runs | {
+            run.info.id: run for run in stored if self._id in (run.info.job_id, self._launch_id)
+        }
         self.jobs = list_jobs(answers, runs.values())
-        self._runs = {job.id: Run(job.info, job.remembered | job.statuses) for job in self.jobs}
+        parts = [part for job in self.jobs for part in job.parts or [job]]
+        self._runs = {part.id: Run(part.info, part.remembered | part.statuses) for part in parts}
         now = time.monotonic()
         pause_s = max(IDLE_FACTOR * (now - started_at), pause_per_job_s * len(self.jobs), MIN_INTERVAL_S)
         self._due_at = now + min(pause_s, ABSENCE_GRACE_S / 3)
 
-    def _send_stops(self, jobs: Sequence[Job]) -> None:
-        """The keepers come first, or a worker whose job has stopped would start the next one."""
-        by_keeper: defaultdict[PeerId, list[Job]] = defaultdict(list)
-        for job in jobs:
-            keeper = job.info.keeper
-            if keeper and not job.absent_keeper and self._key(job, keeper) not in self._delivered:
-                by_keeper[keeper].append(job)
-        for peer, kept in by_keeper.items():
-            with suppress(FrogError, KeyError):  # the next round tries again
-                for batch in in_batches(map(self._seal_stop, kept)):
-                    self.cluster.request(self._machines[peer], QueueRequest(stops=batch), Done)
-                self._delivered |= {self._key(job, peer) for job in kept}
-        for job in jobs:
-            for machine, status in job.statuses.items():
-                if not status.state.is_final and (key := self._key(job, machine.key)) not in self._delivered:
-                    with suppress(FrogError):
-                        self.cluster.request(machine, JobStopRequest(order=self._seal_stop(job)), JobStatus)
-                        self._delivered.add(key)
-
-    @staticmethod
-    def _key(job: Job, receiver: str) -> tuple[str, str, frozenset[str]]:
-        """A job that was assigned in the meantime needs a new order, which its workers can read."""
-        return job.id, receiver, frozenset(job.workers)
-
-    def _seal_stop(self, job: Job) -> SealedOrder:
-        peers = {job.info.keeper, *job.workers}
-        keys = [machine.key for peer, machine in self._machines.items() if peer in peers]
-        return seal_order(self.cluster.keys, keys, self._stop.model_copy(update={"id": job.id}))
-
 
 def _may_return(job: Job) -> bool:
-    peers = {job.info.keeper, *job.workers}
+    peers = {*job.info.keepers, *job.workers}
     return any(each.peer in peers and why.cause is not Cause.REFUSED for each, why in job.absent.items())
 
 

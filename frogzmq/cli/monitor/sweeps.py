@@ -21,7 +21,8 @@ from frogzmq.config import state_dir
 from frogzmq.errors import FrogError
 from frogzmq.remote.launcher.cluster import Cluster, Survey
 from frogzmq.remote.launcher.history import History
-from frogzmq.remote.launcher.listing import Job, Sweep, list_jobs, list_sweeps
+from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.listing import Sweep, list_jobs, list_sweeps
 from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.wire.launch import JobState
 from frogzmq.wire.messages import PROTOCOL

@@ -16,7 +16,8 @@ from frogzmq.cli.monitor.sweeps import SURVEY_INTERVAL_S, has_permanent_peer, pa
 from frogzmq.errors import FrogError
 from frogzmq.integrations.names import INTERNAL_METRICS
 from frogzmq.remote.launcher.cluster import Survey
-from frogzmq.remote.launcher.listing import Job, list_jobs
+from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.listing import list_jobs
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.wire.reports import printable
 

@@ -117,7 +117,9 @@ class Cluster:
             raise
         self._unanswered.discard(machine)
 
-    def reserve(self, machines: Iterable[Machine], job_id: str, gpus: int = 0) -> Answers:
+    def reserve(
+        self, machines: Iterable[Machine], job_id: str, gpus: int = 0, gpu_memory_bytes: int | None = None
+    ) -> Answers:
         """Reserve the workers that can be reached for a job, or return the refusal of one and reserve none.
 
         All launchers proceed in the same order and wait for each other, so one of them gets all its workers.
@@ -125,7 +127,9 @@ class Cluster:
         reserved: list[Machine] = []
         for machine in sorted(machines, key=lambda machine: machine.peer):
             try:
-                self.request(machine, ReserveRequest(id=job_id, gpus=gpus), Done)
+                self.request(
+                    machine, ReserveRequest(id=job_id, gpus=gpus, gpu_memory_bytes=gpu_memory_bytes), Done
+                )
                 reserved.append(machine)
             except ConfigError as error:
                 self._cancel_reservations(reserved, job_id)

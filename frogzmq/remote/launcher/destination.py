@@ -151,10 +151,13 @@ class Destination:
             return False
         files.remove(self._directory / path)
         self.delivered.pop(path, None)
+        self._remove_empty_parents(path)
+        return True
+
+    def _remove_empty_parents(self, path: str) -> None:
         with suppress(OSError):
             for parent in list(Path(path).parents)[:-1]:
                 (self._directory / parent).rmdir()
-        return True
 
     def _is_directory(self, path: str) -> bool:
         target = self._directory / path
@@ -194,6 +197,21 @@ class Destination:
         self._report(
             f"warning: These results replace those of job {job}, which this job did not start from. A copy "
             f"is in {os.path.join(self._name, OTHER_VERSIONS, root.name)}."
+        )
+
+    def move_out(self, delivered: Mapping[str, Fingerprint], attempt: str) -> None:
+        """Set aside what another attempt of the job has delivered, unless the user has changed it."""
+        self.read([], delivered)
+        if not self.delivered:
+            return
+        root = self._make_other_versions() / _job_directory(attempt)
+        for path in self.delivered:
+            _move(self._directory / path, root / path)
+            self._remove_empty_parents(path)
+        self._local.clear()
+        self._report(
+            f"{self._name} had the files of another attempt. They are now in "
+            f"{os.path.join(self._name, OTHER_VERSIONS, root.name)}."
         )
 
     def _make_other_versions(self) -> Path:

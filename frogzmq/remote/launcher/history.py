@@ -5,7 +5,7 @@ Each launch, which is a job or a sweep, has a directory in ``history/`` in the p
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Literal
@@ -16,11 +16,12 @@ from frogzmq.client.job_metrics import FILE_NAME, read_metrics
 from frogzmq.errors import FrogError
 from frogzmq.files import write_atomic
 from frogzmq.platform import files
+from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import Run
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.records import LOCK_TIMEOUT_S, locked
 from frogzmq.remote.worker.log import JobLog
-from frogzmq.wire.launch import JobMetrics, JobStatus
+from frogzmq.wire.launch import JobMetrics, JobState, JobStatus
 
 MAX_RUNS = 5000
 MAX_LOG_BYTES = 1 << 30
@@ -30,7 +31,7 @@ _DELETED_MARK = "log-deleted"  # an empty file in place of a log
 
 def launch_id(info: JobStatus) -> str:
     """Return the id of a job's sweep, or its own."""
-    return info.sweep.id if info.sweep else info.id
+    return info.sweep.id if info.sweep else info.job_id
 
 
 class WorkerRecord(BaseModel):
@@ -44,9 +45,18 @@ class WorkerRecord(BaseModel):
 class RunRecord(BaseModel):
     info: JobStatus
     workers: dict[str, WorkerRecord] = {}  # by public key
+    is_withdrawn: bool = False  # whether it was stopped while its keeper was offline
 
     def as_run(self) -> Run:
-        return Run(self.info, {Machine(key, each.name): each.status for key, each in self.workers.items()})
+        workers = self.workers.items()
+        statuses = {Machine(key, worker.name): self._as_shown(worker.status) for key, worker in workers}
+        return Run(self._as_shown(self.info), statuses)
+
+    def _as_shown(self, status: JobStatus) -> JobStatus:
+        if not self.is_withdrawn or status.state.is_final:
+            return status
+        detail = "It was stopped while its keeper was offline."
+        return status.model_copy(update={"state": JobState.STOPPED, "detail": detail})
 
 
 class Launch(BaseModel):
@@ -93,6 +103,17 @@ class History:
             if (text := launch.model_dump_json()) != before:
                 write_atomic(directory / "runs.json", text, "history of jobs", private=True)
 
+    def withdraw(self, jobs: Sequence[Job]) -> list[Job]:
+        """Record the stop of one launch's jobs whose keepers are offline, and return those jobs."""
+        withdrawn = [job for job in jobs if job.absent_keeper and not job.has_ended]
+        if not withdrawn or not self.launches(launch_id(withdrawn[0].info)):
+            return []
+        with self.edit(launch_id(withdrawn[0].info)) as launch:
+            for job in withdrawn:
+                if run := launch.runs.get(job.job_id):
+                    run.is_withdrawn = True
+        return withdrawn
+
     def log(self, info: JobStatus, machine: Machine) -> JobLog:
         """Return the copy of a run's log on one worker. Write to it only inside ``edit``."""
         return JobLog(self.directory_of(info, machine), lambda: None)
@@ -117,7 +138,7 @@ class History:
         """Delete the oldest launches and logs that exceed their limits. The newest launch stays whole."""
         runs = log_bytes = 0
         for position, launch in enumerate(self.launches()):
-            runs += len(launch.runs) or 1
+            runs += len({run.info.job_id for run in launch.runs.values()}) or 1
             excess = []
             for run in reversed(launch.runs.values()):
                 size = sum(worker.log_bytes for worker in run.workers.values())

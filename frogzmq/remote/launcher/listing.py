@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import PurePath
 from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
+from frogzmq.remote.launcher.attempts import combine
+from frogzmq.remote.launcher.job import Job, attempt_number
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
-from frogzmq.remote.names import join_names, quote, quote_job
 from frogzmq.text import list_some
 from frogzmq.wire.launch import JobState, JobStatus, Results, SweepLine, WorkerStatus
 
@@ -33,142 +34,6 @@ class Run(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Job:
-    """A job as the machines report it now, and as this machine remembers it.
-
-    Attributes:
-        statuses: From the workers that have it.
-        entry: From its keeper, unless that is one of those workers.
-        remembered: From the history, for the other workers.
-        launched: From the history, for a job that no machine reports.
-        absent: The machines that have not answered.
-    """
-
-    statuses: dict[Machine, JobStatus]
-    entry: JobStatus | None = None
-    remembered: dict[Machine, JobStatus] = field(default_factory=dict)
-    launched: JobStatus | None = None
-    absent: Mapping[Machine, Absence] = field(default_factory=dict)
-
-    @property
-    def info(self) -> JobStatus:
-        """Any of the statuses, for the fields that all machines share."""
-        candidates = (*self.statuses.values(), self.entry, *self.remembered.values(), self.launched)
-        return next(filter(None, candidates))
-
-    @property
-    def id(self) -> str:
-        return self.info.id
-
-    @property
-    def full_name(self) -> str:
-        return self.info.full_name
-
-    @property
-    def known(self) -> dict[Machine, JobStatus]:
-        """The statuses that are current, including remembered ones that cannot have changed."""
-        ended = {machine: status for machine, status in self.remembered.items() if status.state.is_final}
-        return ended | self.statuses
-
-    @property
-    def results(self) -> Results:
-        """The results on the machine from which the least has been fetched."""
-        states = {Results.NONE, *(status.results for status in self.known.values())}
-        order = (Results.UNFETCHED, Results.PARTLY_FETCHED, Results.FETCHED, Results.NONE)
-        return next(state for state in order if state in states)
-
-    @property
-    def workers(self) -> set[str]:
-        """The machines that may have the job. A queued job has none until it is assigned."""
-        statuses = self.remembered | self.statuses
-        found = {peer for machine, status in statuses.items() for peer in (machine.peer, *status.workers)}
-        return found.union(self.info.workers)
-
-    @property
-    def absent_keeper(self) -> tuple[Machine, Absence] | None:
-        return next(((each, why) for each, why in self.absent.items() if each.peer == self.info.keeper), None)
-
-    @property
-    def is_active(self) -> bool:
-        """Whether the job is known not to have ended."""
-        if self.known:
-            return not all(status.state.is_final for status in self.statuses.values())
-        return not self.is_unknown and not self.state.is_final
-
-    @property
-    def is_unknown(self) -> bool:
-        """Whether ``state`` is only the last that was seen, because the job's workers do not report it."""
-        if self.statuses:
-            return False
-        if self.known:
-            is_finished = self.info.elastic and self.state is JobState.FINISHED
-            return not is_finished and len(self.known) < len(self.remembered)
-        if self.entry is not None:
-            return self.entry.state is JobState.RUNNING
-        keeper = self.absent_keeper  # one that refuses this machine has stopped its jobs
-        is_waiting = self.state is JobState.QUEUED and keeper and keeper[1].cause is not Cause.REFUSED
-        return not is_waiting and not self.state.is_final
-
-    @property
-    def has_ended(self) -> bool:
-        return not self.is_active and not self.is_unknown
-
-    @property
-    def state(self) -> JobState:
-        """The state of the job as a whole."""
-        states = {status.state for status in self.known.values()} or {self.info.state}
-        order = [JobState.RUNNING, JobState.PREPARING, JobState.STOPPING, JobState.QUEUED]
-        if self.info.elastic:
-            order += [JobState.FINISHED, JobState.PAUSED, JobState.STOPPED, JobState.FAILED]
-        else:
-            order += [JobState.PAUSED, JobState.FAILED, JobState.STOPPED, JobState.FINISHED]
-        return next(state for state in order if state in states)
-
-    @property
-    def label(self) -> str:
-        """The state as the user sees it."""
-        return "unknown" if self.is_unknown else self.state.value
-
-    @property
-    def reason(self) -> str:
-        """Why no worker reports the job: it waits, has never started, or its machines are offline."""
-        if self.statuses or (self.known and not self.is_unknown):
-            return ""
-        silent = {machine: why for machine, why in self.absent.items() if machine.peer in self.workers}
-        if self.has_ended or (self.entry and not self.is_unknown and not silent):
-            return self.info.detail
-        keeper = None if self.entry else self.absent_keeper
-        for _, why in [*silent.items(), *filter(None, [keeper])]:
-            if why.cause is Cause.REFUSED:
-                return why.text
-        if silent:
-            clauses = join_names(f"{machine.name} {why.clause}" for machine, why in silent.items())
-            return f"It was sent to a worker that does not answer: {clauses}."
-        if keeper:
-            name = keeper[0].name
-            return f"Its keeper {name} {keeper[1].clause}. Unless it has started there, it waits for {name}."
-        return "Its workers no longer have it."
-
-    @property
-    def stop_advice(self) -> str:
-        """Sentences about how to end a job that has not ended."""
-        if self.statuses or not (keeper := self.absent_keeper):
-            return f"To end it, run `frogzmq stop {quote_job(self.full_name)}`."
-        name = keeper[0].name
-        forget = f"If that machine is permanently gone, run `frogzmq forget {quote(name)}`."
-        return f"It can be stopped once {name} is back. {forget}"
-
-    @property
-    def furthest(self) -> JobStatus:
-        """The status with the most progress."""
-        statuses = (self.remembered | self.statuses).values()
-        return max(statuses, key=lambda status: (status.step or 0, status.duration_s or 0), default=self.info)
-
-    def is_named(self, names: Collection[str]) -> bool:
-        return self.info.name in names
-
-
-@dataclass(frozen=True)
 class Sweep:
     """The jobs of a sweep, newest first. A line that was run again has several."""
 
@@ -182,6 +47,10 @@ class Sweep:
     @property
     def id(self) -> str:
         return self.place.id
+
+    @property
+    def job_id(self) -> str:
+        return self.id
 
     @property
     def full_name(self) -> str:
@@ -211,12 +80,14 @@ def list_jobs(answers: Mapping[Machine, WorkerStatus | Absence], history: Iterab
     absent = {machine: answer for machine, answer in answers.items() if isinstance(answer, Absence)}
     reports = {machine: answer for machine, answer in answers.items() if isinstance(answer, WorkerStatus)}
     statuses: defaultdict[str, dict[Machine, JobStatus]] = defaultdict(dict)
+    entries: defaultdict[str, dict[Machine, JobStatus]] = defaultdict(dict)
     for machine, report in reports.items():
         for status in report.jobs:
             statuses[status.id][machine] = status
-    entries = {entry.id: entry for report in reports.values() for entry in report.queue}
+        for entry in report.queue:
+            entries[entry.id][machine] = entry
     runs = {run.info.id: run for run in history}
-    jobs = []
+    parts: defaultdict[str, list[Job]] = defaultdict(list)
     for job_id in {*statuses, *entries, *runs}:
         launched, seen = runs.get(job_id, (None, {}))
         remembered = {
@@ -224,12 +95,25 @@ def list_jobs(answers: Mapping[Machine, WorkerStatus | Absence], history: Iterab
             for machine, status in seen.items()
             if machine not in statuses[job_id]
         }
-        jobs.append(Job(statuses[job_id], entries.get(job_id), remembered, launched, absent))
+        kept = entries[job_id]
+        part = Job(statuses[job_id], _most_recent(kept), remembered, launched, absent, kept)
+        parts[part.job_id].append(part)
+    jobs = [combine(group) if group[0].info.retries else group[0] for group in parts.values()]
     return sorted(jobs, key=lambda job: _order(job.info))
 
 
+def _most_recent(entries: Mapping[Machine, JobStatus]) -> JobStatus | None:
+    """Return the entry of a job's keeper, unless its backup knows more."""
+
+    def recency(machine: Machine) -> tuple[bool, int, bool]:
+        entry = entries[machine]
+        return entry.state is JobState.STOPPED, attempt_number(entry), machine.peer == entry.keeper
+
+    return entries[max(entries, key=recency)] if entries else None
+
+
 def _order(info: JobStatus) -> tuple[float, int, str]:
-    return -info.created_at, info.sweep.line if info.sweep else 0, info.id
+    return -info.created_at, info.sweep.line if info.sweep else 0, info.job_id
 
 
 def _without_results(status: JobStatus) -> JobStatus:
@@ -277,7 +161,9 @@ def find_job(jobs: list[Job], text: str, me: str, *, must_be_unique: bool = Fals
     candidates = [each for each in matches if each.is_active]
     candidates = [each for each in candidates if each.info.launcher == me] or candidates
     if not matches and len(text) >= MIN_ID_PREFIX:
-        matches = candidates = [each for each in choices if each.id.startswith(text.lower())]
+        attempts = [part for job in jobs for part in job.parts if part.id.startswith(text.lower())]
+        matches = [each for each in choices if each.job_id.startswith(text.lower())] or [*attempts]
+        candidates = matches
         must_be_unique = True
     if must_be_unique and len(candidates) > 1:
         listed = list_some([each.full_name for each in candidates])

@@ -22,6 +22,7 @@ class Demand(NamedTuple):
     nnodes: tuple[int, int] | None = None
     largest_bytes: int = 0  #: The size of the largest directory that is shipped.
     gpus: int = 0  #: On each machine. With 0, the job needs the whole machine.
+    gpu_memory_bytes: int | None = None
 
 
 class Placement(NamedTuple):
@@ -37,6 +38,7 @@ class QueuePlacement(NamedTuple):
     keeper: Machine
     addressed: list[Machine]  #: The machines that may claim the jobs.
     notes: list[str]
+    backup: Machine | None = None  #: The second keeper, if the jobs have retries.
 
 
 def is_available(answer: WorkerStatus | Absence, demand: Demand) -> bool:
@@ -61,6 +63,11 @@ def _too_small(status: WorkerStatus, demand: Demand) -> str:
         )
     if status.devices is not None and demand.gpus > len(status.devices):
         return f"It has {count_gpus(len(status.devices))}, but --gpus asks for {demand.gpus}."
+    if status.devices is not None and (needed := demand.gpu_memory_bytes):
+        count = sum((device.memory_bytes or needed) >= needed for device in status.devices)
+        if count < (demand.gpus or len(status.devices) or 1):
+            text = f"It has {count_gpus(count)} with the {format_bytes(needed)} that --gpu-memory asks for."
+            return f"{text} To use only those, pass --gpus {count}." if count else text
     return ""
 
 
@@ -141,8 +148,8 @@ def place_in_queue(
     keepers = [machine for machine in workers if machine not in full and machine not in too_small]
     if not keepers:
         raise ConfigError(f"A queue needs a worker that stores it, but none can.{_lines(reasons | full)}")
-    keeper = min(keepers, key=lambda machine: (machine.is_local, machine.name))
-    addressed = dict.fromkeys([keeper, *workers, *offline, *absent])
+    keeper, *backups = sorted(keepers, key=lambda machine: (machine.is_local, machine.name))
+    addressed = dict.fromkeys([keeper, *backups[:1], *workers, *offline, *absent])
     notes = [
         _note(machine, answers[machine], "can take jobs later" if machine in offline else "", reason)
         for machine, reason in reasons.items()
@@ -153,7 +160,10 @@ def place_in_queue(
         if machine.is_local and machine != keeper and machine not in too_small and not status.unavailable
     ]
     return QueuePlacement(
-        keeper, [each for each in addressed if each not in too_small][: limits.JOB_WORKERS], notes
+        keeper,
+        [each for each in addressed if each not in too_small][: limits.JOB_WORKERS],
+        notes,
+        next(iter(backups), None),
     )
 
 

@@ -11,7 +11,7 @@ from functools import cache
 
 from frogzmq.remote.launcher.cautions import Report
 from frogzmq.remote.launcher.contents import Contents
-from frogzmq.remote.launcher.listing import Job
+from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.records import CodeRecord, Fingerprint, LaunchRecord, Records, fingerprint
 from frogzmq.remote.names import join_names
 from frogzmq.wire.launch import JobSpec, JobState
@@ -36,7 +36,7 @@ def record_outputs(
         delivery = records.delivery(contents.root / output)
         results = {path: delivery.files[path] for path in paths if path in delivery.files}
         stale_code = ""
-        if results and (job := jobs.get(delivery.job)) and (launch := records.launch(job.id)):
+        if results and (job := jobs.get(delivery.job)) and (launch := records.launch(job.job_id)):
             origin = _finished_code(launch, job.state, results)
             if changes := changes_since(origin):
                 stale[output], stale_code = changes, origin

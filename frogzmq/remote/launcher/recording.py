@@ -4,20 +4,30 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
 from frogzmq.config import state_dir
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.files import describe_os_error
 from frogzmq.platform import files
+from frogzmq.remote.launcher.attempts import is_concluded, superseded_attempts
 from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.follower import read_log
-from frogzmq.remote.launcher.history import History, RunRecord, WorkerRecord, launch_id
-from frogzmq.remote.launcher.listing import Job
+from frogzmq.remote.launcher.history import History, Launch, RunRecord, WorkerRecord, launch_id
+from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.machines import Machine
+from frogzmq.remote.launcher.stopping import Stopper
 from frogzmq.wire import limits
-from frogzmq.wire.launch import Done, JobMetrics, JobStatus, MetricsRequest, RecordedRequest, Results
+from frogzmq.wire.launch import (
+    Done,
+    JobMetrics,
+    JobState,
+    JobStatus,
+    MetricsRequest,
+    RecordedRequest,
+    Results,
+)
 
 SLICE_S = 1.5  # of copying, after which the history is saved and other commands can use it
 LOCK_WAIT_S = 2.0  # A command that holds the lock for longer is doing the same work.
@@ -52,7 +62,8 @@ class Recorder:
         self._deadline, self._is_behind = time.monotonic() + SLICE_S, False
         launches: defaultdict[str, list[Job]] = defaultdict(list)
         for job in jobs:
-            if job.info.launcher == self._cluster.calls.me.peer and (job.statuses or job.entry):
+            is_reported = any(part.statuses or part.entry for part in job.parts or [job])
+            if job.info.launcher == self._cluster.calls.me.peer and is_reported:
                 launches[launch_id(job.info)].append(job)
         try:
             for launch, its_jobs in launches.items():
@@ -72,22 +83,50 @@ class Recorder:
 
     def _record_launch(self, launch_id: str, jobs: list[Job]) -> None:
         released: defaultdict[Machine, list[str]] = defaultdict(list)
-        keepers: dict[str | None, Machine] = {machine.peer: machine for machine in self._cluster.machines}
+        superseded: defaultdict[Machine, list[str]] = defaultdict(list)
         with self.history.edit(launch_id, LOCK_WAIT_S) as launch:
             for job in sorted(jobs, key=lambda job: job.is_active):
-                run = launch.runs.setdefault(job.id, RunRecord(info=job.info))
-                if job.entry is not None:  # the position in the queue changes too often to store it
-                    run.info = job.entry.model_copy(update={"detail": job.entry.detail * job.has_ended})
-                for machine, status in job.statuses.items():
-                    if self._record_worker(run, machine, status) and status.awaits_record:
-                        released[machine].append(job.id)
-                if job.entry and job.has_ended and (keeper := keepers.get(job.entry.keeper)):
-                    released[keeper].append(job.id)
-        for machine, ids in released.items():
+                complete = {
+                    part.id for part in job.parts or [job] if self._record_run(launch, part, released)
+                }
+                is_over = is_concluded(job) and job.id in complete if job.parts else job.has_ended
+                if not is_over:
+                    continue
+                for keeper in job.entries:
+                    released[keeper].append(job.job_id)
+                for attempt in superseded_attempts(job):
+                    for machine, status in attempt.statuses.items():
+                        if attempt.id in complete and not status.is_superseded:
+                            superseded[machine].append(attempt.id)
+            withdrawn = {job_id for job_id, run in launch.runs.items() if run.is_withdrawn}
+        self._release(released, are_superseded=False)
+        self._release(superseded, are_superseded=True)
+        # If these are active, their keeper is back, and no worker has passed the order on.
+        missed = [job for job in jobs if job.job_id in withdrawn and job.is_active]
+        Stopper(self._cluster).send([job for job in missed if job.state is not JobState.STOPPING])
+
+    def _record_run(self, launch: Launch, job: Job, released: defaultdict[Machine, list[str]]) -> bool:
+        """Store a job or an attempt. Return whether the history has all that its reachable workers have."""
+        run = launch.runs.setdefault(job.id, RunRecord(info=job.info))
+        if job.entry is not None:  # the position in the queue changes too often to store it
+            detail = job.entry.detail if job.has_ended else ""
+            run.info = job.entry.model_copy(update={"detail": detail, "advice": ""})
+        is_complete = True
+        for machine, status in job.statuses.items():
+            if not self._record_worker(run, machine, status):
+                is_complete = False
+            elif status.awaits_record:
+                released[machine].append(job.id)
+        return is_complete
+
+    def _release(self, job_ids: Mapping[Machine, list[str]], *, are_superseded: bool) -> None:
+        for machine, ids in job_ids.items():
             with suppress(FrogError):  # it keeps them until the next time
                 for start in range(0, len(ids), limits.LISTED_JOBS):
-                    request = RecordedRequest(ids=ids[start : start + limits.LISTED_JOBS])
-                    self._cluster.request(machine, request, Done)
+                    part = ids[start : start + limits.LISTED_JOBS]
+                    self._cluster.request(
+                        machine, RecordedRequest(ids=part, are_superseded=are_superseded), Done
+                    )
 
     def _record_worker(self, run: RunRecord, machine: Machine, status: JobStatus) -> bool:
         """Return whether the history has everything of a job on one worker."""

@@ -104,6 +104,7 @@ class DeliveryRecord(_Record):
     """The latest results that an output directory has received."""
 
     job: str = ""  #: The job's full name.
+    attempt: str = ""  #: The id of its attempt, if it has retries.
     created_at: float = 0.0  #: When that job was launched.
     digests: list[str] = []  #: The machines' output directories that were merged (see ``results``).
     sources: dict[str, OutputSource] = {}  #: By digest. Also set if the merge was interrupted.

@@ -18,11 +18,11 @@ from frogzmq.files import describe_os_error
 from frogzmq.platform import files
 from frogzmq.remote.launcher.destination import Destination
 from frogzmq.remote.launcher.differences import Comparison
-from frogzmq.remote.launcher.listing import Job
+from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.merging import Version, plan_merge
 from frogzmq.remote.launcher.records import DeliveryKind, DeliveryRecord, OutputSource, Records, fingerprint
-from frogzmq.remote.names import join_names, quote, quote_job
+from frogzmq.remote.names import ATTEMPT_ID_CHARS, join_names, quote, quote_job
 from frogzmq.remote.project import OTHER_VERSIONS
 from frogzmq.remote.snapshots import Snapshot, Tree
 from frogzmq.store import staging
@@ -68,13 +68,14 @@ class Delivery:
         self._is_requested = is_requested
         self.received: dict[Machine, bool] = {}
         self._job = job
+        self._attempt = job.id if job.is_attempt else ""
         self._kind = kind
         self._what = "results" if kind == "output" else "other files"
         self._directory = Path(os.path.realpath(directory))
         self._name = _display_name(directory)
         self._records = records
         self._report = report
-        launch = records.launch(job.info.id) if kind == "output" else None
+        launch = records.launch(job.job_id) if kind == "output" else None
         self._base = launch.shipped if launch else {}
         self._is_base_known = launch is not None  # otherwise, shipped files look like results
         self._was_shipped = launch is not None and Path(os.path.realpath(launch.directory)) == self._directory
@@ -117,7 +118,7 @@ class Delivery:
 
     def _deliver(self, outputs: dict[str, list[Machine]], incoming: _Incoming, again: bool) -> bool:
         previous = self._records.delivery(self._directory, self._kind)
-        is_same_job = previous.job == self._job.full_name
+        is_same_job = (previous.job, previous.attempt) == (self._job.full_name, self._attempt)
         if not is_same_job and previous.created_at > self._job.info.created_at:
             self._report(
                 f"{self._name} has the {self._what} of the newer job {previous.job}, so those of this job "
@@ -186,6 +187,10 @@ class Delivery:
         previous: DeliveryRecord,
     ) -> None:
         destination = self._destination
+        if previous.job == self._job.full_name and previous.attempt != self._attempt:
+            destination.move_out(
+                previous.files, f"{self._job.info.name}-{previous.attempt[:ATTEMPT_ID_CHARS]}"
+            )
         local = destination.read(versions.values(), previous.files)
         base = {path: file.digest for path, file in self._base.items()}
         merge = plan_merge(list(versions.values()), base, local)
@@ -193,7 +198,9 @@ class Delivery:
         if self._was_shipped and any(version.is_finished for version in versions.values()):
             shipped = destination.directories_before(self._job.info.created_at)
             merge.deleted_directories = [path for path in shipped if path not in incoming.directories]
-        record = DeliveryRecord(job=self._job.full_name, created_at=self._job.info.created_at)
+        record = DeliveryRecord(
+            job=self._job.full_name, attempt=self._attempt, created_at=self._job.info.created_at
+        )
         record.sources = {key: sources[key] for key in versions}
         is_output = self._kind == "output"
         try:

@@ -7,13 +7,14 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote.launcher.listing import Job, Sweep
+from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.listing import Sweep
 from frogzmq.remote.names import quote
 from frogzmq.text import list_some
 from frogzmq.wire.launch import JobState
 
 NUMBER = "{n}"
-RERUN_STATES = (JobState.FAILED, JobState.STOPPED, "unknown")
+RERUN_STATES = (JobState.FAILED, JobState.STOPPED, JobState.QUEUED, "unknown")
 
 Lines: TypeAlias = Mapping[int, Sequence[str]]  # the arguments in the file, by line number
 
@@ -47,21 +48,32 @@ def expand(lines: Lines, common: Sequence[str], output: str, env: Mapping[str, s
     return {number: line(number) for number in lines}
 
 
-def select_reruns(choice: str, sweep: Sweep) -> list[int]:
-    """Return the numbers of the lines that ``--rerun`` selects by their states or numbers."""
+def select_reruns(choice: str, sweep: Sweep, lines: Collection[int]) -> list[int]:
+    """Return the numbers that ``--rerun`` selects. A range covers only the file's ``lines`` of arguments."""
     numbers: set[int] = set()
-    for word in (each.strip() for each in choice.split(",")):
+    words = [word.strip() for word in choice.split(",")]
+    for word in words:
         if word in RERUN_STATES:
             numbers |= {number for number, job in sweep.lines.items() if job.label == word}
         elif re.fullmatch(r"[0-9]{1,9}", word):
             numbers.add(int(word))
+        elif bounds := re.fullmatch(r"([0-9]{1,9}) *- *([0-9]{1,9})", word):
+            covered = {number for number in lines if int(bounds[1]) <= number <= int(bounds[2])}
+            if not covered:
+                raise ConfigError(
+                    f"--rerun {choice}: The range {word} has no line of arguments. Write the lower number "
+                    f"first. The file's last line is {max(lines)}."
+                )
+            numbers |= covered
         else:
             raise ConfigError(
-                f"--rerun {choice}: Give {', '.join(RERUN_STATES)} or line numbers, separated by commas, as "
-                "in --rerun failed."
+                f"--rerun {choice}: Give {', '.join(RERUN_STATES)}, line numbers or ranges, separated by "
+                "commas, as in --rerun failed or --rerun 3,7-9."
             )
-    if active := [number for number, job in sweep.lines.items() if number in numbers and job.is_active]:
-        raise ConfigError(f"--rerun: Line {active[0]} has not ended. {sweep.lines[active[0]].stop_advice}")
+    for number, job in sweep.lines.items():
+        can_move = job.state is JobState.QUEUED and (JobState.QUEUED in words or job.absent_keeper)
+        if number in numbers and job.is_active and not can_move:
+            raise ConfigError(f"--rerun: Line {number} has not ended. {job.stop_advice}")
     return sorted(numbers)
 
 

@@ -1,0 +1,173 @@
+"""The state of one job, from the reports of its machines and from the history. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from frogzmq.remote.launcher.machines import Absence, Cause, Machine
+from frogzmq.remote.names import join_names, quote_job
+from frogzmq.wire.launch import JobState, JobStatus, Results
+
+
+def attempt_number(status: JobStatus) -> int:
+    return status.attempt.number if status.attempt else 0
+
+
+@dataclass(frozen=True)
+class Job:
+    """A job as the machines report it now, and as this machine remembers it.
+
+    A job with retries is described by the attempt that counts, or between attempts by its ``entry``.
+
+    Attributes:
+        statuses: From the workers that have it.
+        entry: From its keeper, unless that is one of those workers.
+        remembered: From the history, for the other workers.
+        launched: From the history, for a job that no machine reports.
+        absent: The machines that have not answered.
+        entries: From each of its keepers. ``entry`` is the most recent one.
+        parts: For a job with retries, its entry and all its attempts, each as a job.
+    """
+
+    statuses: dict[Machine, JobStatus]
+    entry: JobStatus | None = None
+    remembered: dict[Machine, JobStatus] = field(default_factory=dict)
+    launched: JobStatus | None = None
+    absent: Mapping[Machine, Absence] = field(default_factory=dict)
+    entries: Mapping[Machine, JobStatus] = field(default_factory=dict)
+    parts: Sequence[Job] = ()
+
+    @property
+    def info(self) -> JobStatus:
+        """Any of the statuses, for the fields that all machines share."""
+        candidates = (*self.statuses.values(), self.entry, *self.remembered.values(), self.launched)
+        return next(filter(None, candidates))
+
+    @property
+    def id(self) -> str:
+        """The id by which its workers know it. It changes with each attempt."""
+        return self.info.id
+
+    @property
+    def job_id(self) -> str:
+        """The id under which it was launched."""
+        return self.info.job_id
+
+    @property
+    def is_attempt(self) -> bool:
+        return self.id != self.job_id
+
+    @property
+    def other_attempts(self) -> list[Job]:
+        """The attempts that do not count, oldest first."""
+        return [part for part in self.parts if part.is_attempt and part.id != self.id]
+
+    @property
+    def full_name(self) -> str:
+        return self.info.full_name
+
+    @property
+    def known(self) -> dict[Machine, JobStatus]:
+        """The statuses that are current, including remembered ones that cannot have changed."""
+        ended = {machine: status for machine, status in self.remembered.items() if status.state.is_final}
+        return ended | self.statuses
+
+    @property
+    def results(self) -> Results:
+        """The results on the machine from which the least has been fetched."""
+        states = {Results.NONE, *(status.results for status in self.known.values())}
+        order = (Results.UNFETCHED, Results.PARTLY_FETCHED, Results.FETCHED, Results.NONE)
+        return next(state for state in order if state in states)
+
+    @property
+    def workers(self) -> set[str]:
+        """The machines that may have the job. A queued job has none until it is assigned."""
+        statuses = self.remembered | self.statuses
+        found = {peer for machine, status in statuses.items() for peer in (machine.peer, *status.workers)}
+        return found.union(self.info.workers)
+
+    @property
+    def absent_keeper(self) -> tuple[Machine, Absence] | None:
+        """A keeper that has not answered, unless the other one has."""
+        if self.entries:
+            return None
+        absent = {machine.peer: (machine, why) for machine, why in self.absent.items()}
+        return next((absent[peer] for peer in self.info.keepers if peer in absent), None)
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the job is known not to have ended."""
+        if self.known:
+            return not all(status.state.is_final for status in self.statuses.values())
+        return not self.is_unknown and not self.state.is_final
+
+    @property
+    def is_unknown(self) -> bool:
+        """Whether ``state`` is only the last that was seen, because the job's workers do not report it."""
+        if self.statuses:
+            return False
+        if self.known:
+            is_finished = self.info.elastic and self.state is JobState.FINISHED
+            return not is_finished and len(self.known) < len(self.remembered)
+        if self.entry is not None:
+            return self.entry.state is JobState.RUNNING
+        keeper = self.absent_keeper  # one that refuses this machine has stopped its jobs
+        is_waiting = self.state is JobState.QUEUED and keeper and keeper[1].cause is not Cause.REFUSED
+        return not is_waiting and not self.state.is_final
+
+    @property
+    def has_ended(self) -> bool:
+        return not self.is_active and not self.is_unknown
+
+    @property
+    def state(self) -> JobState:
+        """The state of the job as a whole."""
+        states = {status.state for status in self.known.values()} or {self.info.state}
+        order = [JobState.RUNNING, JobState.PREPARING, JobState.STOPPING, JobState.QUEUED]
+        if self.info.elastic:
+            order += [JobState.FINISHED, JobState.PAUSED, JobState.STOPPED, JobState.FAILED]
+        else:
+            order += [JobState.PAUSED, JobState.FAILED, JobState.STOPPED, JobState.FINISHED]
+        return next(state for state in order if state in states)
+
+    @property
+    def label(self) -> str:
+        """The state as the user sees it."""
+        return "unknown" if self.is_unknown else self.state.value
+
+    @property
+    def reason(self) -> str:
+        """Why no worker reports the job: it waits, has never started, or its machines are offline."""
+        if self.statuses or (self.known and not self.is_unknown):
+            return ""
+        silent = {machine: why for machine, why in self.absent.items() if machine.peer in self.workers}
+        if self.has_ended or (self.entry and not self.is_unknown and not silent):
+            return self.info.detail
+        keeper = None if self.entry else self.absent_keeper
+        for _, why in [*silent.items(), *filter(None, [keeper])]:
+            if why.cause is Cause.REFUSED:
+                return why.text
+        if silent:
+            clauses = join_names(f"{machine.name} {why.clause}" for machine, why in silent.items())
+            text = f"It was sent to a worker that does not answer: {clauses}."
+            if self.entries and 0 < attempt_number(self.info) <= self.info.retries:
+                text += " It runs again after five minutes without that worker."
+            return text
+        if keeper:
+            name = keeper[0].name
+            return f"Its keeper {name} {keeper[1].clause}. Unless it has started there, it waits for {name}."
+        return "Its workers no longer have it."
+
+    @property
+    def stop_advice(self) -> str:
+        return f"To end it, run `frogzmq stop {quote_job(self.full_name)}`."
+
+    @property
+    def furthest(self) -> JobStatus:
+        """The status with the most progress."""
+        statuses = (self.remembered | self.statuses).values()
+        return max(statuses, key=lambda status: (status.step or 0, status.duration_s or 0), default=self.info)
+
+    def is_named(self, names: Collection[str]) -> bool:
+        return self.info.name in names

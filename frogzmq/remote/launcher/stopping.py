@@ -1,0 +1,89 @@
+"""Stops queued jobs. If a keeper is offline, all workers get the order and pass it on to that keeper."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+
+from frogzmq.errors import FrogError
+from frogzmq.remote.channel import BODY_BYTES
+from frogzmq.remote.launcher.cluster import Cluster
+from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.machines import Machine
+from frogzmq.remote.sealing import seal_order
+from frogzmq.types import PeerId
+from frogzmq.wire import limits
+from frogzmq.wire.launch import Done, QueueRequest, SealedOrder, StopOrder
+
+
+def in_batches(orders: Iterable[SealedOrder]) -> Iterator[list[SealedOrder]]:
+    """Divide orders into lists that fit into a request."""
+    batch: list[SealedOrder] = []
+    size = 0
+    for order in orders:
+        length = len(order.model_dump_json()) + 1
+        if batch and (size + length > BODY_BYTES or len(batch) == limits.LISTED_JOBS):
+            yield batch
+            batch, size = [], 0
+        batch.append(order)
+        size += length
+    if batch:
+        yield batch
+
+
+def needs_stop(job: Job) -> bool:
+    """Return whether a job could still run. One that has finished runs again if its results are lost."""
+    return not job.has_ended or bool(job.info.retries and job.entries)
+
+
+class Stopper:
+    """Sends orders to stop. Call ``send`` again to repeat those that have not arrived.
+
+    Attributes:
+        accepted: The ids of the jobs whose order some worker has.
+    """
+
+    def __init__(self, cluster: Cluster, *, force: bool = False, reason: str = "") -> None:
+        self.accepted: set[str] = set()
+        self._cluster = cluster
+        self._force = force
+        self._reason = reason
+        self._delivered: set[tuple[str, Machine, frozenset[str]]] = set()
+
+    def send(self, jobs: Sequence[Job]) -> None:
+        requests: defaultdict[tuple[Machine, tuple[PeerId, ...]], list[Job]] = defaultdict(list)
+        orders = {}
+        for job in jobs:
+            absent_keepers = tuple(machine.peer for machine in job.absent if machine.peer in job.info.keepers)
+            readers = self._readers(job, everyone=bool(absent_keepers))
+            receivers = [
+                machine
+                for machine in readers
+                if machine not in job.absent and _delivery(job, machine) not in self._delivered
+            ]
+            if receivers:
+                order = StopOrder(id=job.job_id, force=self._force, reason=self._reason)
+                orders[job.id] = seal_order(self._cluster.keys, [machine.key for machine in readers], order)
+            for machine in receivers:
+                requests[machine, absent_keepers].append(job)
+        # The keepers come first, or a worker whose job has stopped would start the next one.
+        keepers = {peer for job in jobs for peer in job.info.keepers}
+        for machine, absent_keepers in sorted(requests, key=lambda pair: pair[0].peer not in keepers):
+            stopped = requests[machine, absent_keepers]
+            with suppress(FrogError):
+                for batch in in_batches(orders[job.id] for job in stopped):
+                    request = QueueRequest(stops=batch, forward_to=list(absent_keepers))
+                    self._cluster.request(machine, request, Done)
+                self._delivered |= {_delivery(job, machine) for job in stopped}
+                self.accepted |= {job.job_id for job in stopped}
+
+    def _readers(self, job: Job, *, everyone: bool) -> list[Machine]:
+        peers = {*job.info.keepers, *(peer for part in job.parts or [job] for peer in part.workers)}
+        machines = sorted(self._cluster.machines, key=lambda machine: machine.peer not in peers)
+        return [machine for machine in machines if everyone or machine.peer in peers][: limits.JOB_WORKERS]
+
+
+def _delivery(job: Job, receiver: Machine) -> tuple[str, Machine, frozenset[str]]:
+    """Identify an order. A job that was assigned meanwhile needs a new one that its workers can read."""
+    return job.id, receiver, frozenset(job.workers)
