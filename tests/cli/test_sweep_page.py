@@ -162,7 +162,7 @@ def test_an_open_page_keeps_the_history_current(tmp_path, monkeypatch):
     Path("rates.txt").write_text("4 --token SECRET\n2 --token SECRET\n")
 
     def lines():
-        return [(row["line"], row["state"], *row["curves"]) for row in get_sweep(address)["lines"]]
+        return [(row["line"], row["state"], row["points"]) for row in get_sweep(address)["lines"]]
 
     with Cluster(tmp_path, "laptop", "a") as cluster:
         laptop, a = cluster.machines

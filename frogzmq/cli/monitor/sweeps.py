@@ -26,7 +26,7 @@ from frogzmq.remote.launcher.listing import Sweep, list_jobs, list_sweeps
 from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.wire.launch import JobState
 from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.metrics import LOSS, CurvePoint
+from frogzmq.wire.metrics import EVALUATION_LOSSES, LOSS, CurvePoint
 
 MAX_SWEEPS = 20  # that the page offers
 MAX_LINES = 40  # of one sweep
@@ -96,6 +96,9 @@ class SweepFeed:
             "line": number,
             "state": self._state(job),
             "step": status.step,
+            "loss": status.metrics.get(LOSS),
+            "eval_loss": next((score[name] for name in EVALUATION_LOSSES if name in score), None),
+            "points": _longest([curves.get(LOSS, []) for curves in stored]),
             "best_step": best.step if best else None,
             "values": [score.get(name) for name in names],
             "curves": [_longest([curves.get(name, []) for curves in stored]) for name in names],
