@@ -540,6 +540,7 @@ class QueueOffer(WireModel):
     id: JobId
     queued_at: UnixTime  #: By the keeper's clock.
     launch: SealedOrder
+    can_resume: bool = False  #: If so, it continues its interrupted turn before any other job.
     has_failed_everywhere: bool = False  #: If so, it comes after its owner's other jobs.
     has_lost_results: bool = False  #: If so, it comes after all other jobs.
 

@@ -93,18 +93,16 @@ class Occupancy:
         return bool(self.active) and self.allot(1, self.active, unusable) is None
 
     def best_devices(self, spec: JobSpec) -> list[int] | None:
-        """Allot only devices that have enough memory, are not set aside, and have not failed this job."""
-        set_aside = self.set_aside()
+        """Allot usable devices, preferably those on which this job has not failed."""
+        set_aside = self.set_aside() if spec.keeper else {}
         if MACHINE in set_aside:
             return None
-        devices = self._resources.devices() or []
-        excluded = unusable_devices(devices, spec.gpu_memory_bytes).union(set_aside)
-        if spec.retries and spec.gpus:
+        excluded = unusable_devices(self._resources.devices() or [], spec.gpu_memory_bytes).union(set_aside)
+        devices = self.allot(spec.gpus, self.active, excluded)
+        if devices and spec.attempt:
             failed = self._devices_that_failed(spec.job_id)
-            others = set(range(len(devices))) - failed
-            if len(others - unusable_devices(self.devices() or [], spec.gpu_memory_bytes)) >= spec.gpus:
-                excluded |= failed
-        return self.allot(spec.gpus, self.active, excluded)
+            return self.allot(spec.gpus, self.active, excluded | failed) or devices
+        return devices
 
     def _devices_that_failed(self, job_id: str) -> set[int]:
         records = [job.record for job in self._jobs.values() if job.record.spec.job_id == job_id]

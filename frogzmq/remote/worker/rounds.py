@@ -150,7 +150,7 @@ class Rounds:
                 worker.context.ask_workers()
 
     def _learn(self, peer: PeerId, reply: OrdersReply) -> None:
-        """Take in the parts of a reply that concern no job of this worker."""
+        """Handle the parts of a reply that concern no job of this worker."""
         self._queue.turns.merge(reply.turns)
         if reply.working is not None:
             self._worker.occupancy.health.on_report(peer, reply.working, time.monotonic())

@@ -294,7 +294,7 @@ class Worker:
         record = JobRecord(spec=spec, order=order, launcher_name=name, accepted_at=time.time())
         earlier = self._jobs.get(spec.attempt.resumes or "") if spec.attempt else None
         if earlier is not None and earlier.record.spec.job_id == spec.job_id and earlier.has_ended:
-            record.resumes = earlier.directory.name
+            record.resumes = earlier.directory.name if earlier.record.starts else earlier.record.resumes
         try:
             record.devices = self._check_acceptable(spec)
             if no_space:

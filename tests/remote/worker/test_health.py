@@ -95,3 +95,12 @@ def test_failures_between_successes_and_late_failures_do_not_count(night):
         b.processes.exit(code)
     night.wait(5)
     assert len(night.starts_on(b)) == 7
+
+
+def test_a_direct_launch_prefers_a_gpu_that_is_set_aside_to_a_filled_one(night):
+    a, _ = night.workers
+    a.devices = gpus(1, 24, 24)
+    night.broken.add((a, 1))
+    night.sweep(5, on=[a], gpus=1, seconds=DAY_S)
+    night.wait(30)
+    assert a.status(night.launch(a, night.spec([a], gpus=1))).devices == [1]

@@ -146,9 +146,10 @@ def test_only_a_job_with_retries_runs_again_after_five_minutes_without_its_worke
     assert (len(night.starts), night.states()) == (starts, {state: 1})
 
 
-def test_a_team_that_has_lost_a_member_frees_its_other_worker(night):
+@pytest.mark.parametrize("elastic", [True, False])
+def test_a_job_that_has_lost_one_machine_uses_its_other_one_again(night, elastic):
     _, b, c = night.workers
-    spec = start_on(night, b, c, retries=1, seconds=30, elastic=True)
+    spec = start_on(night, b, c, retries=1, seconds=30, elastic=elastic)
     night.switch_off(c)
     night.wait(360)
     assert sorted(night.machines_of(spec)) == list("abbc")
@@ -295,3 +296,39 @@ def test_variables_are_deleted_once_a_job_cannot_run_again(night, retries):
         for stored in (*storage.queue.entries.values(), *(job.record for job in storage.jobs.values())):
             with pytest.raises(WireError):
                 open_order(machine.keys, stored.order, JobSpec)
+
+
+def test_a_rebooted_job_resumes_before_a_colleagues_turn(night):
+    a, b, c = night.workers
+    night.sweep(2, on=[a, b], seconds=HOUR_S, owner=night.colleague)
+    night.wait(10)
+    [spec] = night.sweep(1, retries=1, seconds=HOUR_S)
+    night.wait(10)
+    night.sweep(1, seconds=HOUR_S, owner=night.colleague)
+    c.restart()
+    night.wait(30)
+    assert night.machines_of(spec) == "cc"
+
+
+def test_a_retry_does_not_idle_its_gpu_to_wait_for_a_busy_one(night):
+    a = night.workers[0]
+    a.devices = gpus(24, 24)
+    night.sweep(1, on=[a], gpus=1, seconds=HOUR_S)
+    night.wait(5)
+    night.buggy.add(night.sweep(1, on=[a], gpus=1, retries=1)[0].id)
+    night.wait(30)
+    assert night.states() == {"running": 1, "failed": 1}
+
+
+def test_an_outdated_keeper_cancels_its_attempts_of_a_fetched_job(night):
+    a, b, _ = night.workers
+    night.sweep(1, retries=2, seconds=100)
+    night.switch_off(a)
+    night.wait(200)
+    night.laptop.fetch()
+    night.switch_off(b)
+    night.switch_on(a)
+    night.wait_for(lambda: len(night.starts) == 2)
+    assert night.states() == {"finished": 1}
+    night.wait(10)
+    assert not any(machine.live for machine in night.workers)

@@ -72,7 +72,7 @@ class JobQueue:
         self._restock()
 
     def maintain(self) -> None:
-        """Forget the jobs that nobody needs, and download again what a failed write has lost."""
+        """Forget the jobs that are complete, and download again what a failed write has lost."""
         done = [entry for entry in self.entries.values() if entry.progress.is_recorded and entry.is_settled]
         with suppress(ConfigError):
             self._forget([entry for entry in done if not self.replication.is_pending(entry.spec.id)])

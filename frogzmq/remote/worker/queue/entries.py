@@ -113,7 +113,7 @@ class Entry(BaseModel):
             worker
             for record in records
             for worker, receipt in record.receipts.items()
-            if receipt is Receipt.FAILED and not _is_interrupted(record)
+            if receipt is Receipt.FAILED and not _is_interrupted(record) and not _active_workers(record)
         )
         interrupted_on = records[-1].workers if records and _is_interrupted(records[-1]) else []
         return Needs(
@@ -183,8 +183,16 @@ class Entry(BaseModel):
         return AttemptState.WORKER_LOST if active and self.is_latest(record) else AttemptState.FAILED
 
     def best_state(self, losses: Losses) -> AttemptState:
-        states = (self.state_of(record, losses) for record in self.progress.assignments)
-        return max(states, default=AttemptState.FAILED)
+        if losses not in self._best_state:
+            states = (self.state_of(record, losses) for record in self.progress.assignments)
+            self._best_state.clear()
+            self._best_state[losses] = max(states, default=AttemptState.FAILED)
+        return self._best_state[losses]
+
+    @cached_property
+    def _best_state(self) -> dict[Losses, AttemptState]:
+        """The latest result of ``best_state``, which each poll needs for every job."""
+        return {}
 
     def best_assignment(self, losses: Losses) -> AssignmentRecord | None:
         records = reversed(self.progress.assignments)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Container, Iterable, Iterator
 
-from frogzmq.remote.worker.queue.entries import AttemptState, Content, Entry, Losses, Needs
+from frogzmq.remote.worker.queue.entries import AttemptState, Content, Entry, Needs
 from frogzmq.remote.worker.queue.roster import Roster
 from frogzmq.remote.worker.queue.turns import Turns
 from frogzmq.types import PeerId
@@ -104,6 +104,7 @@ class Keeper:
                     id=entry.spec.id,
                     queued_at=entry.queued_at,
                     launch=entry.order,
+                    can_resume=choice.can_resume,
                     has_failed_everywhere=choice.has_failed_everywhere,
                     has_lost_results=has_lost_results,
                 )
@@ -145,9 +146,12 @@ class Keeper:
         if entry.progress.stop is not None:  # the order may not be addressed to this attempt's workers
             return entry.progress.reason
         losses = self.roster.losses(now)
-        relevant_losses = Losses() if entry.progress.is_recorded else losses
-        state = entry.state_of(record, relevant_losses)
-        if state is not AttemptState.FINISHED and entry.best_state(relevant_losses) is AttemptState.FINISHED:
+        state = entry.state_of(record, losses)
+        if state in (AttemptState.FINISHED, AttemptState.RESULTS_LOST):  # a team's other members are ending
+            return ""
+        if entry.progress.is_recorded:
+            return "Its launcher already has the outcome of another attempt."
+        if entry.best_state(losses) is AttemptState.FINISHED:
             return "Another attempt has finished."
         # A team would wait for its lost member forever, and occupy workers that the next attempt needs.
         lost = losses.unavailable.intersection(record.workers)

@@ -37,6 +37,7 @@ class Choice(NamedTuple):
 
     workers: frozenset[PeerId] = frozenset()
     has_failed_everywhere: bool = False
+    can_resume: bool = False
 
 
 class Roster:
@@ -108,7 +109,7 @@ class Roster:
         if needs.interrupted_on:
             free = {peer for peer, capacity in self.present(now).items() if not capacity.is_busy}
             if needs.interrupted_on <= able & free:
-                return Choice(needs.interrupted_on)
+                return Choice(needs.interrupted_on, can_resume=True)
         untried = able.difference(needs.failed_on)
         if len(untried) >= needs.machines:
             return Choice(untried)
@@ -116,6 +117,10 @@ class Roster:
         expected = able.union(peer for peer in needs.workers if self._may_return(peer, now))
         if len(expected.difference(needs.failed_on)) >= needs.machines:
             return Choice()
+        if needs.machines == 1:
+            fewest = min(map(needs.failed_on.count, able))
+            tied = frozenset(peer for peer in able if needs.failed_on.count(peer) == fewest)
+            return Choice(tied, has_failed_everywhere=True)
         # One broken worker fails all machines of an attempt, so each of them has to be left out in turn.
         by_failures = sorted(able, key=lambda peer: (needs.failed_on.count(peer), peer))
         return Choice(frozenset(by_failures[: needs.machines]), has_failed_everywhere=True)

@@ -20,6 +20,7 @@ class Rank(NamedTuple):
     """A job's position. The smallest one starts first."""
 
     has_lost_results: bool
+    needs_turn: bool
     last_turn: int
     has_failed_everywhere: bool
     queued_at: float
@@ -34,7 +35,14 @@ class Turns:
 
     def rank(self, owner: PeerId, offer: QueueOffer) -> Rank:
         last_turn = self.times.get(owner, 0)
-        return Rank(offer.has_lost_results, last_turn, offer.has_failed_everywhere, offer.queued_at, offer.id)
+        return Rank(
+            offer.has_lost_results,
+            not offer.can_resume,
+            last_turn,
+            offer.has_failed_everywhere,
+            offer.queued_at,
+            offer.id,
+        )
 
     def take(self, owner: PeerId) -> None:
         self.merge({owner: max(self.times.values(), default=0) + 1})
