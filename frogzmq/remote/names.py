@@ -34,6 +34,12 @@ def quote(word: str | os.PathLike[str]) -> str:
     return shell_command([word])
 
 
+def job_names(rendezvous_name: str) -> set[str]:
+    """Return the full names that a team's or group's job can have. An attempt's name has more digits."""
+    name = rendezvous_name.removeprefix("team ")
+    return {name, re.sub(r"(-[0-9a-f]{6})[0-9a-f]{4}$", r"\1", name)}
+
+
 def quote_job(full_name: str) -> str:
     """Return the argument that selects a job. A name that looks like an option is replaced by the id."""
     return full_name[-SHOWN_ID_CHARS:] if full_name.startswith("-") else quote(full_name)

@@ -93,7 +93,8 @@ class Laptop:
         return jobs
 
     def stop(self, specs):
-        jobs = [job for job in self.jobs() if job.job_id in {spec.id for spec in specs} and needs_stop(job)]
+        listed = list_jobs(self.answers(), self.recorder.history.runs())
+        jobs = [job for job in listed if job.job_id in {spec.id for spec in specs} and needs_stop(job)]
         Stopper(self).send(jobs)
         with FaultyDisk().active():
             self.recorder.history.withdraw(jobs)

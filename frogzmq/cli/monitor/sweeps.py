@@ -86,7 +86,7 @@ class SweepFeed:
         }
 
     def _state(self, job: Job) -> str:
-        return job.label if job.id in self._unknown else job.state.value
+        return "unknown" if job.job_id in self._unknown else job.state.value
 
     def _line_row(self, number: int, job: Job, score: Metrics, names: list[str]) -> Row:
         """Describe a line. ``values`` and ``curves`` have an entry for each of the ``names``."""
@@ -126,7 +126,7 @@ class SweepFeed:
             jobs = list_jobs(Survey(cluster, connected).of_connected(), self._history.runs())
             recorder.record(jobs)
             # A queued job stays queued while its keeper is off.
-            unknown = {job.id for job in jobs if job.is_unknown and job.state is not JobState.QUEUED}
+            unknown = {job.job_id for job in jobs if job.is_unknown and job.state is not JobState.QUEUED}
             self._is_live, self._unknown = True, unknown
             time.sleep(pause_after(started_at, SURVEY_INTERVAL_S))
 

@@ -19,6 +19,7 @@ from frogzmq.remote.launcher.cluster import Survey
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import list_jobs
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
+from frogzmq.remote.names import job_names
 from frogzmq.wire.reports import printable
 
 
@@ -36,7 +37,7 @@ class WorkerJobs:
         if time.monotonic() >= self._next_survey_at:
             self._next_survey_at = math.inf
             threading.Thread(target=self.refresh, name="frogzmq-worker-jobs", daemon=True).start()
-        reported = {job["name"].removeprefix("team ") for job in overview["jobs"]}
+        reported = {name for job in overview["jobs"] for name in job_names(job["name"])}
         return overview | {"worker_jobs": [row for row in self._rows if row["name"] not in reported]}
 
     def refresh(self) -> None:

@@ -42,7 +42,8 @@ def _choose(queued: Job | None, attempts: list[Job]) -> Job | None:
         ended = [attempt for attempt in attempts if attempt.has_ended]
         return _with_outcome(ended[-1], queued.info) if ended else queued
     last = attempts[-1]
-    if last.label == JobState.FAILED and _has_retries_left(last) and queued.absent_keeper:
+    may_be_queued = queued.absent_keeper or queued.state is JobState.QUEUED
+    if last.label == JobState.FAILED and _has_retries_left(last) and may_be_queued:
         return replace(queued, launched=_as_waiting(queued.info, ""))
     return last
 

@@ -26,7 +26,16 @@ MAX_KEY_BYTES = 64 << 10
 
 MIN_SWEEP_DIRECTORIES = 3
 # Scripts often have their own --output, --env or --gpus.
-LAUNCH_OPTIONS = {"--detach", "--share", "--queue", "--sweep", "--rerun"}
+LAUNCH_OPTIONS = {
+    "--detach",
+    "--share",
+    "--queue",
+    "--sweep",
+    "--rerun",
+    "--retries",
+    "--time-limit",
+    "--gpu-memory",
+}
 Report = Callable[[str], None]
 
 _CLUTTER = re.compile(  # of editors and development tools

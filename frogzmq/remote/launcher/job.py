@@ -151,7 +151,8 @@ class Job:
         if silent:
             clauses = join_names(f"{machine.name} {why.clause}" for machine, why in silent.items())
             text = f"It was sent to a worker that does not answer: {clauses}."
-            if self.entries and 0 < attempt_number(self.info) <= self.info.retries:
+            attempts = max((attempt_number(part.info) for part in self.parts), default=0)
+            if self.entries and 0 < attempts <= self.info.retries:
                 text += " It runs again after five minutes without that worker."
             return text
         if keeper:

@@ -13,6 +13,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.attempts import combine
 from frogzmq.remote.launcher.job import Job, attempt_number
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
+from frogzmq.remote.names import job_names
 from frogzmq.text import list_some
 from frogzmq.wire.launch import JobState, JobStatus, Results, SweepLine, WorkerStatus
 
@@ -99,6 +100,7 @@ def list_jobs(answers: Mapping[Machine, WorkerStatus | Absence], history: Iterab
         part = Job(statuses[job_id], _most_recent(kept), remembered, launched, absent, kept)
         parts[part.job_id].append(part)
     jobs = [combine(group) if group[0].info.retries else group[0] for group in parts.values()]
+    jobs = [job for job in jobs if not job.info.is_superseded]  # the attempt that counts has been deleted
     return sorted(jobs, key=lambda job: _order(job.info))
 
 
@@ -156,7 +158,7 @@ def find_job(jobs: list[Job], text: str, me: str, *, must_be_unique: bool = Fals
     """
     names = {launch_name(text), launch_name(PurePath(text).name)}
     choices = [*list_launches(jobs), *(job for job in jobs if job.info.sweep and text)]
-    matches = [each for each in choices if text.removeprefix("team ") == each.full_name]
+    matches = [each for each in choices if each.full_name in job_names(text)]
     matches = matches or [each for each in choices if not text or each.is_named(names)]
     candidates = [each for each in matches if each.is_active]
     candidates = [each for each in candidates if each.info.launcher == me] or candidates

@@ -14,7 +14,7 @@ from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.sealing import seal_order
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.launch import Done, QueueRequest, SealedOrder, StopOrder
+from frogzmq.wire.launch import Done, JobState, QueueRequest, SealedOrder, StopOrder
 
 
 def in_batches(orders: Iterable[SealedOrder]) -> Iterator[list[SealedOrder]]:
@@ -34,7 +34,7 @@ def in_batches(orders: Iterable[SealedOrder]) -> Iterator[list[SealedOrder]]:
 
 def needs_stop(job: Job) -> bool:
     """Return whether a job could still run. One that has finished runs again if its results are lost."""
-    return not job.has_ended or bool(job.info.retries and job.entries)
+    return not job.has_ended or bool(job.info.retries and job.entries and job.state is JobState.FINISHED)
 
 
 class Stopper:

@@ -4,6 +4,7 @@ import pytest
 from support.nights import Night, gpus
 
 from frogzmq.errors import WireError
+from frogzmq.remote.launcher.listing import find_job
 from frogzmq.remote.sealing import open_order
 from frogzmq.wire.launch import JobSpec, Results
 
@@ -332,3 +333,19 @@ def test_an_outdated_keeper_cancels_its_attempts_of_a_fetched_job(night):
     assert night.states() == {"finished": 1}
     night.wait(10)
     assert not any(machine.live for machine in night.workers)
+
+
+def test_stopping_a_sweep_leaves_its_failed_lines_failed(night):
+    specs = night.sweep(2, retries=1, seconds=HOUR_S)
+    night.buggy.add(specs[0].id)
+    night.wait(30)
+    night.laptop.stop(specs)
+    night.wait(10)
+    assert night.states() == {"failed": 1, "stopped": 1}
+
+
+def test_a_job_is_found_by_its_own_names_and_by_those_of_its_attempt(night):
+    spec = start_on(night, night.workers[0], retries=1, seconds=HOUR_S)
+    attempt = night.starts[0].spec
+    for name in spec.full_name, spec.id, attempt.id[:10], f"team {attempt.rendezvous_name}":
+        assert find_job(night.laptop.jobs(), name, "").id == attempt.id
