@@ -18,6 +18,7 @@ import re
 import secrets
 import struct
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -52,6 +53,7 @@ class KeyPair(NamedTuple):
         return f"KeyPair(public={self.public!r})"
 
 
+@lru_cache(maxsize=1024)  # listing a long sweep needs the same few ids thousands of times
 def peer_id_of(public: str) -> PeerId:
     """Derive the peer id from a public key: 16 hex characters of a domain-separated BLAKE3 hash."""
     return PeerId(blake3(public.encode(), derive_key_context="frogzmq 2026 v1 peer id").hexdigest()[:16])

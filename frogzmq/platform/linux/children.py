@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import gc
 import os
 import signal
 import subprocess
@@ -25,6 +26,7 @@ def continue_under_reaper(clean_up: Callable[[], None]) -> None:
     # The reaper is a process of its own, because waiting for any child would take exit codes from Popen.
     _libc.prctl(PR_SET_CHILD_SUBREAPER, 1)
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    gc.freeze()  # or the child's collections would copy all pages that it shares with this process
     child = os.fork()
     if child == 0:
         set_parent_death_signal(signal.SIGTERM)
