@@ -342,6 +342,9 @@ class Job:
 
     def _start(self) -> None:
         assert self._installation is not None
+        if self.machine.outcome is not None:  # it was stopped after this start had been scheduled
+            self.post(lifecycle.Exited(None))
+            return
         record = self.record
         is_restart = record.starts > 0
         if is_restart:

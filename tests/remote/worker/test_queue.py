@@ -398,3 +398,14 @@ def test_job_records_of_the_previous_release_still_load(world):
     a.start()
     assert (a.status(spec).state, a.status(spec).awaits_record) == (JobState.FINISHED, False)
     assert world.fetch(a, spec) == {"model": b"weights"}
+
+
+def test_a_stop_just_before_the_start_prevents_it(world):
+    a, _, _ = world.workers
+    spec = world.launch(a, world.spec([a]))
+    while a.status(spec).state is not JobState.RUNNING:
+        a.step()
+    world.on_start = lambda *_: pytest.fail("It has started.")
+    stop(world, a, spec)
+    a.settle()
+    assert a.status(spec).state is JobState.STOPPED
