@@ -176,7 +176,7 @@ def status(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
         raise typer.Exit(EXIT_CHECK_FAILED)
     if report.no_space:
         print("It has no space for new jobs. To free some, run `frogzmq worker clean`.")
-    if waiting := sum(entry.state is JobState.QUEUED for entry in report.queue):
+    if waiting := sum(entry.state is JobState.QUEUED and not entry.backup for entry in report.queue):
         print(f"Queued jobs that wait while this worker is off: {waiting:,}. `frogzmq jobs` lists them.")
     print("Jobs:" if report.jobs else "Jobs: none")
     for job in report.jobs:

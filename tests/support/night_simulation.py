@@ -85,7 +85,7 @@ class NightSimulation(Night):
         self.loss = choice([0.0, 0.0, 0.02, 0.05])
         self.every(5.0, self._restart_crashed_workers)
         faults = [self._reboot, self._reboot, self._partition, self._partition, self._disconnect, self._pause]
-        for fault in self.random.choices([*faults, self._stop, self._look], k=self.random.randint(2, 6)):
+        for fault in self.random.choices([*faults, self._stop, self._fetch], k=self.random.randint(2, 6)):
             self.later(self.random.uniform(0, LAST_FAULT_S), partial(self._inject, fault))
         if self._lost is not None:
             self.later(self.random.uniform(0, LAST_FAULT_S), self._lose)
@@ -151,7 +151,7 @@ class NightSimulation(Night):
         self._stopped.add(spec.id)
         self._owners[spec.id].stop([spec])
 
-    def _look(self, machine):
+    def _fetch(self, machine):
         self.laptop.fetch()
 
     # ------------------------------------------------------------------------------------- the checks
@@ -203,7 +203,7 @@ class NightSimulation(Night):
             is_stranded = self._lost and (
                 spec.keeper == self._lost.id or self._was_assigned(spec, self._lost)
             )
-            if not spec.retries and is_stranded:
+            if spec.retries < ENOUGH_RETRIES and is_stranded:
                 self._stopped.add(spec.id)
                 self._owners[spec.id].stop([spec])
         self._wait_until(self._unended, "have not ended")

@@ -224,7 +224,8 @@ class Observer(QueueWorld):
         spec, name = job.spec, job.spec.name
         states = {status.state for status in job.ended.values()}
         job.has_timed_out |= any("has waited" in status.detail for status in job.ended.values())
-        assert not job.has_timed_out or not self.is_calm, f"The rendezvous of {name} has timed out."
+        may_time_out = job.is_stopped or not self.is_calm  # a stop can keep its other workers from starting
+        assert not job.has_timed_out or may_time_out, f"The rendezvous of {name} has timed out."
         if job.completions > 1:  # as for any elastic job, a machine may start without knowing of the end
             assert job.is_range or (spec.elastic and job.was_interrupted), f"Job {name} ran twice."
             cause = "a machine joined too late" if job.is_range else "a crash or pause hid its exit"

@@ -35,6 +35,7 @@ def program_of(spec: JobSpec) -> str:
 class Run(NamedTuple):
     """A queued job on this worker."""
 
+    job_id: str
     program: str
     slots: Sequence[int]
     duration_s: float
@@ -112,5 +113,5 @@ class Health:
         return {
             index: slot.trial_at - now
             for index, slot in suspects.items()
-            if sum(run.program in working for run in slot.failures) >= FAILURES
+            if len({run.job_id for run in slot.failures if run.program in working}) >= FAILURES
         }

@@ -117,4 +117,4 @@ def _slots_of(job: Job) -> list[int]:
 def _as_run(job: Job) -> Run:
     spec = job.record.spec
     follows_failure = spec.attempt is not None and spec.attempt.follows_failure
-    return Run(program_of(spec), _slots_of(job), job.machine.run_s, follows_failure)
+    return Run(spec.job_id, program_of(spec), _slots_of(job), job.machine.run_s, follows_failure)
