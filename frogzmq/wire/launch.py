@@ -535,7 +535,7 @@ class KnownJob(WireModel):
 
 
 class QueueOffer(WireModel):
-    """The next waiting job of a keeper that the receiver could run."""
+    """An owner's next job on a keeper that the receiver could run."""
 
     id: JobId
     queued_at: UnixTime  #: By the keeper's clock.
@@ -560,7 +560,7 @@ class OrdersReply(WireModel):
     """The recent jobs that list the requesting machine among their workers."""
 
     jobs: Annotated[list[KnownJob], Field(max_length=limits.LISTED_JOBS)]
-    offer: QueueOffer | None = None
+    offers: Annotated[list[QueueOffer], Field(max_length=limits.QUEUE_OWNERS)] = Field(default=[])
     assignments: Annotated[list[Assignment], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
     is_stored: bool = False  #: Whether the request had ``progress`` or ``stops``, and they are stored.
     turns: Annotated[dict[HexId, U63], Field(max_length=limits.QUEUE_OWNERS)] = Field(default={})

@@ -185,7 +185,7 @@ class NightSimulation(Night):
             assert is_same, f"{spec.full_name} was assigned twice."
             assert len(assignments) <= len(spec.keepers) * (spec.retries + 1), "It was assigned too often."
             self.seen["canceled attempt"] += bool(row.cancel)
-        self.seen["offer for lost results"] += bool(reply.offer and reply.offer.has_lost_results)
+        self.seen["offer for lost results"] += any(offer.has_lost_results for offer in reply.offers)
         self.seen["worker set aside"] += request.capacity.is_set_aside
 
     def _on_start(self, machine, spec):

@@ -205,7 +205,7 @@ class Rounds:
         receipts = {row.id: self._take(keeper, row) for row in reply.assignments}
         return Answer(
             time.monotonic(),
-            self._candidate(keeper, reply.offer) if reply.offer else None,
+            [job for offer in reply.offers if (job := self._candidate(keeper, offer))],
             {job_id: receipt for job_id, receipt in receipts.items() if receipt},
             has_assignment=any(not receipt and self._is_new(job_id) for job_id, receipt in receipts.items()),
         )

@@ -495,11 +495,11 @@ class Worker:
         if past and self._past.save():  # otherwise the job could still start after a crash
             rows[len(known) : len(known)] = [KnownJob(id=job_id, state=JobState.STOPPED) for job_id in past]
         is_stored = self._store_updates(peer, request)
-        offer, assignments = self._queue.answer(peer, request)
-        fitted = _fit(chain(islice(assignments, MAX_ASSIGNMENTS), filter(None, [offer]), rows))
+        offers, assignments = self._queue.answer(peer, request)
+        fitted = _fit(chain(islice(assignments, MAX_ASSIGNMENTS), offers[:1], rows, offers[1:]))
         return launch.OrdersReply(
             jobs=[row for row in fitted if isinstance(row, KnownJob)],
-            offer=offer if offer in fitted else None,
+            offers=[row for row in fitted if isinstance(row, launch.QueueOffer)],
             assignments=[row for row in fitted if isinstance(row, launch.Assignment)],
             is_stored=is_stored,
             turns=self._queue.turns.times,

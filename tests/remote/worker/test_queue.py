@@ -195,7 +195,7 @@ def test_bogus_offers_do_not_block_a_worker(world):
     for name, order in orders.items():
         waiting = enqueue(world, c, [b, c])
         offer = QueueOffer(id=spec.id, queued_at=0.0, launch=order)
-        poll(b, c, rounds=2, forged={a: OrdersReply(jobs=[], offer=offer)})
+        poll(b, c, rounds=2, forged={a: OrdersReply(jobs=[], offers=[offer])})
         assert waiting.id in b.live, name
         finish(b)
 
@@ -227,7 +227,7 @@ def test_a_worker_that_does_not_allow_the_launcher_never_claims(world):
     deny(b, world.launchers[0])
     spec = enqueue(world, a)
     offer = QueueOffer(id=spec.id, queued_at=0.0, launch=world.seal(spec))
-    poll(b, rounds=2, forged={a: OrdersReply(jobs=[], offer=offer)})
+    poll(b, rounds=2, forged={a: OrdersReply(jobs=[], offers=[offer])})
     assert b.rounds.request(a.id).claim is None
     later = enqueue(world, a, sender=world.launchers[1])
     poll(b, a, rounds=3)

@@ -30,7 +30,7 @@ class Answer(NamedTuple):
     """What follows from a keeper's latest reply."""
 
     at: float
-    offer: Candidate | None
+    offers: list[Candidate]
     receipts: dict[str, Receipt]
     has_assignment: bool  #: Whether it has assigned a job to this worker that could not start yet.
 
@@ -51,7 +51,7 @@ class Claims:
 
     @property
     def first(self) -> Candidate | None:
-        offered = [answer.offer for answer in self._answers.values() if answer.offer]
+        offered = [job for answer in self._answers.values() for job in answer.offers]
         return min(
             offered, key=lambda job: (self._turns.rank(job.owner, job.offer), job.keeper), default=None
         )
@@ -91,11 +91,15 @@ class Claims:
         return first if self._held in (None, first) else None  # the previous claim is withdrawn first
 
     def on_answer(self, keeper: PeerId, answer: Answer) -> None:
-        """Handle a reply to this round's request. A keeper counts a claim only for the job that it offers."""
+        """Handle a reply to this round's request. A keeper counts a claim only for a job that it offers."""
         self._answers[keeper] = answer
-        if not (answer.offer or answer.receipts or answer.has_assignment):
+        if not (answer.offers or answer.receipts or answer.has_assignment):
             del self._answers[keeper]
-        if self._held and self._held.keeper == keeper and (self._sent is None or answer.offer != self._held):
+        if (
+            self._held
+            and self._held.keeper == keeper
+            and (self._sent is None or self._held not in answer.offers)
+        ):
             self._held = None
 
 

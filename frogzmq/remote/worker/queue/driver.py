@@ -177,15 +177,15 @@ class JobQueue:
         self._store(self.entries[job_id].merged(theirs) for job_id, theirs in received.items())
         self.replication.on_merged(received)
 
-    def answer(self, peer: PeerId, request: OrdersRequest) -> tuple[QueueOffer | None, Iterator[Assignment]]:
+    def answer(self, peer: PeerId, request: OrdersRequest) -> tuple[list[QueueOffer], Iterator[Assignment]]:
         """Handle a worker's poll."""
         now = time.monotonic()
         with suppress(ConfigError):  # the worker repeats its claim and its receipts
             self._commit(self._keeper.on_poll(peer, request, now))
             if request.claim is not None:
                 self._commit(self._keeper.on_claim(peer, request.claim, now))
-        offer = None if self._problem[0] else self._keeper.offer(peer, now)
-        return offer, self._keeper.assignments(peer, request.known, now)
+        offers = [] if self._problem[0] else self._keeper.offers(peer, now)
+        return offers, self._keeper.assignments(peer, request.known, now)
 
     def describer(self, viewer: PeerId, name_of: Callable[[PeerId], str]) -> Callable[[str], JobStatus]:
         """Return a function that describes a job to the machine ``viewer``."""

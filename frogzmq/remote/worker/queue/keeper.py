@@ -17,6 +17,7 @@ from frogzmq.wire.launch import Assignment, AssignmentRecord, OrdersRequest, Que
 
 CLAIM_S = 8.0  # A claim that is not repeated expires, well before its worker abandons it.
 CATCH_UP_S = 10.0  # after a restart or a partition, to learn which jobs were stopped or have run meanwhile
+MAX_OFFERS = 8  # in one reply
 MIN_SPACING_S = 1e-3  # between two jobs' times of arrival
 
 
@@ -77,8 +78,8 @@ class Keeper:
 
     def on_claim(self, peer: PeerId, job_id: str, now: float) -> list[Entry]:
         """Note a worker's claim. Assign the job if enough workers claim it."""
-        offer = self.offer(peer, now)
-        if offer is None or offer.id != job_id:
+        offers = self.offers(peer, now)
+        if not offers or offers[0].id != job_id:
             return []
         entry = self.entries[job_id]
         self._claims[peer] = job_id, now
@@ -92,11 +93,14 @@ class Keeper:
         self.turns.take(entry.needs.launcher)
         return [entry.assigned_to(sorted(claimants)[: entry.spec.max_nodes], self.me)]
 
-    def offer(self, peer: PeerId, now: float) -> QueueOffer | None:
-        """Return the first job that a worker could run. Jobs that lack workers do not block later ones."""
+    def offers(self, peer: PeerId, now: float) -> list[QueueOffer]:
+        """Return each owner's next job that a worker could run, in turn. Jobs that lack workers are skipped.
+
+        The worker may know of later turns than this keeper, so it needs more than the first job.
+        """
         if now < self._caught_up_at or peer not in self.roster.present(now):
-            return None
-        offers = {}
+            return []
+        ranked = {}
         for (needs, has_lost_results), entry in self._oldest_of_each_kind(now).items():
             choice = self.roster.choose(needs, now)
             if peer in choice.workers and needs.content in self._stocked and self.is_in_charge(needs, now):
@@ -108,8 +112,11 @@ class Keeper:
                     has_failed_everywhere=choice.has_failed_everywhere,
                     has_lost_results=has_lost_results,
                 )
-                offers[self.turns.rank(needs.launcher, offer)] = offer
-        return offers[min(offers)] if offers else None
+                ranked[self.turns.rank(needs.launcher, offer)] = offer
+        by_owner: dict[str, QueueOffer] = {}
+        for rank in sorted(ranked):
+            by_owner.setdefault(ranked[rank].launch.sender, ranked[rank])
+        return list(by_owner.values())[:MAX_OFFERS]
 
     def _oldest_of_each_kind(self, now: float) -> dict[tuple[Needs, bool], Entry]:
         """Return the oldest waiting jobs, by their needs and by whether their results were lost."""
