@@ -80,7 +80,7 @@ class Attempt(WireModel):
     number: Annotated[int, Field(ge=1, le=limits.RETRIES + 1)]
     keeper: HexId  #: The one that assigned it. During a partition, both keepers can use the same number.
     follows_failure: bool = False  #: Whether an earlier attempt has failed.
-    resumes: JobId | None = None  #: An interrupted attempt on the same workers, whose output it starts with.
+    resumes: JobId | None = None  #: An interrupted attempt, whose workers start with its output.
 
     @property
     def id(self) -> str:

@@ -38,8 +38,7 @@ SHORT_TIMEOUTS = (
 def switch_off(machine):
     machine.stop_worker(signal.SIGKILL)
     machine.disconnect()
-    machine.peer.process.kill()
-    machine.peer.process.wait()
+    machine.peer.stop(signal.SIGKILL)
 
 
 @pytest.mark.timeout(900)
@@ -108,3 +107,51 @@ def test_30_lines_survive_a_broken_worker_a_reboot_and_the_loss_of_the_keeper(
         [machine] = row["machines"]
         starts = "xx" if row["line"] == interrupted else "x"
         assert files == {"model": f"{row['line']} trained", f"starts-on-{machine['name']}": starts}
+
+
+TEAM_SCRIPT = """
+import pathlib, sys, time, torch, frogzmq
+
+shared = pathlib.Path(sys.argv[1])
+torch.set_num_threads(1)
+torch.seed()  # so that the new member's own initial state differs
+model = torch.nn.Linear(1, 1)
+torch.manual_seed(0)
+inputs = torch.randn(160, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.2)
+team = frogzmq.Team(model, optimizer, checkpoint=frogzmq.Checkpoint("out/checkpoint", steps=2))
+steps = []
+for (x,) in team.batches(torch.utils.data.TensorDataset(inputs), global_batch_size=8, epochs=1):
+    steps.append(team.step)
+    team.backward((model(x) - 2 * x).square().mean())
+    optimizer.step()
+    optimizer.zero_grad()
+    while team.step >= 8 and not (shared / "gate").exists():
+        (shared / "waiting").touch()
+        time.sleep(0.05)
+pathlib.Path("out/result").write_text(f"{steps[0]} {model.weight.item():.1f}")
+"""
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_a_team_resumes_from_its_survivors_checkpoint_with_another_machine(
+    tmp_path_factory, tmp_path, monkeypatch
+):
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    Path("train.py").write_text(TEAM_SCRIPT)
+    with Cluster(tmp_path_factory.mktemp("team"), "laptop", "a", "b", "c") as cluster:
+        laptop, a, b, c = cluster.machines
+        for machine in a, b:
+            machine.start_worker("--allow", "laptop", before=SHORT_TIMEOUTS)
+        options = ("--queue", "--retries", "1", "--nnodes", "2", "--output", "out")
+        with Command(laptop, "run", "--on", "all", *options, "train.py", str(tmp_path)) as command:
+            wait_until((tmp_path / "waiting").exists, timeout_s=240)
+            c.start_worker("--allow", "laptop")
+            switch_off(a)
+            (tmp_path / "gate").touch()
+            assert command.process.wait(300) == 0
+            assert "Attempt 2 of 2 is running on b, c." in command.text()
+    first_step, weight = Path("out/result").read_text().split()
+    assert (int(first_step) >= 6, weight) == (True, "2.0")

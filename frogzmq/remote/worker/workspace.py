@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from frogzmq.client import job_metrics
 from frogzmq.client.store import StoreClient
 from frogzmq.config import GPU_INDICES_VARIABLE, MEMORY_SHARE_VARIABLE, TRAINER_MARKER_PREFIX
 from frogzmq.errors import ConfigError, FrogError
@@ -204,6 +205,8 @@ class Workspace:
             self._note(f"Warning: This system cannot create these links: {join_names(failed)}.")
         if resumes and self._spec.output:
             self._copy_output(self._directory.with_name(resumes), incoming)
+        elif self._spec.attempt and self._spec.attempt.number > 1:
+            self._note(f"Attempt {self._spec.attempt.number} starts from the shipped files on this machine.")
         files.replace(incoming, self._root)
 
     def _copy_output(self, earlier: Path, root: Path) -> None:
@@ -215,8 +218,9 @@ class Workspace:
         target = resolve_inside(root, self._spec.output)
         files.remove_tree(target)
         shutil.copytree(source, target, symlinks=True, copy_function=_copy_regular_file)
-        for marker in earlier.glob(f"{TRAINER_MARKER_PREFIX}*"):
-            (self._directory / marker.name).touch()
+        for pattern in (f"{TRAINER_MARKER_PREFIX}*", job_metrics.FILE_NAME, job_metrics.UNSAVED_FILE_NAME):
+            for path in earlier.glob(pattern):
+                shutil.copy2(path, self._directory)
 
     def collect(self, *, has_run: bool) -> str:
         """Release the inputs of a job that has ended. Return a summary of its other files."""

@@ -146,6 +146,7 @@ def test_the_next_attempt_finds_the_output_only_of_an_interrupted_one(world, is_
     poll(b, rounds=3)
     (b.processes.root / "out/shipped").unlink()
     write_tree(b.processes.root, {"out/checkpoint": b"step 7", "scratch": b""})
+    (b.processes.root.parent / "metrics.json").write_text(launch.JobMetrics(step=7).model_dump_json())
     if is_interrupted:
         b.restart()
     else:
@@ -155,6 +156,7 @@ def test_the_next_attempt_finds_the_output_only_of_an_interrupted_one(world, is_
     poll(b, a, rounds=4)
     output = {"out/checkpoint": b"step 7"} if is_interrupted else {"out/shipped": b"old"}
     assert read_tree(b.processes.root) == {"train.py": b"pass"} | output
+    assert b.status(b.processes.spec).step == (7 if is_interrupted else None)
 
 
 def test_a_trainer_resumes_from_the_checkpoint_of_the_interrupted_attempt(world, monkeypatch):

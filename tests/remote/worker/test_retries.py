@@ -154,6 +154,7 @@ def test_a_job_that_has_lost_one_machine_uses_its_other_one_again(night, elastic
     night.switch_off(c)
     night.wait(360)
     assert sorted(night.machines_of(spec)) == list("abbc")
+    assert night.starts[-1].spec.attempt.resumes == (night.starts[0].spec.id if elastic else None)
     assert len({start.spec.rendezvous_name for start in night.starts}) == 2
     assert night.states() == {"finished": 1}
 

@@ -87,7 +87,7 @@ class Entry(BaseModel):
             resumable = [
                 self.id_of(record)
                 for record in self.progress.assignments
-                if record.workers == workers and _is_interrupted(record)
+                if self._can_resume(record, workers)
             ]
             attempt = Attempt(
                 job=self.spec.id,
@@ -97,6 +97,12 @@ class Entry(BaseModel):
                 resumes=resumable[-1] if resumable else None,
             )
         return self.merged(QueueProgress(assignments=[AssignmentRecord(attempt=attempt, workers=workers)]))
+
+    def _can_resume(self, record: AssignmentRecord, workers: list[PeerId]) -> bool:
+        """Return whether ``workers`` can use an attempt's output. Only a team passes on its state."""
+        if self.spec.elastic:
+            return any(record.receipts.get(worker) is Receipt.INTERRUPTED for worker in workers)
+        return record.workers == workers and _is_interrupted(record)
 
     def confirmed(self, record: AssignmentRecord, worker: PeerId, receipt: Receipt) -> Entry:
         is_stopped = receipt is Receipt.STOPPED and record.attempt is not None
