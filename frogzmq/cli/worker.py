@@ -181,7 +181,8 @@ def status(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
     print("Jobs:" if report.jobs else "Jobs: none")
     for job in report.jobs:
         results = f", with {job.results} results" * job.results.must_be_kept
-        _print(f"  {job.full_name} from {job.launcher_name}: {job.state}{results}. {job.detail}".rstrip())
+        name = f"{job.full_name} (attempt {job.attempt.number})" if job.attempt else job.full_name
+        _print(f"  {name} from {job.launcher_name}: {job.state}{results}. {job.detail}".rstrip())
 
 
 @app.command()

@@ -216,7 +216,7 @@ def test_the_lines_of_a_keeper_that_is_off_can_be_stopped_and_moved(site):
     site.a.frogzmq("worker", "resume")
     site.b.frogzmq("worker", "resume")
     with Command(site.laptop, "stop", "rates.txt:1") as command:
-        assert "It gets the order from the other workers when it is back." in command.finish()
+        assert "The other workers tell it of the stop when it is back." in command.finish()
     site.run("--rerun", "2-3", *SWEEP)
     assert [job["state"] for job in site.jobs(name)] == ["stopped", "finished", "finished", "queued"]
     site.start_worker(site.a)
@@ -294,7 +294,7 @@ def test_a_line_resumes_only_from_the_results_of_the_same_arguments(site):
     assert "had other arguments" in site.run(*SWEEP, code=2)
     assert "--rerun follows the script" in site.run(*SWEEP, "--rerun", "failed", code=2)
     Path("rates.txt").write_text("--rate a\n--rate b\n--rate c\n")
-    site.run("--rerun", "2,3", *SWEEP, "--resume")
+    assert "have already finished: 2." in site.run("--rerun", "2,3", *SWEEP, "--resume")
     data = Path("data/samples").read_text()
     models = [Path(f"runs/{number}/model").read_text() for number in (1, 2, 3)]
     assert models == ["a" + data, ("b" + data) * 2, "c" + data]

@@ -294,12 +294,12 @@ def _report_delivery(watch: Watch, remaining: list[Job]) -> bool:
     keepers = join_names(sorted({job.absent_keeper[0].name for job in watch.withdrawn if job.absent_keeper}))
     if keepers and is_delivered:
         watch.display.say(
-            f"{keepers} does not answer. It gets the order from the other workers when it is back."
+            f"{keepers} does not answer. The other workers tell it of the stop when it is back."
         )
     elif keepers:
         watch.display.say(
-            f"warning: {keepers} does not answer, and no other worker can pass the order on. Once it can be "
-            "reached, run `frogzmq jobs`, which delivers the order. Until then, it may run the jobs."
+            f"warning: {keepers} does not answer, and no worker can tell it of the stop. Once it can be "
+            "reached, run `frogzmq jobs`, which delivers the stop. Until then, it may run the jobs."
         )
     elif remaining:
         watch.display.say("The request stays in effect." if is_delivered else "Run the command again later.")

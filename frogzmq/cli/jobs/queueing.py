@@ -145,7 +145,7 @@ def _describe(specs: Sequence[JobSpec], size: int) -> str:
     elif spec.elastic:
         kind = "is elastic, and continues after a pause"
     else:
-        kind = "is not elastic, so a pause makes it fail. To have it run again, pass --retries"
+        kind = "fails if its worker is paused or restarted, unless you pass --retries"
     return (
         f"Queueing {subject}, with {format_bytes(size)} of files. "
         f"{'Each job' if spec.sweep else 'It'} runs on {machines} free worker{'s' * (spec.max_nodes > 1)}. "

@@ -30,7 +30,7 @@ def job_row(job: Job) -> Row:
         {"name": machine.name, "peer": machine.peer, "detail": str(absence), "devices": [], "error": ""}
         | unknown
         for machine, absence in silent_machines(job).items()
-        if machine not in known and (not info.elastic or absence.cause is Cause.REFUSED)
+        if machine not in known and (not info.elastic or info.retries or absence.cause is Cause.REFUSED)
     ]
     may_run_elsewhere = job.state is JobState.PAUSED and info.elastic and len(machines) > len(known)
     metrics, best = latest_metrics(job), best_model(job)

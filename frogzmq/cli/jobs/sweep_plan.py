@@ -23,7 +23,8 @@ from frogzmq.remote.launcher.stopping import Stopper, needs_stop
 from frogzmq.remote.launcher.sweep_file import read_sweep
 from frogzmq.remote.names import quote_job
 from frogzmq.remote.worker.validation import check_spec
-from frogzmq.wire.launch import JobSpec, Results, SweepLine
+from frogzmq.text import list_some
+from frogzmq.wire.launch import JobSpec, JobState, Results, SweepLine
 
 SWEEP_NAME_CHARS = NAME_CHARS - 8  # A job's name also has its line's number.
 
@@ -124,6 +125,13 @@ class SweepPlan:
         self.id, self._name, self._before = sweep.id, sweep.place.name, launch.lines
         self.lines = {number: self.lines[number] for number in numbers}
         earlier = [job for number, job in sweep.lines.items() if number in self.lines]
+        if finished := [
+            job.info.sweep.line for job in earlier if job.label == JobState.FINISHED and job.info.sweep
+        ]:
+            self._warnings.append(
+                f"These lines have already finished: {list_some(finished)}. Their new runs replace them in "
+                "the sweep's table, even if the script resumes and trains nothing."
+            )
         self._replaced = {job.id: job for job in earlier if needs_stop(job)}
         return bool(numbers)
 

@@ -157,7 +157,15 @@ class Job:
             return text
         if keeper:
             name = keeper[0].name
-            return f"Its keeper {name} {keeper[1].clause}. Unless it has started there, it waits for {name}."
+            remedy = (
+                "repeat the launch with `--rerun queued`"
+                if self.info.sweep
+                else "stop it and launch it again"
+            )
+            return (
+                f"Its keeper {name} {keeper[1].clause}. The job waits, unless {name} has started it. To move "
+                f"it, {remedy}."
+            )
         return "Its workers no longer have it."
 
     @property

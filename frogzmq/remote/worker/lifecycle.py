@@ -172,7 +172,7 @@ class Lifecycle:
     def begin(self, outcome: Outcome | None = None) -> list[Effect]:
         """Return the first effects. ``outcome`` is what was decided before the worker was restarted."""
         if outcome is None and self._origin is Origin.RESTART and not self._elastic:
-            reason = "The worker was killed, and a job with a fixed number of machines cannot be rejoined."
+            reason = "The worker was killed or its machine was restarted, which ended the script."
             outcome = Outcome(JobState.FAILED, reason)
             self.is_interrupted = True
         return [Effect.PREPARE] if outcome is None else self._collect(outcome)

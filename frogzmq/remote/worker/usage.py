@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -42,7 +43,7 @@ class Usage(NamedTuple):
     @classmethod
     def measure(cls, directory: Path, store: Store) -> Usage:
         """Measure the worker's ``directory``. The worker need not be running."""
-        unfetched = dict(_unfetched_results((directory / "jobs").glob("*")))
+        unfetched = _unfetched_results((directory / "jobs").glob("*"))
         in_store = 0
         with suppress(FrogError):
             in_store = store.used_bytes()
@@ -72,10 +73,12 @@ class Usage(NamedTuple):
         return f"The worker uses {format_bytes(self.total)}{': ' * bool(listed)}{listed}."
 
 
-def _unfetched_results(directories: Iterable[Path]) -> Iterable[tuple[str, int]]:
+def _unfetched_results(directories: Iterable[Path]) -> dict[str, int]:
+    sizes: Counter[str] = Counter()  # the attempts of a job have the same name
     for directory in directories:
         record = JobRecord.load(directory)
         if record and record.outcome and record.starts and record.spec.output and record.fetched.must_be_kept:
             path = working_dir(directory) / record.spec.output
-            if os.path.lexists(path):
-                yield record.spec.full_name, size_on_disk(path)
+            if os.path.lexists(path) and not record.is_superseded:
+                sizes[record.spec.full_name] += size_on_disk(path)
+    return sizes

@@ -11,7 +11,7 @@ from frogzmq.remote.slots import Obstacle, count_gpus
 from frogzmq.remote.worker.queue.entries import AttemptState, Entry, Needs
 from frogzmq.remote.worker.queue.keeper import Keeper
 from frogzmq.remote.worker.queue.roster import TAKEOVER_S
-from frogzmq.text import plural
+from frogzmq.text import format_bytes, plural
 from frogzmq.types import PeerId
 from frogzmq.wire.launch import JobState
 
@@ -96,4 +96,7 @@ class Reasons:
 
 def _workers(needs: Needs) -> str:
     machines = "a free worker" if needs.machines == 1 else f"{needs.machines} free workers"
-    return f"{machines} with {count_gpus(needs.gpus)}" if needs.gpus else machines
+    wanted = [count_gpus(needs.gpus)] if needs.gpus else []
+    if needs.gpu_memory_bytes:
+        wanted.append(f"{format_bytes(needs.gpu_memory_bytes)} free per GPU")
+    return f"{machines} with {' and '.join(wanted)}" if wanted else machines

@@ -19,8 +19,9 @@ ELSEWHERE_WAIT_S = 1800.0  # how long a failed job waits for an offline worker o
 
 _OFFLINE = Obstacle("is offline or runs no worker")
 _NOT_ADDRESSED = Obstacle(
-    "was paired after the launch, or was left out of it",
-    "To use it, stop the job and launch it again, or repeat a sweep's command with `--rerun queued`.",
+    "was paired after the launch, or was not named in --on",
+    "To use it, stop the job and launch it with `--on all`. For a sweep, add `--rerun queued` instead of "
+    "stopping it.",
 )
 
 
@@ -90,7 +91,8 @@ class Roster:
         """Return why a worker cannot run a job even when it is free."""
         capacity = self._capacity(peer, now)
         if peer not in needs.workers:
-            return _NOT_ADDRESSED
+            devices = capacity.devices if capacity else []
+            return device_obstacle(devices, needs.gpus, needs.gpu_memory_bytes) or _NOT_ADDRESSED
         if capacity is None:
             return None if self.is_starting(now) else _OFFLINE
         if needs.launcher not in capacity.launchers:
