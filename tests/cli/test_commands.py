@@ -9,7 +9,8 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +30,9 @@ from frogzmq.wire.messages.monitoring import Peek, PeekReply
 from frogzmq.wire.messages.session import Error, LocalHello, LocalWelcome, Stop
 
 ROOT = Path(__file__).parents[2]
-NO_REPORTS = {"overview": {"jobs": [], "waiting": [], "machines": [], "ops": [], "events": []}}
+NO_REPORTS = {
+    "overview": {"jobs": [], "waiting": [], "machines": [], "ops": [], "events": [], "worker_jobs": []}
+}
 
 
 class FakePeer:
@@ -53,10 +56,17 @@ class FakePeer:
         self._listener.close()
 
     def _serve(self) -> None:
-        while not self._is_closing:
-            if polling.wait_for(self._listener.fileno(), polling.READ, 0.02):
-                with closing(self._listener.accept()) as connection:
-                    self._answer(connection)
+        with ThreadPoolExecutor() as pool:  # `peek` opens a second connection for the jobs on workers
+            answers = []
+            while not self._is_closing:
+                if polling.wait_for(self._listener.fileno(), polling.READ, 0.02):
+                    answers.append(pool.submit(self._serve_connection, self._listener.accept()))
+        for answer in answers:
+            answer.result()
+
+    def _serve_connection(self, connection: local_socket.Connection) -> None:
+        with closing(connection), suppress(ConnectionError):  # a command may exit before the reply
+            self._answer(connection)
 
     def _answer(self, connection: local_socket.Connection) -> None:
         assembler = local.Assembler(local.FROM_RANK)
@@ -76,7 +86,7 @@ class FakePeer:
 
     def _welcome(self) -> LocalWelcome:
         identity = Identity(peer="a" * 16, instance="i", name="alpha", endpoints=[])
-        fields: dict[str, Any] = {"who": identity, "pid": self.pid, "arena": [], "ephemeral": False}
+        fields: dict[str, Any] = {"who": identity, "pid": self.pid, "arena": [], "ephemeral": True}
         return LocalWelcome.model_construct(protocol=self.protocol, **fields)
 
     @staticmethod
