@@ -89,7 +89,7 @@ class SweepFeed:
         return "unknown" if job.job_id in self._unknown else job.state.value
 
     def _line_row(self, number: int, job: Job, score: Metrics, names: list[str]) -> Row:
-        """Describe a line. ``values`` and ``curves`` have an entry for each of the ``names``."""
+        """Describe a line. ``values`` follows the ``names``. ``points`` is the curve of the loss."""
         status, best = job.furthest, best_model(job)
         stored = [self._history.metrics(status, machine).curves for machine in job.remembered]
         return {
@@ -101,7 +101,9 @@ class SweepFeed:
             "points": _longest([curves.get(LOSS, []) for curves in stored]),
             "best_step": best.step if best else None,
             "values": [score.get(name) for name in names],
-            "curves": [_longest([curves.get(name, []) for curves in stored]) for name in names],
+            "curves": {
+                name: _longest([curves.get(name, []) for curves in stored]) for name in names if name != LOSS
+            },
         }
 
     def follow(self) -> None:

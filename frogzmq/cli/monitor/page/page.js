@@ -312,8 +312,8 @@ function drawSweep() {
   const marks = (row, base = style(row)) => ({ class: `${base}${row.line === choice.line ? " chosen" : ""}`, "data-line": row.line });
   const states = Object.entries(sweep.states).sort();
   const total = states.reduce((sum, [, count]) => sum + count, 0);
-  const charts = sweep.metrics.flatMap((name, index) =>
-    sweepChart(name, lines.map(({ line, curves }) => ({ line, points: curves[index] })), marks));
+  const charts = sweep.metrics.flatMap((name) =>
+    sweepChart(name, lines.map(({ line, curves, points }) => ({ line, points: curves[name] ?? points })), marks));
   setOptions("#sweep", names.map((name) => [name, name]), sweep.name);
   patch(find("#sweep-lines"), [
     h("p", {}, `${states.map(([state, count]) => `${count} ${state}`).join(", ")}.`,
