@@ -21,7 +21,14 @@ from frogzmq.remote.channel import WorkerChannel, read_status
 from frogzmq.remote.hours import Hours
 from frogzmq.remote.names import quote_job
 from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, exclusive, has_worker_with_other_protocol
-from frogzmq.remote.worker.settings import Policy, SettingsFile, WorkerSettings, describe_allowed, worker_dir
+from frogzmq.remote.worker.settings import (
+    DRAINING_TEXT,
+    Policy,
+    SettingsFile,
+    WorkerSettings,
+    describe_allowed,
+    worker_dir,
+)
 from frogzmq.runtime.directories import is_listening
 from frogzmq.text import format_bytes
 from frogzmq.types import PeerId
@@ -147,10 +154,25 @@ def pause(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
 
 
 @app.command()
+def drain(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
+    """Finish the running jobs, and take no new ones.
+
+    The worker still serves its queue, logs and results. This lasts until 'frogzmq worker resume'.
+    """
+    state = state_dir(_directory(ctx, runtime))
+    if has_worker_with_other_protocol(state):  # it may be unable to read the setting
+        raise ConfigError(OTHER_PROTOCOL_TEXT)
+    with SettingsFile(state).edit() as settings:
+        settings.draining = True
+    print("The worker takes no new jobs until `frogzmq worker resume`. Running jobs continue.")
+
+
+@app.command()
 def resume(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
-    """End a pause. A paused job starts again and rejoins its team."""
+    """End a pause or a drain. A paused job starts again and rejoins its team."""
     with SettingsFile(state_dir(_directory(ctx, runtime))).edit() as settings:
         settings.paused = False
+        settings.draining = False
     print(settings.unavailable(datetime.now()) or "The worker is resumed.")
 
 
@@ -169,6 +191,10 @@ def status(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
         print(OTHER_PROTOCOL_TEXT)
     else:
         print(f"The worker's process {running} {settings.unavailable(datetime.now())}".strip())
+    if report is not None and report.draining:
+        _print(report.draining)
+    elif settings.draining:
+        print(DRAINING_TEXT)
     _print(f"Allowed: {describe_allowed(settings)}")
     print(f"Hours: {settings.hours or ANY_TIME}")
     _print_usage(directory)

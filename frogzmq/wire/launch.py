@@ -385,6 +385,7 @@ class Capacity(WireModel):
     unavailable: Text = ""  #: Why it takes no job at the moment, as in ``is paused``; empty if it does.
     is_set_aside: bool = False  #: As in a ``Device``, for the whole machine.
     is_busy: bool = False  #: Whether its jobs occupy the whole machine, or all its usable devices.
+    is_draining: bool = False  #: Whether it takes no new job. Unlike with ``unavailable``, its jobs continue.
 
 
 class Receipt(StrEnum):
@@ -497,6 +498,7 @@ class WorkerStatus(WireModel):
 
     name: Name
     unavailable: Text = ""  #: Why it runs no jobs at the moment, such as a pause; empty if it does.
+    draining: Text = ""  #: Why it finishes its jobs but takes no new ones; empty unless it is draining.
     no_space: Text = ""  #: Why it has no space for a new job, and what is using it; empty if it has.
     max_content_bytes: U63 | None = None  #: Its store cannot receive a larger directory.
     jobs: Annotated[list[JobStatus], Field(max_length=limits.LISTED_JOBS)]

@@ -72,7 +72,9 @@ def worker_row(machine: Machine, answer: WorkerStatus | Absence) -> Row:
     if isinstance(answer, Absence):
         facts = dict.fromkeys((*names, "jobs", "free_devices"))
         return row | {"state": answer.cause.value, "detail": str(answer)} | facts
-    if answer.no_space and not answer.unavailable:
+    if answer.draining and not answer.unavailable:
+        row |= {"state": "draining", "detail": answer.draining}
+    elif answer.no_space and not answer.unavailable:
         row |= {"state": "no space", "detail": answer.no_space}
     else:
         row |= {"state": "paused" if answer.unavailable else "available", "detail": answer.unavailable}

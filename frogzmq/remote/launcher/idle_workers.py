@@ -36,7 +36,7 @@ def _about_worker(
                 f"Other programs leave {format_bytes(device.free_bytes)} free on GPU {index}. A queued job "
                 "uses it only with a --gpu-memory that fits."
             )
-    is_free = not status.unavailable and all(job.state.is_final for job in status.jobs)
+    is_free = not (status.unavailable or status.draining) and all(job.state.is_final for job in status.jobs)
     if is_free and status.polled_by is not None:  # otherwise it has just started
         for keeper, its_status in keepers.items():
             if its_status.polled_by is not None and machine.peer not in its_status.polled_by:

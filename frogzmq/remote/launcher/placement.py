@@ -42,15 +42,15 @@ class QueuePlacement(NamedTuple):
 
 
 def is_available(answer: WorkerStatus | Absence, demand: Demand) -> bool:
-    answer = _check_space(answer, demand)
+    answer = _check_refusal(answer, demand)
     return isinstance(answer, WorkerStatus) and not answer.unavailable and _rival(answer, demand) is None
 
 
-def _check_space(answer: WorkerStatus | Absence, demand: Demand) -> WorkerStatus | Absence:
-    """Turn the status of a worker that has no space for the job, or too few GPUs, into a refusal."""
+def _check_refusal(answer: WorkerStatus | Absence, demand: Demand) -> WorkerStatus | Absence:
+    """Turn the status of a worker that is draining, or lacks space or GPUs for the job, into a refusal."""
     if isinstance(answer, Absence):
         return answer
-    problem = answer.no_space or _too_small(answer, demand)
+    problem = answer.draining or answer.no_space or _too_small(answer, demand)
     return Absence(Cause.REFUSED, problem) if problem else answer
 
 
@@ -77,7 +77,7 @@ def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own
     Raises:
         ConfigError: A named machine cannot take part, or there are too few machines.
     """
-    answers = {machine: _check_space(answer, demand) for machine, answer in answers.items()}
+    answers = {machine: _check_refusal(answer, demand) for machine, answer in answers.items()}
     reasons = {
         machine: _reason(answer, demand, own_name)
         for machine, answer in answers.items()
@@ -148,7 +148,9 @@ def place_in_queue(
     keepers = [machine for machine in workers if machine not in full and machine not in too_small]
     if not keepers:
         raise ConfigError(f"A queue needs a worker that stores it, but none can.{_lines(reasons | full)}")
-    keeper, *backups = sorted(keepers, key=lambda machine: (machine.is_local, machine.name))
+    keeper, *backups = sorted(
+        keepers, key=lambda machine: (machine.is_local, bool(workers[machine].draining), machine.name)
+    )
     addressed = dict.fromkeys([keeper, *backups[:1], *workers, *offline, *absent])
     notes = [
         _note(machine, answers[machine], "can take jobs later" if machine in offline else "", reason)
@@ -157,7 +159,10 @@ def place_in_queue(
     notes += [
         f"{machine} may take jobs too. If it will go offline, pause its worker first."
         for machine, status in workers.items()
-        if machine.is_local and machine != keeper and machine not in too_small and not status.unavailable
+        if machine.is_local
+        and machine != keeper
+        and machine not in too_small
+        and not (status.unavailable or status.draining)
     ]
     return QueuePlacement(
         keeper,

@@ -26,6 +26,9 @@ class Reservation:
         if job_id == self._job_id:
             self._expires_at = -math.inf
 
+    def is_for(self, job_id: str) -> bool:
+        return job_id == self._job_id and time.monotonic() < self._expires_at
+
     def rival_of(self, job_id: str) -> str:
         """Return the name of the machine that has reserved the worker for another job, if any."""
         return self._launcher_name if job_id != self._job_id and time.monotonic() < self._expires_at else ""

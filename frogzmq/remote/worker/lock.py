@@ -1,4 +1,4 @@
-"""The lock that allows one worker per peer. Its file holds the worker's protocol version."""
+"""The lock that allows one worker per peer, and the lock with which an upgrade drains that worker."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ OTHER_PROTOCOL_TEXT = (
     "The worker on this machine was started with a version of frogzmq that has another protocol. Stop it and "
     "run `frogzmq worker` again. If it is a service, run `frogzmq service install --worker` instead."
 )
-_LOCK_NAME = "worker.lock"
+LOCK_NAME = "worker.lock"  # its first byte is the worker's protocol version
+UPGRADE_LOCK_NAME = "upgrade.lock"
 
 
 @contextmanager
 def exclusive(state: Path) -> Iterator[None]:
     """Raise ``ConfigError`` if this peer already has a worker."""
-    path = worker_dir(state) / _LOCK_NAME
+    path = worker_dir(state) / LOCK_NAME
     try:
         files.make_private_dir(path.parent)
         fd = files.open_file(path, os.O_RDWR | os.O_CREAT, private=True)
@@ -33,7 +34,7 @@ def exclusive(state: Path) -> Iterator[None]:
         if not files.lock_for_process(fd, 0):
             raise ConfigError(
                 "A worker is already running on this machine. To change its settings, use `frogzmq worker "
-                "allow`, `deny`, `hours`, `pause` and `resume`."
+                "allow`, `deny`, `hours`, `drain`, `pause` and `resume`."
                 if _names_this_protocol(fd)
                 else OTHER_PROTOCOL_TEXT
             )
@@ -44,13 +45,22 @@ def exclusive(state: Path) -> Iterator[None]:
         os.close(fd)
 
 
+def is_upgrading(directory: Path) -> bool:
+    """Return whether the upgrade lock in a worker's directory is held. The test takes it for an instant."""
+    try:
+        with open(files.open_file(directory / UPGRADE_LOCK_NAME, os.O_RDWR), "rb") as file:
+            return not files.lock(file.fileno(), 0)
+    except OSError:
+        return False
+
+
 def has_worker_with_other_protocol(state: Path) -> bool:
     """Return whether a worker with another protocol version is running, as it is after an upgrade.
 
     The peer cannot tell, because it refuses such a worker's connection.
     """
     try:
-        fd = files.open_file(worker_dir(state) / _LOCK_NAME, os.O_RDWR, private=True)
+        fd = files.open_file(worker_dir(state) / LOCK_NAME, os.O_RDWR, private=True)
     except OSError:
         return False
     try:

@@ -140,7 +140,7 @@ class WorkerProcess:
 
     def _announce_settings(self) -> None:
         settings = self._policy.settings
-        unavailable = self._worker.unavailable()
+        unavailable = self._worker.unavailable() or self._worker.draining()
         previous, was_unavailable = self._announced or (None, "")
         if previous is None or (previous.allowed, previous.hours) != (settings.allowed, settings.hours):
             hours = f" Its hours are {settings.hours}." if settings.hours else ""

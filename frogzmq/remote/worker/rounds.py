@@ -116,11 +116,12 @@ class Rounds:
             unavailable=next((text for text, cause in obstacles.items() if cause), ""),
             is_set_aside=MACHINE in occupancy.set_aside(),
             is_busy=occupancy.is_busy(),
+            is_draining=bool(worker.draining()),
         )
 
     def _fits(self, spec: JobSpec) -> bool:
         worker = self._worker
-        is_available = not (worker.unavailable() or self._no_space or self._joining)
+        is_available = not (worker.unavailable() or worker.draining() or self._no_space or self._joining)
         return is_available and worker.fits(spec.gpus) and worker.occupancy.best_devices(spec) is not None
 
     def end(self, replies: Mapping[PeerId, OrdersReply], asked_at: float) -> None:
@@ -189,7 +190,7 @@ class Rounds:
         self._joining = None
         for spec, order in orders.joinable_jobs(worker.keys, worker.policy.allows, reports):
             is_next = not (queued and queued.offer.queued_at < spec.created_at)
-            if is_next and self._is_new(spec.id) and worker.fits(spec.gpus):
+            if is_next and self._is_new(spec.id) and worker.fits(spec.gpus) and not worker.draining():
                 if spec.keeper and worker.occupancy.best_devices(spec) is None:
                     continue
                 if worker.memory_shortage(spec.gpus, spec.gpu_memory_bytes):

@@ -26,11 +26,12 @@ from frogzmq.remote.worker.admission import RefusalLimiter, Reservation
 from frogzmq.remote.worker.health import MACHINE
 from frogzmq.remote.worker.job import Job, JobContext
 from frogzmq.remote.worker.lifecycle import Origin
+from frogzmq.remote.worker.lock import is_upgrading
 from frogzmq.remote.worker.occupancy import Occupancy
 from frogzmq.remote.worker.orders import can_be_joined
 from frogzmq.remote.worker.queue.entries import Entry
 from frogzmq.remote.worker.records import JobRecord, new_job_dir
-from frogzmq.remote.worker.settings import Policy
+from frogzmq.remote.worker.settings import DRAINING_TEXT, Policy
 from frogzmq.remote.worker.storage import Storage
 from frogzmq.remote.worker.validation import check_spec
 from frogzmq.types import PeerId
@@ -65,6 +66,7 @@ class Worker:
         self.names: Mapping[PeerId, str] = {}
         self.askers: set[PeerId] = set()
         self._changed = context.changed
+        self._directory = directory
         self.storage = Storage(directory, context)
         self._jobs = self.storage.jobs
         self.occupancy = Occupancy(self._jobs, context.resources)
@@ -91,6 +93,12 @@ class Worker:
         if self.is_exiting:
             return "The worker was stopped."
         return self.policy.settings.unavailable(datetime.now())
+
+    def draining(self) -> str:
+        """Return why the worker is draining, or an empty string. Hold the lock to call this."""
+        if is_upgrading(self._directory):
+            return "The worker is draining for an upgrade, and takes no new jobs until that has ended."
+        return DRAINING_TEXT if self.policy.settings.draining else ""
 
     def tick(self) -> None:
         """Apply the settings and the passage of time to the jobs."""
@@ -178,6 +186,7 @@ class Worker:
             return launch.WorkerStatus(
                 name=self.name,
                 unavailable=self.unavailable(),
+                draining=self.draining(),
                 no_space=no_space,
                 max_content_bytes=max_bytes,
                 jobs=[row for row in rows if row.id in self._jobs],
@@ -256,12 +265,18 @@ class Worker:
 
         self._changed.wait_for(lambda: job_id in self._jobs or is_decided(), PREVIOUS_JOB_WAIT_S)
 
+    def _refuse_if_draining(self, job_id: str) -> None:
+        """Refuse a launch, unless it has a reservation: its other machines may have started already."""
+        if not self._reservation.is_for(job_id) and (reason := self.draining()):
+            raise ConfigError(f"{reason} To wait for {self.name}, pass --queue.")
+
     def _reserve(self, sender: str, request: launch.ReserveRequest) -> None:
         if request.cancel:
             self._reservation.release(request.id)
             self._changed.notify_all()
         else:
             self._wait_for_turn(request.id, request.gpus)
+            self._refuse_if_draining(request.id)
             self._require_devices(request.id, request.gpus)
             if shortage := self.memory_shortage(request.gpus, request.gpu_memory_bytes):
                 raise ConfigError(shortage)
@@ -276,6 +291,7 @@ class Worker:
         self._require_allowed(order.sender, "launch")
         job = self._jobs.get(spec.id)
         if job is None:
+            self._refuse_if_draining(spec.id)
             return self.accept(spec, order, Origin.LAUNCHER, no_space).status(peer_id_of(order.sender))
         record = job.record
         if order.sender != record.order.sender:

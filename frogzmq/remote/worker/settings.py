@@ -24,6 +24,7 @@ from frogzmq.platform import files
 from frogzmq.remote.hours import Hours
 
 LOCK_TIMEOUT_S = 10.0
+DRAINING_TEXT = "The worker is draining, and takes no new jobs until its owner runs `frogzmq worker resume`."
 _DESCRIPTION = "worker's settings"
 
 
@@ -45,6 +46,7 @@ class WorkerSettings(BaseModel):
     trust_versions: dict[Key, int] = {}  # each key's ``_trust_version`` when it was allowed
     hours: str = ""  # empty for the whole day
     paused: bool = False
+    draining: bool = False
 
     def allow(self, key: str, name: str, host: KnownHost | None) -> None:
         self.allowed[key] = name
@@ -119,7 +121,9 @@ class SettingsFile:
             original = settings.model_copy(deep=True)
             yield settings
             if settings != original:
-                write_atomic(self.path, settings.model_dump_json(indent=1) + "\n", _DESCRIPTION, private=True)
+                omitted = None if settings.draining else {"draining"}  # older releases refuse this field
+                text = settings.model_dump_json(indent=1, exclude=omitted)
+                write_atomic(self.path, text + "\n", _DESCRIPTION, private=True)
         finally:
             os.close(fd)
 

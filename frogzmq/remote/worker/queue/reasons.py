@@ -78,7 +78,8 @@ class Reasons:
         chosen = self._roster.choose(needs, self._now).workers
         workers: defaultdict[Obstacle, list[PeerId]] = defaultdict(list)
         for peer, capacity in self._roster.present(self._now).items():
-            if capacity.is_busy or capacity.unavailable or capacity.is_set_aside or peer in chosen:
+            takes_no_jobs = capacity.unavailable or capacity.is_draining or capacity.is_set_aside
+            if capacity.is_busy or takes_no_jobs or peer in chosen:
                 continue
             if obstacle := self._roster.obstacle(needs, peer, self._now):
                 workers[obstacle].append(peer)

@@ -99,6 +99,8 @@ class Roster:
             return Obstacle("does not allow its owner", f"Run `frogzmq worker allow {needs.launcher}` there.")
         if capacity.unavailable:
             return Obstacle(capacity.unavailable)
+        if capacity.is_draining:
+            return Obstacle("is draining")
         if capacity.is_set_aside:
             return Obstacle("is set aside")
         return device_obstacle(capacity.devices, needs.gpus, needs.gpu_memory_bytes)
