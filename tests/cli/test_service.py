@@ -305,9 +305,11 @@ def test_the_worker_waits_for_the_peers_service_at_boot_and_is_removed_with_it(l
 def test_the_workers_unit_keeps_the_owners_gpu_choice_and_lets_jobs_leave(
     login: Login, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    certificates = ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE", "SSL_CLIENT_CERT", "PIP_CERT")
     variables = {
         "CUDA_VISIBLE_DEVICES": "",
         "UV_OFFLINE": "1",
+        **dict.fromkeys(certificates, "/lab.pem"),
         "HF_TOKEN": "secret",
         "UV_PUBLISH_TOKEN": "secret",
     }
@@ -315,6 +317,7 @@ def test_the_workers_unit_keeps_the_owners_gpu_choice_and_lets_jobs_leave(
         monkeypatch.setenv(name, value)
     peer, _, unit = login.run("service", "install", "--worker", "--dry-run").partition("\n\n# Written")
     assert {"CUDA_VISIBLE_DEVICES=", "UV_OFFLINE=1"} <= set(directives(unit, "Environment"))
+    assert {f"{name}=/lab.pem" for name in certificates} <= set(directives(unit, "Environment"))
     assert "secret" not in unit
     assert (directives(unit, "After"), directives(unit, "KillMode")) == ([login.unit.name], ["mixed"])
     assert int(directives(unit, "TimeoutStopSec")[0]) > EXIT_TIMEOUT_S

@@ -59,6 +59,7 @@ class Worker:
         self.wheels.mkdir(parents=True)
         self.env = {name: value for name, value in os.environ.items() if not name.startswith(("UV_", "PIP_"))}
         self.env |= {"UV_CACHE_DIR": os.fspath(directory / "uv"), "UV_OFFLINE": "1", "UV_NO_CONFIG": "1"}
+        self.env["PIP_CONFIG_FILE"] = os.devnull
         self.messages: list[str] = []
         self.cancel = threading.Event()
         self.has("torch", "2.9.0+cu128", "cudalib==12.8", "symbols>=1")

@@ -65,6 +65,7 @@ class Machine:
         """The environment for a command on this machine."""
         return _environment(self.runtime_dir) | {
             "HF_HOME": os.fspath(self.runtime_dir / "huggingface"),
+            "PIP_CONFIG_FILE": os.devnull,
             "FROGZMQ_CONFIG": os.fspath(self._config),  # a peer that a command starts must stay on loopback
         }
 

@@ -47,7 +47,7 @@ _WORKER_VARIABLE = re.compile(
     r"PATH|\w+_VISIBLE_DEVICES|CUDA_DEVICE_ORDER|CUDA_HOME|ZE_AFFINITY_MASK|ONEAPI_DEVICE_SELECTOR"
     r"|HSA_OVERRIDE_GFX_VERSION"
     r"|XDG_CACHE_HOME|HF_(HOME|HUB_CACHE|ENDPOINT)|(UV|PIP)_(?!\w*(TOKEN|PASSWORD))\w+"
-    r"|SSL_CERT_(FILE|DIR)|(?i:(https?|all|no)_proxy)"
+    r"|SSL_CERT_(FILE|DIR)|SSL_CLIENT_CERT|(REQUESTS|CURL)_CA_BUNDLE|(?i:(https?|all|no)_proxy)"
 )
 
 app = new_app("Keep this machine's peer and worker running as systemd user services.")

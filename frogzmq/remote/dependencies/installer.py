@@ -27,7 +27,7 @@ from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.files import DISK_FULL_ERRNOS
 from frogzmq.platform import processes, signals
 from frogzmq.platform.files import remove, remove_tree
-from frogzmq.remote.dependencies import editables, startup, uv_command
+from frogzmq.remote.dependencies import editables, pip_settings, startup, uv_command
 from frogzmq.remote.dependencies.installed import Installed, Package
 from frogzmq.remote.dependencies.requirements import Dependency, Requirements
 from frogzmq.remote.dependencies.uv_command import write_lines
@@ -84,6 +84,8 @@ class Installation:
         projects, added = list(wanted.editables), []
         if must_resolve:
             self.log(f"Installing the dependencies in {wanted.source}.")
+            env = {**self.env, **pip_settings.from_files(wanted, self.env, self.log)}
+            self.env = env | pip_settings.certificates(env, self._scratch / "certificates.pem")
             added = self._install(wanted)
             self.log(f"Installed {', '.join(f'{each.name} {each.version}' for each in added) or 'nothing'}.")
             projects += self._detach_copies(wanted, added)

@@ -1,4 +1,4 @@
-"""Warns about additional package indexes that only the launching machine's settings name."""
+"""Finds the package indexes in this machine's settings, and warns about those that a job will lack."""
 
 from __future__ import annotations
 
@@ -67,8 +67,7 @@ def _host(url: str) -> str:
 def _job_indexes(wanted: Requirements, sent: Mapping[str, str]) -> Iterator[str]:
     for option in wanted.options:
         yield re.sub(r"\$\{(\w+)\}", lambda match: sent.get(match[1], match[0]), option.partition("=")[2])
-    yield from (index["url"] for index in wanted.settings.get("index", []))
-    yield from (wanted.settings.get("index-url", ""), *wanted.settings.get("extra-index-url", []))
+    yield from (index["url"] for index in _indexes_in(wanted.settings))
     for name in (*_VARIABLES, "PIP_INDEX_URL", "UV_INDEX_URL", "UV_DEFAULT_INDEX"):
         yield from sent.get(name, "").split()
 
@@ -87,11 +86,29 @@ def _local_indexes(
             yield os.fspath(path), " ".join(values).split()
     for path in _uv_files(root, wanted, env):
         with suppress(ConfigError, ValueError):
-            settings = _uv_settings(path)
-            indexes = [each for each in tables(settings, "index") if not each.get("default")]
+            indexes = [each for each in _indexes_in(_uv_settings(path)) if not each.get("default")]
             urls = [str(each["url"]) for each in indexes if "url" in each and not each.get("explicit")]
-            urls += strings(settings, "extra-index-url") + strings(table(settings, "pip"), "extra-index-url")
             yield os.fspath(path), urls
+
+
+def uv_indexes(wanted: Requirements, env: Mapping[str, str]) -> list[dict[str, Any]]:
+    """Return the indexes that the project, the variables and this machine's files configure for uv."""
+    indexes = list(_indexes_in(wanted.settings))
+    for name in ("UV_INDEX", "UV_EXTRA_INDEX_URL", "UV_INDEX_URL", "UV_DEFAULT_INDEX"):
+        indexes += [{"url": url, "default": name not in _VARIABLES} for url in env.get(name, "").split()]
+    for path in _uv_files(Path(), wanted, env):
+        with suppress(ConfigError, ValueError):
+            indexes += _indexes_in(_uv_settings(path))
+    return indexes
+
+
+def _indexes_in(settings: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the indexes in uv's settings, all in the form of its ``[[index]]`` tables."""
+    yield from tables(settings, "index")
+    for section in (settings, table(settings, "pip")):
+        yield from ({"url": url} for url in strings(section, "extra-index-url"))
+        if "index-url" in section:
+            yield {"url": section["index-url"], "default": True}
 
 
 def _config_directories(env: Mapping[str, str]) -> list[Path]:

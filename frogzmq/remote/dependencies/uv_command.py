@@ -17,7 +17,7 @@ _PIP_SETTINGS = (
     ("PIP_INDEX_URL", ("UV_INDEX_URL", "UV_DEFAULT_INDEX")),
     ("PIP_EXTRA_INDEX_URL", ("UV_EXTRA_INDEX_URL", "UV_INDEX")),
     ("PIP_TRUSTED_HOST", ("UV_INSECURE_HOST",)),
-    ("PIP_CERT", ("SSL_CERT_FILE",)),
+    ("PIP_CLIENT_CERT", ("SSL_CLIENT_CERT",)),
 )
 # These would redirect the installation, or make the environment depend on uv's cache.
 _IGNORED_VARIABLES = (
