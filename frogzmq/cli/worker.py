@@ -14,7 +14,7 @@ from frogzmq.cli.options import RuntimeDir
 from frogzmq.client.calls import RemoteCalls
 from frogzmq.commands import CONTEXT_SETTINGS, EXIT_CHECK_FAILED, Commands
 from frogzmq.config import environment, locate_runtime_dir, state_dir
-from frogzmq.errors import ConfigError, ServiceUnavailable
+from frogzmq.errors import ConfigError, ServiceUnavailable, VersionMismatch
 from frogzmq.files import disk_of
 from frogzmq.keys.keys import load_or_create, peer_id_of, read_key
 from frogzmq.remote.channel import WorkerChannel, read_status
@@ -185,7 +185,12 @@ def status(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
     directory = _directory(ctx, runtime)
     state = state_dir(directory)
     settings = Policy(state, "").settings
-    report = query_status(directory)
+    try:
+        report = query_status(directory)
+    except VersionMismatch:
+        if not has_worker_with_other_protocol(state):
+            raise
+        report = None
     running = "is not running. Start it with `frogzmq worker`." if report is None else "is running."
     if report is None and has_worker_with_other_protocol(state):
         print(OTHER_PROTOCOL_TEXT)

@@ -11,13 +11,14 @@ from frogzmq.errors import ConfigError
 from frogzmq.files import describe_os_error
 from frogzmq.platform import files
 from frogzmq.remote.worker.settings import worker_dir
+from frogzmq.runtime.upgrade import WORKER_LOCK, own_worker_locks
 from frogzmq.wire.messages import PROTOCOL
 
 OTHER_PROTOCOL_TEXT = (
-    "The worker on this machine was started with a version of frogzmq that has another protocol. Stop it and "
-    "run `frogzmq worker` again. If it is a service, run `frogzmq service install --worker` instead."
+    "The worker on this machine was started with a version of frogzmq that has another protocol. To restart "
+    "it once its jobs have ended, run `frogzmq upgrade`."
 )
-LOCK_NAME = "worker.lock"  # its first byte is the worker's protocol version
+LOCK_NAME = WORKER_LOCK.name  # its first byte is the worker's protocol version
 UPGRADE_LOCK_NAME = "upgrade.lock"
 
 
@@ -40,8 +41,10 @@ def exclusive(state: Path) -> Iterator[None]:
             )
         with suppress(OSError):  # a worker must start on a full disk
             files.write_at(fd, bytes([PROTOCOL]), 0)
+        own_worker_locks.add(path.resolve())
         yield
     finally:
+        own_worker_locks.discard(path.resolve())
         os.close(fd)
 
 

@@ -21,7 +21,7 @@ from frogzmq.client import Client
 from frogzmq.errors import VersionMismatch
 from frogzmq.platform import PORTABLE, processes
 from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_with_other_protocol
-from frogzmq.runtime import directories, process
+from frogzmq.runtime import directories, process, upgrade
 from frogzmq.runtime.control import ControlConnection
 from frogzmq.wire.messages import PROTOCOL
 
@@ -132,13 +132,30 @@ def test_busy_peer_is_not_replaced_but_can_be_restarted(user: Account, old_relea
     assert not report["ephemeral"]
 
 
+@pytest.mark.parametrize("protocol", [PROTOCOL - 1, PROTOCOL])
+def test_a_worker_replaces_an_outdated_peer_and_keeps_its_lock(user: Account, protocol: int) -> None:
+    peer = start_relabeled_peer(user, "0.0.1", protocol)
+    worker = user.python(user.login, "-m", "frogzmq", "worker")
+    assert any("runs jobs from" in line for line in worker.stdout)
+    user.finish(peer)
+    assert upgrade.has_worker(user.login_runtime, user.login)
+    worker.terminate()
+    user.finish(worker)
+
+
 def test_a_worker_that_outlives_an_upgrade_is_reported(
     user: Account, sources: dict[str, dict[str, str]]
 ) -> None:
     old_env = user.login | sources["0.3.0-last"]
-    user.start_peer(old_env, user.login_runtime)
+    peer = user.start_peer(old_env, user.login_runtime)
     worker = user.python(old_env, "-m", "frogzmq", "worker")
     assert any("runs jobs from" in line for line in worker.stdout)
+    for command in (["jobs"], ["peer"], ["run", "report.py"]):
+        assert "run: frogzmq upgrade" in user.frogzmq(user.login, *command, code=2)
+    for command, code in (("status", 1), ("drain", 2)):
+        assert OTHER_PROTOCOL_TEXT in user.frogzmq(user.login, "worker", command, code=code)
+    assert peer.poll() is None
+
     user.frogzmq(user.login, "peer", "--restart")
     assert f"BAD  {OTHER_PROTOCOL_TEXT}" in user.frogzmq(user.login, "doctor", code=1)
     assert OTHER_PROTOCOL_TEXT in user.frogzmq(user.login, "worker", "status", code=1)
