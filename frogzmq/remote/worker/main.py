@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+import frogzmq
 from frogzmq.client.calls import RemoteCalls
 from frogzmq.config import state_dir
 from frogzmq.errors import FrogError
@@ -19,6 +20,7 @@ from frogzmq.keys.keys import KEY_FILE, load, load_or_create
 from frogzmq.platform import signals
 from frogzmq.remote.channel import SERVICE, WorkerChannel, WorkerEndpoint
 from frogzmq.remote.worker import lifecycle
+from frogzmq.remote.worker.build import Build
 from frogzmq.remote.worker.exchange import Machine, OrderExchange
 from frogzmq.remote.worker.job import JobContext
 from frogzmq.remote.worker.lifecycle import Phase
@@ -71,7 +73,8 @@ class WorkerProcess:
         keys = load_or_create(self._state)
         directory = worker_dir(self._state)
         self._policy = Policy(self._state, keys.public)
-        self._resources = Resources(directory, calls.directory, env)
+        self._build = Build(Path(frogzmq.__file__).parent)
+        self._resources = Resources(directory, calls.directory, env, self._copy_build(directory / "build"))
         context = JobContext(
             self._resources, self._changed, self._tasks.put, self._announce, self._ask_now.set
         )
@@ -79,6 +82,17 @@ class WorkerProcess:
         self._exchange = OrderExchange(
             self._worker, self._ask_now, lambda: list_machines(self._calls.directory)
         )
+
+    def _copy_build(self, root: Path) -> Path | None:
+        try:
+            return self._build.use_copy(root)
+        except OSError:
+            self._announce(
+                "warning",
+                f"Cannot copy frogzmq to {root}, so installing another build can fail this worker's jobs. "
+                "Check that the disk has space, and restart the worker.",
+            )
+            return None
 
     def run(self) -> None:
         """Return after SIGTERM or Ctrl-C, once the job's processes have exited."""
@@ -90,6 +104,7 @@ class WorkerProcess:
             self._serve(self._calls)
             threading.Thread(target=self._stay_connected, name="frogzmq-reconnect", daemon=True).start()
             threading.Thread(target=self._maintain, name="frogzmq-storage", daemon=True).start()
+            threading.Thread(target=self._watch_build, name="frogzmq-build", daemon=True).start()
             while not self._signal_count:
                 self._step()
             self._exit()
@@ -191,6 +206,10 @@ class WorkerProcess:
                     reported = str(error)
                     self._announce("warning", reported)
                 self._exiting.wait(PEER_RESTART_WAIT_S)
+
+    def _watch_build(self) -> None:
+        while not self._exiting.wait(TICK_S):
+            self._worker.is_outdated = self._build.has_changed(time.monotonic())
 
     def _maintain(self) -> None:
         storage = self._worker.storage

@@ -34,6 +34,7 @@ from frogzmq.remote.worker.records import JobRecord, new_job_dir
 from frogzmq.remote.worker.settings import DRAINING_TEXT, Policy
 from frogzmq.remote.worker.storage import Storage
 from frogzmq.remote.worker.validation import check_spec
+from frogzmq.runtime.upgrade import upgrade_command
 from frogzmq.types import PeerId
 from frogzmq.wire import launch, limits
 from frogzmq.wire.launch import JobSpec, JobState, JobStatus, KnownJob, Results, SealedOrder, StopOrder
@@ -53,6 +54,7 @@ class Worker:
     Attributes:
         name: This machine's name.
         is_exiting: Makes the worker unavailable, like a pause.
+        is_outdated: Whether another build of frogzmq has been installed, which makes the worker drain.
         names: The names of the other machines.
         askers: The machines that have asked for orders since the last round. Hold the lock to use it.
     """
@@ -61,6 +63,7 @@ class Worker:
         self.keys = keys
         self.name = ""
         self.is_exiting = False
+        self.is_outdated = False
         self.policy = policy
         self.context = context
         self.names: Mapping[PeerId, str] = {}
@@ -98,6 +101,13 @@ class Worker:
         """Return why the worker is draining, or an empty string. Hold the lock to call this."""
         if is_upgrading(self._directory):
             return "The worker is draining for an upgrade, and takes no new jobs until that has ended."
+        if self.is_outdated:
+            resources = self.context.resources
+            return (
+                "The worker is draining, because its installation of frogzmq has changed. To restart it once "
+                f"its jobs have ended, run `{upgrade_command(resources.runtime_dir, resources.env)}` on "
+                f"{self.name}."
+            )
         return DRAINING_TEXT if self.policy.settings.draining else ""
 
     def tick(self) -> None:

@@ -25,6 +25,7 @@ from frogzmq.remote.accelerators import Inventory
 from frogzmq.remote.names import join_names
 from frogzmq.remote.snapshots import Snapshot, Tree
 from frogzmq.remote.worker import spare_space
+from frogzmq.remote.worker.build import with_build
 from frogzmq.remote.worker.checkouts import CheckoutCache
 from frogzmq.remote.worker.devices import DeviceCache
 from frogzmq.remote.worker.downloads import Downloader
@@ -44,12 +45,18 @@ _PROJECT = "the working directory"
 
 
 class Resources:
-    """What the jobs of a worker share. ``directory`` is the worker's own, and ``env`` its environment."""
+    """What the jobs of a worker share. ``directory`` is the worker's own, and ``env`` its environment.
 
-    def __init__(self, directory: Path, runtime_dir: Path, env: Mapping[str, str]) -> None:
+    ``build`` is the directory with its copy of frogzmq, if it has one.
+    """
+
+    def __init__(
+        self, directory: Path, runtime_dir: Path, env: Mapping[str, str], build: Path | None = None
+    ) -> None:
         self.directory = directory
         self.runtime_dir = runtime_dir
-        self.env = dict(env)
+        self.build = build
+        self.env = with_build(env, build)
         if path := env.get("FROGZMQ_CONFIG"):  # jobs have another working directory
             self.env["FROGZMQ_CONFIG"] = os.fspath(expand_path(path, env).absolute())
         self.store = Store.of_peer(runtime_dir, env)
@@ -119,6 +126,7 @@ class Workspace:
         spec = self._spec
         resources = self._resources
         env = {**resources.env, **spec.env, "FROGZMQ_RUNTIME_DIR": os.fspath(resources.runtime_dir)}
+        env = with_build(env, resources.build)  # the job may set PYTHONPATH too
         count = None if spec.nproc or devices else resources.accelerators.count(env)
         inventory = resources.accelerators.inventory() if devices else None
         downloader = Downloader(
