@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from importlib import import_module
 
 from frogzmq.core import events
 from frogzmq.core.calls import CallEffect, CallRouter, OpenLink, ToPeer
@@ -12,6 +13,15 @@ from frogzmq.daemon.ranks.server import RankConnection, RankServer
 from frogzmq.daemon.transport.network import PeerNetwork
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire.messages.calls import CallReply, CallRequest, FinishCall, Serve, StartCall
+
+# A peer imports these on first use. A worker's peer cannot wait, because pip may replace them under it.
+_LAZY_MODULES = (
+    "frogzmq.memory.message_buffers",
+    "frogzmq.memory.op_buffers",
+    "frogzmq.memory.shared_buffer",
+    "frogzmq.store.disk",
+    "frogzmq.wire.published",
+)
 
 
 class CallServer:
@@ -45,6 +55,8 @@ class CallServer:
     def _on_local(self, conn: RankConnection, message: Serve | StartCall | FinishCall) -> None:
         self._conns[conn.id] = conn
         if isinstance(message, Serve):
+            for name in _LAZY_MODULES:
+                import_module(name)
             self._apply(lambda now, out: self._router.serve(conn.id, message, out))
         elif isinstance(message, StartCall):
             self._apply(lambda now, out: self._router.start(conn.id, message, now, out))

@@ -3,6 +3,7 @@
 import errno
 import itertools
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from support.waiting import wait_until
 from support.wheelhouse import NEXT_PROTOCOL, build_wheel
 from support.workers import Cluster
 
+from frogzmq.daemon.ranks import calls
 from frogzmq.remote.worker.build import SCAN_INTERVAL_S, Build
 from frogzmq.wire.launch import Done, JobState, QueueRequest
 from frogzmq.wire.messages import PROTOCOL
@@ -70,6 +72,14 @@ def test_a_full_disk_leaves_a_matching_copy_or_none(tmp_path, monkeypatch):
     with pytest.raises(OSError, match="No space"):
         Build(package).use_copy(root)
     assert not list(root.parent.iterdir())
+
+
+def test_a_workers_peer_preloads_all_that_the_daemon_imports_lazily():
+    lazy = set()
+    for path in Path(calls.__file__).parents[1].rglob("[!_]*.py"):
+        for module, name in re.findall(r"(?m)^ {8,}from (frogzmq\S+) import (\w+)", path.read_text()):
+            lazy.add(f"{module}.{name}" if name.islower() else module)
+    assert lazy == set(calls._LAZY_MODULES)
 
 
 LATE_IMPORT = """
