@@ -109,6 +109,7 @@ def test_constraints_pin_every_dependency() -> None:
     wanted = list(PROJECT["project"]["dependencies"])
     for extra in PROJECT["project"]["optional-dependencies"].values():
         wanted += [each for each in extra if not each.startswith("frogzmq[")]
+    wanted.remove("pip>=22.2")  # a pin would replace the pip that is reading the file
     for requirement in wanted:
         name, _, minimum = re.split("[,;]", requirement)[0].partition(">=")
         assert minimum, f"{requirement} has no lower bound"

@@ -15,6 +15,7 @@ import typer
 
 from frogzmq import platform
 from frogzmq.cli import hook_options, options
+from frogzmq.cli.fleet.commands import add, upgrade
 from frogzmq.cli.jobs.commands import jobs, logs
 from frogzmq.cli.options import RuntimeDir
 from frogzmq.commands import EXIT_CHECK_FAILED, new_app, report_unknown_variables, show_version
@@ -23,11 +24,11 @@ from frogzmq.errors import ConfigError
 from frogzmq.text import printable_lines
 
 SECTIONS = {
-    "First steps": ("invite", "join", "worker", "run"),
+    "First steps": ("add", "invite", "join", "worker", "run"),
     "Follow and stop jobs": ("jobs", "logs", "peek", "stop"),
     "Models and files": ("checkpoint", "model", "store"),
     "Find problems": ("doctor", "peers", "events", "plan", "version"),
-    "Manage machines": ("service", "peer", "allow", "deny", "forget", "keygen"),
+    "Manage machines": ("upgrade", "service", "peer", "allow", "deny", "forget", "keygen"),
     "Benchmarks and development": ("bench", "lab", "campaign", "sim"),
 }
 app = new_app("Train PyTorch models on machines that differ, fail, or sit behind slow links.", SECTIONS)
@@ -305,6 +306,8 @@ def stop_job(
 
 app.command()(jobs)
 app.command()(logs)
+app.command()(add)
+app.command()(upgrade)
 
 
 @app.command()

@@ -100,7 +100,7 @@ def allow(ctx: typer.Context, name: MachineName, runtime: RuntimeDir = None) -> 
     The permission belongs to the machine's key, not to its name.
     """
     directory = _directory(ctx, runtime)
-    machine = _find_allowable(directory, name)
+    machine = find_allowable(directory, name)
     if machine.is_local:
         print("This machine is always allowed.")
         return
@@ -137,7 +137,7 @@ def set_hours(
 ) -> None:
     """Set the times of day at which jobs may run. At other times, the worker is paused."""
     with SettingsFile(state_dir(_directory(ctx, runtime))).edit() as settings:
-        settings.hours = _parse_hours(hours)
+        settings.hours = parse_hours(hours)
     print(f"The worker's hours are {settings.hours}." if settings.hours else "Jobs may run at any time.")
 
 
@@ -279,8 +279,8 @@ def _print_usage(directory: Path) -> None:
 
 def configure(directory: Path, allowed: list[str], hours: str | None) -> WorkerSettings:
     """Store the options ``--allow`` and ``--hours`` for the peer in ``directory``."""
-    new_hours = None if hours is None else _parse_hours(hours)
-    machines = [_find_allowable(directory, name) for name in allowed]
+    new_hours = None if hours is None else parse_hours(hours)
+    machines = [find_allowable(directory, name) for name in allowed]
     with SettingsFile(state_dir(directory)).edit() as settings:
         for machine in machines:
             if not machine.is_local:
@@ -310,11 +310,11 @@ def _directory(ctx: typer.Context, runtime: Path | None) -> Path:
     return locate_runtime_dir(explicit=runtime or ctx.obj)[0]
 
 
-def _parse_hours(text: str) -> str:
+def parse_hours(text: str) -> str:
     return "" if text.strip().lower() == ANY_TIME else str(Hours.parse(text))
 
 
-def _find_allowable(directory: Path, name: str) -> NamedMachine:
+def find_allowable(directory: Path, name: str) -> NamedMachine:
     machines = read_machines(directory)[0]
     try:
         machine = machine_with_key(machines, read_key(name)) if len(name) == 64 else None

@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import psutil
@@ -63,6 +64,17 @@ def all_pids() -> list[int]:
 def with_variable(name: str, value: str) -> list[int]:
     """Return the pids of the processes that were started with this environment variable."""
     return [pid for pid in psutil.pids() if environment_of(pid).get(name) == value]
+
+
+def with_open_file(name: str) -> dict[Path, int]:
+    """Return the files with this name that frogzmq processes have open, each with the oldest such pid."""
+    found = {}
+    candidates = [pid for pid in psutil.pids() if "frogzmq" in " ".join(command_line_of(pid))]
+    for pid in sorted(candidates, key=start_ticks, reverse=True):
+        for file in _query(pid, psutil.Process.open_files, list[Any]()):
+            if Path(file.path).name == name:
+                found[Path(file.path)] = pid
+    return found
 
 
 def command_line_of(pid: int) -> list[str]:

@@ -193,7 +193,7 @@ def print_workers(machines: list[Row], *, has_table: bool) -> None:
     columns: Columns = {
         "worker": lambda row: row["name"],
         "state": _use,
-        "devices": _devices,
+        "devices": describe_devices,
         "RAM": lambda row: _size(row["memory_bytes"]),
         "free disk": lambda row: _size(row["free_disk_bytes"]),
         "version": lambda row: row["version"] or EMPTY,
@@ -218,7 +218,7 @@ def _use(row: Row) -> str:
     return "free"
 
 
-def _devices(row: Row) -> str:
+def describe_devices(row: Row) -> str:
     if row["devices"] is None:
         return "counting" if row["version"] else EMPTY
     kinds = Counter(

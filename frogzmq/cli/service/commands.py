@@ -110,18 +110,18 @@ def install(
     if worker:
         worker_commands.configure(directory, allow or [], hours)
     for unit, text in units.items():
-        _write_unit(_unit_path(unit), text)
+        _write_unit(unit_path(unit), text)
         used = f"the settings in {settings}" if settings else "default settings"
-        print(f"Installed {_unit_path(unit)} with {used}.")
+        print(f"Installed {unit_path(unit)} with {used}.")
     systemctl("daemon-reload")
     for unit in units:  # by path: systemd may not share this shell's XDG_CONFIG_HOME
-        systemctl("enable", os.fspath(_unit_path(unit)))
+        systemctl("enable", os.fspath(unit_path(unit)))
     _set_up_lingering(linger)
     if worker:
         _start_with_worker(runtime)
         return
     _start(runtime)
-    if os.path.lexists(_unit_path(WORKER_UNIT_NAME)):
+    if os.path.lexists(unit_path(WORKER_UNIT_NAME)):
         print("The worker's service was not changed. To update it too, add --worker.")
 
 
@@ -132,9 +132,9 @@ def uninstall(
 ) -> None:
     """Stop and remove the services. This machine's key, known hosts and settings are kept."""
     named = [WORKER_UNIT_NAME] if worker else [WORKER_UNIT_NAME, UNIT_NAME]
-    units = [unit for unit in named if os.path.lexists(_unit_path(unit))]
+    units = [unit for unit in named if os.path.lexists(unit_path(unit))]
     if not units:
-        print(f"The service is not installed: there is no {_unit_path(named[-1])}.")
+        print(f"The service is not installed: there is no {unit_path(named[-1])}.")
         return
     reachable = not systemd.unavailable_reason()
     if reachable and not force:
@@ -143,7 +143,7 @@ def uninstall(
         if reachable:
             systemctl("stop", unit)
             systemctl("disable", unit)
-        _remove_unit(_unit_path(unit))
+        _remove_unit(unit_path(unit))
     if not reachable:
         print(
             "systemd could not be reached. If the service is still running, log in directly and run "
@@ -166,7 +166,7 @@ def status(
     states = []
     for unit in [WORKER_UNIT_NAME] if worker else [UNIT_NAME, WORKER_UNIT_NAME]:
         name = short_name(unit)
-        if not os.path.lexists(_unit_path(unit)):
+        if not os.path.lexists(unit_path(unit)):
             print(f"{name} is not installed.")
             continue
         if problem := systemd.unavailable_reason():
@@ -211,7 +211,7 @@ def _config_home() -> Path:
     return base
 
 
-def _unit_path(unit: str) -> Path:
+def unit_path(unit: str) -> Path:
     return _config_home() / "systemd" / "user" / unit
 
 

@@ -1,0 +1,191 @@
+"""``frogzmq add``: installs this build on machines, pairs with them, and tests their workers."""
+
+from __future__ import annotations
+
+import re
+import tempfile
+import time
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from frogzmq.addresses import as_endpoint
+from frogzmq.cli.fleet import bundle, ssh
+from frogzmq.cli.fleet.agent import trust
+from frogzmq.cli.fleet.bootstrap import Options
+from frogzmq.cli.fleet.installation import find_installed, run
+from frogzmq.cli.fleet.logins import Login, read_logins
+from frogzmq.cli.fleet.rollout import Participant, exit_cleanly_on_signals, for_all, report, roll_out
+from frogzmq.cli.formatting import Row
+from frogzmq.cli.jobs.connect import open_cluster
+from frogzmq.cli.jobs.rows import worker_row
+from frogzmq.cli.jobs.tables import describe_devices
+from frogzmq.cli.pairing import ensure_persistent_peer
+from frogzmq.cli.query import PeerQuery
+from frogzmq.cli.worker import find_allowable, parse_hours
+from frogzmq.compat import module_command
+from frogzmq.config import runtime_dir, state_dir
+from frogzmq.errors import ConfigError, PeerUnreachable
+from frogzmq.keys.keys import load_or_create
+from frogzmq.remote.launcher.machines import Machine
+from frogzmq.text import format_bytes
+from frogzmq.wire.launch import WorkerStatus
+from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import Identity
+
+CONNECT_TIMEOUT_S = 60.0
+TEST_TIMEOUT_S = 600.0
+POLL_INTERVAL_S = 0.5
+FRAMEWORKS = ("torch", "transformers", "accelerate", "peft", "trl", "lightning")
+_TEST_SCRIPT = """\
+import torch
+import torch.distributed as dist
+
+dist.init_process_group("frogzmq")
+dist.all_reduce(torch.ones(1, device=torch.accelerator.current_accelerator(check_available=True)))
+dist.destroy_process_group()
+print(f"The test job passed with torch {torch.__version__}.")
+"""
+
+
+def add(
+    runtime: Path | None,
+    targets: list[str],
+    python: str,
+    allowed: list[str],
+    hours: str | None,
+    timeout_s: float,
+    *,
+    now: bool,
+) -> int:
+    """Run the command, and return its exit code."""
+    for target in targets:
+        ssh.check_target(target)
+    if not python.isprintable():
+        raise ConfigError(f"--python {python!r} contains a line break or a control character.")
+    hours = None if hours is None else parse_hours(hours)
+    directory = runtime_dir(explicit=runtime)
+    others = [find_allowable(directory, name) for name in allowed]
+    guests = [
+        {"key": other.key, "name": other.name, "addresses": []} for other in others if not other.is_local
+    ]
+    known = {login.target: login.python for login in read_logins(state_dir(directory)).values()}
+    packed, libraries = bundle.pack(), _libraries()
+
+    def check(machine: Participant) -> None:
+        is_known = machine.name in known and not python
+        machine.start_agent(packed, Options(is_explicit=bool(python), is_known=is_known, libraries=libraries))
+        machine.check(needs_worker=True, is_added=True)
+
+    exit_cleanly_on_signals()
+    machines = [Participant(target, "repeat this command") for target in dict.fromkeys(targets)]
+    with ExitStack() as stack:
+        local = _outdated_self(directory, stack)
+        for machine in machines:
+            stack.enter_context(closing(machine))
+            machine.log_in(machine.name, python or known.get(machine.name, "python3"))
+        for_all(machines, check)
+        for machine in machines:
+            for_all([machine], partial(_remember, state_dir(directory)))
+        roll_out([*local, *machines], timeout_s, now=now)
+        for_all(machines, partial(_pair, runtime, guests, hours))
+    for_all(machines, partial(_test, runtime))
+    return report([*local, *machines])
+
+
+def _libraries() -> dict[str, str]:
+    """Return requirements for this machine's versions of the frameworks, without a suffix such as +cpu."""
+    requirements = {"torch": "torch"}
+    for name in FRAMEWORKS:
+        if installed := find_installed(name):
+            release = re.fullmatch(r"([\d.]+)(\+.*)?", installed.version)  # an index has no nightly builds
+            requirements[name] = f"{name}=={release[1]}" if release else name
+    return requirements
+
+
+def _outdated_self(directory: Path, stack: ExitStack) -> list[Participant]:
+    """Return this machine if its peer has another protocol, so that it could not reach the others."""
+    with suppress(PeerUnreachable), PeerQuery(directory) as peer:
+        if peer.protocol != PROTOCOL:
+            return [stack.enter_context(closing(Participant.local(directory)))]
+    return []
+
+
+def _remember(state: Path, machine: Participant) -> None:
+    if machine.key == load_or_create(state).public:
+        raise ConfigError(
+            "That is this machine. To start its worker, run `frogzmq service install --worker`."
+        )
+    previous = read_logins(state).get(machine.key)
+    is_tested = previous is not None and previous.is_tested and not machine.must_switch
+    Login(key=machine.key, target=machine.name, python=machine.python, is_tested=is_tested).save(state)
+
+
+def _pair(
+    runtime: Path | None, guests: list[dict[str, Any]], hours: str | None, machine: Participant
+) -> None:
+    directory = ensure_persistent_peer(runtime)
+    with PeerQuery(directory) as peer:
+        me = peer.welcome.who
+    if not me.key:
+        raise ConfigError(
+            "Pairing requires keys. Remove `encryption` from the settings of this machine's peer."
+        )
+    own = {"key": me.key, "name": me.name, "addresses": me.endpoints}
+    other = Identity.model_validate(machine.call("admit", machines=[own, *guests], hours=hours))
+    addresses = list(other.endpoints)
+    if addresses:  # behind a cloud's NAT, a machine does not know the address that SSH uses
+        with suppress(ConfigError):
+            addresses.append(as_endpoint(ssh.host_name(machine.name), int(addresses[0].rpartition(":")[2])))
+    trust(state_dir(directory), machine.key, other.name, addresses)
+
+
+def _test(runtime: Path | None, machine: Participant) -> None:
+    """Describe the worker's devices, and run a test job unless one has passed with this build."""
+    directory = runtime_dir(explicit=runtime)
+    row = _ask_worker(directory, machine)
+    machine.result += (
+        f"\nWorker {row['name']}: {describe_devices(row)}, {format_bytes(row['memory_bytes'])} of RAM."
+    )
+    login = read_logins(state_dir(directory))[machine.key]
+    if login.is_tested:
+        return
+    if _is_free(row):
+        try:
+            machine.result += " " + _run_test_job(directory, row["peer"])
+            return login.model_copy(update={"is_tested": True}).save(state_dir(directory))
+        except ConfigError:
+            row = _ask_worker(directory, machine)  # it may have taken a queued job first
+            if _is_free(row):
+                raise
+    machine.result += f" No test job was run. {row['detail'] or 'It is running another job.'}"
+
+
+def _is_free(row: Row) -> bool:
+    return row["state"] == "available" and not row["jobs"]
+
+
+def _ask_worker(directory: Path, machine: Participant) -> Row:
+    deadline = time.monotonic() + CONNECT_TIMEOUT_S
+    with open_cluster(directory) as cluster:
+        while True:
+            answer = cluster.ask(Machine(machine.key, machine.name))
+            is_late = time.monotonic() >= deadline
+            if isinstance(answer, WorkerStatus) and (answer.devices is not None or is_late):
+                return worker_row(Machine(machine.key, answer.name), answer)
+            if is_late:
+                raise PeerUnreachable(
+                    f"Its worker is installed, but cannot be used. {answer} One of the two machines must "
+                    "reach the other's TCP port 29650. Run `frogzmq doctor` on both."
+                )
+            time.sleep(POLL_INTERVAL_S)
+
+
+def _run_test_job(directory: Path, peer: str) -> str:
+    with tempfile.TemporaryDirectory() as project:
+        Path(project, "test_job.py").write_text(_TEST_SCRIPT)
+        options = [f"--runtime-dir={directory.absolute()}", f"--on={peer}", "--nproc-per-node=1"]
+        command = [*module_command("frogzmq"), "run", *options, f"--job=test-{peer[:6]}", "test_job.py"]
+        output = run(command, "The test job failed.", TEST_TIMEOUT_S, cwd=Path(project))
+    return "".join(re.findall("The test job passed.*", output)).strip()

@@ -1,0 +1,285 @@
+"""Carries out the steps of a rollout on this machine. Their arguments and results are JSON values."""
+
+from __future__ import annotations
+
+import getpass
+import json
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from datetime import datetime
+from pathlib import Path
+from typing import Any, Literal
+
+from pydantic import BaseModel, ValidationError
+
+import frogzmq
+from frogzmq.cli.fleet.backup import Backup
+from frogzmq.cli.fleet.bootstrap import describe
+from frogzmq.cli.fleet.daemons import Daemons, Launch, Role
+from frogzmq.cli.fleet.installation import Installation, locked
+from frogzmq.cli.query import PeerQuery
+from frogzmq.cli.service import systemd
+from frogzmq.config import environment
+from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
+from frogzmq.files import write_atomic
+from frogzmq.keys.keys import load_or_create
+from frogzmq.keys.known_hosts import KnownHost, KnownHosts, valid_endpoints
+from frogzmq.platform import files, processes
+from frogzmq.remote.worker.lock import LOCK_NAME, UPGRADE_LOCK_NAME
+from frogzmq.remote.worker.records import JobRecord
+from frogzmq.remote.worker.settings import SettingsFile, worker_dir
+from frogzmq.store import settings as store_settings
+from frogzmq.wire.messages import PROTOCOL
+
+FIRST_PROTOCOL_WITH_DRAIN = 19
+
+
+class _Switch(BaseModel):
+    """What a repeated command needs if a switch is killed. It is private, because it has variables."""
+
+    format: Literal[1] = 1
+    launches: dict[Role, Launch]
+    store: Path
+
+
+def trust(state: Path, key: str, name: str, addresses: list[str]) -> KnownHost:
+    """Add a machine to the known hosts. SSH has authenticated its key, so no token is needed."""
+    with KnownHosts(state).edit() as hosts:
+        host = hosts.find(key)
+        if host is not None and host.blocked:
+            raise ConfigError(f"{name} was denied. To undo that, run `{host.allow_command}` where it was.")
+        new = [address for address in addresses if host is None or address not in host.addresses]
+        return hosts.allow(key, name, valid_endpoints(new), "over SSH")
+
+
+class Agent:
+    """Switches this machine's peer and worker to this process's build.
+
+    Args:
+        installation: Installs the build. It is None if the build is installed already.
+        may_move: Whether daemons that run in another Python environment may move to this one.
+    """
+
+    def __init__(
+        self,
+        runtime: Path | None,
+        say: Callable[[str], None],
+        installation: Installation | None = None,
+        *,
+        may_move: bool = True,
+    ) -> None:
+        self._daemons = Daemons(runtime)
+        self._say = say
+        self._installation = installation
+        self._may_move = may_move
+        self._state = self._daemons.state
+        self._worker_dir = worker_dir(self._state)
+        self._journal = self._worker_dir / "upgrade.journal"
+        self._needs_worker = False
+        self._needs_service = False
+        self._drain = ExitStack()
+        self._step_lock = threading.Lock()
+
+    def call(self, step: str, **arguments: Any) -> Any:
+        """Run one of the public methods below."""
+        with self._step_lock:
+            try:
+                return getattr(self, step)(**arguments)
+            except OSError as error:
+                raise ConfigError(describe(error)) from None
+
+    def close(self) -> None:
+        """Wait for the current step, and let the worker take jobs again."""
+        with self._step_lock:
+            self._drain.close()
+
+    def check(self, needs_worker: bool, is_added: bool) -> dict[str, Any]:
+        """Return this machine's key and interpreter, and whether it has to switch."""
+        launches = self._daemons.launches()
+        self._check_switchable(launches)
+        self._needs_worker = needs_worker
+        if is_added:
+            self._needs_service = self._can_have_service() and not self._daemons.is_service(Role.WORKER)
+        is_missing = Role.WORKER not in launches and (needs_worker or self._journal.exists())
+        return {
+            "key": load_or_create(self._state).public,
+            "python": sys.executable,
+            "has_worker": Role.WORKER in launches,
+            "must_switch": is_missing or self._needs_service or self._is_outdated(launches),
+        }
+
+    def _check_switchable(self, launches: dict[Role, Launch]) -> None:
+        if max(self._protocols().values(), default=0) > PROTOCOL:
+            raise ConfigError("It runs a newer frogzmq. Install that on your own machine instead.")
+        for role, launch in launches.items():
+            is_service = self._daemons.is_service(role)
+            is_tied = is_service or (role is Role.WORKER and not self._may_move)
+            if is_tied and not launch.is_this_environment:
+                remedy = "run `frogzmq service uninstall`" if is_service else "stop it"
+                raise ConfigError(
+                    f"Its {role} runs with {launch.python}, not {sys.executable}. Use that interpreter, as "
+                    f"with `frogzmq add --python`, or {remedy} there first."
+                )
+        if self._installation and Role.WORKER not in launches:
+            for path, pid in processes.with_open_file(LOCK_NAME).items():
+                if path.parent.name == self._worker_dir.name and processes.shares_network_namespace(pid):
+                    raise ConfigError(
+                        f"Its worker (pid {pid}) has its files in {path.parent}, not in {self._worker_dir}. "
+                        "Set its FROGZMQ_RUNTIME_DIR for SSH commands too, as at the top of ~/.bashrc."
+                    )
+
+    def _can_have_service(self) -> bool:
+        """Enable lingering, without which a service would end with the SSH connection."""
+        if systemd.unavailable_reason():
+            self._say("It has no systemd user instance. After a reboot, repeat this command.")
+            return False
+        try:
+            if not systemd.is_lingering():
+                systemd.enable_lingering()
+        except FrogError:
+            self._say(
+                "Its worker will not start at boot. To change that, have an administrator run `sudo loginctl "
+                f"enable-linger {getpass.getuser()}` there, and repeat this command."
+            )
+            return False
+        return True
+
+    def _protocols(self) -> dict[Role, int]:
+        protocols = {}
+        with suppress(PeerUnreachable), PeerQuery(self._daemons.directory) as peer:
+            protocols[Role.PEER] = peer.protocol
+        if Role.WORKER in self._daemons.pids():
+            protocols[Role.WORKER] = int.from_bytes((self._worker_dir / LOCK_NAME).read_bytes()[:1], "big")
+        return protocols
+
+    def _is_outdated(self, launches: dict[Role, Launch]) -> bool:
+        if self._journal.exists() or (self._installation and self._installation.is_staged):
+            return True
+        if set(self._protocols().values()) - {PROTOCOL}:
+            return True
+        if not all(launch.is_this_environment for launch in launches.values()):
+            return True
+        if self._installation:
+            paths = list(self._installation.package_files().values())
+        else:
+            paths = list(Path(frogzmq.__file__).parent.rglob("*.py"))
+        # uv links files from its cache, so only the newest of them or their dist-info shows an installation.
+        paths += min(paths, key=lambda path: len(path.parts)).parents[1].glob("frogzmq-*.dist-info")
+        build_age_s = time.time() - max(path.stat().st_mtime for path in paths)
+        started = [
+            processes.start_ticks(pid) / processes.TICKS_PER_S for pid in self._daemons.pids().values()
+        ]
+        return any(processes.kernel_clock() - started_at > build_age_s for started_at in started)
+
+    def drain(self) -> None:
+        """Keep the worker from taking jobs until ``close``."""
+        self._drain.enter_context(locked(self._worker_dir / UPGRADE_LOCK_NAME, self._say))
+        if self._protocols().get(Role.WORKER, PROTOCOL) < FIRST_PROTOCOL_WITH_DRAIN:
+            # An older worker refuses a job whose directory it cannot create, and the job stays queued.
+            self._drain.callback(self._set_jobs_mode, 0o700)
+            self._set_jobs_mode(0o500)
+
+    def _set_jobs_mode(self, mode: int) -> None:
+        files.make_private_dir(self._worker_dir / "jobs")
+        (self._worker_dir / "jobs").chmod(mode)
+
+    def obstacles(self) -> list[str]:
+        """Return what a switch would interrupt. The records are read, since the protocol may differ."""
+        if Role.WORKER in self._daemons.pids():
+            is_paused = SettingsFile(self._state).read().unavailable(datetime.now())
+            records = filter(None, map(JobRecord.load, self._worker_dir.glob("jobs/*")))
+            active = [record.spec for record in records if record.ended_at is None]
+            if jobs := [f"job {spec.full_name}" for spec in active if not (is_paused and spec.elastic)]:
+                return sorted(jobs)
+        with suppress(PeerUnreachable), PeerQuery(self._daemons.directory) as peer:
+            usage = peer.usage()
+            if usage.pids:
+                return [f"process {pid}" for pid in usage.pids]
+            if usage.has_job_state:
+                return ["a job on other machines that uses its peer"]
+        return []
+
+    def switch(self) -> str:
+        """Stop, install and restart, or restore the old build. Return what has happened."""
+        old = self._begin_switch()
+        backup = Backup(self._state, old.store)
+        new = {role: Launch(env=launch.env) for role, launch in old.launches.items()}
+        if self._needs_worker or Role.WORKER in new:
+            default = new.get(Role.WORKER) or Launch(env=dict(environment()))
+            new = dict.fromkeys(Role, default) | new
+        try:
+            self._daemons.stop()
+            self._set_jobs_mode(0o700)
+            if self._installation:
+                backup.save()
+                self._installation.apply()
+            if self._needs_service:
+                self._daemons.install_services(new)
+            self._daemons.start(new)
+            self._check_switchable(self._daemons.launches())  # a service may name another interpreter
+            if set(self._protocols().values()) - {PROTOCOL}:
+                raise ConfigError("It has started another build. Remove frogzmq from its PYTHONPATH.")
+        except Exception as error:
+            raise ConfigError(f"{describe(error)}\n{self._restore(old, backup)}") from None
+        files.remove(self._journal)
+        backup.discard()
+        if self._installation:
+            self._installation.commit()
+        return self._summary(old)
+
+    def _begin_switch(self) -> _Switch:
+        store = store_settings.resolve(self._daemons.directory, None).directory
+        switch = _Switch(launches=self._daemons.launches(), store=store)
+        if Role.WORKER not in switch.launches:
+            with suppress(FileNotFoundError, ValidationError):
+                return _Switch.model_validate(json.loads(self._journal.read_bytes()))
+        Backup(self._state, store).discard()  # any copy is outdated
+        text = json.dumps(switch.model_dump(), default=os.fspath)  # pydantic refuses undecodable variables
+        write_atomic(self._journal, text, "state of the upgrade", private=True)
+        return switch
+
+    def _restore(self, old: _Switch, backup: Backup) -> str:
+        if self._installation is None:
+            return "Install a build that works, and run `frogzmq upgrade` again."
+        try:
+            self._daemons.stop()
+            self._installation.undo()
+            backup.restore()
+            self._daemons.start(old.launches)
+            files.remove(self._journal)
+        except (FrogError, OSError) as error:
+            return f"Returning to the previous build failed too. {describe(error)}"
+        return "The previous installation and its records were restored."
+
+    def _summary(self, old: _Switch) -> str:
+        if self._installation and self._installation.is_staged:
+            previous = self._installation.old_version
+            text = f"Upgraded from {previous} to" if previous else "Installed"
+        else:
+            text = "Restarted with" if old.launches else "Started"
+        text += f" {frogzmq.__version__} (protocol {PROTOCOL})."
+        if Role.WORKER in self._daemons.pids() and not self._daemons.is_service(Role.WORKER):
+            text += (
+                f" Its worker runs in the background, and logs to {self._daemons.directory / 'worker.log'}."
+            )
+        return text
+
+    def admit(self, machines: list[dict[str, Any]], hours: str | None) -> dict[str, Any]:
+        """Pair with machines and let them run jobs. Return this machine's identity."""
+        hosts = [trust(self._state, **machine) for machine in machines]
+        with SettingsFile(self._state).edit() as settings:
+            for host in hosts:
+                settings.allow(host.key, host.name, host)
+            if hours is not None:
+                settings.hours = hours
+        command, link = Path(sys.executable).with_name("frogzmq"), Path.home() / ".local" / "bin" / "frogzmq"
+        if command.exists() and not os.path.lexists(link):
+            link.parent.mkdir(parents=True, exist_ok=True)
+            files.create_link(link, command)
+            self._say(f"Its owner can run frogzmq as {link}.")
+        with PeerQuery(self._daemons.directory) as peer:
+            return peer.welcome.who.model_dump(mode="json")

@@ -1,0 +1,142 @@
+"""A bundle's program: chooses a Python environment, stages the build there, and starts the agent.
+
+Over SSH, its argument is ``Options`` as JSON. Without one, the machine's owner has run the bundle by hand.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import importlib.util
+import json
+import os
+import platform
+import re
+import shutil
+import site
+import subprocess
+import sys
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+
+from frogzmq.cli.fleet.installation import Installation, find_installed, locked, run
+from frogzmq.errors import ConfigError, FrogError
+
+REPLY_PREFIX = b"frogzmq-reply "  # a shell's startup files may print other lines
+WINDOWS_STEPS = (
+    "Windows needs the manual steps: install frogzmq there, run `frogzmq invite` here, and then `frogzmq "
+    "join TOKEN` and `frogzmq worker --allow NAME` there. After later installations, run `frogzmq upgrade` "
+    "there."
+)
+_INTERPRETER = r"^(/.*?/python[\d.]*) "
+_DAEMONS = (r".*frogzmq (worker|service run --worker)", r".*frogzmq(\.daemon$| peer| service run)")
+
+
+@dataclass
+class Options:
+    """What a bundle is asked to do."""
+
+    is_remote: bool = True
+    is_explicit: bool = False  # whether the user has named the interpreter
+    is_known: bool = False  # whether an earlier command has chosen the interpreter
+    is_final: bool = False  # whether this command has chosen it
+    libraries: dict[str, str] = field(default_factory=dict)  # requirements by name, for a new installation
+
+
+def reply(**fields: object) -> None:
+    """Send a message through SSH. The current step continues if the connection is lost."""
+    with suppress(OSError):
+        os.write(sys.stdout.fileno(), b"\n" + REPLY_PREFIX + json.dumps(fields).encode() + b"\n")
+
+
+def describe(error: Exception) -> str:
+    """Return the message for a step that has failed."""
+    if isinstance(error, OSError):
+        return f"{error}. Check the free space and the permissions there."
+    return str(error)
+
+
+def main() -> None:
+    if len(sys.argv) > 1 and not sys.argv[1].startswith("{"):
+        sys.exit("This file upgrades frogzmq on this machine once its jobs have ended. It takes no options.")
+    options = Options(**json.loads(sys.argv[1])) if len(sys.argv) > 1 else Options(is_remote=False)
+    try:
+        sys.exit(_run(Path(sys.argv[0]).absolute(), options))
+    except (FrogError, OSError) as error:
+        if options.is_remote:
+            reply(error=describe(error))
+        sys.exit(f"frogzmq: {describe(error)}")
+    except KeyboardInterrupt:
+        sys.exit(130)
+
+
+def _run(bundle: Path, options: Options) -> int:
+    def say(text: str) -> None:
+        if options.is_remote:
+            reply(say=text)
+        else:
+            print(text, flush=True)
+
+    if platform.system() == "Windows":
+        raise ConfigError(WINDOWS_STEPS)
+    installation = Installation(bundle, say)
+    if not options.is_final:
+        python = _find_environment(installation, options) or _create_environment(options)
+        arguments = json.dumps(asdict(replace(options, is_final=True)))
+        return subprocess.Popen([python, bundle, arguments]).wait()
+    libraries = options.libraries
+    if installation.old_version:  # its owner has chosen the frameworks
+        libraries = {name: libraries[name] for name in libraries.keys() & {"torch"}}
+    with installation.exclusive():
+        installation.stage(libraries)
+        sys.path[1:1] = installation.staged_sites
+        # The dependencies can be imported from here on.
+        entry = importlib.import_module("frogzmq.cli.fleet.rollout")
+        return int(entry.continue_bundle(installation, options, say))
+
+
+def _find_environment(installation: Installation, options: Options) -> str | None:
+    """Return the interpreter of the existing environment in which frogzmq is or should be installed."""
+    if not options.is_explicit and (running := _interpreter_of_daemons()):
+        return running
+    is_virtual = sys.prefix != sys.base_prefix or Path(sys.prefix, "conda-meta").is_dir()
+    is_wanted = options.is_known or (options.is_explicit and is_virtual)
+    if installation.is_writable and (installation.old_version or is_wanted):
+        return sys.executable
+    command = shutil.which("frogzmq")
+    if command and not options.is_explicit and not installation.old_version:
+        return shutil.which("python", path=Path(command).resolve().parent)
+    return None
+
+
+def _interpreter_of_daemons() -> str | None:
+    with suppress(FrogError, OSError):
+        commands = run(["ps", "-x", "-ww", "-o", "args="], "ps failed.")
+        for pattern in _DAEMONS:
+            for python in re.findall(f"{_INTERPRETER}(?={pattern})", commands, re.MULTILINE):
+                if os.path.isfile(python[0]):
+                    return str(python[0])
+    return None
+
+
+def _create_environment(options: Options) -> str:
+    """Create a virtual environment. If this interpreter has torch, the new one sees its packages."""
+    if not options.is_remote:
+        raise ConfigError("No installation was found. Activate frogzmq's environment, and try again.")
+    version = f"python{sys.version_info.major}.{sys.version_info.minor}"
+    suffix = hashlib.sha256(os.fsencode(sys.prefix + version)).hexdigest()[:4]
+    root = Path.home() / ".local" / "share" / "frogzmq" / f"venv-{platform.node()}-{suffix}"
+    with locked(root.parent / f".{root.name}.lock", lambda text: reply(say=text)):
+        if not (root / "complete").exists():
+            command = [sys.executable, "-I", "-m", "venv", "--clear", os.fspath(root)]
+            has_torch = find_installed("torch") is not None
+            # Debian and Ubuntu have no ensurepip unless python3-venv is installed.
+            if has_torch or importlib.util.find_spec("ensurepip") is None:
+                command.append("--without-pip")
+            run(command, f"Cannot create {root}. Check the free space there.")
+            if has_torch:
+                sites = [site.getusersitepackages(), *site.getsitepackages()]
+                lines = [f"import site; site.addsitedir({path!a})\n" for path in sites if path in sys.path]
+                (root / "lib" / version / "site-packages" / "frogzmq_base.pth").write_text("".join(lines))
+            (root / "complete").touch()
+    return os.fspath(root / "bin" / "python")

@@ -1,0 +1,80 @@
+"""Argument parsing for ``frogzmq add`` and ``frogzmq upgrade``."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from frogzmq.cli.options import UPGRADE_TIMEOUT_S, RuntimeDir
+
+Now = Annotated[
+    bool,
+    typer.Option(
+        "--now",
+        help="Do not wait for running jobs. As after a pause, elastic jobs resume and other jobs fail.",
+    ),
+]
+Timeout = Annotated[
+    float, typer.Option(min=0, help="Seconds to wait for running jobs. After that, nothing is changed.")
+]
+
+
+def add(
+    targets: Annotated[
+        list[str],
+        typer.Argument(metavar="USER@HOST...", help="The machines, as you name them to ssh."),
+    ],
+    python: Annotated[
+        str,
+        typer.Option(
+            metavar="PATH",
+            help="The interpreter on those machines, such as that of an environment with torch. Default: "
+            "the one that runs frogzmq there, else python3.",
+        ),
+    ] = "",
+    allow: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="Also let this paired machine run jobs there. Can be repeated."),
+    ] = None,
+    hours: Annotated[
+        str | None, typer.Option(metavar="RANGE", help="When jobs may run there, such as 19:00-07:00.")
+    ] = None,
+    now: Now = False,
+    timeout: Timeout = UPGRADE_TIMEOUT_S,
+    runtime: RuntimeDir = None,
+) -> None:
+    """Install frogzmq on other machines over SSH, pair with them, and start their workers.
+
+    The machines get this machine's build, and keep their own torch. One that was set up by hand is adopted,
+    and upgraded once its jobs have ended. The command never runs sudo, and repeating it is safe.
+
+    The exit code is 1 unless all machines are ready.
+    """
+    from frogzmq.cli.fleet.add import add as add_machines
+
+    raise typer.Exit(add_machines(runtime, targets, python, allow or [], hours, timeout, now=now))
+
+
+def upgrade(
+    on: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="MACHINES", help="Also upgrade these machines over SSH: 'all', or names such as ws1,ws2."
+        ),
+    ] = None,
+    now: Now = False,
+    timeout: Timeout = UPGRADE_TIMEOUT_S,
+    runtime: RuntimeDir = None,
+) -> None:
+    """Switch peers and workers to the frogzmq that is installed on this machine, without failing a job.
+
+    Install the new release here first. The command checks the machines, waits for their running jobs, and
+    restarts them. If the new build does not start on another machine, that one returns to its old build.
+
+    The exit code is 1 unless all machines match.
+    """
+    from frogzmq.cli.fleet.upgrade import upgrade as upgrade_machines
+
+    names = [name.strip() for text in on or [] for name in text.split(",")]
+    raise typer.Exit(upgrade_machines(runtime, names, timeout, now=now))

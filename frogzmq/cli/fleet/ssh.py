@@ -1,0 +1,184 @@
+"""Both ends of an SSH connection that runs a bundle, and calls the steps of its agent."""
+
+from __future__ import annotations
+
+import json
+import queue
+import re
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict
+from typing import Any
+
+from frogzmq.cli.fleet.bootstrap import REPLY_PREFIX, WINDOWS_STEPS, Options, reply
+from frogzmq.cli.fleet.installation import INSTALL_TIMEOUT_S, last_lines, run
+from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreachable
+from frogzmq.platform import processes
+
+LOGIN_TIMEOUT_S = 300.0  # the user may have to type a password
+HEARTBEAT_INTERVAL_S = 5.0
+SILENCE_TIMEOUT_S = 60.0  # After this, an agent ends its drain, because the laptop may have been closed.
+EXIT_TIMEOUT_S = 5.0
+MAX_LINE_BYTES = 1 << 16
+_SSH_FAILED = 255
+_NO_PYTHON = (126, 127)
+_OPTIONS = (
+    *("-T", "-a", "-x", "-oClearAllForwardings=yes", "-oRemoteCommand=none"),
+    *("-oConnectTimeout=20", "-oServerAliveInterval=15"),
+)
+# This is the only text that a remote shell parses, and csh and fish accept it too. The rest is its input.
+_COMMAND = (
+    f"sh -c 'echo; echo {REPLY_PREFIX.decode()}{{}}; IFS= read -r python && read -r loader && "
+    'read -r size && read -r options && exec "$python" -I -c "$loader" "$size" "$options"\''
+)
+_LOADER = (
+    "import signal, subprocess, sys, tempfile; sys.version_info >= (3, 10) or sys.exit(126); "
+    f"signal.alarm({INSTALL_TIMEOUT_S:.0f}); file = tempfile.NamedTemporaryFile(suffix='.pyz'); "
+    "file.write(sys.stdin.buffer.read(int(sys.argv[1]))); file.flush(); signal.alarm(0); "
+    "sys.exit(subprocess.call([sys.executable, file.name, sys.argv[2]]))"
+)
+
+
+def check_target(target: str) -> None:
+    """Refuse what ssh would take for an option, or pass to a shell as part of a ``ProxyCommand``."""
+    if not re.fullmatch(r"(ssh://)?\w[\w.@:%+\[\]-]*", target):
+        raise ConfigError(
+            f"{target!r} is not an SSH destination. Use USER@HOST, ssh://USER@HOST:PORT, or a Host from "
+            "~/.ssh/config."
+        )
+
+
+def host_name(target: str) -> str:
+    """Return the host to which the user's configuration maps a destination."""
+    settings = run(["ssh", "-G", "--", target], "ssh cannot read its configuration.", LOGIN_TIMEOUT_S)
+    return "".join(re.findall(r"^hostname (\S+)", settings, re.MULTILINE)[:1])
+
+
+class Connection:
+    """Calls the agent on another machine. ``PeerUnreachable`` means that SSH itself has failed."""
+
+    def __init__(self, target: str, python: str, say: Callable[[str], None]) -> None:
+        self._target = target
+        self._python = python
+        self._say = say
+        self._is_logged_in = False
+        self._replies: queue.Queue[dict[str, Any] | None] = queue.Queue(16)
+        self._write_lock = threading.Lock()
+        self._closed = threading.Event()
+        self._errors = tempfile.TemporaryFile()  # noqa: SIM115  `close` closes it
+        try:
+            self._ssh = subprocess.Popen(
+                ["ssh", *_OPTIONS, "--", target, _COMMAND],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=self._errors,
+            )
+        except OSError as error:
+            raise ConfigError(f"Cannot run ssh: {error.strerror}. Install OpenSSH's client.") from None
+        threading.Thread(target=self._read, name="frogzmq-ssh", daemon=True).start()
+
+    def log_in(self) -> None:
+        """Wait for the remote shell. Until then, ssh may ask questions on the terminal."""
+        self._receive(LOGIN_TIMEOUT_S)
+        self._is_logged_in = True
+
+    def start_agent(self, bundle: bytes, options: Options) -> None:
+        """Send the bundle, and wait until its build is staged."""
+        python = re.sub("^~/", "./", self._python)  # SSH commands start in the home directory
+        self._send(f"{python}\n{_LOADER}\n{len(bundle)}\n{json.dumps(asdict(options))}\n".encode() + bundle)
+        self._receive(3 * INSTALL_TIMEOUT_S)
+        threading.Thread(target=self._send_heartbeats, name="frogzmq-heartbeat", daemon=True).start()
+
+    def call(self, step: str, **arguments: Any) -> Any:
+        self._send(json.dumps({"step": step, **arguments}).encode() + b"\n")
+        return self._receive(2 * INSTALL_TIMEOUT_S)
+
+    def close(self) -> None:
+        """End the connection. The agent finishes its current step, and ends its drain."""
+        self._closed.set()
+        if self._ssh.stdin is not None and self._write_lock.acquire(timeout=1):
+            with suppress(OSError, subprocess.TimeoutExpired):
+                self._ssh.stdin.close()
+                self._ssh.wait(EXIT_TIMEOUT_S)
+            self._write_lock.release()
+        processes.terminate([self._ssh], EXIT_TIMEOUT_S)
+        self._errors.close()
+
+    def _send(self, data: bytes) -> None:
+        assert self._ssh.stdin is not None
+        with self._write_lock, suppress(OSError, ValueError):  # `_receive` reports why ssh has exited
+            self._ssh.stdin.write(data)
+            self._ssh.stdin.flush()
+
+    def _send_heartbeats(self) -> None:
+        while not self._closed.wait(HEARTBEAT_INTERVAL_S):
+            self._send(b"\n")
+
+    def _read(self) -> None:
+        assert self._ssh.stdout is not None
+        with self._ssh.stdout as stream:
+            while line := stream.readline(MAX_LINE_BYTES):
+                if line.startswith(REPLY_PREFIX):
+                    with suppress(ValueError):  # the connection was cut within the line
+                        self._replies.put(json.loads(line.removeprefix(REPLY_PREFIX)))
+        self._ssh.wait()
+        self._replies.put(None)
+
+    def _receive(self, timeout_s: float) -> Any:
+        with suppress(queue.Empty):
+            while (message := self._replies.get(timeout=timeout_s)) is not None:
+                if "error" in message:
+                    raise ConfigError(message["error"])
+                if "say" not in message:
+                    return message.get("result")
+                self._say(message["say"])
+            raise self._explain_exit()
+        raise DeadlineExceeded(f"It has not answered for {timeout_s:g} s. Try `ssh {self._target}`.")
+
+    def _explain_exit(self) -> FrogError:
+        self._errors.seek(0)
+        output, target = last_lines(self._errors.read()), self._target
+        if self._ssh.returncode == _SSH_FAILED or self._ssh.returncode < 0:
+            return PeerUnreachable(f"{self._explain_ssh_failure(output)}\n{output}")
+        if not self._is_logged_in:
+            return ConfigError(f"The login does not offer a POSIX shell. {WINDOWS_STEPS}\n{output}")
+        if self._ssh.returncode in _NO_PYTHON:
+            return ConfigError(
+                f"{self._python} is missing there, or is older than Python 3.10. Install Python, or name "
+                f"another interpreter: `frogzmq add {target} --python PATH`."
+            )
+        return ConfigError(f"The installer exited with code {self._ssh.returncode}.\n{output}")
+
+    def _explain_ssh_failure(self, output: str) -> str:
+        """Choose the advice by ssh's message, because all of its failures have one exit code."""
+        target = self._target
+        if self._is_logged_in:
+            return "The connection was lost. The machine finishes the step that it had begun."
+        if "Host key verification failed" in output:
+            return f"Its host key is unknown or has changed. Run `ssh {target}`, and verify the fingerprint."
+        if "Permission denied (" in output or "authentication failures" in output:
+            return f"The login was refused. Check the user name, or add your key with `ssh-copy-id {target}`."
+        return f"SSH cannot connect. Check that the machine is on, and that `ssh {target}` works."
+
+
+def serve(handle: Callable[[dict[str, Any]], object]) -> None:
+    """Answer a ``Connection`` until it is closed or silent."""
+    lines: queue.Queue[bytes] = queue.Queue(16)
+
+    def read() -> None:
+        # A thread that waits in the buffered sys.stdin would abort the interpreter's exit.
+        with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as stream, suppress(OSError):
+            for line in stream:
+                lines.put(line)
+        lines.put(b"")
+
+    threading.Thread(target=read, name="frogzmq-ssh", daemon=True).start()
+    reply()
+    with suppress(queue.Empty):
+        while (line := lines.get(timeout=SILENCE_TIMEOUT_S)).endswith(b"\n"):
+            if line.strip():
+                reply(result=handle(json.loads(line)))

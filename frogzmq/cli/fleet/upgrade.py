@@ -1,0 +1,93 @@
+"""``frogzmq upgrade``: switches this machine and others to the build that is installed here."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+
+import frogzmq
+from frogzmq.cli.fleet import bundle
+from frogzmq.cli.fleet.agent import Agent
+from frogzmq.cli.fleet.bootstrap import Options
+from frogzmq.cli.fleet.logins import Login, read_logins
+from frogzmq.cli.fleet.rollout import Participant, exit_cleanly_on_signals, for_all, report, roll_out
+from frogzmq.cli.jobs.connect import open_cluster
+from frogzmq.cli.machines import NamedMachine, find_machine, read_machines
+from frogzmq.config import runtime_dir, state_dir
+from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
+from frogzmq.platform.processes import shell_command
+from frogzmq.remote.launcher.machines import Absence, Machine
+from frogzmq.text import list_some
+
+
+def upgrade(runtime: Path | None, names: list[str], timeout_s: float, *, now: bool) -> int:
+    """Run the command for this machine and those in ``names``, and return its exit code."""
+    directory = runtime_dir(explicit=runtime)
+    logins = read_logins(state_dir(directory))
+    others = [
+        Participant(other.name, shell_command(["frogzmq", "upgrade", "--on", other.name]), key=other.key)
+        for other in _select(directory, names)
+    ]
+    packed = bundle.pack() if others else b""
+    remote = [machine for machine in others if machine.key in logins]
+    exit_cleanly_on_signals()
+    with ExitStack() as stack:
+        local = stack.enter_context(closing(Participant.local(runtime)))
+        for machine in remote:
+            stack.enter_context(closing(machine))
+            machine.log_in(logins[machine.key].target, logins[machine.key].python)
+        for_all(remote, lambda machine: _check(machine, logins[machine.key], packed))
+        _cancel_if_a_check_failed([local, *remote])
+        roll_out([local, *remote], timeout_s, now=now)
+    manual = [machine for machine in others if machine not in remote]
+    for_all(manual, lambda machine: _explain_manual_upgrade(machine, runtime, packed))
+    return report([local, *others])
+
+
+def _select(directory: Path, names: list[str]) -> list[NamedMachine]:
+    known = read_machines(directory)[0]
+    if "all" in names:
+        selected = [machine for machine in known if machine.host is not None and machine.host.trusted]
+    else:
+        selected = [find_machine(known, name, "Add it with `frogzmq add USER@HOST`.") for name in names]
+    unique = {machine.name: machine for machine in selected if not machine.is_local}
+    return [unique[name] for name in sorted(unique)]
+
+
+def _check(machine: Participant, login: Login, packed: bytes) -> None:
+    machine.start_agent(packed, Options(is_known=True))
+    machine.check(needs_worker=True)
+    if machine.key != login.key:
+        machine.retry = shell_command(["frogzmq", "add", login.target])
+        raise ConfigError(f"{login.target} now has another frogzmq key, so it may be another machine.")
+
+
+def _cancel_if_a_check_failed(machines: list[Participant]) -> None:
+    """Keep the reachable machines on one build."""
+    failed = [
+        machine.name
+        for machine in machines
+        if machine.error and not isinstance(machine.error, PeerUnreachable)
+    ]
+    ready = [machine for machine in machines if machine.must_switch and not machine.error]
+    names = ",".join(machine.name for machine in ready if not isinstance(machine.agent, Agent))
+    for machine in ready:
+        if failed:
+            machine.error = ConfigError(f"Not changed, because the check failed on {list_some(failed)}.")
+            if names:
+                machine.retry = shell_command(["frogzmq", "upgrade", "--on", names])
+
+
+def _explain_manual_upgrade(machine: Participant, runtime: Path | None, packed: bytes) -> None:
+    with suppress(FrogError), open_cluster(runtime) as cluster:
+        answer = cluster.ask(Machine(machine.key, machine.name))
+        if not isinstance(answer, Absence) or not answer.is_unreachable:
+            machine.result = "It has no SSH login here, so its build is unknown. It has the same protocol."
+            return
+    path = state_dir(runtime_dir(explicit=runtime)) / f"frogzmq-{frogzmq.__version__}.pyz"
+    path.write_bytes(packed)
+    machine.retry = shell_command(["frogzmq", "add", f"USER@{machine.name}"])
+    raise ConfigError(
+        "It is off or has another protocol, and has no SSH login here. Without SSH, send its owner "
+        f"{path}, to run there: python3 {path.name}"
+    )

@@ -1,0 +1,142 @@
+"""``frogzmq add`` with a real sshd on each machine."""
+
+import json
+import subprocess
+
+import pytest
+from support.upgrades import (
+    build_of,
+    contents,
+    find_process,
+    finish,
+    frogzmq,
+    pip_install,
+    read_until,
+    start_frogzmq,
+    state_of,
+    wait_for_jobs,
+    wait_for_worker,
+    worker_of,
+)
+from support.waiting import wait_until
+from support.wheelhouse import build_wheel
+
+from frogzmq.wire.messages import PROTOCOL
+
+pytestmark = [pytest.mark.integration, pytest.mark.netns, pytest.mark.timeout(900)]
+
+
+def test_new_machines_become_workers_and_a_repeat_changes_nothing(lab, wheel):
+    laptop, ws1, ws2 = lab.laptop, lab["ws1"], lab["ws2"]
+    laptop.make_environment("env", wheel)
+    ws1_systemd = ws1.use_fake_systemd()
+    ws2.write(ws2.use_fake_systemd() / "no-permission", "")
+    ws2.write(".bashrc", "printf 'Welcome'\n")
+    name = "my env; it's $(touch expanded)"
+    for machine in (ws1, ws2):  # the wheel directory has these packages, but no torch
+        machine.make_environment(name, without=["blake3", "psutil", "pip"])
+
+    output = frogzmq(laptop, "add", "me@ws1", "me@ws2", "--python", f"~/{name}/bin/python")
+
+    assert output.count("of RAM. The test job passed with torch") == 2, output
+    assert "Worker ws1: CPU" in output
+    assert output.count("sudo loginctl enable-linger me") == 1
+    assert worker_of(ws1).pid == int((ws1_systemd / "worker/pid").read_text())
+    for machine in (ws1, ws2):
+        wait_until(lambda machine=machine: not find_process(machine, "^sshd"), "the connection to end")
+        assert not (machine.home / "expanded").exists()
+    frogzmq(laptop, "run", "--on", "all", "--nnodes", "2", "plain.py", "quick", "out")
+
+    def snapshot():
+        patterns = (f"{name}/**/*.py", "**/*.service", "**/settings.json", "**/logins/*")
+        files = [path for pattern in patterns for path in lab.root.glob(f"*/home/{pattern}")]
+        jobs = sorted(state_of(ws1).glob("worker/jobs/*"))
+        return {path: path.stat().st_mtime_ns for path in files}, jobs, worker_of(ws1), worker_of(ws2)
+
+    before = snapshot()
+    output = frogzmq(laptop, "add", "me@ws1", "me@ws2")
+    assert output.count("Up to date.") == 2, output
+    assert snapshot() == before
+
+    frogzmq(laptop, "add", "me@ws1", "--allow", "ws2", "--hours", "19:00-07:00")
+    settings = json.loads((state_of(ws1) / "worker/settings.json").read_text())
+    assert (sorted(settings["allowed"].values()), settings["hours"]) == (["laptop", "ws2"], "19:00-07:00")
+
+
+def test_a_new_environment_keeps_the_torch_of_the_default_python(lab, wheel):
+    laptop, ws1 = lab.laptop, lab["ws1"]
+    laptop.make_environment("env", wheel)
+    ws1.write(".bashrc", f"PATH={ws1.make_environment('base').parent}:$PATH\n")
+    before = contents(ws1.home / "base")
+
+    output = frogzmq(laptop, "add", "ws1")
+
+    assert "The test job passed" in output
+    assert "no systemd" in output
+    assert contents(ws1.home / "base") == before
+    assert "laptop" in ws1.run(".local/bin/frogzmq", "worker", "status")
+
+
+def test_workers_of_the_previous_release_are_adopted_with_their_queue_and_results(lab, wheel, tmp_path):
+    try:
+        released = build_wheel(tmp_path, commit="2f4d70e0")
+    except subprocess.CalledProcessError:
+        pytest.skip("the clone lacks the history")
+    laptop, ws1, ws2 = lab.laptop, lab["ws1"], lab["ws2"]
+    laptop.make_environment("env", released)
+    for machine in (ws1, ws2):
+        machine.make_environment("env", released)
+        frogzmq(machine, "join", frogzmq(laptop, "invite", stderr=subprocess.DEVNULL).strip())
+    ws1.use_fake_systemd()
+    selection = {"CUDA_VISIBLE_DEVICES": "1"}
+    frogzmq(ws1, "service", "install", "--worker", "--allow", "laptop", env=selection)
+    start_frogzmq(ws2, "worker", "--allow", "laptop", env=selection)
+    wait_for_worker(ws2)
+    laptop.write("project/lines.txt", "quick runs/1\n" + "".join(f"wait runs/{n}\n" for n in range(2, 7)))
+    frogzmq(
+        laptop, "run", "--on", "all", "--sweep", "lines.txt", "--detach", "--output", "runs/{n}", "plain.py"
+    )
+    wait_until(lambda: sum("wait" in path.read_text() for path in lab.root.glob("*/home/started")) == 2)
+    keys = [frogzmq(machine, "keygen") for machine in (laptop, ws1, ws2)]
+    pip_install(laptop, wheel)
+
+    command = start_frogzmq(laptop, "add", "me@ws1", "me@ws2")
+    read_until(command, "me@ws1: Waiting for job", "me@ws2: Waiting for job")
+    for machine in (ws1, ws2):
+        machine.write("go", "")
+    output = finish(command)
+
+    assert output.count("Upgraded from 0.10.0") == 2, output
+    wait_for_jobs(laptop, 6)
+    frogzmq(laptop, "logs", "-f", "lines.txt")
+    protocols = [int((laptop.home / f"project/runs/{n}/protocol").read_text()) for n in range(1, 7)]
+    assert protocols == [10] * 3 + [PROTOCOL] * 3
+    assert [frogzmq(machine, "keygen") for machine in (laptop, ws1, ws2)] == keys
+    for machine in (ws1, ws2):
+        assert build_of(machine) == build_of(laptop)
+        assert len(list(machine.home.glob("env/lib/*/site-packages/frogzmq-*"))) == 1
+        assert worker_of(machine).environ()["CUDA_VISIBLE_DEVICES"] == "1"
+
+
+def test_ordinary_mistakes_get_their_remedy(lab, wheel):
+    laptop, ws1, ws2 = lab.laptop, lab["ws1"], lab["ws2"]
+    laptop.make_environment("env", wheel)
+    known_hosts = laptop.write(".ssh/known_hosts", f"ws1 {ws1.host_key}")
+    before = [contents(ws1.home), contents(ws2.home), known_hosts.read_text()]
+
+    output = frogzmq(laptop, "add", "me@ws2", "you@ws1", "me@ws1", "me@ws9", "--python", "/no/python", code=1)
+
+    assert "host key is unknown or has changed. Run `ssh me@ws2`" in output
+    assert "login was refused. Check the user name, or add your key with `ssh-copy-id you@ws1`" in output
+    assert "/no/python is missing there" in output
+    assert "`frogzmq add me@ws1 --python PATH`" in output
+    assert "Check that the machine is on, and that `ssh me@ws9` works" in output
+    assert [contents(ws1.home), contents(ws2.home), known_hosts.read_text()] == before
+
+    ws1.write(".bashrc", "PATH=/nowhere\n")  # like cmd.exe, this shell finds no sh
+    assert "Windows needs the manual steps" in frogzmq(laptop, "add", "me@ws1", code=1)
+    ws1.write(ws1.bin / "sh", '#!/bin/sh\nexec /bin/sh "$@"\n', mode=0o755)
+    ws1.write(".bashrc", f"PATH={ws1.bin}\n")
+    assert "python3 is missing there" in frogzmq(laptop, "add", "me@ws1", code=1)
+    for target in ("-v", "me@ws1 me@ws2", "me@$(hostname)"):
+        assert "is not an SSH destination" in frogzmq(laptop, "add", "--", target, code=2)
