@@ -68,6 +68,7 @@ nav:
       - guides/lightning.md
   - Guides:
       - guides/launching.md
+      - guides/machines.md
       - guides/remote-launch.md
       - guides/experiments.md
       - guides/schedulers.md
@@ -105,6 +106,7 @@ nav:
           - reference/remote-jobs.md
           - reference/dependencies.md
           - reference/workers.md
+          - reference/machines.md
           - reference/queue.md
           - reference/store.md
           - reference/monitoring.md
