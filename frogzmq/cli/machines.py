@@ -6,13 +6,15 @@ lists the connected machines, and its ``swarm`` key lists all machines that the 
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from frogzmq.cli.query import PeerQuery
-from frogzmq.config import state_dir
+from frogzmq.config import locate_runtime_dir, state_dir
+from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.names import base_name, distinct_names, suffixed_names
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.keys.keys import format_key, peer_id_of
@@ -45,6 +47,12 @@ class NamedMachine:
         return self.status.get("state") in CONNECTED
 
     @property
+    def mismatch(self) -> str:
+        """A message with the remedy if the machine has another protocol version, or an empty string."""
+        protocol = self.status.get("other_protocol")
+        return "" if protocol is None else other_protocol_text(protocol, printable(self.name))
+
+    @property
     def authorized_by(self) -> str:
         """The ``Source`` that authorizes the machine on the running peer, or an empty string."""
         return str(self.status.get("authorized_by", ""))
@@ -68,6 +76,15 @@ def read_machines(directory: Path) -> tuple[list[NamedMachine], str]:
         snapshot = {}
         query_error = str(error)
     return list_machines(KnownHosts(state_dir(directory)).read().machines, snapshot), query_error
+
+
+def report_other_protocols(runtime: Path | None) -> bool:
+    """Name the machines that are left out because of their protocol version. Return whether there are any."""
+    machines = read_machines(locate_runtime_dir(explicit=runtime)[0])[0]
+    messages = [machine.mismatch for machine in machines if machine.mismatch]
+    for message in messages:
+        print(f"frogzmq: A machine is left out. {message}", file=sys.stderr)
+    return bool(messages)
 
 
 def list_machines(hosts: Iterable[KnownHost], snapshot: Mapping[str, Any]) -> list[NamedMachine]:

@@ -270,6 +270,7 @@ def _measured_links(directory: Path) -> list[Link]:
 
     An unknown uplink is assumed to equal the slowest known one, and an unknown downlink to be unlimited.
     """
+    from frogzmq.cli.machines import report_other_protocols
     from frogzmq.cli.monitor.feed import read_state_once
     from frogzmq.cli.query import PeerQuery
 
@@ -281,6 +282,7 @@ def _measured_links(directory: Path) -> list[Link]:
             ]
     except PeerUnreachable as error:
         raise ConfigError(f"{error} {alternative}") from None
+    report_other_protocols(directory)
     links = reported_links(machines)
     known = [link.up for link in links if link.up]
     unknown = ", ".join(link.name for link in links if not link.up)

@@ -6,6 +6,7 @@ import json
 import sys
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -13,11 +14,12 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
+from frogzmq.cli.machines import report_other_protocols
 from frogzmq.cli.options import RuntimeDir
 from frogzmq.cli.progress import ProgressBars
 from frogzmq.client.downloads import LOOKUP_TIMEOUT_S, download, resolve_digest
 from frogzmq.client.store import CatalogRow, StoreClient
-from frogzmq.commands import console, new_app
+from frogzmq.commands import EXIT_ERROR, console, new_app
 from frogzmq.config import locate_runtime_dir
 from frogzmq.errors import ConfigError
 from frogzmq.runtime.directories import is_listening
@@ -90,7 +92,9 @@ def get(
     or a checkpoint is written as a safetensors file.
     """
     match_prefix(digest, ())  # refuse a malformed digest before a peer is started
-    with StoreClient(runtime) as client, Store.of_peer(runtime) as store, ProgressBars() as bars:
+    with StoreClient(runtime) as client, Store.of_peer(runtime) as store, ExitStack() as stack:
+        stack.callback(report_other_protocols, runtime)  # at the end, because a new peer knows of none yet
+        bars = stack.enter_context(ProgressBars())
         digest = resolve_digest(client, store, digest, min(timeout, LOOKUP_TIMEOUT_S))
         progress = bars.reporter(f"Fetching {digest[:SHOWN_DIGEST_CHARS]}")
         progress(0, 0)
@@ -220,6 +224,7 @@ def _list_all(runtime: Path | None, as_json: bool) -> None:
         if not was_running:
             time.sleep(NEW_PEER_WAIT_S)
         content = _group_by_digest(client.catalog())
+        is_partial = report_other_protocols(runtime)
     if as_json:
         print(json.dumps(content, indent=2))
     elif not content:
@@ -236,6 +241,8 @@ def _list_all(runtime: Path | None, as_json: bool) -> None:
             for item in content
         )
         _print_table(("Digest", "Kind", "Size", "Machines", "Label"), rows)
+    if is_partial:
+        sys.exit(EXIT_ERROR)
 
 
 def _group_by_digest(catalog: Iterable[CatalogRow]) -> list[dict[str, Any]]:

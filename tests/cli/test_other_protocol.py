@@ -25,6 +25,7 @@ from frogzmq.core.settings import CoreSettings
 from frogzmq.errors import ConfigError, from_code
 from frogzmq.keys.keys import load_or_create
 from frogzmq.keys.known_hosts import KnownHostsData
+from frogzmq.remote.launcher.history import History
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import explain_missing
 from frogzmq.remote.launcher.machines import Absence, Cause
@@ -63,6 +64,16 @@ class Peer(PeerTable):
         return {"me": ALICE.model_dump(), "peers": self.snapshot(0.0), "swarm": {}}
 
 
+def start_peer(cluster, machine, protocol):
+    machine.peer = cluster.fleet.start(
+        name=machine.name,
+        config=f'bind = "127.0.0.1"\nport = {machine.port}',
+        runtime_dir=machine.runtime_dir,
+        ready=False,
+        before=f"import frogzmq.wire.messages as m; m.PROTOCOL = {protocol}",
+    )
+
+
 def absence_in(effects):
     (result,) = (effect.message for effect in effects if isinstance(effect, ToProcess))
     return Absence.of(from_code(result.code, result.text))
@@ -71,11 +82,11 @@ def absence_in(effects):
 def test_the_text_says_which_side_to_upgrade():
     assert other_protocol_text(OLDER, "bob") == (
         f"bob runs an older frogzmq (protocol {OLDER}; this machine has protocol {PROTOCOL}). "
-        "On that machine, upgrade frogzmq and run `frogzmq peer --restart`."
+        "Run `frogzmq upgrade --on all` on this machine."
     )
     assert other_protocol_text(NEWER) == (
         f"It runs a newer frogzmq (protocol {NEWER}; this machine has protocol {PROTOCOL}). "
-        "On this machine, upgrade frogzmq and run `frogzmq peer --restart`."
+        "Install it on this machine and run `frogzmq upgrade`."
     )
 
 
@@ -168,13 +179,7 @@ def test_commands_name_real_peers_with_an_older_and_a_newer_protocol(tmp_path, m
 
     with closing(cluster.fleet):
         for machine in others:
-            cluster.fleet.start(
-                name=machine.name,
-                config=f'bind = "127.0.0.1"\nport = {machine.port}',
-                runtime_dir=machine.runtime_dir,
-                ready=False,
-                before=f"import frogzmq.wire.messages as m; m.PROTOCOL = {protocols[machine.name]}",
-            )
+            start_peer(cluster, machine, protocols[machine.name])
         laptop.start_peer()
         laptop.peer.wait_ready()
         wait_until(lambda: listed() == protocols, cluster.fleet.logs)
@@ -188,3 +193,94 @@ def test_commands_name_real_peers_with_an_older_and_a_newer_protocol(tmp_path, m
             assert line in laptop.frogzmq("run", "--on", name, "train.py", code=2)
             assert other_protocol_text(protocol, name) in laptop.frogzmq("doctor", name, code=1)
             assert other_protocol_text(protocol, name) in laptop.frogzmq("doctor", code=1)
+
+
+SCRIPT = """
+import pathlib, sys, time
+pathlib.Path("out").mkdir(exist_ok=True)
+pathlib.Path("out/result").touch()
+time.sleep(int(sys.argv[-1]))
+"""
+# The machine "old" has the jobs "done", "running" and "waiting", and keeps the sweep "lines.txt".
+FAILING = (
+    "logs done --output fetched",
+    "logs done -f",
+    "logs running",
+    "logs running -f",
+    "logs waiting",
+    "logs waiting -f",
+    "logs lines.txt",
+    "logs lines.txt --output fetched",
+    "logs lines.txt -f",
+    "logs unheard-of",
+    "stop running",
+    "stop waiting",
+    "stop lines.txt",
+    "stop lines.txt:1 --force",
+    "stop a-plain-team",
+    "run --on old train.py 0",
+    "run --on old --queue train.py 0",
+    "run --on all --sweep lines.txt --rerun queued train.py",
+    "run --on all --sweep lines.txt --rerun failed train.py",
+    "run --on all --sweep lines.txt --rerun 2 train.py",
+    "events --all",
+    "events --machine old",
+    "store list --all",
+    "store get abcdef fetched --timeout 1",
+    f"store get {'a' * 64} fetched --timeout 1",
+    "checkpoint list",
+    "checkpoint export train.py weights.safetensors",
+    "plan 1M",
+)
+SUCCEEDING = (
+    "logs done",
+    "run --on all --job elastic --nnodes 1:2 --detach train.py 3600",
+    "logs elastic",
+    "stop elastic --force",
+    "run --on all --job queued --queue train.py 0",
+    "logs queued -f",
+    "jobs queued",
+    "stop queued",
+    "events --machine current",
+)
+
+
+@pytest.mark.integration
+def test_a_command_fails_only_if_it_needs_the_machine(tmp_path, monkeypatch):
+    (tmp_path / "project").mkdir()
+    (tmp_path / "project" / "train.py").write_text(SCRIPT)
+    (tmp_path / "project" / "lines.txt").write_text("--wait 0\n--wait 1\n")
+    monkeypatch.chdir(tmp_path / "project")
+    with Cluster(tmp_path, "laptop", "old", "current") as cluster:
+        laptop, old, current = cluster.machines
+
+        def run(command, code=0):
+            return laptop.frogzmq(*command.split(), code=code)
+
+        def require_failure(command):
+            output = run(command, code=2)
+            assert other_protocol_text(OLDER, "") in output, command
+            assert not any(word in output for word in ("offline", "forget", "--rerun queued")), output
+
+        old.start_worker("--allow", "laptop")
+        run("run --on old --detach --job done --queue --output out train.py 0")
+        wait_until(lambda: "finished" in run("jobs done"), old.worker_text)
+        run("run --on old --detach --job running --nnodes 1:1 train.py 3600")
+        run("run --on old --detach --job waiting --queue train.py 0")
+        run("run --on old --detach --sweep lines.txt train.py")
+        old.stop_worker()
+        old.frogzmq("peer", "--stop")
+        start_peer(cluster, old, OLDER)
+        laptop.peer.wait_for(lambda snapshot: any(row["other_protocol"] for row in snapshot["peers"]))
+        current.start_worker("--allow", "laptop")
+        for command in SUCCEEDING:
+            run(command)
+        for command in FAILING:
+            require_failure(command)
+        current.stop_worker()
+        run("peer --stop")
+        laptop.start_peer()
+        laptop.peer.wait_ready()
+        require_failure("logs lines.txt --output fetched")  # with no usable worker, and a new peer
+        launches = History(laptop.runtime_dir).launches()
+        assert not any(job.is_withdrawn for launch in launches for job in launch.runs.values())

@@ -12,10 +12,11 @@ from rich.table import Table
 from rich.text import Text
 
 from frogzmq.cli.jobs.stop import DISCOVERY_S
+from frogzmq.cli.machines import report_other_protocols
 from frogzmq.cli.query import PeerQuery
 from frogzmq.client.jobs import derive_job_name
 from frogzmq.client.store import StoreClient
-from frogzmq.commands import console
+from frogzmq.commands import EXIT_ERROR, console
 from frogzmq.config import locate_runtime_dir
 from frogzmq.errors import ConfigError
 from frogzmq.store.checkpoint_entries import CheckpointLabel, forget_deleted
@@ -67,6 +68,7 @@ class CheckpointCatalog:
             forget_deleted(store)
         client.refresh()
         self._wait_for_gossip(locate_runtime_dir(explicit=runtime)[0])
+        self.is_partial = report_other_protocols(runtime)
 
     def _wait_for_gossip(self, directory: Path) -> None:
         """Wait for the other machines, even if a checkpoint is known already: they may have a newer one."""
@@ -118,7 +120,13 @@ class CheckpointCatalog:
 
 def show_checkpoints(runtime: Path | None) -> None:
     with StoreClient(runtime) as client:
-        runs = CheckpointCatalog(client, runtime).runs()
+        catalog = CheckpointCatalog(client, runtime)
+        _print_runs(catalog.runs())
+    if catalog.is_partial:
+        sys.exit(EXIT_ERROR)
+
+
+def _print_runs(runs: list[Run]) -> None:
     if not runs:
         print(f"No reachable machine has a checkpoint. {SERVING_ADVICE}")
         return

@@ -70,4 +70,4 @@ def _is_addressable(machine: NamedMachine) -> bool:
 def _as_machine(machine: NamedMachine, own_key: str) -> Machine:
     is_connected = machine.is_local or machine.status.get("state") in _ANSWERING_STATES
     key = own_key if machine.is_local else machine.key
-    return Machine(key, printable(machine.name), machine.is_local, is_connected)
+    return Machine(key, printable(machine.name), machine.is_local, is_connected, bool(machine.mismatch))

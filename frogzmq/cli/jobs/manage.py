@@ -30,9 +30,10 @@ from frogzmq.remote.launcher.listing import (
     find_job,
     list_jobs,
     list_sweeps,
+    require_same_protocol,
     silent_machines,
 )
-from frogzmq.remote.launcher.machines import Cause, Machine
+from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.remote.launcher.supervisor import Supervisor, describe
 from frogzmq.remote.names import join_names, quote_job
@@ -105,7 +106,10 @@ def _show_job(
             _print_logs(cluster, job, display, job.known.keys() - job.statuses.keys())
             session.follower.start()
             session.watch()
-        return session.conclude(destinations, silent)
+        code = session.conclude(destinations, silent)
+        if job.mismatched.keys() - session.job.statuses.keys():
+            require_same_protocol("Some output or results may be missing.", [job])
+        return code
     is_complete = _print_logs(cluster, job, display, job.remembered | job.statuses)
     return _conclude(cluster, job, destinations, display, follow=follow) or (0 if is_complete else EXIT_ERROR)
 
@@ -122,6 +126,8 @@ def _conclude(
     is_complete = _fetch(cluster, job, destinations, display, follow=follow)
     explain_omissions(cluster, job, display)
     Recorder(cluster, display.say).record_all([job])
+    lacks_files = not is_complete or (destinations.results and job.results is Results.UNFETCHED)
+    require_same_protocol("Some output or results may be missing.", [job], [job] if lacks_files else [])
     return (_exit_code(job) if follow else 0) or (0 if is_complete else EXIT_ERROR)
 
 
@@ -321,8 +327,9 @@ def stop_job(cluster: Cluster, job: Job, *, force: bool, timeout_s: float) -> in
         session.summarize()
         reached = {each.machine for each in supervisor.participants if each.status is not None}
         for machine, absence in silent_machines(job).items():
-            if absence.cause is Cause.OFFLINE and machine not in reached:
-                display.say(f"{machine.name} is offline. It receives the order from the other workers later.")
+            if absence.is_unreachable and machine not in reached:
+                later = "It receives the order from the other workers later."
+                display.say(f"{machine.name} {absence.clause}. {later}")
         remaining = [each for each in supervisor.participants if not each.has_ended]
         if not remaining:
             release(cluster, job.info.id)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from frogzmq.cli.jobs.connect import open_cluster
+from frogzmq.cli.jobs.rows import jobs_of
 from frogzmq.client.client import Client
 from frogzmq.client.handles import PendingReply
 from frogzmq.client.jobs import derive_job_name
@@ -28,6 +29,7 @@ from frogzmq.remote.launcher.listing import (
     list_jobs,
     mismatches,
     refusals,
+    require_same_protocol,
     silent_machines,
 )
 from frogzmq.types import PeerId
@@ -63,7 +65,8 @@ def stop(
     with open_cluster(directory) as cluster:
         me = cluster.calls.me.peer
         survey = Survey(cluster, cluster.machines)
-        find = partial(_find_on_workers, name, me, History(state_dir(cluster.calls.directory)).runs())
+        runs = History(state_dir(cluster.calls.directory)).runs()
+        find = partial(_find_on_workers, name, me, runs)
         find_reported = partial(_find_on_workers, name, me, [])  # a team comes before the history
         job = find_reported(survey.of_connected(WORKER_SURVEY_S, wait_for_links=False))
         if job is None or not job.is_active:
@@ -81,7 +84,12 @@ def stop(
                 if job is None:
                     raise ConfigError(_explain_not_found(name, answers, error, force=force)) from None
         job = find(survey.of_connected()) or job
+        latest = find_job(list_jobs(survey.answers(), runs), name, me) or job
+        require_reached = partial(
+            require_same_protocol, f"{latest.full_name} may still run.", jobs_of(latest)
+        )
         if not job.is_active and not _may_run_offline(job):
+            require_reached()
             if isinstance(job, Sweep):
                 _print(f"{job} All its lines have already ended.")
             else:
@@ -91,8 +99,11 @@ def stop(
 
         confirm_owner(job, me, "Kill it" if force else "Stop it", yes=yes)
         if isinstance(job, Sweep) or job.info.keeper:
-            return stop_queued(cluster, job, force=force, timeout_s=timeout_s)
-        return stop_job(cluster, job, force=force, timeout_s=timeout_s)
+            code = stop_queued(cluster, job, force=force, timeout_s=timeout_s)
+        else:
+            code = stop_job(cluster, job, force=force, timeout_s=timeout_s)
+        require_reached()
+        return code
 
 
 def _find_on_workers(name: str, me: str, history: list[Run], answers: Answers) -> Job | Sweep | None:

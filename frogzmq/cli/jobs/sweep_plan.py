@@ -16,7 +16,13 @@ from frogzmq.remote.launcher.cluster import Answers, Cluster
 from frogzmq.remote.launcher.contents import CommandLine, SweepOutputs, output_directory, read_variables
 from frogzmq.remote.launcher.history import History, Launch
 from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.listing import NAME_CHARS, launch_name, list_jobs, list_sweeps
+from frogzmq.remote.launcher.listing import (
+    NAME_CHARS,
+    launch_name,
+    list_jobs,
+    list_sweeps,
+    require_same_protocol,
+)
 from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.stopping import Stopper, needs_stop
@@ -120,11 +126,13 @@ class SweepPlan:
             )
         numbers = sweeps.select_reruns(choice, sweep, self._text)
         sweeps.require_in_place(numbers, self._text, launch.lines, self._file)
+        earlier = [job for number, job in sweep.lines.items() if number in numbers]
+        problem = "--rerun: Nothing was queued, because the lines may be running or may have finished."
+        require_same_protocol(problem, earlier if numbers else sweep.lines.values())
         if not numbers:
             display.say(f"No line matches --rerun {choice}, so nothing was queued. {sweep}")
         self.id, self._name, self._before = sweep.id, sweep.place.name, launch.lines
         self.lines = {number: self.lines[number] for number in numbers}
-        earlier = [job for number, job in sweep.lines.items() if number in self.lines]
         if finished := [
             job.info.sweep.line for job in earlier if job.label == JobState.FINISHED and job.info.sweep
         ]:

@@ -12,7 +12,7 @@ from frogzmq.cli.jobs.watching import Watch
 from frogzmq.commands import EXIT_CHECK_FAILED, EXIT_ERROR, EXIT_INTERRUPTED
 from frogzmq.config import state_dir
 from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.listing import Sweep, list_sweeps
+from frogzmq.remote.launcher.listing import Sweep, list_sweeps, require_same_protocol
 from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.supervisor import describe
 from frogzmq.remote.launcher.sweeps import NUMBER
@@ -57,6 +57,8 @@ class SweepSession:
         self._summarize(sweep, follow=follow)
         if follow and not remaining:
             release(self._watch.cluster, sweep.id)
+        unfetched = [lines[number] for number in self._unfetched]
+        require_same_protocol("Some output or results may be missing.", lines.values(), unfetched)
         states = {job.state for job in lines.values()} if follow else set()
         if self._unfetched or (follow and remaining):
             return EXIT_ERROR
@@ -143,7 +145,7 @@ class SweepSession:
             )
         if follow and (unended := [job for job in sweep.lines.values() if not job.has_ended]):
             line(f"  To follow the rest, run `frogzmq logs -f {name}`. {_explain_delay(unended)}".rstrip())
-            if is_own and any(job.is_unknown for job in unended):
+            if is_own and any(job.is_unknown and not job.mismatched for job in unended):
                 line("  To run the unknown lines again, pass `--rerun unknown`.")
 
 

@@ -72,6 +72,8 @@ class Watch:
             remaining = [job for job in self.jobs if not job.has_ended]
             if not all(map(_is_out_of_reach, remaining)):
                 last_seen_at = time.monotonic()
+            elif remaining and all(job.mismatched for job in remaining):
+                return
             may_return = not self.is_stopping and any(map(_may_return, remaining))
             if time.monotonic() > last_seen_at + (ABSENCE_TIMEOUT_S if may_return else ABSENCE_GRACE_S):
                 return
@@ -92,8 +94,8 @@ class Watch:
         answers: Answers = dict.fromkeys(self._machines.values(), Absence(Cause.OFFLINE))
         with suppress(FrogError):
             self._machines = {machine.peer: machine for machine in self.cluster.list_machines()[0]}
-            connected = [machine for machine in self._machines.values() if machine.is_connected]
-            answers |= Survey(self.cluster, connected, self._id).of_connected()
+            online = [machine for machine in self._machines.values() if machine.is_online]
+            answers |= Survey(self.cluster, online, self._id).of_connected()
         self.cluster.require_peer(f"The workers continue. To follow them, run `frogzmq logs -f {self.name}`.")
         stored = self.recorder.history.runs(self._launch_id)
         runs = self._runs | {

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from frogzmq.cli.machines import NamedMachine, find_machine, list_machines
+from frogzmq.cli.machines import NamedMachine, find_machine, list_machines, report_other_protocols
 from frogzmq.cli.monitor.feed import FabricFeed
 from frogzmq.cli.monitor.text import event_line
 from frogzmq.cli.query import PeerQuery
-from frogzmq.commands import console
+from frogzmq.commands import EXIT_ERROR, console
 from frogzmq.config import state_dir
 from frogzmq.daemon.monitoring.event_log import CURRENT_FILE, ROTATED_FILE, read_log
 from frogzmq.errors import ConfigError
@@ -33,15 +33,19 @@ def show_events(directory: Path, *, follow: bool, everywhere: bool, machine: str
         if everywhere or machine
         else _poll_log_file(state_dir(directory), follow)
     )
-    for entries in batches:
-        for entry in sorted(entries - shown, key=lambda entry: entry.at):
-            if as_json:
-                print(entry.model_dump_json(), flush=True)
-            else:
-                out.print(event_line(entry.model_dump(), "%Y-%m-%d %H:%M:%S"), soft_wrap=True)
-        if not follow:
-            return
-        shown = entries
+    is_partial = everywhere and not machine and report_other_protocols(directory)
+    with closing(batches):
+        for entries in batches:
+            for entry in sorted(entries - shown, key=lambda entry: entry.at):
+                if as_json:
+                    print(entry.model_dump_json(), flush=True)
+                else:
+                    out.print(event_line(entry.model_dump(), "%Y-%m-%d %H:%M:%S"), soft_wrap=True)
+            if not follow:
+                break
+            shown = entries
+    if is_partial:
+        sys.exit(EXIT_ERROR)
 
 
 def _read_entries(directory: Path) -> set[LogEntry]:
@@ -53,7 +57,7 @@ def _read_entries(directory: Path) -> set[LogEntry]:
         ) from None
 
 
-def _poll_log_file(directory: Path, follow: bool) -> Iterator[set[LogEntry]]:
+def _poll_log_file(directory: Path, follow: bool) -> Generator[set[LogEntry], None, None]:
     """Yield all entries of the local log, and again whenever the file's size changes.
 
     This needs no running peer, so it also works after a crash.
@@ -79,7 +83,7 @@ def _poll_log_file(directory: Path, follow: bool) -> Iterator[set[LogEntry]]:
             yield _read_entries(directory)
 
 
-def _poll_cluster(directory: Path, name: str) -> Iterator[set[LogEntry]]:
+def _poll_cluster(directory: Path, name: str) -> Generator[set[LogEntry], None, None]:
     """Repeatedly yield the known events of all machines, or of the machine ``name`` if it is not empty.
 
     Each event is labeled with its machine's current name, even if it was logged before a rename.
@@ -116,6 +120,8 @@ def _poll_cluster(directory: Path, name: str) -> Iterator[set[LogEntry]]:
 
 def _require_responding(machine: NamedMachine, row: dict[str, Any]) -> None:
     """Raise ``ConfigError`` if the machine is not responding. ``row`` is from ``FabricState.overview``."""
+    if machine.mismatch:
+        raise ConfigError(f"--machine: {machine.mismatch}")
     if not row.get("answers"):
         state = "denied" if machine.host and machine.host.blocked else row.get("state", "not connected")
         raise ConfigError(

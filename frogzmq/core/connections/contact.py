@@ -453,11 +453,10 @@ def attempt_timeout_text(connected: bool) -> str:
 
 def other_protocol_text(protocol: int, subject: str = "It") -> str:
     """Say that a machine has another protocol version, and which side to upgrade."""
-    age, side = ("an older", "that") if protocol < PROTOCOL else ("a newer", "this")
-    return (
-        f"{subject} runs {age} frogzmq (protocol {protocol}; this machine has protocol {PROTOCOL}). "
-        f"On {side} machine, upgrade frogzmq and run `frogzmq peer --restart`."
-    )
+    versions = f"(protocol {protocol}; this machine has protocol {PROTOCOL})"
+    if protocol < PROTOCOL:
+        return f"{subject} runs an older frogzmq {versions}. Run `frogzmq upgrade --on all` on this machine."
+    return f"{subject} runs a newer frogzmq {versions}. Install it on this machine and run `frogzmq upgrade`."
 
 
 def restarted_text(old: Identity) -> str:

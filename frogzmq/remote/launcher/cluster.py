@@ -168,7 +168,7 @@ class Survey:
 
     def of_connected(self, timeout_s: float = REQUEST_TIMEOUT_S, *, wait_for_links: bool = True) -> Answers:
         """Wait for the connected machines, and with ``wait_for_links`` briefly for the others to connect."""
-        wait([future for machine, future in self._futures.items() if machine.is_connected], timeout_s)
+        wait([future for machine, future in self._futures.items() if machine.is_online], timeout_s)
         if wait_for_links:
             wait(self._futures.values(), max(0.0, self._cluster.connected_by - time.monotonic()))
         return self.answers()

@@ -105,7 +105,7 @@ class History:
 
     def withdraw(self, jobs: Sequence[Job]) -> list[Job]:
         """Record the stop of one launch's jobs whose keepers are offline, and return those jobs."""
-        withdrawn = [job for job in jobs if job.absent_keeper and not job.has_ended]
+        withdrawn = [job for job in jobs if job.absent_keeper and not job.has_ended and not job.mismatched]
         if not withdrawn or not self.launches(launch_id(withdrawn[0].info)):
             return []
         with self.edit(launch_id(withdrawn[0].info)) as launch:

@@ -96,6 +96,20 @@ class Job:
         return next((absent[peer] for peer in self.info.keepers if peer in absent), None)
 
     @property
+    def mismatched(self) -> dict[Machine, Absence]:
+        """The machines that may be running the job or may start it, but have another protocol version."""
+        peers = self.workers
+        if self.known and self.info.elastic and not self.info.keeper:  # the others were only invited
+            peers = {machine.peer for machine in self.remembered}
+        elif not self.statuses and not self.has_ended:
+            peers.update(self.info.keepers)
+        return {
+            machine: why
+            for machine, why in self.absent.items()
+            if why.cause is Cause.OTHER_PROTOCOL and machine.peer in peers and machine not in self.known
+        }
+
+    @property
     def is_active(self) -> bool:
         """Whether the job is known not to have ended."""
         if self.known:
@@ -148,6 +162,8 @@ class Job:
         for _, why in [*silent.items(), *filter(None, [keeper])]:
             if why.cause is Cause.REFUSED:
                 return why.text
+        for machine, why in self.mismatched.items():
+            return f"Its current state is not known, because {machine.name} {why.clause}."
         if silent:
             clauses = join_names(f"{machine.name} {why.clause}" for machine, why in silent.items())
             text = f"It was sent to a worker that does not answer: {clauses}."

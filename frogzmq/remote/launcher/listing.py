@@ -183,6 +183,15 @@ def mismatches(answers: Mapping[Machine, WorkerStatus | Absence]) -> str:
     return _absences(answers, Cause.OTHER_PROTOCOL)
 
 
+def require_same_protocol(problem: str, jobs: Iterable[Job], unfetched: Iterable[Job] = ()) -> None:
+    """Raise ``ConfigError`` if another protocol hides the state of ``jobs`` or the files of ``unfetched``."""
+    absent = {machine: why for job in jobs for machine, why in job.mismatched.items()}
+    for job in unfetched:
+        absent |= silent_machines(job)
+    if lines := mismatches(absent):
+        raise ConfigError(problem + lines)
+
+
 def _absences(answers: Mapping[Machine, WorkerStatus | Absence], cause: Cause) -> str:
     return "".join(
         f"\n  {machine}: {answer}"

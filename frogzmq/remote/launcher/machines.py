@@ -19,6 +19,11 @@ class Machine:
     name: str = field(compare=False)
     is_local: bool = field(default=False, compare=False)
     is_connected: bool = field(default=False, compare=False)  #: At the time when it was listed.
+    has_other_protocol: bool = field(default=False, compare=False)
+
+    @property
+    def is_online(self) -> bool:
+        return self.is_connected or self.has_other_protocol
 
     @property
     def peer(self) -> PeerId:

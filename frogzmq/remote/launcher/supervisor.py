@@ -293,9 +293,7 @@ class Supervisor:
 
     def _wait_for_absent(self, absent: list[Participant], names: str, now: float) -> None:
         may_return = any(
-            each.absence is not None
-            and (each.absence.is_unreachable or each.absence.cause is Cause.NO_WORKER)
-            for each in absent
+            each.absence and each.absence.cause in (Cause.OFFLINE, Cause.NO_WORKER) for each in absent
         )
         # Once the job was stopped from another terminal, an absent machine would stop too when it returns.
         may_continue = self.accepts_machines and not self._any(JobState.STOPPED)
