@@ -6,6 +6,7 @@ import datetime
 import ipaddress
 import json
 import os
+import socket
 import ssl
 import subprocess
 import sys
@@ -43,6 +44,7 @@ CASES = {
         {},
         ["tools-2"],
     ),
+    "a stale extra index": ({"index-url": "{old}", "extra-index-url": "{closed}"}, {}, ["tools-1"]),
     "find-links": ({"no-index": "yes", "find-links": "missing {wheels}"}, {}, ["tools-1"]),
 }
 
@@ -86,7 +88,13 @@ def places(tmp_path_factory):
     write_certificate(root / "other.pem")
     places = {name: str(root / f"{name}.pem") for name in ("ca", "leaf", "other")}
     places |= {"old": (root / "old").as_uri(), "wheels": str(root / "old/tools")}
-    with serve(root, ssl.CERT_NONE) as https, serve(root, ssl.CERT_REQUIRED) as mutual:
+    with (
+        serve(root, ssl.CERT_NONE) as https,
+        serve(root, ssl.CERT_REQUIRED) as mutual,
+        socket.socket() as closed,
+    ):
+        closed.bind(("127.0.0.1", 0))
+        places["closed"] = f"http://127.0.0.1:{closed.getsockname()[1]}/simple"
         yield places | {"https": https, "mutual": mutual}
 
 
@@ -135,6 +143,15 @@ def test_uvs_indexes_take_precedence(tmp_path, places, text):
     write_files(tmp_path, {"chosen.toml": text.format(**places)})
     worker.env["UV_CONFIG_FILE"] = str(tmp_path / "chosen.toml")
     assert added(worker.prepare()) == ["tools-1"]
+
+
+def test_an_outdated_copy_in_an_extra_index_does_not_hide_the_default_index(tmp_path, places):
+    worker = configure(tmp_path, places, {"cert": "{ca}", "extra-index-url": "{old}"}, {})
+    (worker.root / "requirements.txt").unlink()
+    write_files(
+        worker.root, {"pyproject.toml": '[project]\nname = "p"\nversion = "0"\ndependencies = ["tools"]'}
+    )
+    assert "tools-2" in added(worker.prepare())
 
 
 def test_an_invalid_file_gets_a_warning(tmp_path, places):

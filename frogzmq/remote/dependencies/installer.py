@@ -84,6 +84,8 @@ class Installation:
         projects, added = list(wanted.editables), []
         if must_resolve:
             self.log(f"Installing the dependencies in {wanted.source}.")
+            # A job may have named a private index in this variable, and must not get its packages elsewhere.
+            self._may_skip_indexes = not self.env.get("PIP_EXTRA_INDEX_URL")
             env = {**self.env, **pip_settings.from_files(wanted, self.env, self.log)}
             self.env = env | pip_settings.certificates(env, self._scratch / "certificates.pem")
             added = self._install(wanted)
@@ -173,6 +175,9 @@ class Installation:
                 mode = "--override"
             elif not succeeded and conda:
                 wanted, mode = self._relax(wanted, conda, output), "--constraint"
+            elif self._may_skip_indexes and (env := pip_settings.without_unreachable(self.env, output)):
+                self.warnings.append("Warning: An extra index in the worker's pip.conf could not be reached.")
+                self.env = env
             else:
                 return self._check(succeeded, output)
 

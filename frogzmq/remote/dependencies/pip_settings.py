@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from frogzmq.platform import IS_LINUX
 from frogzmq.remote.dependencies.local_indexes import uv_indexes
@@ -51,7 +52,19 @@ def from_files(wanted: Requirements, env: Mapping[str, str], log: Callable[[str]
     if all(index.get("explicit") for index in indexes):
         settings["PIP_EXTRA_INDEX_URL"] = " ".join(options["extra_index_urls"])
         settings["PIP_NO_INDEX"] = str(options["no_index"])
+        has_strategy = env.get("UV_INDEX_STRATEGY") or "index-strategy" in wanted.settings
+        if options["extra_index_urls"] and not env.get("PIP_EXTRA_INDEX_URL") and not has_strategy:
+            settings["UV_INDEX_STRATEGY"] = "unsafe-best-match"  # an extra index may have outdated copies
     return {name: value for name, value in settings.items() if value}
+
+
+def without_unreachable(env: Mapping[str, str], output: str) -> dict[str, str] | None:
+    """Drop the extra indexes to which uv could not connect, as pip does. Return None if there are none."""
+    failed = re.findall(r"errorsendingrequestforurl\((.*?)\)", re.sub(r"[\s│]", "", output))
+    servers = {urlsplit(url).netloc for url in failed}
+    urls = env.get("PIP_EXTRA_INDEX_URL", "").split()
+    kept = [url for url in urls if urlsplit(url).netloc.rpartition("@")[2] not in servers]
+    return None if kept == urls else {**env, "PIP_EXTRA_INDEX_URL": " ".join(kept)}
 
 
 def certificates(env: Mapping[str, str], bundle: Path) -> dict[str, str]:
