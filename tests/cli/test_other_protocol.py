@@ -183,7 +183,8 @@ def test_commands_name_real_peers_with_an_older_and_a_newer_protocol(tmp_path, m
         laptop.start_peer()
         laptop.peer.wait_ready()
         wait_until(lambda: listed() == protocols, cluster.fleet.logs)
-        workers = {row["name"]: row for row in json.loads(laptop.frogzmq("jobs", "--json"))["workers"]}
+        report, _ = json.JSONDecoder().raw_decode(laptop.frogzmq("jobs", "--json", code=2))
+        workers = {row["name"]: row for row in report["workers"]}
         for name, protocol in protocols.items():
             line = f"{name}: {other_protocol_text(protocol)}"
             assert (workers[name]["state"], workers[name]["detail"]) == (
@@ -203,6 +204,10 @@ time.sleep(int(sys.argv[-1]))
 """
 # The machine "old" has the jobs "done", "running" and "waiting", and keeps the sweep "lines.txt".
 FAILING = (
+    "jobs",
+    "jobs --json",
+    "jobs lines.txt",
+    "jobs lines.txt --csv -",
     "logs done --output fetched",
     "logs done -f",
     "logs running",

@@ -45,7 +45,7 @@ def jobs(
 
     Run it on any machine that the workers allow. The machine that launched a job also lists it after the
     workers have deleted it. Jobs that were started without --on are shown by 'frogzmq
-    peek'. The exit code is 2 if every worker refuses this machine.
+    peek'. The exit code is 2 if every worker refuses this machine, or if another protocol hides the jobs.
     """
     from frogzmq.cli.jobs.overview import show_jobs
 

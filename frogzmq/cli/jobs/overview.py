@@ -23,6 +23,7 @@ from frogzmq.remote.launcher.listing import (
     list_launches,
     mismatches,
     refusals,
+    require_same_protocol,
 )
 from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.text import printable_lines
@@ -68,6 +69,9 @@ def show_jobs(
     elif jobs and not as_json:
         print_jobs([named] if named else list_launches(jobs), everything=everything or named is not None)
     _report_workers(answers, jobs, as_json=as_json, is_named=named is not None)
+    require_same_protocol("Some jobs are shown as this machine last saw them.", jobs)
+    if not named and not _has_worker(answers) and mismatches(answers):
+        raise ConfigError(f"No worker can list its jobs.{mismatches(answers)}")
 
 
 def _report_workers(answers: Answers, jobs: list[Job], *, as_json: bool, is_named: bool) -> None:
@@ -88,7 +92,7 @@ def _report_workers(answers: Answers, jobs: list[Job], *, as_json: bool, is_name
     elif mismatches(answers):
         print("No worker is reachable.")
     else:
-        print("No worker was found. Start one on each machine with `frogzmq worker --allow NAME`.")
+        print("No worker was found. Run `frogzmq add USER@HOST`, or `frogzmq worker --allow NAME` there.")
     if not is_named:
         print_workers(workers, has_table=_has_worker(answers))
     for text in explain_idle_workers(answers, jobs):
