@@ -12,7 +12,7 @@ from typing import Any
 
 from frogzmq.addresses import as_endpoint
 from frogzmq.cli.fleet import bundle, ssh
-from frogzmq.cli.fleet.agent import trust
+from frogzmq.cli.fleet.agent import Command, trust
 from frogzmq.cli.fleet.bootstrap import Options
 from frogzmq.cli.fleet.installation import find_installed, run
 from frogzmq.cli.fleet.logins import Login, read_logins
@@ -74,9 +74,10 @@ def add(
     packed, libraries = bundle.pack(), _libraries()
 
     def check(machine: Participant) -> None:
-        is_known = machine.name in known and not python
-        machine.start_agent(packed, Options(is_explicit=bool(python), is_known=is_known, libraries=libraries))
-        machine.check(needs_worker=True, is_added=True)
+        known_python = "" if python else known.get(machine.name, "")
+        options = Options(is_explicit=bool(python), known_python=known_python, libraries=libraries)
+        machine.start_agent(packed, options)
+        machine.check(Command.ADD)
 
     exit_cleanly_on_signals()
     machines = [Participant(target, "repeat this command") for target in dict.fromkeys(targets)]
@@ -84,7 +85,7 @@ def add(
         local = _outdated_self(directory, stack)
         for machine in machines:
             stack.enter_context(closing(machine))
-            machine.log_in(machine.name, python or known.get(machine.name, "python3"))
+            machine.log_in(machine.name, python or "python3")
         for_all(machines, check)
         for machine in machines:
             for_all([machine], partial(_remember, state_dir(directory)))
@@ -142,7 +143,7 @@ def _pair(
 
 
 def _test(runtime: Path | None, machine: Participant) -> None:
-    """Describe the worker's devices, and run a test job unless one has passed with this build."""
+    """Describe the worker's devices, and run a test job unless one has passed there."""
     directory = runtime_dir(explicit=runtime)
     row = _ask_worker(directory, machine)
     machine.result += (

@@ -5,6 +5,7 @@ from __future__ import annotations
 import getpass
 import json
 import os
+import re
 import sys
 import threading
 import time
@@ -23,6 +24,8 @@ from frogzmq.cli.fleet.daemons import Daemons, Launch, Role
 from frogzmq.cli.fleet.installation import Installation, locked
 from frogzmq.cli.query import PeerQuery
 from frogzmq.cli.service import systemd
+from frogzmq.cli.service.commands import WORKER_VARIABLE
+from frogzmq.compat import StrEnum
 from frogzmq.config import environment
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.files import write_atomic
@@ -36,6 +39,18 @@ from frogzmq.store import settings as store_settings
 from frogzmq.wire.messages import PROTOCOL
 
 FIRST_PROTOCOL_WITH_DRAIN = 19
+# Variables that jobs probably need, unlike the many that a login shell sets.
+_JOB_VARIABLE = re.compile(
+    r"(HF|WANDB|MLFLOW|TORCH|PYTORCH|NCCL|OMP|AWS)_\w+|FROGZMQ_(?!CONFIG|RUNTIME_DIR)\w+|\w+_(TOKEN|KEY)"
+)
+
+
+class Command(StrEnum):
+    """Why a machine takes part in a rollout."""
+
+    ADD = "add"
+    UPGRADE = "upgrade"
+    LOCAL_UPGRADE = "local upgrade"
 
 
 class _Switch(BaseModel):
@@ -51,7 +66,7 @@ def trust(state: Path, key: str, name: str, addresses: list[str]) -> KnownHost:
     with KnownHosts(state).edit() as hosts:
         host = hosts.find(key)
         if host is not None and host.blocked:
-            raise ConfigError(f"{name} was denied. To undo that, run `{host.allow_command}` where it was.")
+            raise ConfigError(f"{name} is denied. Run `{host.allow_command}` on the machine that denied it.")
         new = [address for address in addresses if host is None or address not in host.addresses]
         return hosts.allow(key, name, valid_endpoints(new), "over SSH")
 
@@ -61,7 +76,7 @@ class Agent:
 
     Args:
         installation: Installs the build. It is None if the build is installed already.
-        may_move: Whether daemons that run in another Python environment may move to this one.
+        may_move: Whether a worker that runs in another Python environment may move to this one.
     """
 
     def __init__(
@@ -70,7 +85,7 @@ class Agent:
         say: Callable[[str], None],
         installation: Installation | None = None,
         *,
-        may_move: bool = True,
+        may_move: bool = False,
     ) -> None:
         self._daemons = Daemons(runtime)
         self._say = say
@@ -97,14 +112,19 @@ class Agent:
         with self._step_lock:
             self._drain.close()
 
-    def check(self, needs_worker: bool, is_added: bool) -> dict[str, Any]:
+    def check(self, command: Command) -> dict[str, Any]:
         """Return this machine's key and interpreter, and whether it has to switch."""
         launches = self._daemons.launches()
         self._check_switchable(launches)
-        self._needs_worker = needs_worker
-        if is_added:
-            self._needs_service = self._can_have_service() and not self._daemons.is_service(Role.WORKER)
-        is_missing = Role.WORKER not in launches and (needs_worker or self._journal.exists())
+        if command == Command.ADD:
+            self._needs_worker = True
+            self._needs_service = self._should_install_service(launches.get(Role.WORKER))
+        elif command == Command.UPGRADE and Role.WORKER not in launches:
+            # A service returns after a reboot, so only its owner can have stopped it.
+            self._needs_worker = bool(systemd.unavailable_reason()) or not systemd.is_lingering()
+            if not self._needs_worker and not self._journal.exists():
+                self._say("Its worker is stopped, and stays stopped. `frogzmq add` starts it.")
+        is_missing = self._needs_worker and Role.WORKER not in launches
         return {
             "key": load_or_create(self._state).public,
             "python": sys.executable,
@@ -131,6 +151,21 @@ class Agent:
                         f"Its worker (pid {pid}) has its files in {path.parent}, not in {self._worker_dir}. "
                         "Set its FROGZMQ_RUNTIME_DIR for SSH commands too, as at the top of ~/.bashrc."
                     )
+
+    def _should_install_service(self, worker: Launch | None) -> bool:
+        if not self._can_have_service():
+            return False
+        if self._daemons.is_service(Role.WORKER):  # its environment may have been deleted
+            return worker is None and os.path.dirname(sys.executable) not in Role.WORKER.read_unit()
+        needed = filter(_JOB_VARIABLE.fullmatch, worker.env if worker else [])
+        lost = sorted(name for name in needed if not WORKER_VARIABLE.fullmatch(name))
+        if lost:
+            self._say(
+                f"Its worker will not start at boot, because a service would lack {', '.join(lost)}. "
+                "To change that, stop the worker, repeat this command, and set them there with `systemctl "
+                "--user edit frogzmq-worker`."
+            )
+        return not lost
 
     def _can_have_service(self) -> bool:
         """Enable lingering, without which a service would end with the SSH connection."""
@@ -253,12 +288,16 @@ class Agent:
             files.remove(self._journal)
         except (FrogError, OSError) as error:
             return f"Returning to the previous build failed too. {describe(error)}"
+        if not self._installation.old_version:
+            return f"frogzmq stays installed in {sys.prefix}."
         return "The previous installation and its records were restored."
 
     def _summary(self, old: _Switch) -> str:
         if self._installation and self._installation.is_staged:
             previous = self._installation.old_version
             text = f"Upgraded from {previous} to" if previous else "Installed"
+            if previous == frogzmq.__version__:
+                text = "Upgraded to another build of"
         else:
             text = "Restarted with" if old.launches else "Started"
         text += f" {frogzmq.__version__} (protocol {PROTOCOL})."

@@ -28,6 +28,7 @@ WINDOWS_STEPS = (
     "join TOKEN` and `frogzmq worker --allow NAME` there. After later installations, run `frogzmq upgrade` "
     "there."
 )
+_MARKER = "created-by-frogzmq"  # in a new environment, once that is complete
 _INTERPRETER = r"^(/.*?/python[\d.]*) "
 _DAEMONS = (r".*frogzmq (worker|service run --worker)", r".*frogzmq(\.daemon$| peer| service run)")
 
@@ -38,9 +39,9 @@ class Options:
 
     is_remote: bool = True
     is_explicit: bool = False  # whether the user has named the interpreter
-    is_known: bool = False  # whether an earlier command has chosen the interpreter
-    is_final: bool = False  # whether this command has chosen it
-    libraries: dict[str, str] = field(default_factory=dict)  # requirements by name, for a new installation
+    known_python: str = ""  # the interpreter that an earlier command has chosen
+    is_final: bool = False  # whether this command has chosen the interpreter
+    libraries: dict[str, str] = field(default_factory=dict)  # requirements by name, for a new environment
 
 
 def reply(**fields: object) -> None:
@@ -85,7 +86,7 @@ def _run(bundle: Path, options: Options) -> int:
         arguments = json.dumps(asdict(replace(options, is_final=True)))
         return subprocess.Popen([python, bundle, arguments]).wait()
     libraries = options.libraries
-    if installation.old_version:  # its owner has chosen the frameworks
+    if installation.old_version or not Path(sys.prefix, _MARKER).exists():  # its owner chooses the frameworks
         libraries = {name: libraries[name] for name in libraries.keys() & {"torch"}}
     with installation.exclusive():
         installation.stage(libraries)
@@ -100,7 +101,7 @@ def _find_environment(installation: Installation, options: Options) -> str | Non
     if not options.is_explicit and (running := _interpreter_of_daemons()):
         return running
     is_virtual = sys.prefix != sys.base_prefix or Path(sys.prefix, "conda-meta").is_dir()
-    is_wanted = options.is_known or (options.is_explicit and is_virtual)
+    is_wanted = sys.executable == options.known_python or (options.is_explicit and is_virtual)
     if installation.is_writable and (installation.old_version or is_wanted):
         return sys.executable
     command = shutil.which("frogzmq")
@@ -124,10 +125,10 @@ def _create_environment(options: Options) -> str:
     if not options.is_remote:
         raise ConfigError("No installation was found. Activate frogzmq's environment, and try again.")
     version = f"python{sys.version_info.major}.{sys.version_info.minor}"
-    suffix = hashlib.sha256(os.fsencode(sys.prefix + version)).hexdigest()[:4]
-    root = Path.home() / ".local" / "share" / "frogzmq" / f"venv-{platform.node()}-{suffix}"
+    suffix = hashlib.sha256(os.fsencode(sys.prefix + version + platform.machine())).hexdigest()[:4]
+    root = Path.home() / ".local" / "share" / "frogzmq" / f"venv-{suffix}"
     with locked(root.parent / f".{root.name}.lock", lambda text: reply(say=text)):
-        if not (root / "complete").exists():
+        if not (root / _MARKER).exists():
             command = [sys.executable, "-I", "-m", "venv", "--clear", os.fspath(root)]
             has_torch = find_installed("torch") is not None
             # Debian and Ubuntu have no ensurepip unless python3-venv is installed.
@@ -138,5 +139,5 @@ def _create_environment(options: Options) -> str:
                 sites = [site.getusersitepackages(), *site.getsitepackages()]
                 lines = [f"import site; site.addsitedir({path!a})\n" for path in sites if path in sys.path]
                 (root / "lib" / version / "site-packages" / "frogzmq_base.pth").write_text("".join(lines))
-            (root / "complete").touch()
+            (root / _MARKER).touch()
     return os.fspath(root / "bin" / "python")

@@ -12,7 +12,8 @@ Now = Annotated[
     bool,
     typer.Option(
         "--now",
-        help="Do not wait for running jobs. As after a pause, elastic jobs resume and other jobs fail.",
+        help="Do not wait for running jobs. As after a pause, elastic jobs resume, and other jobs fail "
+        "unless they have --retries.",
     ),
 ]
 Timeout = Annotated[

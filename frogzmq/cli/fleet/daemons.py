@@ -42,6 +42,12 @@ class Role(StrEnum):
     def unit(self) -> str:
         return systemd.UNIT_NAME if self is Role.PEER else systemd.WORKER_UNIT_NAME
 
+    def read_unit(self) -> str:
+        """Return the text of its systemd unit, or an empty string if it has none."""
+        with suppress(OSError, ConfigError):
+            return unit_path(self.unit).read_text("utf-8")
+        return ""
+
 
 class Launch(BaseModel):
     """How a daemon was started. Its variables select, for example, the GPUs that jobs may use."""
@@ -100,9 +106,7 @@ class Daemons:
 
     def is_service(self, role: Role) -> bool:
         """Return whether ``frogzmq service install`` has set up this daemon."""
-        try:
-            text = unit_path(role.unit).read_text("utf-8")
-        except (OSError, ConfigError):
+        if not (text := role.read_unit()):
             return False
         if "FROGZMQ_RUNTIME_DIR=" in text:
             is_ours = f"FROGZMQ_RUNTIME_DIR={self.directory}" in text

@@ -6,6 +6,7 @@ running. Switching then only links and renames files.
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
 import platform
@@ -17,6 +18,7 @@ import sys
 import sysconfig
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from importlib import metadata
 from pathlib import Path
 from urllib.parse import unquote, urlparse
@@ -41,6 +43,8 @@ def run(
     timeout_s: float = INSTALL_TIMEOUT_S,
     env: Mapping[str, str] | None = None,
     cwd: Path | None = None,
+    *,
+    check: bool = True,
 ) -> str:
     """Return a command's output. If it fails, raise the sentence ``failure`` with the end of that output."""
     try:
@@ -49,7 +53,7 @@ def run(
         )
     except subprocess.TimeoutExpired:
         raise DeadlineExceeded(f"{failure} It took more than {timeout_s:g} s.") from None
-    if done.returncode:
+    if check and done.returncode:
         raise ConfigError(f"{failure}\n{last_lines(done.stdout + done.stderr)}")
     return done.stdout.decode(errors="replace")
 
@@ -64,7 +68,7 @@ def locked(path: Path, say: Callable[[str], None]) -> Iterator[None]:
     files.make_private_dir(path.parent)
     with path.open("ab") as file:
         if not files.lock(file.fileno(), 1.0):
-            say("Waiting for another `frogzmq add` or `frogzmq upgrade` to end.")
+            say("Waiting for another installation of frogzmq that uses the same files.")
         if not files.lock(file.fileno(), INSTALL_TIMEOUT_S):
             raise DeadlineExceeded(f"Another `frogzmq add` or `upgrade` still holds {path}. Try again later.")
         yield
@@ -126,6 +130,15 @@ class Installation:
 
     def stage(self, libraries: Mapping[str, str]) -> None:
         """Prepare the build, and those ``libraries`` that are missing, given as requirements by name."""
+        with locked(self._work.parent / "staging.lock", self._say):
+            is_first = self._installed() is None
+            self._stage(libraries)
+            if is_first:  # Nothing runs from it, and machines that share it need not download torch again.
+                self.apply()
+                self.commit()
+        importlib.invalidate_caches()
+
+    def _stage(self, libraries: Mapping[str, str]) -> None:
         missing = [requirement for name, requirement in libraries.items() if not find_installed(name)]
         if self.is_current() and not missing:
             return
@@ -133,15 +146,18 @@ class Installation:
         self._say(f"Preparing {', '.join([f'frogzmq {frogzmq.__version__}', *missing])} in {sys.prefix}.")
         self._wheel.write_bytes(bundle.make_wheel(self._bundle))
         torch = find_installed("torch")
+        if missing:
+            self._say("This may download gigabytes.")
         wheel = f"./{self._wheel.name}"  # pip would interpret some characters of a full path
         if torch and missing:  # so that no framework replaces it
             missing.append(f"torch=={torch.version}")
         report = self._work / "report.json"
-        self._pip("--dry-run", f"--report={report}", wheel, *missing)
+        self._pip_install("--dry-run", f"--report={report}", wheel, *missing)
         resolved = [row["metadata"] for row in json.loads(report.read_bytes())["install"]]
         files.remove(report)
         pins = [f"{row['name']}=={row['version']}" for row in resolved if row["name"] != "frogzmq"]
-        self._pip(f"--root={self._new}", "--ignore-installed", "--no-deps", wheel, *pins)
+        self._pip_install(f"--root={self._new}", "--ignore-installed", "--no-deps", wheel, *pins)
+        self._check_dependents()
         check = _IMPORT_CHECK + (", frogzmq.team.team" if torch or "torch" in libraries else "")
         command = [sys.executable, "-c", check, *self.staged_sites]
         run(command, "The new build cannot be imported there:", cwd=self._new)
@@ -165,17 +181,52 @@ class Installation:
                 "or choose a virtual environment, even an empty one, with `frogzmq add --python PATH`."
             )
 
-    def _pip(self, *arguments: str) -> None:
+    def _replaced(self) -> list[metadata.Distribution]:
+        names = {package.name for package in metadata.distributions(path=self.staged_sites)}
+        return [found for name in names for found in metadata.distributions(name=name, path=self._sites)]
+
+    def _check_dependents(self) -> None:
+        """Refuse to replace a dependency that pip has not installed, or that other packages need as it is."""
+        replaced = [package for package in self._replaced() if package.name != "frogzmq"]
+        if not replaced:
+            return
+        names = ", ".join(sorted({package.name for package in replaced}))
+        problems = self._pip_check(self.staged_sites) - self._pip_check([])
+        problems |= {f"pip cannot uninstall {old.name}." for old in replaced if not old.read_text("RECORD")}
+        if problems:
+            raise ConfigError(
+                f"frogzmq needs other versions of {names} in {sys.prefix}. Install them by hand, or choose "
+                "another environment with `frogzmq add --python PATH`.\n" + "\n".join(sorted(problems))
+            )
+        self._say(f"This also upgrades {names}.")
+
+    def _pip_check(self, sites: list[str]) -> set[str]:
+        """Return the broken requirements, with the packages in ``sites`` in front of the installed ones."""
+        command = ["env", f"PYTHONPATH={os.pathsep.join(sites)}", *self._pip, "check"]
+        output = run(command, "`pip check` failed.", cwd=self._work, check=False)
+        return {line for line in output.splitlines() if ", but you have " in line}
+
+    @cached_property
+    def _pip(self) -> list[str]:
         own = find_installed("pip")
-        has_own = own is not None and _release(own.version) >= MIN_PIP
-        pip = ["-m", "pip"] if has_own else [os.fspath(self._bundle / bundle.PIP_DIR)]
+        if own is not None and _release(own.version) >= MIN_PIP:
+            return [sys.executable, "-m", "pip"]
+        shutil.unpack_archive(self._bundle, self._work / "tmp", "zip")
+        pip = [sys.executable, os.fspath(self._work / "tmp" / bundle.PIP_DIR)]
+        failure = (
+            "It lacks pip, and cannot run yours. Run `python -m pip install -U pip` on your own machine."
+        )
+        run([*pip, "install", "--help"], failure)
+        return pip
+
+    def _pip_install(self, *arguments: str) -> None:
         options = ["--quiet", "--no-input", "--disable-pip-version-check", "--no-warn-script-location"]
         options.append("--user" if self._is_for_user else "--no-user")
         # The system's Python is only used if its owner has installed frogzmq there. /tmp may not fit torch.
         variables = ["PIP_BREAK_SYSTEM_PACKAGES=1", f"TMPDIR={self._work / 'tmp'}"]
         (self._work / "tmp").mkdir(exist_ok=True)
         run(
-            ["env", *variables, sys.executable, *pip, "install", *options, *arguments],
+            ["env", *variables, *self._pip, "install", *options, *arguments],
             f"pip failed in {sys.prefix}. Correct the cause below, or install the packages by hand and "
             "choose their environment with `frogzmq add --python PATH`.",
             cwd=self._work,
@@ -186,7 +237,7 @@ class Installation:
         staged = list(metadata.distributions(path=self.staged_sites))
         with locked(self._work.parent / "lock", self._say):
             names = {package.name: package.version for package in staged}
-            old = [found for name in names for found in metadata.distributions(name=name, path=self._sites)]
+            old = self._replaced()
             if self.is_current() and names == {package.name: package.version for package in old}:
                 return  # nothing is staged, or another machine with this environment has installed it
             self.commit()

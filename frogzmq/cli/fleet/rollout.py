@@ -19,12 +19,12 @@ from pathlib import Path
 from typing import Any
 
 from frogzmq.cli.fleet import ssh
-from frogzmq.cli.fleet.agent import Agent
+from frogzmq.cli.fleet.agent import Agent, Command
 from frogzmq.cli.fleet.bootstrap import Options
 from frogzmq.cli.fleet.installation import Installation
 from frogzmq.cli.options import UPGRADE_TIMEOUT_S
 from frogzmq.commands import EXIT_CHECK_FAILED
-from frogzmq.errors import DeadlineExceeded, FrogError
+from frogzmq.errors import ConfigError, FrogError
 from frogzmq.platform import signals
 from frogzmq.text import list_some, printable_lines
 
@@ -68,8 +68,8 @@ class Participant:
         with suppress(OSError):  # the terminal may be closed
             sys.stderr.write(printable_lines(f"{self.name}: {text}\n"))
 
-    def check(self, *, needs_worker: bool = False, is_added: bool = False) -> None:
-        found = self.call("check", needs_worker=needs_worker, is_added=is_added)
+    def check(self, command: Command = Command.LOCAL_UPGRADE) -> None:
+        found = self.call("check", command=command)
         self.key, self.python = found["key"], found["python"]
         self.has_worker, self.must_switch = found["has_worker"], found["must_switch"]
 
@@ -107,7 +107,7 @@ def roll_out(machines: list[Participant], timeout_s: float, *, now: bool) -> Non
         machine.say("Starting the new build.")
         machine.result = machine.call("switch")
 
-    outdated = [machine for machine in machines if machine.must_switch]
+    outdated = [machine for machine in machines if machine.must_switch and not machine.error]
     for_all(outdated, lambda machine: machine.call("drain"))
     if not now:
         _wait_until_idle(outdated, timeout_s)
@@ -126,21 +126,26 @@ def _wait_until_idle(machines: list[Participant], timeout_s: float) -> None:
             if text != previous:
                 machine.say(f"Waiting for {text}. Ctrl-C cancels the upgrade, and leaves the jobs running.")
 
-    def give_up(machine: Participant) -> None:
-        busy = list_some([f"{text} on {name}" for name, text in obstacles.items()])
-        raise DeadlineExceeded(
-            f"Not changed, after waiting {timeout_s:g} s for {busy}. --now would interrupt the jobs."
-        )
-
     while True:
         for_all(machines, poll)
+        if lost := [machine.name for machine in machines if machine.error and machine.has_worker]:
+            return _cancel(machines, f"Not changed, because {list_some(lost)} may still be running jobs.")
         if obstacles:
             busy_at = time.monotonic()
             if busy_at - started_at >= timeout_s:
-                return for_all(machines, give_up)
+                busy = list_some([f"{text} on {name}" for name, text in obstacles.items()])
+                return _cancel(
+                    machines,
+                    f"Not changed, after waiting {timeout_s:g} s for {busy}. --now interrupts the jobs.",
+                )
         elif time.monotonic() - busy_at >= settle_s:
             return None
         time.sleep(POLL_INTERVAL_S)
+
+
+def _cancel(machines: list[Participant], reason: str) -> None:
+    for machine in machines:
+        machine.error = machine.error or ConfigError(reason)
 
 
 def report(machines: list[Participant]) -> int:

@@ -32,8 +32,9 @@ _OPTIONS = (
 )
 # This is the only text that a remote shell parses, and csh and fish accept it too. The rest is its input.
 _COMMAND = (
-    f"sh -c 'echo; echo {REPLY_PREFIX.decode()}{{}}; IFS= read -r python && read -r loader && "
-    'read -r size && read -r options && exec "$python" -I -c "$loader" "$size" "$options"\''
+    f"sh -c 'echo; echo {REPLY_PREFIX.decode()}{{}}; IFS= read -r known && IFS= read -r python && "
+    'read -r loader && read -r size && read -r options || exit; test -x "$known" && python=$known; '
+    'exec "$python" -I -c "$loader" "$size" "$options"\''
 )
 _LOADER = (
     "import signal, subprocess, sys, tempfile; sys.version_info >= (3, 10) or sys.exit(126); "
@@ -89,7 +90,8 @@ class Connection:
     def start_agent(self, bundle: bytes, options: Options) -> None:
         """Send the bundle, and wait until its build is staged."""
         python = re.sub("^~/", "./", self._python)  # SSH commands start in the home directory
-        self._send(f"{python}\n{_LOADER}\n{len(bundle)}\n{json.dumps(asdict(options))}\n".encode() + bundle)
+        lines = [options.known_python, python, _LOADER, len(bundle), json.dumps(asdict(options))]
+        self._send("".join(f"{line}\n" for line in lines).encode() + bundle)
         self._receive(3 * INSTALL_TIMEOUT_S)
         threading.Thread(target=self._send_heartbeats, name="frogzmq-heartbeat", daemon=True).start()
 
@@ -178,7 +180,11 @@ def serve(handle: Callable[[dict[str, Any]], object]) -> None:
 
     threading.Thread(target=read, name="frogzmq-ssh", daemon=True).start()
     reply()
-    with suppress(queue.Empty):
+    try:
         while (line := lines.get(timeout=SILENCE_TIMEOUT_S)).endswith(b"\n"):
             if line.strip():
                 reply(result=handle(json.loads(line)))
+    except queue.Empty:
+        raise DeadlineExceeded(
+            f"It gave up, because your machine was silent for {SILENCE_TIMEOUT_S:g} s."
+        ) from None

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import frogzmq
 from frogzmq.cli.fleet import bundle
-from frogzmq.cli.fleet.agent import Agent
+from frogzmq.cli.fleet.agent import Agent, Command
 from frogzmq.cli.fleet.bootstrap import Options
 from frogzmq.cli.fleet.logins import Login, read_logins
 from frogzmq.cli.fleet.rollout import Participant, exit_cleanly_on_signals, for_all, report, roll_out
@@ -30,6 +30,9 @@ def upgrade(runtime: Path | None, names: list[str], timeout_s: float, *, now: bo
     ]
     packed = bundle.pack() if others else b""
     remote = [machine for machine in others if machine.key in logins]
+    manual = [machine for machine in others if machine.key not in logins]
+    for machine in manual:
+        machine.say("Skipped, because it was not added with `frogzmq add`.")
     exit_cleanly_on_signals()
     with ExitStack() as stack:
         local = stack.enter_context(closing(Participant.local(runtime)))
@@ -39,7 +42,6 @@ def upgrade(runtime: Path | None, names: list[str], timeout_s: float, *, now: bo
         for_all(remote, lambda machine: _check(machine, logins[machine.key], packed))
         _cancel_if_a_check_failed([local, *remote])
         roll_out([local, *remote], timeout_s, now=now)
-    manual = [machine for machine in others if machine not in remote]
     for_all(manual, lambda machine: _explain_manual_upgrade(machine, runtime, packed))
     return report([local, *others])
 
@@ -55,8 +57,8 @@ def _select(directory: Path, names: list[str]) -> list[NamedMachine]:
 
 
 def _check(machine: Participant, login: Login, packed: bytes) -> None:
-    machine.start_agent(packed, Options(is_known=True))
-    machine.check(needs_worker=True)
+    machine.start_agent(packed, Options(known_python=login.python))
+    machine.check(Command.UPGRADE)
     if machine.key != login.key:
         machine.retry = shell_command(["frogzmq", "add", login.target])
         raise ConfigError(f"{login.target} now has another frogzmq key, so it may be another machine.")
@@ -82,12 +84,12 @@ def _explain_manual_upgrade(machine: Participant, runtime: Path | None, packed: 
     with suppress(FrogError), open_cluster(runtime) as cluster:
         answer = cluster.ask(Machine(machine.key, machine.name))
         if not isinstance(answer, Absence) or not answer.is_unreachable:
-            machine.result = "It has no SSH login here, so its build is unknown. It has the same protocol."
+            machine.result = "It has the same protocol. Its build is unknown without SSH."
             return
     path = state_dir(runtime_dir(explicit=runtime)) / f"frogzmq-{frogzmq.__version__}.pyz"
     path.write_bytes(packed)
-    machine.retry = shell_command(["frogzmq", "add", f"USER@{machine.name}"])
+    machine.retry = f"send its owner {path}, to run there: python3 {path.name}"
     raise ConfigError(
-        "It is off or has another protocol, and has no SSH login here. Without SSH, send its owner "
-        f"{path}, to run there: python3 {path.name}"
+        "It is off or has another protocol, and was not added over SSH. If it is a worker that you can log "
+        f"in to, run `frogzmq add USER@{machine.name}`."
     )

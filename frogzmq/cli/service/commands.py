@@ -43,7 +43,7 @@ POLL_INTERVAL_S = 0.1
 TAKEOVER_POLL_INTERVAL_S = 1.0
 RESTART_COMMAND = "systemctl --user restart frogzmq-peer"
 # The settings of the installing shell that select the worker's GPUs, caches and package indexes.
-_WORKER_VARIABLE = re.compile(
+WORKER_VARIABLE = re.compile(
     r"PATH|\w+_VISIBLE_DEVICES|CUDA_DEVICE_ORDER|CUDA_HOME|ZE_AFFINITY_MASK|ONEAPI_DEVICE_SELECTOR"
     r"|HSA_OVERRIDE_GFX_VERSION"
     r"|XDG_CACHE_HOME|HF_(HOME|HUB_CACHE|ENDPOINT)|(UV|PIP)_(?!\w*(TOKEN|PASSWORD))\w+"
@@ -222,7 +222,7 @@ def _unit_texts(variables: dict[str, str | None], worker: bool) -> dict[str, str
     units = {UNIT_NAME: systemd.unit_text(command, variables)}
     if worker:
         copied = {
-            name: value for name, value in sorted(environment().items()) if _WORKER_VARIABLE.fullmatch(name)
+            name: value for name, value in sorted(environment().items()) if WORKER_VARIABLE.fullmatch(name)
         }
         units[WORKER_UNIT_NAME] = systemd.unit_text(
             [*command, "--worker"], variables | copied, WORKER_UNIT_NAME

@@ -1,6 +1,7 @@
 """``frogzmq add`` with a real sshd on each machine."""
 
 import json
+import shutil
 import subprocess
 
 import pytest
@@ -63,6 +64,7 @@ def test_new_machines_become_workers_and_a_repeat_changes_nothing(lab, wheel):
     assert (sorted(settings["allowed"].values()), settings["hours"]) == (["laptop", "ws2"], "19:00-07:00")
 
 
+@pytest.mark.soak
 def test_a_new_environment_keeps_the_torch_of_the_default_python(lab, wheel):
     laptop, ws1 = lab.laptop, lab["ws1"]
     laptop.make_environment("env", wheel)
@@ -76,6 +78,11 @@ def test_a_new_environment_keeps_the_torch_of_the_default_python(lab, wheel):
     assert contents(ws1.home / "base") == before
     assert "laptop" in ws1.run(".local/bin/frogzmq", "worker", "status")
 
+    ws1.power_off()
+    shutil.rmtree(ws1.home / ".local/share/frogzmq")
+    ws1.power_on()
+    assert "The test job passed" in frogzmq(laptop, "add", "ws1")
+
 
 def test_workers_of_the_previous_release_are_adopted_with_their_queue_and_results(lab, wheel, tmp_path):
     try:
@@ -87,10 +94,10 @@ def test_workers_of_the_previous_release_are_adopted_with_their_queue_and_result
     for machine in (ws1, ws2):
         machine.make_environment("env", released)
         frogzmq(machine, "join", frogzmq(laptop, "invite", stderr=subprocess.DEVNULL).strip())
-    ws1.use_fake_systemd()
+        machine.use_fake_systemd()
     selection = {"CUDA_VISIBLE_DEVICES": "1"}
     frogzmq(ws1, "service", "install", "--worker", "--allow", "laptop", env=selection)
-    start_frogzmq(ws2, "worker", "--allow", "laptop", env=selection)
+    start_frogzmq(ws2, "worker", "--allow", "laptop", env=selection | {"HF_TOKEN": "mine"})
     wait_for_worker(ws2)
     laptop.write("project/lines.txt", "quick runs/1\n" + "".join(f"wait runs/{n}\n" for n in range(2, 7)))
     frogzmq(
@@ -116,6 +123,7 @@ def test_workers_of_the_previous_release_are_adopted_with_their_queue_and_result
         assert build_of(machine) == build_of(laptop)
         assert len(list(machine.home.glob("env/lib/*/site-packages/frogzmq-*"))) == 1
         assert worker_of(machine).environ()["CUDA_VISIBLE_DEVICES"] == "1"
+    assert worker_of(ws2).environ()["HF_TOKEN"] == "mine"
 
 
 def test_ordinary_mistakes_get_their_remedy(lab, wheel):

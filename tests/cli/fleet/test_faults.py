@@ -33,7 +33,7 @@ def _holding(function, calls=[]):
 {function} = _holding({function})
 """
 STEPS = {
-    "check": ("installation.py", "Installation._pip", 2),
+    "check": ("installation.py", "Installation._pip_install", 2),
     "drain": ("agent.py", "Agent.obstacles", 1),
     "stop": ("daemons.py", "Daemons.stop", 1),
     "backup": ("backup.py", "Backup.save", 1),
@@ -163,11 +163,12 @@ def test_a_closed_laptop_ends_the_drain(upgrade):
     upgrade.release()
     upgrade.assert_runs(upgrade.old)
     ssh.resume()
-    assert "The connection was lost" in finish(command, 1)
+    assert "your machine was silent" in finish(command, 1)
     upgrade.repeat()
 
 
-@pytest.mark.parametrize("step", ["install", soak("start")])
+@pytest.mark.soak
+@pytest.mark.parametrize("step", ["install", "start"])
 def test_a_power_failure(upgrade, step):
     command = upgrade.start_until(step)
     upgrade.machine.cut_connections()
@@ -178,7 +179,8 @@ def test_a_power_failure(upgrade, step):
     upgrade.repeat()
 
 
-@pytest.mark.parametrize("step", [*map(soak, ["check", "drain", "backup"]), "journal"])
+@pytest.mark.soak
+@pytest.mark.parametrize("step", ["check", "drain", "backup", "journal"])
 def test_a_full_disk(upgrade, step):
     command = upgrade.start_until(step)
     upgrade.machine.fill_disk()

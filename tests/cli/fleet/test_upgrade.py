@@ -106,6 +106,7 @@ def test_an_installation_by_hand_under_the_keeper_fails_no_job(lab, wheel, next_
     wait_for_worker(keeper)
 
 
+@pytest.mark.soak
 def test_the_owner_of_a_machine_without_ssh_gets_one_command(lab, wheel, next_wheel):
     laptop, ws1 = lab.laptop, lab["ws1"]
     for machine in (laptop, ws1):
@@ -118,7 +119,7 @@ def test_the_owner_of_a_machine_without_ssh_gets_one_command(lab, wheel, next_wh
 
     output = frogzmq(laptop, "upgrade", "--on", "all", code=1)
 
-    assert "To finish: frogzmq add USER@ws1" in output
+    assert "`frogzmq add USER@ws1`" in output
     path, command = re.search(r"(/\S+\.pyz), to run there: (.*)", output).groups()
     laptop.run("scp", path, "ws1:")
     assert "Upgraded" in ws1.run(*command.split(), timeout=300)
@@ -128,6 +129,7 @@ def test_the_owner_of_a_machine_without_ssh_gets_one_command(lab, wheel, next_wh
     assert "same protocol" in frogzmq(laptop, "upgrade", "--on", "all")
 
 
+@pytest.mark.soak
 def test_a_running_job_is_interrupted_only_on_request(lab, wheel, next_wheel):
     laptop = lab.laptop
     laptop.make_environment("env", wheel)
