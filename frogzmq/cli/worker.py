@@ -20,7 +20,12 @@ from frogzmq.keys.keys import load_or_create, peer_id_of, read_key
 from frogzmq.remote.channel import WorkerChannel, read_status
 from frogzmq.remote.hours import Hours
 from frogzmq.remote.names import quote_job
-from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, exclusive, has_worker_with_other_protocol
+from frogzmq.remote.worker.lock import (
+    OTHER_PROTOCOL_TEXT,
+    exclusive,
+    has_worker_with_other_protocol,
+    is_upgrading,
+)
 from frogzmq.remote.worker.settings import (
     DRAINING_TEXT,
     Policy,
@@ -164,7 +169,7 @@ def drain(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
         raise ConfigError(OTHER_PROTOCOL_TEXT)
     with SettingsFile(state).edit() as settings:
         settings.draining = True
-    print("The worker takes no new jobs until `frogzmq worker resume`. Running jobs continue.")
+    print("The worker takes no new jobs until `frogzmq worker resume`. Any running jobs continue.")
 
 
 @app.command()
@@ -174,6 +179,8 @@ def resume(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
         settings.paused = False
         settings.draining = False
     print(settings.unavailable(datetime.now()) or "The worker is resumed.")
+    if is_upgrading(worker_dir(state_dir(_directory(ctx, runtime)))):
+        print("It takes no new jobs until the upgrade that is in progress has ended.")
 
 
 @app.command()

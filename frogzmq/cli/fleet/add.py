@@ -28,6 +28,7 @@ from frogzmq.compat import module_command
 from frogzmq.config import runtime_dir, state_dir
 from frogzmq.errors import ConfigError, PeerUnreachable
 from frogzmq.keys.keys import load_or_create
+from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.text import format_bytes
 from frogzmq.wire.launch import WorkerStatus
@@ -80,7 +81,9 @@ def add(
         machine.check(Command.ADD)
 
     exit_cleanly_on_signals()
-    machines = [Participant(target, "repeat this command") for target in dict.fromkeys(targets)]
+    machines = [
+        Participant(target, "correct this, and run `frogzmq add` again") for target in dict.fromkeys(targets)
+    ]
     with ExitStack() as stack:
         local = _outdated_self(directory, stack)
         for machine in machines:
@@ -90,7 +93,8 @@ def add(
         for machine in machines:
             for_all([machine], partial(_remember, state_dir(directory)))
         roll_out([*local, *machines], timeout_s, now=now)
-        for_all(machines, partial(_pair, runtime, guests, hours))
+        for_all(machines, partial(_trust_machine, state_dir(directory)))
+        for_all(machines, partial(_introduce_self, runtime, guests, hours))
     for_all(machines, partial(_test, runtime))
     return report([*local, *machines])
 
@@ -123,7 +127,7 @@ def _remember(state: Path, machine: Participant) -> None:
     Login(key=machine.key, target=machine.name, python=machine.python, is_tested=is_tested).save(state)
 
 
-def _pair(
+def _introduce_self(
     runtime: Path | None, guests: list[dict[str, Any]], hours: str | None, machine: Participant
 ) -> None:
     directory = ensure_persistent_peer(runtime)
@@ -134,12 +138,18 @@ def _pair(
             "Pairing requires keys. Remove `encryption` from the settings of this machine's peer."
         )
     own = {"key": me.key, "name": me.name, "addresses": me.endpoints}
-    other = Identity.model_validate(machine.call("admit", machines=[own, *guests], hours=hours))
+    hosts = KnownHosts(state_dir(directory)).read().machines
+    known = [host.record().model_dump_json() for host in hosts if host.trusted and host.key != machine.key]
+    machine.call("admit", machines=[own, *guests], known=known, hours=hours)
+
+
+def _trust_machine(state: Path, machine: Participant) -> None:
+    other = Identity.model_validate(machine.call("identity"))
     addresses = list(other.endpoints)
     if addresses:  # behind a cloud's NAT, a machine does not know the address that SSH uses
         with suppress(ConfigError):
             addresses.append(as_endpoint(ssh.host_name(machine.name), int(addresses[0].rpartition(":")[2])))
-    trust(state_dir(directory), machine.key, other.name, addresses)
+    trust(state, machine.key, other.name, addresses)
 
 
 def _test(runtime: Path | None, machine: Participant) -> None:
@@ -151,6 +161,7 @@ def _test(runtime: Path | None, machine: Participant) -> None:
     )
     login = read_logins(state_dir(directory))[machine.key]
     if login.is_tested:
+        machine.result = f"{machine.result} {row['detail']}".strip()
         return
     if _is_free(row):
         try:
@@ -178,7 +189,7 @@ def _ask_worker(directory: Path, machine: Participant) -> Row:
             if is_late:
                 raise PeerUnreachable(
                     f"Its worker is installed, but cannot be used. {answer} One of the two machines must "
-                    "reach the other's TCP port 29650. Run `frogzmq doctor` on both."
+                    "reach the other's TCP port 29650, or both a relay. Run `frogzmq doctor` on both."
                 )
             time.sleep(POLL_INTERVAL_S)
 

@@ -21,7 +21,7 @@ import frogzmq
 from frogzmq.cli.fleet.backup import Backup
 from frogzmq.cli.fleet.bootstrap import describe
 from frogzmq.cli.fleet.daemons import Daemons, Launch, Role
-from frogzmq.cli.fleet.installation import Installation, locked
+from frogzmq.cli.fleet.installation import OTHER_COMMAND_TIMEOUT_S, Installation, locked
 from frogzmq.cli.query import PeerQuery
 from frogzmq.cli.service import systemd
 from frogzmq.cli.service.commands import WORKER_VARIABLE
@@ -37,6 +37,7 @@ from frogzmq.remote.worker.records import JobRecord
 from frogzmq.remote.worker.settings import SettingsFile, worker_dir
 from frogzmq.store import settings as store_settings
 from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.pairing import HostRecord
 
 FIRST_PROTOCOL_WITH_DRAIN = 19
 # Variables that jobs probably need, unlike the many that a login shell sets.
@@ -212,7 +213,9 @@ class Agent:
 
     def drain(self) -> None:
         """Keep the worker from taking jobs until ``close``."""
-        self._drain.enter_context(locked(self._worker_dir / UPGRADE_LOCK_NAME, self._say))
+        self._drain.enter_context(
+            locked(self._worker_dir / UPGRADE_LOCK_NAME, self._say, OTHER_COMMAND_TIMEOUT_S)
+        )
         if self._protocols().get(Role.WORKER, PROTOCOL) < FIRST_PROTOCOL_WITH_DRAIN:
             # An older worker refuses a job whose directory it cannot create, and the job stays queued.
             self._drain.callback(self._set_jobs_mode, 0o700)
@@ -289,7 +292,7 @@ class Agent:
         except (FrogError, OSError) as error:
             return f"Returning to the previous build failed too. {describe(error)}"
         if not self._installation.old_version:
-            return f"frogzmq stays installed in {sys.prefix}."
+            return f"frogzmq stays installed in {self._installation.prefix}."
         return "The previous installation and its records were restored."
 
     def _summary(self, old: _Switch) -> str:
@@ -301,24 +304,34 @@ class Agent:
         else:
             text = "Restarted with" if old.launches else "Started"
         text += f" {frogzmq.__version__} (protocol {PROTOCOL})."
-        if Role.WORKER in self._daemons.pids() and not self._daemons.is_service(Role.WORKER):
-            text += (
-                f" Its worker runs in the background, and logs to {self._daemons.directory / 'worker.log'}."
-            )
+        if (pid := self._daemons.pids().get(Role.WORKER)) and not self._daemons.is_service(Role.WORKER):
+            log = self._daemons.directory / "worker.log"
+            text += f"\nIts worker runs in the background (pid {pid}), and logs to {log}."
         return text
 
-    def admit(self, machines: list[dict[str, Any]], hours: str | None) -> dict[str, Any]:
-        """Pair with machines and let them run jobs. Return this machine's identity."""
+    def identity(self) -> dict[str, Any]:
+        with PeerQuery(self._daemons.directory) as peer:
+            return peer.welcome.who.model_dump(mode="json")
+
+    def admit(self, machines: list[dict[str, Any]], known: list[str], hours: str | None) -> None:
+        """Let ``machines`` run jobs, and add the ``known`` hosts, one of which may be needed as a relay."""
         hosts = [trust(self._state, **machine) for machine in machines]
         with SettingsFile(self._state).edit() as settings:
             for host in hosts:
                 settings.allow(host.key, host.name, host)
             if hours is not None:
                 settings.hours = hours
+        with KnownHosts(self._state).edit() as stored:
+            for record in map(HostRecord.model_validate_json, known):
+                if stored.find(record.key) is None:
+                    stored.entry(record.key, "over SSH").merge(record)
+        self._link_command()
+
+    def _link_command(self) -> None:
         command, link = Path(sys.executable).with_name("frogzmq"), Path.home() / ".local" / "bin" / "frogzmq"
-        if command.exists() and not os.path.lexists(link):
+        has_moved = self._may_move and link.is_symlink() and link.resolve() != command.resolve()
+        if command.exists() and (has_moved or not link.exists()):
             link.parent.mkdir(parents=True, exist_ok=True)
+            files.remove(link)
             files.create_link(link, command)
             self._say(f"Its owner can run frogzmq as {link}.")
-        with PeerQuery(self._daemons.directory) as peer:
-            return peer.welcome.who.model_dump(mode="json")

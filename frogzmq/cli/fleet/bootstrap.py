@@ -114,9 +114,9 @@ def _interpreter_of_daemons() -> str | None:
     with suppress(FrogError, OSError):
         commands = run(["ps", "-x", "-ww", "-o", "args="], "ps failed.")
         for pattern in _DAEMONS:
-            for python in re.findall(f"{_INTERPRETER}(?={pattern})", commands, re.MULTILINE):
-                if os.path.isfile(python[0]):
-                    return str(python[0])
+            for match in re.finditer(_INTERPRETER + pattern, commands, re.MULTILINE):
+                if os.path.isfile(match[1]):
+                    return match[1]
     return None
 
 
@@ -125,12 +125,14 @@ def _create_environment(options: Options) -> str:
     if not options.is_remote:
         raise ConfigError("No installation was found. Activate frogzmq's environment, and try again.")
     version = f"python{sys.version_info.major}.{sys.version_info.minor}"
-    suffix = hashlib.sha256(os.fsencode(sys.prefix + version + platform.machine())).hexdigest()[:4]
+    has_torch = find_installed("torch") is not None
+    suffix = hashlib.sha256(ascii([sys.prefix, version, platform.machine(), has_torch]).encode()).hexdigest()[
+        :4
+    ]
     root = Path.home() / ".local" / "share" / "frogzmq" / f"venv-{suffix}"
     with locked(root.parent / f".{root.name}.lock", lambda text: reply(say=text)):
         if not (root / _MARKER).exists():
             command = [sys.executable, "-I", "-m", "venv", "--clear", os.fspath(root)]
-            has_torch = find_installed("torch") is not None
             # Debian and Ubuntu have no ensurepip unless python3-venv is installed.
             if has_torch or importlib.util.find_spec("ensurepip") is None:
                 command.append("--without-pip")

@@ -29,6 +29,7 @@ from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.platform import files
 
 INSTALL_TIMEOUT_S = 3600.0
+OTHER_COMMAND_TIMEOUT_S = 120.0  # Two commands may each hold a machine that the other one waits for.
 QUOTED_LINES = 8
 MIN_PIP = [22, 2]  # for `pip install --report`
 _IMPORT_CHECK = (
@@ -63,14 +64,17 @@ def last_lines(output: bytes) -> str:
 
 
 @contextmanager
-def locked(path: Path, say: Callable[[str], None]) -> Iterator[None]:
+def locked(path: Path, say: Callable[[str], None], timeout_s: float = INSTALL_TIMEOUT_S) -> Iterator[None]:
     """Hold a lock that other runs of ``add`` and ``upgrade`` wait for."""
     files.make_private_dir(path.parent)
     with path.open("ab") as file:
         if not files.lock(file.fileno(), 1.0):
             say("Waiting for another installation of frogzmq that uses the same files.")
-        if not files.lock(file.fileno(), INSTALL_TIMEOUT_S):
-            raise DeadlineExceeded(f"Another `frogzmq add` or `upgrade` still holds {path}. Try again later.")
+        if not files.lock(file.fileno(), timeout_s):
+            raise DeadlineExceeded(
+                "Another `frogzmq add` or `frogzmq upgrade` is running there, or this command names the "
+                "machine twice."
+            )
         yield
 
 
@@ -95,7 +99,8 @@ class Installation:
         paths = sysconfig.get_paths(sysconfig.get_preferred_scheme("user" if self._is_for_user else "prefix"))
         self._sites = [paths["purelib"], paths["platlib"]]
         self.is_writable = os.access(paths["purelib"], os.W_OK) and os.access(paths["data"], os.W_OK)
-        self._work = Path(paths["data"], ".frogzmq-upgrade", platform.node())  # it may be on a shared disk
+        self.prefix = paths["data"]
+        self._work = Path(self.prefix, ".frogzmq-upgrade", platform.node())  # it may be on a shared disk
         self._new, self._old = self._work / "new", self._work / "old"
         self._wheel = self._work / f"frogzmq-{frogzmq.__version__}-py3-none-any.whl"
         # The journal lists the added files. Its name tells whether the environment is a mix of both builds.
@@ -105,7 +110,9 @@ class Installation:
     @contextmanager
     def exclusive(self) -> Iterator[None]:
         """Exclude other commands on this machine, and repair what a crash has left."""
-        with locked(self._work / "lock", self._say):
+        with locked(self._work.parent / "staging.lock", self._say):
+            pass  # pip may still be running for a command whose connection was lost
+        with locked(self._work / "lock", self._say, OTHER_COMMAND_TIMEOUT_S):
             self._remove_staged()
             if self._mixed.exists():
                 self.undo()
@@ -143,7 +150,7 @@ class Installation:
         if self.is_current() and not missing:
             return
         self._check_replaceable()
-        self._say(f"Preparing {', '.join([f'frogzmq {frogzmq.__version__}', *missing])} in {sys.prefix}.")
+        self._say(f"Preparing {', '.join([f'frogzmq {frogzmq.__version__}', *missing])} in {self.prefix}.")
         self._wheel.write_bytes(bundle.make_wheel(self._bundle))
         torch = find_installed("torch")
         if missing:
@@ -195,7 +202,7 @@ class Installation:
         problems |= {f"pip cannot uninstall {old.name}." for old in replaced if not old.read_text("RECORD")}
         if problems:
             raise ConfigError(
-                f"frogzmq needs other versions of {names} in {sys.prefix}. Install them by hand, or choose "
+                f"frogzmq needs other versions of {names} in {self.prefix}. Install them by hand, or choose "
                 "another environment with `frogzmq add --python PATH`.\n" + "\n".join(sorted(problems))
             )
         self._say(f"This also upgrades {names}.")
@@ -227,7 +234,7 @@ class Installation:
         (self._work / "tmp").mkdir(exist_ok=True)
         run(
             ["env", *variables, *self._pip, "install", *options, *arguments],
-            f"pip failed in {sys.prefix}. Correct the cause below, or install the packages by hand and "
+            f"pip failed in {self.prefix}. Correct the cause below, or install the packages by hand and "
             "choose their environment with `frogzmq add --python PATH`.",
             cwd=self._work,
         )

@@ -124,7 +124,9 @@ def _wait_until_idle(machines: list[Participant], timeout_s: float) -> None:
         if text := list_some(machine.call("obstacles")):
             obstacles[machine.name] = text
             if text != previous:
-                machine.say(f"Waiting for {text}. Ctrl-C cancels the upgrade, and leaves the jobs running.")
+                machine.say(
+                    f"Waiting for {text}. Ctrl-C cancels the upgrade, and --now would interrupt jobs."
+                )
 
     while True:
         for_all(machines, poll)

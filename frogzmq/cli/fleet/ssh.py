@@ -46,7 +46,7 @@ _LOADER = (
 
 def check_target(target: str) -> None:
     """Refuse what ssh would take for an option, or pass to a shell as part of a ``ProxyCommand``."""
-    if not re.fullmatch(r"(ssh://)?\w[\w.@:%+\[\]-]*", target):
+    if not re.fullmatch(r"(ssh://)?\w[\w.@:%+\[\]-]*", target) or re.fullmatch(r"[^:]+:\d+", target):
         raise ConfigError(
             f"{target!r} is not an SSH destination. Use USER@HOST, ssh://USER@HOST:PORT, or a Host from "
             "~/.ssh/config."
@@ -150,8 +150,8 @@ class Connection:
             return ConfigError(f"The login does not offer a POSIX shell. {WINDOWS_STEPS}\n{output}")
         if self._ssh.returncode in _NO_PYTHON:
             return ConfigError(
-                f"{self._python} is missing there, or is older than Python 3.10. Install Python, or name "
-                f"another interpreter: `frogzmq add {target} --python PATH`."
+                f"{self._python} is missing there, or is not Python 3.10 or later. Install Python, or name "
+                f"one, as in `frogzmq add {target} --python '~/venv/bin/python'`, with the quotes."
             )
         return ConfigError(f"The installer exited with code {self._ssh.returncode}.\n{output}")
 
@@ -163,7 +163,10 @@ class Connection:
         if "Host key verification failed" in output:
             return f"Its host key is unknown or has changed. Run `ssh {target}`, and verify the fingerprint."
         if "Permission denied (" in output or "authentication failures" in output:
-            return f"The login was refused. Check the user name, or add your key with `ssh-copy-id {target}`."
+            return (
+                f"The login was refused. Check the user name, or add your key with `ssh-copy-id {target}`. "
+                "If the key has a passphrase, run `ssh-add`."
+            )
         return f"SSH cannot connect. Check that the machine is on, and that `ssh {target}` works."
 
 

@@ -24,9 +24,10 @@ def upgrade(runtime: Path | None, names: list[str], timeout_s: float, *, now: bo
     """Run the command for this machine and those in ``names``, and return its exit code."""
     directory = runtime_dir(explicit=runtime)
     logins = read_logins(state_dir(directory))
+    keys = {login.target: login.key for login in logins.values()}
     others = [
         Participant(other.name, shell_command(["frogzmq", "upgrade", "--on", other.name]), key=other.key)
-        for other in _select(directory, names)
+        for other in _select(directory, [keys.get(name, name) for name in names])
     ]
     packed = bundle.pack() if others else b""
     remote = [machine for machine in others if machine.key in logins]

@@ -68,6 +68,7 @@ def test_new_machines_become_workers_and_a_repeat_changes_nothing(lab, wheel):
 def test_a_new_environment_keeps_the_torch_of_the_default_python(lab, wheel):
     laptop, ws1 = lab.laptop, lab["ws1"]
     laptop.make_environment("env", wheel)
+    assert "No matching distribution found" in frogzmq(laptop, "add", "ws1", code=1)
     ws1.write(".bashrc", f"PATH={ws1.make_environment('base').parent}:$PATH\n")
     before = contents(ws1.home / "base")
 
@@ -82,6 +83,22 @@ def test_a_new_environment_keeps_the_torch_of_the_default_python(lab, wheel):
     shutil.rmtree(ws1.home / ".local/share/frogzmq")
     ws1.power_on()
     assert "The test job passed" in frogzmq(laptop, "add", "ws1")
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(not shutil.which("nft"), reason="needs nftables")
+def test_a_machine_behind_a_firewall_is_reached_through_a_relay(lab, wheel):
+    rules = "table inet t { chain c { type filter hook input priority 0; iif eth0 tcp dport 29650 drop; }; }"
+    for number, name in enumerate(lab.names):
+        lab[name].make_environment("env", wheel)
+        if name != "ws1":
+            subprocess.run(lab.lan.command(number, ["nft", rules]), check=True)
+
+    output = frogzmq(lab.laptop, "add", "me@ws1", "me@ws2", "--python", "env/bin/python")
+
+    assert output.count("The test job passed") == 2, output
+    assert "relayed" in frogzmq(lab.laptop, "peers")
+    assert frogzmq(lab.laptop, "upgrade", "--on", "me@ws2").count("Up to date.") == 2
 
 
 def test_workers_of_the_previous_release_are_adopted_with_their_queue_and_results(lab, wheel, tmp_path):
@@ -137,7 +154,7 @@ def test_ordinary_mistakes_get_their_remedy(lab, wheel):
     assert "host key is unknown or has changed. Run `ssh me@ws2`" in output
     assert "login was refused. Check the user name, or add your key with `ssh-copy-id you@ws1`" in output
     assert "/no/python is missing there" in output
-    assert "`frogzmq add me@ws1 --python PATH`" in output
+    assert "`frogzmq add me@ws1 --python " in output
     assert "Check that the machine is on, and that `ssh me@ws9` works" in output
     assert [contents(ws1.home), contents(ws2.home), known_hosts.read_text()] == before
 
@@ -146,5 +163,5 @@ def test_ordinary_mistakes_get_their_remedy(lab, wheel):
     ws1.write(ws1.bin / "sh", '#!/bin/sh\nexec /bin/sh "$@"\n', mode=0o755)
     ws1.write(".bashrc", f"PATH={ws1.bin}\n")
     assert "python3 is missing there" in frogzmq(laptop, "add", "me@ws1", code=1)
-    for target in ("-v", "me@ws1 me@ws2", "me@$(hostname)"):
+    for target in ("-v", "me@ws1:22", "me@ws1 me@ws2", "me@$(hostname)"):
         assert "is not an SSH destination" in frogzmq(laptop, "add", "--", target, code=2)

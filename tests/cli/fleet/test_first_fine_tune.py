@@ -31,7 +31,8 @@ def test_bare_machines_run_the_readmes_fine_tune_after_one_add(wheel, tmp_path):
             "HF_HUB_CACHE": str(laptop.home / "hub"),
             "HF_HUB_OFFLINE": "1",
         }
-        lab["ws1"].use_fake_systemd()
+        for name in ("ws1", "ws2"):  # the machines share this computer's cores
+            lab[name].write(".bashrc", "export OMP_NUM_THREADS=1\n")
 
         print(laptop.run("sh", "-c", add, cwd="project", env=env, timeout=1500))
         assert not any(find_process(lab[name], "^sshd") for name in ("ws1", "ws2"))
