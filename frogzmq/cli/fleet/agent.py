@@ -83,13 +83,13 @@ class Agent:
     def __init__(
         self,
         runtime: Path | None,
-        say: Callable[[str], None],
+        notify: Callable[[str], None],
         installation: Installation | None = None,
         *,
         may_move: bool = False,
     ) -> None:
         self._daemons = Daemons(runtime)
-        self._say = say
+        self._notify = notify
         self._installation = installation
         self._may_move = may_move
         self._state = self._daemons.state
@@ -124,7 +124,7 @@ class Agent:
             # A service returns after a reboot, so only its owner can have stopped it.
             self._needs_worker = bool(systemd.unavailable_reason()) or not systemd.is_lingering()
             if not self._needs_worker and not self._journal.exists():
-                self._say("Its worker is stopped, and stays stopped. `frogzmq add` starts it.")
+                self._notify("Its worker is stopped, and stays stopped. `frogzmq add` starts it.")
         is_missing = self._needs_worker and Role.WORKER not in launches
         return {
             "key": load_or_create(self._state).public,
@@ -161,7 +161,7 @@ class Agent:
         needed = filter(_JOB_VARIABLE.fullmatch, worker.env if worker else [])
         lost = sorted(name for name in needed if not WORKER_VARIABLE.fullmatch(name))
         if lost:
-            self._say(
+            self._notify(
                 f"Its worker will not start at boot, because a service would lack {', '.join(lost)}. "
                 "To change that, stop the worker, repeat this command, and set them there with `systemctl "
                 "--user edit frogzmq-worker`."
@@ -171,13 +171,13 @@ class Agent:
     def _can_have_service(self) -> bool:
         """Enable lingering, without which a service would end with the SSH connection."""
         if systemd.unavailable_reason():
-            self._say("It has no systemd user instance. After a reboot, repeat this command.")
+            self._notify("It has no systemd user instance. After a reboot, repeat this command.")
             return False
         try:
             if not systemd.is_lingering():
                 systemd.enable_lingering()
         except FrogError:
-            self._say(
+            self._notify(
                 "Its worker will not start at boot. To change that, have an administrator run `sudo loginctl "
                 f"enable-linger {getpass.getuser()}` there, and repeat this command."
             )
@@ -214,7 +214,7 @@ class Agent:
     def drain(self) -> None:
         """Keep the worker from taking jobs until ``close``."""
         self._drain.enter_context(
-            locked(self._worker_dir / UPGRADE_LOCK_NAME, self._say, OTHER_COMMAND_TIMEOUT_S)
+            locked(self._worker_dir / UPGRADE_LOCK_NAME, self._notify, OTHER_COMMAND_TIMEOUT_S)
         )
         if self._protocols().get(Role.WORKER, PROTOCOL) < FIRST_PROTOCOL_WITH_DRAIN:
             # An older worker refuses a job whose directory it cannot create, and the job stays queued.
@@ -270,12 +270,17 @@ class Agent:
         return self._summary(old)
 
     def _begin_switch(self) -> _Switch:
+        """Continue an interrupted switch, unless the worker has been at work since. Otherwise begin one."""
         store = store_settings.resolve(self._daemons.directory, None).directory
         switch = _Switch(launches=self._daemons.launches(), store=store)
         if Role.WORKER not in switch.launches:
             with suppress(FileNotFoundError, ValidationError):
-                return _Switch.model_validate(json.loads(self._journal.read_bytes()))
-        Backup(self._state, store).discard()  # any copy is outdated
+                if (self._worker_dir / "jobs").stat().st_mtime <= self._journal.stat().st_mtime:
+                    return _Switch.model_validate(json.loads(self._journal.read_bytes()))
+        Backup(self._state, store).discard()
+        if self._installation:
+            self._installation.commit()
+        files.make_private_dir(self._worker_dir / "jobs")
         text = json.dumps(switch.model_dump(), default=os.fspath)  # pydantic refuses undecodable variables
         write_atomic(self._journal, text, "state of the upgrade", private=True)
         return switch
@@ -334,4 +339,4 @@ class Agent:
             link.parent.mkdir(parents=True, exist_ok=True)
             files.remove(link)
             files.create_link(link, command)
-            self._say(f"Its owner can run frogzmq as {link}.")
+            self._notify(f"Its owner can run frogzmq as {link}.")

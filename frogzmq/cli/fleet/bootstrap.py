@@ -72,15 +72,15 @@ def main() -> None:
 
 
 def _run(bundle: Path, options: Options) -> int:
-    def say(text: str) -> None:
+    def notify(text: str) -> None:
         if options.is_remote:
-            reply(say=text)
+            reply(progress=text)
         else:
             print(text, flush=True)
 
     if platform.system() == "Windows":
         raise ConfigError(WINDOWS_STEPS)
-    installation = Installation(bundle, say)
+    installation = Installation(bundle, notify)
     if not options.is_final:
         python = _find_environment(installation, options) or _create_environment(options)
         arguments = json.dumps(asdict(replace(options, is_final=True)))
@@ -93,7 +93,7 @@ def _run(bundle: Path, options: Options) -> int:
         sys.path[1:1] = installation.staged_sites
         # The dependencies can be imported from here on.
         entry = importlib.import_module("frogzmq.cli.fleet.rollout")
-        return int(entry.continue_bundle(installation, options, say))
+        return int(entry.continue_bundle(installation, options, notify))
 
 
 def _find_environment(installation: Installation, options: Options) -> str | None:
@@ -130,7 +130,7 @@ def _create_environment(options: Options) -> str:
         :4
     ]
     root = Path.home() / ".local" / "share" / "frogzmq" / f"venv-{suffix}"
-    with locked(root.parent / f".{root.name}.lock", lambda text: reply(say=text)):
+    with locked(root.parent / f".{root.name}.lock", lambda text: reply(progress=text)):
         if not (root / _MARKER).exists():
             command = [sys.executable, "-I", "-m", "venv", "--clear", os.fspath(root)]
             # Debian and Ubuntu have no ensurepip unless python3-venv is installed.

@@ -64,12 +64,12 @@ def last_lines(output: bytes) -> str:
 
 
 @contextmanager
-def locked(path: Path, say: Callable[[str], None], timeout_s: float = INSTALL_TIMEOUT_S) -> Iterator[None]:
+def locked(path: Path, notify: Callable[[str], None], timeout_s: float = INSTALL_TIMEOUT_S) -> Iterator[None]:
     """Hold a lock that other runs of ``add`` and ``upgrade`` wait for."""
     files.make_private_dir(path.parent)
     with path.open("ab") as file:
         if not files.lock(file.fileno(), 1.0):
-            say("Waiting for another installation of frogzmq that uses the same files.")
+            notify("Waiting for another installation of frogzmq that uses the same files.")
         if not files.lock(file.fileno(), timeout_s):
             raise DeadlineExceeded(
                 "Another `frogzmq add` or `frogzmq upgrade` is running there, or this command names the "
@@ -89,9 +89,9 @@ def _release(version: str) -> list[int]:
 class Installation:
     """The replacement of the installed build by that of the bundle at ``path``."""
 
-    def __init__(self, path: Path, say: Callable[[str], None]) -> None:
+    def __init__(self, path: Path, notify: Callable[[str], None]) -> None:
         self._bundle = path
-        self._say = say
+        self._notify = notify
         self._search_path = list(sys.path)  # the staged packages are added to sys.path later
         old = self._installed()
         self.old_version = old.version if old else ""
@@ -110,9 +110,9 @@ class Installation:
     @contextmanager
     def exclusive(self) -> Iterator[None]:
         """Exclude other commands on this machine, and repair what a crash has left."""
-        with locked(self._work.parent / "staging.lock", self._say):
+        with locked(self._work.parent / "staging.lock", self._notify):
             pass  # pip may still be running for a command whose connection was lost
-        with locked(self._work / "lock", self._say, OTHER_COMMAND_TIMEOUT_S):
+        with locked(self._work / "lock", self._notify, OTHER_COMMAND_TIMEOUT_S):
             self._remove_staged()
             if self._mixed.exists():
                 self.undo()
@@ -137,7 +137,7 @@ class Installation:
 
     def stage(self, libraries: Mapping[str, str]) -> None:
         """Prepare the build, and those ``libraries`` that are missing, given as requirements by name."""
-        with locked(self._work.parent / "staging.lock", self._say):
+        with locked(self._work.parent / "staging.lock", self._notify):
             is_first = self._installed() is None
             self._stage(libraries)
             if is_first:  # Nothing runs from it, and machines that share it need not download torch again.
@@ -150,11 +150,11 @@ class Installation:
         if self.is_current() and not missing:
             return
         self._check_replaceable()
-        self._say(f"Preparing {', '.join([f'frogzmq {frogzmq.__version__}', *missing])} in {self.prefix}.")
+        self._notify(f"Preparing {', '.join([f'frogzmq {frogzmq.__version__}', *missing])} in {self.prefix}.")
         self._wheel.write_bytes(bundle.make_wheel(self._bundle))
         torch = find_installed("torch")
         if missing:
-            self._say("This may download gigabytes.")
+            self._notify("This may download gigabytes.")
         wheel = f"./{self._wheel.name}"  # pip would interpret some characters of a full path
         if torch and missing:  # so that no framework replaces it
             missing.append(f"torch=={torch.version}")
@@ -205,7 +205,7 @@ class Installation:
                 f"frogzmq needs other versions of {names} in {self.prefix}. Install them by hand, or choose "
                 "another environment with `frogzmq add --python PATH`.\n" + "\n".join(sorted(problems))
             )
-        self._say(f"This also upgrades {names}.")
+        self._notify(f"This also upgrades {names}.")
 
     def _pip_check(self, sites: list[str]) -> set[str]:
         """Return the broken requirements, with the packages in ``sites`` in front of the installed ones."""
@@ -242,7 +242,7 @@ class Installation:
     def apply(self) -> None:
         """Replace the installed files with the staged ones. The old files are kept until ``commit``."""
         staged = list(metadata.distributions(path=self.staged_sites))
-        with locked(self._work.parent / "lock", self._say):
+        with locked(self._work.parent / "lock", self._notify):
             names = {package.name: package.version for package in staged}
             old = self._replaced()
             if self.is_current() and names == {package.name: package.version for package in old}:

@@ -50,21 +50,21 @@ class Participant:
     def local(cls, runtime: Path | None) -> Participant:
         """Check this machine, on which the build is installed already."""
         machine = cls("this machine", "frogzmq upgrade")
-        machine.agent = Agent(runtime, machine.say)
+        machine.agent = Agent(runtime, machine.notify)
         for_all([machine], cls.check)
         return machine
 
     def log_in(self, target: str, python: str) -> None:
         """Connect to one machine at a time, so that the questions of ssh do not mix."""
-        self.say("Connecting.")
-        connection = self.agent = ssh.Connection(target, python, self.say)
+        self.notify("Connecting.")
+        connection = self.agent = ssh.Connection(target, python, self.notify)
         for_all([self], lambda _: connection.log_in())
 
     def start_agent(self, bundle: bytes, options: Options) -> None:
         assert isinstance(self.agent, ssh.Connection)
         self.agent.start_agent(bundle, options)
 
-    def say(self, text: str) -> None:
+    def notify(self, text: str) -> None:
         with suppress(OSError):  # the terminal may be closed
             sys.stderr.write(printable_lines(f"{self.name}: {text}\n"))
 
@@ -104,7 +104,7 @@ def roll_out(machines: list[Participant], timeout_s: float, *, now: bool) -> Non
     """Switch the checked machines that need it. With ``now``, their jobs are treated as in a pause."""
 
     def switch(machine: Participant) -> None:
-        machine.say("Starting the new build.")
+        machine.notify("Starting the new build.")
         machine.result = machine.call("switch")
 
     outdated = [machine for machine in machines if machine.must_switch and not machine.error]
@@ -124,7 +124,7 @@ def _wait_until_idle(machines: list[Participant], timeout_s: float) -> None:
         if text := list_some(machine.call("obstacles")):
             obstacles[machine.name] = text
             if text != previous:
-                machine.say(
+                machine.notify(
                     f"Waiting for {text}. Ctrl-C cancels the upgrade, and --now would interrupt jobs."
                 )
 
@@ -169,10 +169,10 @@ def exit_cleanly_on_signals() -> None:
             signal.signal(signum, signal.default_int_handler)
 
 
-def continue_bundle(installation: Installation, options: Options, say: Callable[[str], None]) -> int:
+def continue_bundle(installation: Installation, options: Options, notify: Callable[[str], None]) -> int:
     """Run the rest of a bundle's program once its build is staged, and return the exit code."""
     exit_cleanly_on_signals()
-    with closing(Agent(None, say, installation, may_move=options.is_explicit)) as agent:
+    with closing(Agent(None, notify, installation, may_move=options.is_explicit)) as agent:
         if options.is_remote:
             with ThreadPoolExecutor(1) as executor:  # a signal interrupts only the main thread
                 ssh.serve(lambda request: executor.submit(agent.call, **request).result())

@@ -62,10 +62,10 @@ def host_name(target: str) -> str:
 class Connection:
     """Calls the agent on another machine. ``PeerUnreachable`` means that SSH itself has failed."""
 
-    def __init__(self, target: str, python: str, say: Callable[[str], None]) -> None:
+    def __init__(self, target: str, python: str, notify: Callable[[str], None]) -> None:
         self._target = target
         self._python = python
-        self._say = say
+        self._notify = notify
         self._is_logged_in = False
         self._replies: queue.Queue[dict[str, Any] | None] = queue.Queue(16)
         self._write_lock = threading.Lock()
@@ -135,9 +135,9 @@ class Connection:
             while (message := self._replies.get(timeout=timeout_s)) is not None:
                 if "error" in message:
                     raise ConfigError(message["error"])
-                if "say" not in message:
+                if "progress" not in message:
                     return message.get("result")
-                self._say(message["say"])
+                self._notify(message["progress"])
             raise self._explain_exit()
         raise DeadlineExceeded(f"It has not answered for {timeout_s:g} s. Try `ssh {self._target}`.")
 

@@ -33,7 +33,7 @@ def upgrade(runtime: Path | None, names: list[str], timeout_s: float, *, now: bo
     remote = [machine for machine in others if machine.key in logins]
     manual = [machine for machine in others if machine.key not in logins]
     for machine in manual:
-        machine.say("Skipped, because it was not added with `frogzmq add`.")
+        machine.notify("Skipped, because it was not added with `frogzmq add`.")
     exit_cleanly_on_signals()
     with ExitStack() as stack:
         local = stack.enter_context(closing(Participant.local(runtime)))
@@ -72,13 +72,14 @@ def _cancel_if_a_check_failed(machines: list[Participant]) -> None:
         for machine in machines
         if machine.error and not isinstance(machine.error, PeerUnreachable)
     ]
+    if not failed:
+        return
     ready = [machine for machine in machines if machine.must_switch and not machine.error]
     names = ",".join(machine.name for machine in ready if not isinstance(machine.agent, Agent))
     for machine in ready:
-        if failed:
-            machine.error = ConfigError(f"Not changed, because the check failed on {list_some(failed)}.")
-            if names:
-                machine.retry = shell_command(["frogzmq", "upgrade", "--on", names])
+        machine.error = ConfigError(f"Not changed, because the check failed on {list_some(failed)}.")
+        if names:
+            machine.retry = shell_command(["frogzmq", "upgrade", "--on", names])
 
 
 def _explain_manual_upgrade(machine: Participant, runtime: Path | None, packed: bytes) -> None:
