@@ -167,8 +167,10 @@ class PeerTable:
         """Connect to a peer that only the membership protocol needs. A failure is not reported."""
         contact = self._get_or_create(who) if who.peer != self.me.peer and self.may_connect(who) else None
         if contact is not None and contact.state == State.DOWN:
+            # A first round tries no relay, so repeated requests must not begin with one each time.
+            has_failed = contact.rounds > 0 and contact.who.instance == who.instance
             contact.who = who
-            self._start_dialing(contact, now)
+            self._start_dialing(contact, now, failed_rounds=1 if has_failed else 0)
         return self._finish(now)
 
     def mark_idle(self, peer: PeerId, now: float) -> list[Effect]:
@@ -755,11 +757,11 @@ class PeerTable:
                 self._on_attempt_failed(owner, endpoint, why, now)
 
     # ------------------------------------------------- dialing and failure handling
-    def _start_dialing(self, contact: Contact, now: float) -> None:
+    def _start_dialing(self, contact: Contact, now: float, failed_rounds: int = 0) -> None:
         self._disconnect(contact)
         contact.state = State.DIALING
         contact.since = now
-        contact.rounds = 0
+        contact.rounds = failed_rounds
         contact.dormant = False
         contact.auth_failures = 0
         contact.dial_errors.clear()

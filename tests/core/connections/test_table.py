@@ -175,6 +175,17 @@ def test_peer_with_no_connection_in_either_direction_is_reached_through_a_relay(
     assert [row["way"] for row in alice.snapshot(now)] == ["direct", "relayed"]
 
 
+def test_repeated_requests_for_an_idle_peer_do_not_keep_it_from_trying_a_relay():
+    alice = attached()
+    carol = identity(3, "carol", endpoints=["tcp://10.0.0.3:7000"])
+    out = []
+    for second in range(15):
+        alice.on_traffic(BOB_ID, second)
+        out += alice.connect_for_gossip(carol, second)
+        out += advance(alice, second, second + 1)
+    assert Dial(f"via://{BOB.peer}/{carol.peer}", carol.key) in out
+
+
 def test_authentication_failure_is_retried_at_most_six_times_per_minute():
     alice = table()
     alice.add_known_host(identity(2, "bob", instance=""), [BOB_ENDPOINT], 0.0)
