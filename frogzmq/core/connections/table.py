@@ -163,14 +163,17 @@ class PeerTable:
             contact.who = who
             self._start_dialing(contact, now)
 
-    def connect_for_gossip(self, who: Identity, now: float) -> list[Effect]:
-        """Connect to a peer that only the membership protocol needs. A failure is not reported."""
+    def connect_for_gossip(self, who: Identity, now: float, *, is_alive: bool = False) -> list[Effect]:
+        """Connect to a peer that only the membership protocol needs. A failure is not reported.
+
+        ``is_alive`` means that other machines reach the peer, so one of them could relay.
+        """
         contact = self._get_or_create(who) if who.peer != self.me.peer and self.may_connect(who) else None
         if contact is not None and contact.state == State.DOWN:
             # A first round tries no relay, so repeated requests must not begin with one each time.
             has_failed = contact.rounds > 0 and contact.who.instance == who.instance
             contact.who = who
-            self._start_dialing(contact, now, failed_rounds=1 if has_failed else 0)
+            self._start_dialing(contact, now, failed_rounds=1 if has_failed and is_alive else 0)
         return self._finish(now)
 
     def mark_idle(self, peer: PeerId, now: float) -> list[Effect]:

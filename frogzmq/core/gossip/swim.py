@@ -25,6 +25,7 @@ from frogzmq.core.gossip.dissemination import Dissemination, sanitize_reason
 from frogzmq.core.gossip.failure_detector import FailureDetector
 from frogzmq.core.gossip.member_table import RECONNECT_NONCE, MemberTable
 from frogzmq.core.gossip.members import (
+    ALIVE,
     INCARNATIONS_PER_START,
     LEFT,
     SUSPECT,
@@ -327,13 +328,8 @@ class Membership:
             return
         latest = self.peers.identity_of(peer)  # may have newer addresses for the same process
         same_instance = latest is not None and latest.instance == member.who.instance
-        self._dispatch(
-            self.peers.connect_for_gossip(
-                latest if latest is not None and same_instance else member.who, now
-            ),
-            now,
-            out,
-        )
+        who = latest if latest is not None and same_instance else member.who
+        self._dispatch(self.peers.connect_for_gossip(who, now, is_alive=member.status == ALIVE), now, out)
 
     def _on_notice(self, notice: Notice, now: float, out: list[Effect]) -> None:
         if isinstance(notice, MemberJoined):

@@ -181,7 +181,7 @@ def test_repeated_requests_for_an_idle_peer_do_not_keep_it_from_trying_a_relay()
     out = []
     for second in range(15):
         alice.on_traffic(BOB_ID, second)
-        out += alice.connect_for_gossip(carol, second)
+        out += alice.connect_for_gossip(carol, second, is_alive=True)
         out += advance(alice, second, second + 1)
     assert Dial(f"via://{BOB.peer}/{carol.peer}", carol.key) in out
 
