@@ -54,7 +54,7 @@ def test_every_command_has_untruncated_plain_text_help(group: tuple[str, ...]) -
 
 def test_the_help_groups_all_commands_by_task_and_begins_with_the_first_steps() -> None:
     names = [name for (name,) in commands()]
-    assert names[:4] == ["invite", "join", "worker", "run"]
+    assert names[:5] == ["add", "invite", "join", "worker", "run"]
     assert sorted(names) == sorted(typer.main.get_command(app).commands)
     assert "Commands:" not in output_of("--help")  # the section for commands that have none
 
