@@ -86,9 +86,10 @@ def _run(bundle: Path, options: Options) -> int:
         arguments = json.dumps(asdict(replace(options, is_final=True)))
         return subprocess.Popen([python, bundle, arguments]).wait()
     libraries = options.libraries
-    if installation.old_version or not Path(sys.prefix, _MARKER).exists():  # its owner chooses the frameworks
-        libraries = {name: libraries[name] for name in libraries.keys() & {"torch"}}
     with installation.exclusive():
+        is_new = Path(sys.prefix, _MARKER).exists() and not installation.old_version
+        if not is_new:  # its owner chooses the frameworks
+            libraries = {name: libraries[name] for name in libraries.keys() & {"torch"}}
         installation.stage(libraries)
         sys.path[1:1] = installation.staged_sites
         # The dependencies can be imported from here on.
@@ -102,10 +103,10 @@ def _find_environment(installation: Installation, options: Options) -> str | Non
         return running
     is_virtual = sys.prefix != sys.base_prefix or Path(sys.prefix, "conda-meta").is_dir()
     is_wanted = sys.executable == options.known_python or (options.is_explicit and is_virtual)
-    if installation.is_writable and (installation.old_version or is_wanted):
+    if installation.is_writable and (installation.exists or is_wanted):
         return sys.executable
     command = shutil.which("frogzmq")
-    if command and not options.is_explicit and not installation.old_version:
+    if command and not options.is_explicit and not installation.exists:
         return shutil.which("python", path=Path(command).resolve().parent)
     return None
 

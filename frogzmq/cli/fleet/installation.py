@@ -94,7 +94,8 @@ class Installation:
         self._notify = notify
         self._search_path = list(sys.path)  # the staged packages are added to sys.path later
         old = self._installed()
-        self.old_version = old.version if old else ""
+        self.exists = old is not None
+        self.old_version = ""  # read in `exclusive`, because a crash may have moved the metadata
         self._is_for_user = old is not None and str(old.locate_file("")) == site.getusersitepackages()
         paths = sysconfig.get_paths(sysconfig.get_preferred_scheme("user" if self._is_for_user else "prefix"))
         self._sites = [paths["purelib"], paths["platlib"]]
@@ -116,6 +117,8 @@ class Installation:
             self._remove_staged()
             if self._mixed.exists():
                 self.undo()
+            if old := self._installed():
+                self.old_version = old.version
             try:
                 yield
             finally:

@@ -95,6 +95,12 @@ def test_a_dependency_is_upgraded_and_restored(run, tmp_path):
     assert (contents(site), sorted(site.rglob("*"))) == before
 
 
+def test_a_crash_after_the_old_metadata_was_moved_is_repaired(run):
+    crash = "import os; new.stage({}); os.link = lambda *_: os._exit(1); new.apply(); print('survived')"
+    assert "survived" not in run(crash)
+    assert run("new.stage({}); new.apply(); print(new.old_version, new.is_current())").endswith("0.1 True\n")
+
+
 SECOND_MACHINE = """
 new.stage({})
 installation.platform.node = lambda: "second"
