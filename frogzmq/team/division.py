@@ -23,6 +23,8 @@ class Division:
         costs: The cost of each sample by dataset index, such as its number of tokens.
         split_warning: Logged once if several members split a batch.
         idle_advice: Logged once if a step has fewer whole micro-batches than there are members.
+        small_step_advice: The same for a step that is split and has too few samples. It follows "because".
+        estimates_speedup: Whether time is proportional to the work, as the estimate of the speedup assumes.
     """
 
     whole: bool = False
@@ -35,6 +37,8 @@ class Division:
         "To use all members, give each step more micro-batches. If the loss is a plain mean over samples or "
         "tokens, you can pass whole_batches=False instead."
     )
+    small_step_advice: str = ""
+    estimates_speedup: bool = True
 
 
 def as_division(whole_batches: Any, has_micro_batches: bool) -> Division:

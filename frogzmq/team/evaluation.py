@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -14,12 +16,17 @@ from frogzmq.client.group import GroupHandle
 from frogzmq.errors import ConfigError, Mismatch
 from frogzmq.team import schedule
 from frogzmq.team.gather import ReportGatherer
-from frogzmq.team.metrics import add_totals, as_weight, means, weigh
+from frogzmq.team.metrics import as_weight, weigh
 from frogzmq.team.protocol import events
 from frogzmq.team.schedule import Spans
+from frogzmq.team.totals import add_totals, reduce_totals
 from frogzmq.types import Descriptor, OpKind, ReduceOp
+from frogzmq.wire.limits import JSON_BYTES
 from frogzmq.wire.team import EvaluationReport, MetricTotals
 
+logger = logging.getLogger("frogzmq")
+
+MAX_RESULT_BYTES = JSON_BYTES // 4  # of an undivided evaluation, whose JSON is escaped once more
 UNNAMED = ""  # the name of the metric if the user's function returns a single number
 _RESERVED_OPTIONS = ("batch_sampler", "sampler", "shuffle", "drop_last", "in_order")
 
@@ -70,12 +77,12 @@ class Evaluation:
         self._batch_size = batch_size
         self._options = options
         self._samples: Spans = [(0, len(dataset))]
-        self._parts: list[tuple[Spans, MetricTotals]] = []
+        self._parts: list[tuple[Spans, MetricTotals | str]] = []
 
-    def run_alone(self) -> dict[str, float]:
-        return means([self._evaluate(self._samples, lambda event: None)])
+    def run_alone(self) -> dict[str, Any]:
+        return self._combine([self._evaluate(self._samples, lambda event: None)])
 
-    def run_shared(self, group: GroupHandle, speed: float, notify: Notify) -> dict[str, float]:
+    def run_shared(self, group: GroupHandle, speed: float, notify: Notify) -> dict[str, Any]:
         """Evaluate in rounds: gather what all members have, and divide the samples that are missing."""
         if group.size > 1:
             # No step begins with a barrier, so a member that trains instead of evaluating causes a Mismatch.
@@ -101,13 +108,16 @@ class Evaluation:
                         # This part overlaps one that another member computed in another view.
                         self._parts = [each for each in self._parts if each[0] != part[0]]
             if not missing:
-                return means(accepted)
+                return self._combine(accepted)
             speeds = [report.speed for report in reports]
             share = schedule.assign(missing, schedule.count(missing), speeds, 0)[group.rank]
             if share:
                 self._parts = [*self._parts, (share, self._evaluate(share, notify))]
 
-    def _evaluate(self, spans: Spans, notify: Notify) -> MetricTotals:
+    def _combine(self, parts: list[Any]) -> dict[str, Any]:
+        return reduce_totals(parts)
+
+    def _evaluate(self, spans: Spans, notify: Notify) -> MetricTotals | str:
         batches = [schedule.positions(part) for part in schedule.split(spans, self._batch_size)]
         totals: MetricTotals = {}
         notify(events.BusyChanged(True))
@@ -120,6 +130,46 @@ class Evaluation:
                 totals = add_totals([totals, _totals_of(self._function(batch), len(indices))])
         notify(events.BusyChanged(False))
         return totals
+
+
+class UndividedEvaluation(Evaluation):
+    """An evaluation that only the fastest member runs, so that its metrics may be lists or any other JSON."""
+
+    def __init__(self, model: nn.Module, function: Callable[[], dict[str, Any]]) -> None:
+        super().__init__(model, range(1), lambda _: function(), 1, {})
+        self._metrics: dict[str, Any] = {}  # if this member has computed them
+
+    def decode(self, result: dict[str, Any]) -> dict[str, Any]:
+        """Return the metrics. An object such as a plot is a string, except on the member that made it."""
+        shared: dict[str, Any] = json.loads(result[UNNAMED])
+        return shared | {name: own for name, own in self._metrics.items() if shared.get(name) == str(own)}
+
+    def _combine(self, parts: list[Any]) -> dict[str, Any]:
+        return {UNNAMED: parts[0]}
+
+    def _evaluate(self, spans: Spans, notify: Notify) -> str:
+        notify(events.BusyChanged(True))
+        with _evaluation_mode(self._model):
+            self._metrics = self._function(None)
+        notify(events.BusyChanged(False))
+        metrics = {name: _as_json(value) for name, value in self._metrics.items()}
+        while len(encoded := json.dumps(metrics)) > MAX_RESULT_BYTES:
+            largest = max(metrics, key=lambda name: len(json.dumps(metrics[name])))
+            logger.warning(
+                "The metric %s is too large to share, and is left out. Write it to a file.", largest
+            )
+            del metrics[largest]
+        return encoded
+
+
+def _as_json(value: Any) -> Any:
+    if hasattr(value, "tolist"):  # an array, a tensor or one of their numbers
+        value = value.tolist()
+    if isinstance(value, Mapping):
+        return {str(key): _as_json(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_as_json(item) for item in value]
+    return value if isinstance(value, int | float | None) else str(value)
 
 
 def _totals_of(returned: Any, samples: int) -> MetricTotals:

@@ -13,7 +13,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError
 from frogzmq.streaming.tensor import streams_of
 from frogzmq.team import schedule
@@ -29,17 +28,18 @@ from frogzmq.team.departure import describe_crash, find_crash
 from frogzmq.team.division import Division
 from frogzmq.team.evaluation import Evaluation
 from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
-from frogzmq.team.metrics import MetricLog, heartbeat_means, means
+from frogzmq.team.metrics import MetricLog, heartbeat_means, monitor
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.setups import make_setup
 from frogzmq.team.scaler import LossScaling
 from frogzmq.team.schedule import Spans
 from frogzmq.team.signals import SignalGuard
 from frogzmq.team.state.shared import SharedState
+from frogzmq.team.totals import reduce_totals
 from frogzmq.tensors.accelerator import describe_devices
 from frogzmq.text import list_some
 from frogzmq.wire.messages.heartbeats import StopRequest
-from frogzmq.wire.team import RUN_ID_BYTES, UNBOUNDED_END, MetricTotals, Position
+from frogzmq.wire.team import RUN_ID_BYTES, UNBOUNDED_END, MetricTotal, MetricTotals, Position
 
 NOT_JOINED = "This process has not joined the team yet. Use this inside or after the `team.batches()` loop."
 LOGGED_INDICES = 32
@@ -245,7 +245,7 @@ class TrainingLoop(ABC):
 
     def _finish(self) -> None:
         member = self.member
-        progress.record_metrics(self.step, heartbeat_means(member.finishers))
+        monitor(self.step, heartbeat_means(member.finishers))
         self._seed("end")
 
     # ---------------------------------------------------------------------------------------- members
@@ -389,15 +389,16 @@ class TrainingLoop(ABC):
                 self._complete_gradient()
 
     # ---------------------------------------------------------------------------------------- metrics
-    def log(self, values: Mapping[str, Any], weight: float | None = None) -> None:
-        """Implement ``Team.log``. ``weight`` replaces the number of samples that the values stand for."""
+    def log(self, values: Mapping[str, Any]) -> None:
+        """Implement ``Team.log``. The integrations may pass a ``MetricTotal`` in place of a number."""
         samples = self._metric_weight()
-        weight = weight if samples and weight is not None else samples
-        totals = self._metrics.check(values, max(weight, MIN_METRIC_WEIGHT))
+        if not samples:  # a placeholder batch must not give the minimum or maximum
+            values = {name: value for name, value in values.items() if not isinstance(value, MetricTotal)}
+        totals = self._metrics.check(values, max(samples, MIN_METRIC_WEIGHT))
         if self.is_running:
             self._add_metrics(totals)
         else:
-            progress.record_metrics(self.step, means([totals]))
+            monitor(self.step, reduce_totals([totals]))
 
     @property
     def _advice(self) -> str:
@@ -409,6 +410,6 @@ class TrainingLoop(ABC):
         accumulator = self._accumulator
         return schedule.count(accumulator.part if accumulator.in_part else self.loaded)
 
-    def evaluate(self, evaluation: Evaluation) -> dict[str, float]:
+    def evaluate(self, evaluation: Evaluation) -> dict[str, Any]:
         """Implement ``Team.evaluate``."""
         return evaluation.run_alone()

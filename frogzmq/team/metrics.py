@@ -1,7 +1,9 @@
-"""Weighted means of the values that members log or evaluate."""
+"""Validates and collects the values that members log or evaluate."""
 
 from __future__ import annotations
 
+import json
+import logging
 import math
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -10,10 +12,19 @@ from typing import Any
 import torch
 from pydantic import ValidationError
 
+from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError
 from frogzmq.team.protocol.events import MemberInfo
-from frogzmq.wire.limits import METRIC_NAME_CHARS, TEAM_METRICS
-from frogzmq.wire.team import LoggedMetrics, MetricTotals
+from frogzmq.team.totals import mean_of, reduce_totals
+from frogzmq.wire.limits import METRIC_NAME_CHARS, TEAM_METRICS_BYTES
+from frogzmq.wire.metrics import LOSS, MAX_METRICS
+from frogzmq.wire.team import LoggedMetrics, MetricTotal, MetricTotals
+
+logger = logging.getLogger("frogzmq")
+
+_EVALUATION_METRICS = 8  # a step with too many metrics leaves the monitors room for this many others
+_TOTAL_BYTES = 80  # the longest JSON of a MetricTotal, with the punctuation around it
+_RESERVED_BYTES = 128  # for the loss and the rest of a LoggedMetrics
 
 
 def as_number(value: Any, description: str) -> float:
@@ -38,31 +49,16 @@ def as_weight(value: Any, description: str) -> float:
 
 
 def weigh(values: Mapping[str, Any], weight: float, caller: str) -> MetricTotals:
-    """Return the totals of ``values``. With a weight of 0, even a NaN adds nothing."""
+    """Return the totals of ``values``. Those that are totals already keep their own weights."""
     totals = {}
     for name, value in values.items():
-        if not isinstance(name, str) or len(name) > METRIC_NAME_CHARS:
-            raise ConfigError(
-                f"{caller}: The name {name!r} must be a string of at most {METRIC_NAME_CHARS} characters."
-            )
-        number = as_number(value, f"{caller}: {name or 'The value'}")
-        totals[name] = (number * weight if weight else 0.0), weight
+        if not isinstance(name, str):
+            raise ConfigError(f"{caller}: The name {name!r} must be a string.")
+        if isinstance(value, MetricTotal):
+            totals[name] = value
+        else:
+            totals[name] = mean_of(as_number(value, f"{caller}: {name or 'The value'}"), weight)
     return totals
-
-
-def add_totals(all_totals: Iterable[MetricTotals]) -> MetricTotals:
-    combined: MetricTotals = {}
-    for totals in all_totals:
-        for name, (value_sum, weight) in totals.items():
-            previous_sum, previous_weight = combined.get(name, (0.0, 0.0))
-            combined[name] = previous_sum + value_sum, previous_weight + weight
-    return combined
-
-
-def means(all_totals: Iterable[MetricTotals]) -> dict[str, float]:
-    """Return the weighted mean of each metric, which is NaN if its total weight is 0."""
-    totals = add_totals(all_totals)
-    return {name: value_sum / weight if weight else math.nan for name, (value_sum, weight) in totals.items()}
 
 
 def heartbeat_means(members: Iterable[MemberInfo]) -> dict[str, float]:
@@ -71,7 +67,20 @@ def heartbeat_means(members: Iterable[MemberInfo]) -> dict[str, float]:
     for member in members:
         with suppress(ValidationError):  # an empty field, if the member has logged nothing
             all_totals.append(LoggedMetrics.model_validate_json(member.beat.performance.metrics).totals)
-    return means(all_totals)
+    return reduce_totals(all_totals)
+
+
+def monitor(step: int, values: Mapping[str, float]) -> None:
+    """Report metrics to ``frogzmq peek``. If they are too many, prefer the loss and the shortest names."""
+    names = [name for name in values if len(name) <= METRIC_NAME_CHARS]
+    if len(names) > MAX_METRICS:
+        names.sort(key=lambda name: (name != LOSS, len(name)))
+        del names[MAX_METRICS - _EVALUATION_METRICS :]
+    progress.record_metrics(step, {name: values[name] for name in names})
+
+
+def _encoded_size(name: str) -> int:
+    return len(json.dumps(name)) + _TOTAL_BYTES
 
 
 class MetricLog:
@@ -79,22 +88,29 @@ class MetricLog:
 
     def __init__(self) -> None:
         self.pending: MetricTotals = {}
-        self._names: set[str] = set()
+        self._has_warned = False
 
     def check(self, values: Mapping[str, Any], weight: float) -> MetricTotals:
-        """Validate the arguments of ``Team.log``, and return their totals."""
+        """Validate the arguments of ``Team.log``, and return the totals for which there is room."""
         totals = weigh(values, weight, "team.log()")
         if "loss" in totals:
             raise ConfigError(
                 "team.log(): The name loss is reserved for the loss that is passed to team.backward(). Use "
                 "another name, such as val_loss."
             )
-        if len(self._names | totals.keys()) > TEAM_METRICS:
-            raise ConfigError(
-                f"team.log() supports at most {TEAM_METRICS} different names. Do not put a step or an epoch "
-                "into a name."
-            )
-        self._names |= totals.keys()
+        free_bytes = TEAM_METRICS_BYTES - _RESERVED_BYTES - sum(map(_encoded_size, self.pending))
+        for name in [name for name in totals if name not in self.pending]:
+            if _encoded_size(name) <= free_bytes:
+                free_bytes -= _encoded_size(name)
+                continue
+            del totals[name]
+            if not self._has_warned:
+                self._has_warned = True
+                logger.warning(
+                    "The team does not average the metric %.200r and further ones, because a step has room "
+                    "for only about 300 names. Training continues. Log fewer or shorter names.",
+                    name,
+                )
         return totals
 
     def encoded(self) -> bytes:

@@ -25,7 +25,7 @@ from frogzmq.team.data.batching import Batcher
 from frogzmq.team.data.sources import make_source
 from frogzmq.team.diloco.loop import DiLoCoLoop
 from frogzmq.team.division import BatchSizes, Division, as_division, check_integer
-from frogzmq.team.evaluation import UNNAMED, Evaluation
+from frogzmq.team.evaluation import UNNAMED, Evaluation, UndividedEvaluation
 from frogzmq.team.gradients.loop import GradientLoop
 from frogzmq.team.launch.machines import Launch
 from frogzmq.team.launch.names import team_name
@@ -419,7 +419,7 @@ class Team:
             **metrics: Numbers or one-element tensors, by name. The name `loss` is reserved.
 
         Raises:
-            ConfigError: If a value is not a number, or if there are more than 32 names.
+            ConfigError: If a value is not a number.
 
         Example:
             ```python
@@ -463,6 +463,11 @@ class Team:
         evaluation = Evaluation(self.model, dataset, function, batch_size, loader)
         values = self._loop.evaluate(evaluation) if self._loop else evaluation.run_alone()
         return values[UNNAMED] if values.keys() == {UNNAMED} else values
+
+    def _evaluate_on_one(self, function: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        """Run an integration's evaluation on the fastest member, and return its metrics on all."""
+        evaluation = UndividedEvaluation(self.model, function)
+        return evaluation.decode(self._running.evaluate(evaluation))
 
     def stop(self) -> None:
         """End the run on all members after the current step, and write a final checkpoint.

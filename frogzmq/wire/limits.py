@@ -114,8 +114,8 @@ TEAM_VIEWS = 64
 sides of a network partition diverged.
 """
 TEAM_OFFER_BYTES = 64 << 20  #: Total size of the manifests in one reply from a donor.
-TEAM_METRICS = 32  #: Metrics that a team logs in addition to its loss.
-METRIC_NAME_CHARS = 64  #: Length of a metric's name.
+TEAM_METRICS = 32  #: Metrics of a job that are monitored in addition to its loss.
+METRIC_NAME_CHARS = 64  #: Length of a monitored metric's name.
 PROGRESS_POINTS = 32  #: New points of one metric's history in a ``ProgressReport``.
 CURVE_POINTS = 256  #: Points in the downsampled history of one metric.
 MONITORED_MACHINES = 64  #: Other machines that a peer polls for reports while it is being monitored.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 from math import prod
-from typing import Annotated, Any, Literal, TypeAlias
+from typing import Annotated, Any, Literal, NamedTuple, TypeAlias
 
 from pydantic import ConfigDict, Field, model_validator
 
@@ -147,8 +147,26 @@ class StateOffer(WireModel):
         return self
 
 
-MetricTotals: TypeAlias = dict[Name, tuple[float, float]]
-"""``(weighted sum, weight)`` of each metric, by name."""
+class Reduction(IntEnum):
+    """How the values of a metric are combined."""
+
+    MEAN = 0
+    MIN = 1
+    MAX = 2
+    SUM = 3
+    DEVIATION = 4  #: The sample standard deviation.
+
+
+class MetricTotal(NamedTuple):
+    """A summary of some of a metric's values."""
+
+    value: float  #: Their weighted sum, or their minimum or maximum.
+    weight: float  #: Their total weight, or their number. If it is 0, ``value`` is ignored.
+    reduction: Reduction = Reduction.MEAN
+    squares: float = 0.0  #: For a standard deviation, the sum of their squares.
+
+
+MetricTotals: TypeAlias = dict[str, MetricTotal]  #: By the name of the metric.
 
 
 class MetricsModel(WireModel):
@@ -198,7 +216,8 @@ class EvaluationReport(MetricsModel):
 
     samples: U63  #: Length of the dataset. It must be equal on all members.
     speed: PerSecond  #: Training samples per second; 0 if unknown.
-    parts: list[tuple[SampleSpans, MetricTotals]]  #: The samples that it has evaluated, and their totals.
+    parts: list[tuple[SampleSpans, MetricTotals | str]]
+    """The samples that it has evaluated, and their totals. An undivided evaluation has JSON instead."""
 
 
 class Readiness(IntEnum):

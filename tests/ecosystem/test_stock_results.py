@@ -5,7 +5,9 @@ The same three processes run all entries of the table: two members, and one for 
 
 from __future__ import annotations
 
+import inspect
 import logging
+import re
 import sys
 import traceback
 from collections.abc import Callable
@@ -25,7 +27,6 @@ from packaging.version import Version
 from support import trainers
 from support.members import SHORT_DISCOVERY, Members, note
 
-from frogzmq import ConfigError
 from frogzmq.integrations.versions import TESTED_VERSIONS
 from frogzmq.team.context import use_context
 from frogzmq.team.data.batching import has_batch_norm
@@ -59,12 +60,11 @@ class Outcome(Enum):
     """How a team's result relates to the stock trainer's. A difference's value is a part of its message."""
 
     EQUAL = "equal"
-    REFUSED = "refused"
     SUM_OF_MEANS = "adds up the mean losses"
     MEAN_OF_MEANS = "gives accumulated batches equal weights"
 
 
-EQUAL, REFUSED, SUM_OF_MEANS, MEAN_OF_MEANS = Outcome
+EQUAL, SUM_OF_MEANS, MEAN_OF_MEANS = Outcome
 SPLIT, WHOLE = True, False
 
 
@@ -79,6 +79,7 @@ class Entry:
         options: The options of ``prepare_trainer``.
         mixes_samples: Whether a sample's output depends on its batch, through BatchNorm or padding.
         inexact_logs: The logged values that may differ from the stock ones.
+        has_one_batch: Whether a step is one generation batch, even with accumulation.
     """
 
     create: Callable
@@ -89,6 +90,19 @@ class Entry:
     options: dict = field(default_factory=dict)
     mixes_samples: bool = False
     inexact_logs: tuple[str, ...] = ()
+    has_one_batch: bool = False
+
+
+def online(is_split, create=None, **arguments):
+    """Return the entry of a trainer that generates, by default GRPO."""
+    means_over_batches = ("kl", "entropy", "vespo/phi_seq_mean")
+    return Entry(
+        create or partial(trainers.reinforcement, "GRPO"),
+        is_split,
+        arguments={"max_steps": 5} | arguments,
+        inexact_logs=means_over_batches if is_split else (),
+        has_one_batch="steps_per_generation" not in arguments,
+    )
 
 
 SMOOTHING = {"label_smoothing_factor": 0.2}
@@ -99,10 +113,32 @@ TABLE = {
     "DPOTrainer-whole": Entry(trainers.dpo, WHOLE, options={"whole_batches": True}),
     "DPOTrainer-ipo": Entry(trainers.dpo, WHOLE, arguments={"loss_type": ["ipo"], "learning_rate": 0.002}),
     "KTOTrainer": Entry(trainers.kto, WHOLE),
-    "RewardTrainer": Entry(trainers.reward, SPLIT, MEAN_OF_MEANS, inexact_logs=("min_reward", "max_reward")),
-    "DistillationTrainer": Entry(trainers.distillation, WHOLE, REFUSED),
-    "GRPOTrainer": Entry(partial(trainers.reinforcement, "GRPO"), WHOLE, REFUSED, REFUSED),
-    "RLOOTrainer": Entry(partial(trainers.reinforcement, "RLOO"), WHOLE, REFUSED, REFUSED),
+    "RewardTrainer": Entry(trainers.reward, SPLIT, MEAN_OF_MEANS),
+    "DistillationTrainer": online(SPLIT, trainers.distillation),
+    "GRPOTrainer": online(SPLIT),
+    **{
+        f"GRPOTrainer-{loss}": online(SPLIT, loss_type=loss)
+        for loss in ("grpo", "dr_grpo", "cispo", "sapo", "luspo", "vespo")
+    },
+    "GRPOTrainer-bnpo": online(WHOLE, loss_type="bnpo"),
+    "GRPOTrainer-kl": online(SPLIT, partial(trainers.reinforcement_with_kl, "GRPO")),
+    "GRPOTrainer-masked": online(
+        SPLIT,
+        mask_truncated_completions=True,
+        max_completion_length=1,
+        optim="adamw_torch",
+        adam_epsilon=0.01,
+    ),
+    "GRPOTrainer-several-generations": online(SPLIT, loss_type="grpo", steps_per_generation=1),
+    "GRPOTrainer-batch-scaling": online(WHOLE, scale_rewards="batch", steps_per_generation=1),
+    "GRPOTrainer-normalized-rewards": online(WHOLE, multi_objective_aggregation="normalize_then_sum"),
+    "GRPOTrainer-entropy-bonus": online(WHOLE, entropy_coef=0.1),
+    "GRPOTrainer-entropy-mask": online(WHOLE, top_entropy_quantile=0.5),
+    "GRPOTrainer-absolute-positions": online(WHOLE, trainers.grpo_with_absolute_positions),
+    "RLOOTrainer": online(SPLIT, partial(trainers.reinforcement_with_kl, "RLOO")),
+    "RLOOTrainer-normalized": online(
+        WHOLE, partial(trainers.reinforcement, "RLOO"), normalize_advantages=True
+    ),
     "causal-lm": Entry(trainers.causal_lm, SPLIT),
     "causal-lm-gpt2": Entry(trainers.gpt2, SPLIT),
     "causal-lm-left-padding": Entry(trainers.left_padding, WHOLE),
@@ -155,6 +191,13 @@ def exported_trainers():
     import trl
 
     return {name for name in dir(trl) if name.endswith("Trainer")}
+
+
+def grpo_losses():
+    import trl
+
+    conditions = re.findall(r"self\.loss_type (?:==|in) .*", inspect.getsource(trl.GRPOTrainer._compute_loss))
+    return set(re.findall(r'"(\w+)"', "".join(conditions)))
 
 
 def create(name, directory, accumulation, batch_size=BATCH_SIZE):
@@ -214,8 +257,6 @@ def train_member(name, directory, accumulation):
     try:
         with use_context(replace(SHORT_DISCOVERY, speed=lambda *_: 20.0)):
             result = train(prepare_trainer(trainer, **TABLE[name].options))
-    except ConfigError as error:
-        result = {"refusal": str(error)}
     finally:
         logging.getLogger("frogzmq").removeHandler(log)
     messages = [record.getMessage() for record in log.buffer]
@@ -269,24 +310,22 @@ def distance(result, reference):
 
 
 def outcome_of(member):
-    if "refusal" in member:
-        return REFUSED
     messages = member["messages"]
     differences = [each for each in (SUM_OF_MEANS, MEAN_OF_MEANS) for text in messages if each.value in text]
     assert len(differences) <= 1, messages
     return differences[0] if differences else EQUAL
 
 
-def assert_shared(members, is_split, accumulation):
+def assert_shared(members, is_split, batches):
     steps = list(zip(*(member["steps"] for member in members), strict=True))
     assert {each["members"] for step in steps for each in step} == {2}
     working = {sum(each["samples"] > 0 for each in step) for step in steps}
-    assert working == {2 if is_split or accumulation > 1 else 1}
+    assert working == {2 if is_split or batches > 1 else 1}
 
 
 def logs(result, names):
     lines = enumerate(result["history"])
-    return {(row, name): line[name] for row, line in lines for name in line if name in names}
+    return {(row, name): line[name] for row, line in lines for name in names if line.get(name) is not None}
 
 
 def assert_same_logs(member, reference, names):
@@ -299,23 +338,22 @@ def test_the_table_has_every_trainer_of_trl(processes):
     assert exported <= TABLE.keys() | NOT_RUN.keys()
 
 
+def test_the_table_has_every_loss_of_grpo(processes):
+    (losses,) = processes.call((grpo_losses,))
+    assert {"dapo", "bnpo"} <= losses
+    assert {f"GRPOTrainer-{loss}" for loss in losses - {"dapo"}} <= TABLE.keys()
+
+
 @pytest.mark.parametrize("accumulation", [1, ACCUMULATION])
 @pytest.mark.parametrize("name", TABLE)
 def test_two_members_train_like_the_stock_trainer(processes, tmp_path, name, accumulation):
     entry = TABLE[name]
     expected = entry.with_accumulation if accumulation > 1 else entry.without_accumulation
     calls = [(train_member, name, tmp_path / each, accumulation) for each in "ab"]
-    if expected is REFUSED:
-        for member in processes.call(*calls):
-            assert name in member["refusal"]
-            assert not member["steps"]
-        return
-
     *members, stock = processes.call(*calls, (train_alone, name, tmp_path / "stock", accumulation))
     outcome = outcome_of(members[0])
-    assert outcome is not REFUSED, members[0]["refusal"]
     assert outcome_of(members[1]) is outcome
-    assert_shared(members, entry.is_split, accumulation)
+    assert_shared(members, entry.is_split, 1 if entry.has_one_batch else accumulation)
     reference = mean = stock
     if accumulation > 1 and (entry.is_split or outcome is not EQUAL):
         (mean,) = processes.call((train_on_global_mean, name, tmp_path / "mean", accumulation))

@@ -6,6 +6,8 @@ Importing this module loads no framework.
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import torch
 from torch.nn.functional import cross_entropy
 from torch.nn.utils.rnn import pad_sequence
@@ -343,9 +345,8 @@ def _trl(name, make_row, arguments, head="LlamaForCausalLM", **options):
     return getattr(trl, f"{name}Trainer")(
         model=_model(head, **TEXT, num_labels=1),
         args=getattr(trl, f"{name}Config")(**arguments),
-        train_dataset=Dataset.from_list([make_row() for _ in range(SAMPLES)]),
         processing_class=_tokenizer(),
-        **options,
+        **{"train_dataset": Dataset.from_list([make_row() for _ in range(SAMPLES)])} | options,
     )
 
 
@@ -376,15 +377,63 @@ def reward(arguments):
     return _trl("Reward", _pair, arguments, "LlamaForSequenceClassification")
 
 
+def _sample_by_row(trainer):
+    """Give each completion the same random numbers in any batch and process."""
+    generate = trainer.model.generate
+
+    def generate_by_row(input_ids, attention_mask, **options):
+        generators = []
+        for row, (tokens, mask) in enumerate(zip(input_ids, attention_mask.bool(), strict=True)):
+            place = row % getattr(trainer, "num_generations", 1)
+            seed = hash((trainer.state.global_step, place, *tokens[mask].tolist()))
+            generators.append(torch.Generator().manual_seed(seed))
+
+        def multinomial(probabilities, num_samples):
+            rows = zip(probabilities, generators, strict=True)
+            return torch.stack([row.multinomial(num_samples, generator=generator) for row, generator in rows])
+
+        with patch("torch.multinomial", multinomial):
+            output = generate(input_ids=input_ids, attention_mask=attention_mask, **options)
+        torch.manual_seed(0)  # for TRL's shuffle, which decides which completions share a batch
+        return output
+
+    trainer.model.generate = generate_by_row
+    return trainer
+
+
+def _online(name, arguments, **options):
+    defaults = {"max_completion_length": 6, "gradient_checkpointing": False}
+    defaults["generation_kwargs"] = {"sequence_bias": [[[END], 2.0]]}  # so that the lengths vary
+    defaults["shuffle_dataset"] = False  # a team reseeds the generator of these trainers' sampler
+    return _sample_by_row(_trl(name, _prompt, defaults | arguments, **options))
+
+
 def distillation(arguments):
-    """The student generates greedily, because it would sample other tokens than in a single process."""
-    arguments = arguments | {"max_completion_length": 4, "top_k": 1}
-    arguments["shuffle_dataset"] = False  # a team reseeds the generator of this trainer's sampler
-    return _trl("Distillation", _prompt, arguments, teacher_model=_model("LlamaForCausalLM", **TEXT))
+    return _online("Distillation", arguments, teacher_model=_model("LlamaForCausalLM", **TEXT))
 
 
-def reinforcement(name, arguments):
-    def length(completions, **_):
-        return [float(len(each)) for each in completions]
+def token_sum(completion_ids, **_):
+    return [sum(tokens) / WORDS for tokens in completion_ids]
 
-    return _trl(name, _prompt, arguments | {"num_generations": 2, "beta": 0.0}, reward_funcs=length)
+
+def partial_reward(prompts, completion_ids, **_):
+    """Applies only to some prompts, and to some of their completions."""
+    pairs = zip(prompts, completion_ids, strict=True)
+    return [None if len(prompt) % 8 or len(tokens) == 2 else float(len(tokens)) for prompt, tokens in pairs]
+
+
+def reinforcement(name, arguments, **options):
+    options = {"reward_funcs": [token_sum, partial_reward]} | options
+    return _online(name, {"num_generations": 2, "beta": 0.0} | arguments, **options)
+
+
+def reinforcement_with_kl(name, arguments, **options):
+    """With LoRA, the reference model is the base."""
+    from peft import LoraConfig
+
+    adapter = LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear")
+    return reinforcement(name, arguments | {"beta": 0.2}, peft_config=adapter, **options)
+
+
+def grpo_with_absolute_positions(arguments):
+    return reinforcement("GRPO", arguments, head="BioGptForCausalLM")

@@ -221,6 +221,7 @@ class FitLoop:
         progress.started_epoch = epoch
         progress.batches = 0
         progress.epoch_totals = {}
+        progress.epoch_reductions = {}
         self._call_epoch_start_hooks(epoch)
 
     def _enter_started_epoch(self, epoch: int) -> None:

@@ -1,4 +1,4 @@
-"""Replaces the values that ``training_step`` passes to ``self.log`` with their means over the team."""
+"""Replaces the values that ``training_step`` passes to ``self.log`` with those of the global batch."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from frogzmq.errors import ConfigError
 from frogzmq.integrations.lightning.packages import overridden, require
 from frogzmq.integrations.lightning.progress import Progress
 from frogzmq.team.team import Team
-from frogzmq.wire.limits import METRIC_NAME_CHARS, TEAM_METRICS
+from frogzmq.wire.team import MetricTotal, Reduction
 
 # What `receive` sets on Lightning's record of a logged value.
 _RESULT_ATTRIBUTES = ("_forward_cache", "_computed", "has_reset")
 _TOTALS = ("value", "cumulated_batch_size")
+_REDUCTIONS = {"min": Reduction.MIN, "max": Reduction.MAX, "sum": Reduction.SUM}  # besides the mean
 
 
 class TrainingMetrics:
@@ -45,10 +45,12 @@ class TrainingMetrics:
     def send(self, loss: Tensor | None, weight: float | Tensor | None) -> None:
         """Pass the micro-batch's values to the team. Call this before its backward pass.
 
-        A value that equals ``loss`` becomes the team's loss. Any other is weighted by samples.
+        A value that equals ``loss`` becomes the team's loss. Any other follows its ``reduce_fx``, and a
+        mean is weighted by samples.
         """
         if weight is not None and not weight:  # a mean over no tokens is NaN
             self._logged = {}
+        values: dict[str, Any] = {}
         for key, logged in self._logged.items():
             result = self._results[key]
             require(result, _RESULT_ATTRIBUTES + _TOTALS * _is_mean(result))
@@ -62,46 +64,62 @@ class TrainingMetrics:
                 self._team_names[key] = "loss"  # which the team weights by tokens instead of samples
             else:
                 self._team_names[key] = "logged_loss" if name == "loss" else name
-                self._log(self._team_names[key], value)
-
-    def _log(self, name: str, value: Tensor) -> None:
-        try:
-            self._team.log(**{name: value})
-        except ConfigError:
-            raise ConfigError(
-                f"TeamStrategy: Cannot average {name!r} over the team. training_step() can log at most "
-                f"{TEAM_METRICS} names of at most {METRIC_NAME_CHARS} characters. Log other values in "
-                "on_train_batch_end(), where they are not averaged."
-            ) from None
+                if reduction := _reduction(result):
+                    value = MetricTotal(float(value), 1, _REDUCTIONS[reduction])
+                values[self._team_names[key]] = value
+        if values:
+            self._team._running.log(values)
 
     def _warn_if_local(self, result: Any) -> None:
         meta = result.meta
-        if meta.on_epoch and not _is_mean(result) and meta.name not in self._warned:
+        if meta.on_epoch and not result.is_tensor and meta.name not in self._warned:
             self._warned.add(meta.name)
             warnings.warn(
                 f"TeamStrategy: The epoch's value of the training metric {meta.name!r} covers only this "
-                "member's batches, so do not monitor it. To get the mean over the team, log a tensor with "
-                "the default reduce_fx.",
+                "member's batches, so do not monitor it. To get the value over the team, log a tensor.",
                 stacklevel=1,
             )
 
     def receive(self) -> None:
         """Give Lightning the team's values. Call this after the step's last backward pass."""
-        means = self._team.metrics
-        totals = self._progress.epoch_totals
-        samples = len(self._team.global_indices)
-        for name, mean in sorted(means.items()) if samples else ():
-            total, weight = totals.get(name, (0.0, 0))
-            totals[name] = total + mean * samples, weight + samples
+        values = self._team.metrics
+        progress = self._progress
+        if samples := len(self._team.global_indices):
+            for name, value in sorted(values.items()):
+                self._add_to_epoch(name, value, samples)
         for key, name in self._team_names.items():
             result = self._results[key]
-            if result.meta.on_step and name in means:
-                result._forward_cache = torch.tensor(means[name], device="cpu")
-            if result.meta.on_epoch and _is_mean(result) and name in totals:
-                result.value = result.value.new_tensor(totals[name][0])
-                result.cumulated_batch_size = result.cumulated_batch_size.new_tensor(totals[name][1])
-                result._computed = None
-                result.has_reset = False
+            if result.meta.on_step and name in values:
+                result._forward_cache = torch.tensor(values[name], device="cpu")
+            if not (result.meta.on_epoch and result.is_tensor and name in progress.epoch_reductions):
+                continue
+            if reduction := _reduction(result):
+                result.value = result.value.new_tensor(progress.epoch_reductions[name][reduction])
+            else:
+                total, weight = progress.epoch_totals[name]
+                result.value = result.value.new_tensor(total)
+                result.cumulated_batch_size = result.cumulated_batch_size.new_tensor(weight)
+            result._computed = None
+            result.has_reset = False
+
+    def _add_to_epoch(self, name: str, value: float, samples: int) -> None:
+        """Keep all reductions, because only the members that have logged a name know which one it has."""
+        progress = self._progress
+        total, weight = progress.epoch_totals.get(name, (0.0, 0))
+        progress.epoch_totals[name] = total + value * samples, weight + samples
+        so_far = progress.epoch_reductions.get(name, {"min": value, "max": value, "sum": 0.0})
+        progress.epoch_reductions[name] = {
+            "min": min(so_far["min"], value),
+            "max": max(so_far["max"], value),
+            "sum": so_far["sum"] + value,
+        }
+
+
+def _reduction(result: Any) -> str:
+    """Return the name of a logged tensor's ``reduce_fx``, or "" for a mean or a ``torchmetrics`` object."""
+    if not result.is_tensor:
+        return ""
+    return next((name for name in _REDUCTIONS if getattr(result.meta, f"is_{name}_reduction")), "")
 
 
 def _is_mean(result: Any) -> bool:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
+from contextlib import AbstractContextManager
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
+from frogzmq.integrations.attributes import replaced
 from frogzmq.integrations.versions import require_attributes, require_version
 
 MINIMUM_VERSION = (2, 6)
@@ -46,13 +47,7 @@ def require(instance: object, names: Iterable[str]) -> None:
     require_attributes("TeamStrategy", _DISTRIBUTIONS[package_of(instance)], instance, names)
 
 
-@contextmanager
-def overridden(instance: object, **methods: Any) -> Iterator[None]:
+def overridden(instance: object, **methods: Any) -> AbstractContextManager[None]:
     """Replace methods of one of Lightning's loop objects, which have no public extension points."""
     require(instance, methods)
-    vars(instance).update(methods)
-    try:
-        yield
-    finally:
-        for name in methods:
-            del vars(instance)[name]
+    return replaced(instance, **methods)

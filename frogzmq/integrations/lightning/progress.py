@@ -21,6 +21,7 @@ class Progress:
         started_epoch: The latest epoch whose ``on_train_epoch_start`` hooks have run.
         batches: How many batches of that epoch a single process would have completed.
         epoch_totals: The weighted sum and the weight of each training metric in that epoch.
+        epoch_reductions: The ``min``, ``max`` and ``sum`` of each over that epoch's steps.
         validation: The result of the latest validation.
         validated_step: The number of steps before that validation.
         best_scores: The best score so far of each ``ModelCheckpoint``, by its state key.
@@ -30,6 +31,7 @@ class Progress:
     started_epoch: int | None = None
     batches: int = 0
     epoch_totals: dict[str, tuple[float, float]] = field(default_factory=dict)
+    epoch_reductions: dict[str, dict[str, float]] = field(default_factory=dict)
     validation: dict[str, float] = field(default_factory=dict)
     validated_step: int | None = None
     best_scores: dict[str, float] = field(default_factory=dict)
@@ -61,7 +63,7 @@ class SharedProgress:
         return self._committed
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        state = deepcopy(state)
+        state = {"epoch_reductions": {}} | deepcopy(state)  # which checkpoints of 0.10.0 lack
         for each in fields(Progress):
             setattr(self._progress, each.name, state[each.name])
         for callback in self._callbacks:

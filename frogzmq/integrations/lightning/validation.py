@@ -11,10 +11,8 @@ from typing import Any
 import torch
 
 from frogzmq.client.progress import record_evaluation
-from frogzmq.errors import ConfigError
 from frogzmq.integrations.lightning.packages import overridden
 from frogzmq.team.team import Team
-from frogzmq.wire.limits import METRIC_NAME_CHARS
 
 # The first character of a name in a result says where Lightning uses the value.
 _CALLBACKS, _LOGGERS, _PROGRESS_BAR = "c", "l", "p"
@@ -32,7 +30,7 @@ def validate(trainer: Any, team: Team) -> dict[str, float]:
         with torch.no_grad():
             loop._on_evaluation_model_eval()
             loop._on_evaluation_start()
-            result = team.evaluate(range(1), lambda _: _run_batches(loop, connector))
+            result = team._evaluate_on_one(lambda: _run_batches(loop, connector))
             connector.reset_results()
             restore_metrics(trainer, result)
             connector.log_eval_end_metrics(_tensors(result, _LOGGERS))
@@ -61,14 +59,7 @@ def _run_batches(loop: Any, connector: Any) -> dict[str, Any]:
         _PROGRESS_BAR: connector._progress_bar_metrics,
     }
     connector._callback_metrics, connector._progress_bar_metrics = before
-    result = {kind + name: value for kind, values in kinds.items() for name, value in values.items()}
-    for name in result:
-        if len(name) > METRIC_NAME_CHARS:
-            raise ConfigError(
-                f"TeamStrategy: The name of the validation metric {name[1:]!r} is too long. Use at most "
-                f"{METRIC_NAME_CHARS - 1} characters."
-            )
-    return result
+    return {kind + name: float(value) for kind, values in kinds.items() for name, value in values.items()}
 
 
 def restore_metrics(trainer: Any, result: dict[str, float]) -> None:

@@ -148,9 +148,11 @@ def prepare_trainer(trainer: TrainerType, **options: Any) -> TrainerType:
         trainer.train()
         ```
     """
-    from frogzmq.integrations.transformers.checks import CALLER, check_trainer
-    from frogzmq.integrations.transformers.trainer import convert
+    from frogzmq.integrations.transformers.checks import CALLER, check_trainer, divides_prompts
+    from frogzmq.integrations.transformers.online.trainer import OnlineTeamTrainer
+    from frogzmq.integrations.transformers.trainer import TeamTrainer, convert
 
     team_options = TeamOptions(CALLER, options)
-    check_trainer(trainer)
-    return cast(TrainerType, convert(trainer, team_options))
+    check_trainer(trainer, team_options.uses_diloco)
+    team_class = OnlineTeamTrainer if divides_prompts(trainer, team_options.uses_diloco) else TeamTrainer
+    return cast(TrainerType, convert(trainer, team_options, team_class))

@@ -10,6 +10,8 @@ from transformers import Trainer, __version__
 from frogzmq.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.launchers import reject_process_group, selected_device
+from frogzmq.integrations.transformers.losses import trl_classes
+from frogzmq.integrations.transformers.online.rules import is_online, online_problem
 from frogzmq.integrations.versions import require_attributes, warn_if_untested
 
 CALLER = option("prepare_trainer()")
@@ -46,10 +48,11 @@ _TRAINING_ATTRIBUTES = (
 )
 _TRL_TRAINERS = ("SFTTrainer", "DPOTrainer", "KTOTrainer", "RewardTrainer")
 _TRL_ATTRIBUTES = ("_metrics", "_total_train_tokens")
+_ONLINE_ATTRIBUTES = ("_metrics", "_logs", "_step", "_buffered_inputs", "_generate_and_score_completions")
 _LOOP_METHODS = ("_inner_training_loop", "_run_epoch")
 
 
-def check_trainer(trainer: Any) -> None:
+def check_trainer(trainer: Any, uses_diloco: bool) -> None:
     """Raise ``ConfigError`` unless a team can run this trainer."""
     if not isinstance(trainer, Trainer):
         raise ConfigError(f"{CALLER} needs a transformers.Trainer, but got a {type(trainer).__name__}.")
@@ -57,6 +60,17 @@ def check_trainer(trainer: Any) -> None:
     reject_process_group(CALLER, "frogzmq.integrations.transformers")
     if problem := _class_problem(trainer) or _argument_problem(trainer) or _device_problem(trainer):
         raise ConfigError(f"{CALLER}: {problem}")
+    if divides_prompts(trainer, uses_diloco):
+        require_attributes(CALLER, "trl", trainer, _ONLINE_ATTRIBUTES)
+    elif problem := _generation_problem(trainer):  # distillation without accumulation has none
+        if is_online(trainer):
+            problem = online_problem(trainer, uses_diloco)
+        raise ConfigError(f"{CALLER}: {problem}")
+
+
+def divides_prompts(trainer: Any, uses_diloco: bool) -> bool:
+    """Return whether this is an online trainer whose prompts a team can divide among its members."""
+    return is_online(trainer) and not online_problem(trainer, uses_diloco)
 
 
 def check_training_attributes(trainer: Any) -> None:
@@ -70,10 +84,9 @@ def _check_releases(trainer: Any) -> None:
     require_attributes(CALLER, "transformers", trainer.control, ["_new_step"])
     require_attributes(CALLER, "accelerate", trainer.accelerator, ["backward", "sync_gradients"])
     warn_if_untested("accelerate")
-    trl_classes = {kind.__name__ for kind in type(trainer).__mro__ if kind.__module__.startswith("trl.")}
-    if trl_classes:
+    if trl_classes(trainer):
         warn_if_untested("trl")
-    if trl_classes.intersection(_TRL_TRAINERS):
+    if set(trl_classes(trainer)).intersection(_TRL_TRAINERS):
         require_attributes(CALLER, "trl", trainer, _TRL_ATTRIBUTES)
 
 
@@ -101,10 +114,16 @@ def _class_problem(trainer: Any) -> str:
             return (
                 f"{kind.__name__} has its own training loop ({name}), which the team would replace. {remedy}"
             )
+    return ""
+
+
+def _generation_problem(trainer: Any) -> str:
+    """Return why the batches of a trainer that generates cannot be treated like any others."""
+    kind = type(trainer)
     if hasattr(trainer, "num_generations"):
         return (
             f"{kind.__name__} compares generations within a batch, but a team divides batches among its "
-            f"members. Use {_BACKEND} for this trainer."
+            f"members. Use TRL's own GRPOTrainer or RLOOTrainer, or {_BACKEND}."
         )
     if hasattr(trainer, "_buffered_inputs") and trainer.args.gradient_accumulation_steps > 1:
         return (

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
-from numbers import Real
 from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, Subset
 from transformers.trainer_utils import EvalLoopOutput
 
 from frogzmq.integrations.transformers.losses import is_overridden
-from frogzmq.integrations.transformers.metrics import trl_metrics
+from frogzmq.integrations.transformers.metrics import trl_mean, trl_metrics
 from frogzmq.team.team import Team
+from frogzmq.team.totals import reduce_totals
+from frogzmq.wire.team import MetricTotals
 
 _SAMPLES = "frogzmq samples"
 _TRL_PREFIX = "trl "
@@ -33,7 +33,6 @@ class SharedEvaluation:
         self._loader = loader
         self._evaluate = evaluate
         self._trl = trl_metrics(trainer, "eval")
-        self._other_metrics: dict[str, Any] = {}  # these are not numbers, so they stay on this member
 
     def run(self, unit: int) -> EvalLoopOutput:
         """Evaluate, dividing the samples into multiples of ``unit``, which is equal on all members."""
@@ -51,19 +50,22 @@ class SharedEvaluation:
         if is_divisible:
             indices = [index for batch in loader.batch_sampler for index in batch]
             batches = list(BatchSampler(indices, unit, drop_last=False))
-            function = partial(self._evaluate_batches, len(indices) / len(batches))
-            values = self._team.evaluate(batches, function, len(batches), collate_fn=list)
+            values = self._team.evaluate(batches, self._evaluate_batches, len(batches), collate_fn=list)
+            samples = len(indices)
         else:
-            values = self._team.evaluate(range(1), lambda _: self._numbers(self._evaluate(loader), 1.0))
+            values = self._team._evaluate_on_one(self._evaluate_all)
+            samples = values.pop(_SAMPLES)
         trainer.model.eval()  # as Trainer leaves it; TRL tells its two kinds of log entry apart by this
-        samples = values.pop(_SAMPLES)
         if self._trl is not None:
             names = [name for name in values if name.startswith(_TRL_PREFIX)]
             self._trl |= {name.removeprefix(_TRL_PREFIX): [values.pop(name)] for name in names}
-        samples = len(indices) if is_divisible else round(samples)
-        return EvalLoopOutput(None, None, values | self._other_metrics, samples)
+        return EvalLoopOutput(None, None, values, samples)
 
-    def _evaluate_batches(self, mean_size: float, batches: list[list[int]]) -> tuple[dict[str, float], int]:
+    def _evaluate_all(self) -> dict[str, Any]:
+        output = self._evaluate(self._loader)
+        return {_SAMPLES: output.num_samples, **output.metrics, **reduce_totals([self._take_trl_metrics()])}
+
+    def _evaluate_batches(self, batches: list[list[int]]) -> tuple[dict[str, Any], int]:
         loader = self._loader
         indices = [index for batch in batches for index in batch]
         part = DataLoader(
@@ -74,16 +76,12 @@ class SharedEvaluation:
             pin_memory=loader.pin_memory,
         )
         output = self._evaluate(self._trainer.accelerator.prepare_data_loader(part))
-        # The parts are weighted by their samples, but TRL's metrics are means over batches.
-        trl_factor = mean_size * len(batches) / len(indices)
-        return self._numbers(output, trl_factor), len(indices)
+        return output.metrics | self._take_trl_metrics(), len(indices)
 
-    def _numbers(self, output: EvalLoopOutput, trl_factor: float) -> dict[str, float]:
-        numbers = {_SAMPLES: output.num_samples}
-        for name, value in output.metrics.items():
-            (numbers if isinstance(value, Real) else self._other_metrics)[name] = value
-        if self._trl is not None:
-            for name, values in self._trl.items():
-                numbers[_TRL_PREFIX + name] = sum(values) / len(values) * trl_factor
-            self._trl.clear()
-        return numbers
+    def _take_trl_metrics(self) -> MetricTotals:
+        """Remove and return TRL's metrics. They are means over batches, and the loss is one over samples."""
+        if self._trl is None:
+            return {}
+        totals = {_TRL_PREFIX + name: trl_mean(values) for name, values in self._trl.items()}
+        self._trl.clear()
+        return totals

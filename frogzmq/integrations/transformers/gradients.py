@@ -8,8 +8,9 @@ including the step's numbers of batches and labels, and the team adds up the gra
 from __future__ import annotations
 
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -18,6 +19,7 @@ from torch import Tensor, nn
 
 from frogzmq.advice import option
 from frogzmq.errors import ConfigError
+from frogzmq.integrations.attributes import replaced
 from frogzmq.integrations.labels import count_labels, has_loss_per_sample
 from frogzmq.integrations.transformers.losses import Loss, is_overridden, shifts_labels
 from frogzmq.integrations.transformers.metrics import StepMetrics
@@ -38,15 +40,43 @@ _MEAN_OF_MEANS = (
 )
 
 
-class StepGradients:
+class StepGradients(ABC):
     """Runs the micro-batches of each step. ``model`` is the trainer's model as it is called."""
 
-    def __init__(self, trainer: Any, model: nn.Module, team: Team, loss: Loss, metrics: StepMetrics) -> None:
+    def __init__(self, trainer: Any, model: nn.Module, team: Team, metrics: StepMetrics) -> None:
         self._trainer = trainer
         self._model = model
         self._team = team
-        self._loss = loss
         self._metrics = metrics
+
+    def compute(self, step: MicroBatches) -> Iterator[None]:
+        """Leave the team's gradient in the model. Yields between two micro-batches."""
+        trainer = self._trainer
+        self._model.train()  # as training_step() does, which an idle member does not call
+        if callable(getattr(trainer.optimizer, "train", None)):
+            trainer.optimizer.train()
+        for index, inputs in enumerate(step):
+            trainer.accelerator.sync_gradients = index == len(step) - 1
+            self._run(step, index, inputs)
+            if index < len(step) - 1:
+                yield
+        trainer.accelerator.sync_gradients = True
+
+    @abstractmethod
+    def _run(self, step: MicroBatches, index: int, inputs: Any) -> None:
+        """Add the gradient of one micro-batch."""
+
+    def _end_micro_batch(self) -> None:
+        """Exchange the gradients if the micro-batch is the last one. This adds nothing to them."""
+        self._team.backward(torch.zeros((), device=self._trainer.args.device), weight=0)
+
+
+class BatchGradients(StepGradients):
+    """Calls ``training_step`` once for each micro-batch."""
+
+    def __init__(self, trainer: Any, model: nn.Module, team: Team, metrics: StepMetrics, loss: Loss) -> None:
+        super().__init__(trainer, model, team, metrics)
+        self._loss = loss
         self._is_per_sample = has_loss_per_sample(model)
         is_encoder_decoder = getattr(getattr(model, "config", None), "is_encoder_decoder", False)
         self._is_shifted = shifts_labels(trainer) and not is_encoder_decoder
@@ -60,19 +90,11 @@ class StepGradients:
         # Whether the team may differ from the stock Trainer in a way that has not been logged.
         self._may_differ = loss.is_mean and trainer.args.gradient_accumulation_steps > 1
 
-    def compute(self, step: MicroBatches) -> Iterator[None]:
-        """Leave the team's gradient in the model. Yields between two micro-batches."""
-        trainer = self._trainer
-        self._model.train()  # as training_step() does, which an idle member does not call
-        if callable(getattr(trainer.optimizer, "train", None)):
-            trainer.optimizer.train()
-        run = self._run_stock if step.is_whole and not self._loss.is_mean else self._run_mean
-        for index, inputs in enumerate(step):
-            trainer.accelerator.sync_gradients = index == len(step) - 1
-            run(step, index, inputs)
-            if index < len(step) - 1:
-                yield
-        trainer.accelerator.sync_gradients = True
+    def _run(self, step: MicroBatches, index: int, inputs: Any) -> None:
+        if step.is_whole and not self._loss.is_mean:
+            self._run_stock(step, index, inputs)
+        else:
+            self._run_mean(step, index, inputs)
 
     # ------------------------------------------------------------------------- as in a single process
     def _run_stock(self, step: MicroBatches, index: int, inputs: Any) -> None:
@@ -93,8 +115,7 @@ class StepGradients:
         if weight:  # without labels, the mean is NaN
             step.loop.accumulate(training_step, weight, unit)
         self._metrics.log_micro_batch(weight)
-        # This adds nothing, but exchanges the gradients if the micro-batch is the last one.
-        self._team.backward(torch.zeros((), device=self._trainer.args.device), weight=0)
+        self._end_micro_batch()
 
     def _count_step(self, step: MicroBatches, first: Any) -> None:
         """Count the batches and labels of the whole step. The labels need the other members' batches."""
@@ -133,7 +154,8 @@ class StepGradients:
             items = items.float().requires_grad_()
         self._metrics.start_micro_batch(step, index, inputs)
         training_step = partial(trainer.training_step, self._model, inputs, items)
-        with self._without_accumulation():
+        trainer.current_gradient_accumulation_steps = 1
+        with replaced(trainer.args, gradient_accumulation_steps=1):  # a subclass may divide by either
             if self._has_own_step:
                 self._accumulate(step, training_step, weight, weight)
             else:
@@ -170,19 +192,7 @@ class StepGradients:
         samples, size = sum(self._team.local_batch_sizes.values()), step.loop.feed.batcher.micro_batch_size
         return samples > size and samples % size > 0
 
-    @contextmanager
-    def _without_accumulation(self) -> Iterator[None]:
-        """Make the trainer compute a mean loss. A subclass may divide by either of these attributes."""
-        args = self._trainer.args
-        steps, args.gradient_accumulation_steps = args.gradient_accumulation_steps, 1
-        self._trainer.current_gradient_accumulation_steps = 1
-        try:
-            yield
-        finally:
-            args.gradient_accumulation_steps = steps
-
-    @contextmanager
-    def _team_backward(self, weight: float, metric_weight: float) -> Iterator[None]:
+    def _team_backward(self, weight: float, metric_weight: float) -> AbstractContextManager[None]:
         """Let the team run the backward pass, so that it can send gradients meanwhile."""
         accelerator = self._trainer.accelerator
 
@@ -192,8 +202,4 @@ class StepGradients:
                 loss if accelerator.scaler is None else accelerator.scaler.scale(loss), weight
             )
 
-        accelerator.backward = backward
-        try:
-            yield
-        finally:
-            del accelerator.backward
+        return replaced(accelerator, backward=backward)

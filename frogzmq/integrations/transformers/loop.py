@@ -15,14 +15,11 @@ from transformers.optimization import GreedyLR
 from frogzmq.client.progress import progress as monitored
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.epochs import Epochs
-from frogzmq.integrations.loaders import LoaderParts
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.schedules import advance_scheduler, passed_multiple
-from frogzmq.integrations.transformers.costs import sample_costs
-from frogzmq.integrations.transformers.gradients import StepGradients
-from frogzmq.integrations.transformers.losses import describe_loss
 from frogzmq.integrations.transformers.metrics import StepMetrics
 from frogzmq.integrations.transformers.progress import TrainerProgress
+from frogzmq.integrations.transformers.workload import Workload
 from frogzmq.team.batches import MicroBatches
 from frogzmq.team.team import Team
 
@@ -34,31 +31,25 @@ class TrainerLoop:
     """One call of ``train()``. Creating it joins the team, which may load a state into the trainer."""
 
     def __init__(
-        self, trainer: Any, team: Team, progress: TrainerProgress, data: LoaderParts, options: TeamOptions
+        self, trainer: Any, team: Team, progress: TrainerProgress, workload: Workload, options: TeamOptions
     ) -> None:
-        args = trainer.args
-        loss = describe_loss(trainer, data.options.get("collate_fn"))
-        division = replace(
-            options.division(data, "gradient_accumulation_steps", loss.reason),
-            allows_idle=True,
-            announces_idle=True,
-            costs=sample_costs(data.dataset, getattr(args, "max_length", None)),
-        )
+        args, data = trainer.args, workload.data
+        division = replace(workload.division(), allows_idle=True, announces_idle=True)
         self._trainer = trainer
         self._team = team
         self._progress = progress
         self._uses_diloco = options.uses_diloco
-        self._loss = loss
+        self._workload = workload
         self._has_batch_sampler = data.batch_size is None
         self._micro_batch_size = data.batch_size or 1  # a batch sampler's epoch is counted in batches
-        self._global_batch_size = self._micro_batch_size * args.gradient_accumulation_steps
+        self._global_batch_size = self._micro_batch_size * workload.micro_batches
         self._grad_norm: Any = None
         self._learning_rate: float | None = None
         self._announced_step: int | None = None
         self._has_ended_epoch = False  # with the latest step
         self.metrics = StepMetrics(trainer, team, progress)
         batches = team.batches(
-            **data.batches_arguments(args.gradient_accumulation_steps, division),
+            **data.batches_arguments(workload.micro_batches, division),
             # A batch sampler may yield fewer batches than its length, from which max_steps derives.
             epochs=trainer.state.num_train_epochs if self._has_batch_sampler else None,
             steps=trainer.state.max_steps,
@@ -69,13 +60,13 @@ class TrainerLoop:
         trainer.state.global_step = trainer._initial_global_step = team.step
         trainer._initial_num_input_tokens_seen = trainer.state.num_input_tokens_seen
 
-    def run(self, model: nn.Module, micro_batches_per_epoch: int, report: Report) -> None:
+    def run(self, model: nn.Module, batches_per_epoch: int, report: Report) -> None:
         """Train until the team's run is over. The trainer has already announced the first epoch."""
         trainer = self._trainer
         self._model = model
-        self._micro_batches_per_epoch = micro_batches_per_epoch
+        self._micro_batches_per_epoch = batches_per_epoch // self._workload.passes
         self._report_with = report
-        self._gradients = StepGradients(trainer, model, self._team, self._loss, self.metrics)
+        self._gradients = self._workload.gradients(model, self._team, self.metrics)
         self._progress.modules.discover()  # callbacks may have created some when training began
         is_announced = True
         while (epoch := self._epochs.upcoming()) is not None:
@@ -169,9 +160,7 @@ class TrainerLoop:
         if global_step <= previous:
             return
         state.global_step = global_step
-        state.epoch = global_step / math.ceil(
-            self._micro_batches_per_epoch / args.gradient_accumulation_steps
-        )
+        state.epoch = global_step / math.ceil(self._micro_batches_per_epoch / self._workload.micro_batches)
         self.metrics.end_step(global_step - previous, (global_step - previous) * self._global_batch_size)
         trainer.control._new_step()
         self._notify("on_step_end")

@@ -18,7 +18,7 @@ from frogzmq.team.data.batching import has_batch_norm
 _LIBRARIES = ("transformers.", "trl.")
 _STOCK_PACKAGES = ("transformers", "trl", "frogzmq", "torch")  # torch has decorators such as no_grad
 _MEAN_TRAINERS = ("Trainer", "Seq2SeqTrainer", "SFTTrainer", "RewardTrainer", "DPOTrainer")
-_LOSS_METHODS = (
+LOSS_METHODS = (
     "training_step",
     "compute_loss",
     "_compute_loss",
@@ -81,6 +81,11 @@ def shifts_labels(trainer: Any) -> bool:
     return getattr(trainer, "_loss_shifts_labels", is_generative)  # Transformers 5.6 lacks the attribute
 
 
+def trl_classes(trainer: Any) -> list[str]:
+    """Return the names of TRL's classes among the trainer's, beginning with the most derived one."""
+    return [kind.__name__ for kind in type(trainer).__mro__ if kind.__module__.startswith("trl.")]
+
+
 def is_overridden(trainer: Any, name: str) -> bool:
     """Return whether the script or another library has its own version of a method of the trainer."""
     if name in vars(trainer):
@@ -116,7 +121,7 @@ def _trainer_reason(trainer: Any) -> str:
     stock = next(kind for kind in type(trainer).__mro__ if _is_stock(kind))
     if stock.__name__ not in _MEAN_TRAINERS:
         return f"the loss of {stock.__name__} is not known to be a plain mean"
-    for name in _LOSS_METHODS:
+    for name in LOSS_METHODS:
         if is_overridden(trainer, name):
             return f"{type(trainer).__name__} has its own {name}()"
     if trainer.compute_loss_func is not None and callable(trainer.compute_loss_func):

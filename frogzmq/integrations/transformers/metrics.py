@@ -9,17 +9,32 @@ from typing import Any
 from transformers import TrainerState
 
 from frogzmq.client.progress import progress as monitored
+from frogzmq.integrations.attributes import replaced
 from frogzmq.integrations.names import FLOS, INPUT_TOKENS, INTERNAL_METRICS, TIMING_SUFFIXES, TRL_TOKENS
 from frogzmq.integrations.transformers.checks import HAS_INITIAL_STEP
 from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.team.batches import MicroBatches
 from frogzmq.team.team import Team
+from frogzmq.team.totals import mean_of
+from frogzmq.wire.team import MetricTotal, MetricTotals, Reduction
+
+# The endings of TRL's names for the minimum or maximum of a batch.
+_MINIMA = ("min_reward", "/min_length", "/low_min", "/min")
+_MAXIMA = ("max_reward", "/max_length", "/high_max", "/max")
 
 
 def trl_metrics(trainer: Any, mode: str) -> dict[str, list[float]] | None:
     """Return the values that a TRL trainer has collected for its next log entry, or None for another."""
     metrics = getattr(trainer, "_metrics", None)
     return metrics.get(mode) if isinstance(metrics, dict) else None
+
+
+def trl_mean(values: list[float], weight: float | None = None) -> MetricTotal:
+    """Average the values of batches, skipping NaN as TRL does. The default weight is their number."""
+    valid = [float(value) for value in values if not math.isnan(value)]
+    if not valid:
+        return mean_of(math.nan, 0)
+    return mean_of(sum(valid) / len(valid), len(valid) if weight is None else weight)
 
 
 def evaluation_scores(results: Mapping[str, Any]) -> dict[str, float]:
@@ -77,39 +92,43 @@ class StepMetrics:
         trainer = self._trainer
         self._log = step.loop.log
         self._samples = step.sizes[index]
+        self._is_whole = step.is_whole
         self._tokens_seen = trainer.state.num_input_tokens_seen
         self._weights = {} if step.is_whole else _preference_token_counts(inputs)
         self._totals = {FLOS: float(trainer.floating_point_ops(inputs))}
         if trainer.args.include_num_input_tokens_seen != "no":
-            state = trainer.state  # another member may be copying it
-            trainer.state = scratch = TrainerState()
-            try:
+            with replaced(trainer, state=TrainerState()):  # another member may be copying the real one
                 trainer._track_num_input_tokens(inputs)
-            finally:
-                trainer.state = state
-            self._totals[INPUT_TOKENS] = scratch.num_input_tokens_seen
+                self._totals[INPUT_TOKENS] = trainer.state.num_input_tokens_seen
         if self._trl is not None:
             self._trl.clear()
             trainer._total_train_tokens = 0
 
-    def log_micro_batch(self, weight: float) -> None:
-        """Call this before the gradients are exchanged, so that the values travel with this step.
+    def log_micro_batch(self, weight: float, known: MetricTotals | None = None) -> None:
+        """Pass the values to the team. Call this before the exchange, so that they travel with this step.
 
         TRL logs the mean over batches, so a whole batch has a ``weight`` of 1. A part of a batch has that of
-        its loss.
+        its loss. ``known`` has the metrics that the caller has summarized.
         """
-        means = {name: sum(values) / len(values) for name, values in (self._trl or {}).items() if values}
-        if "num_tokens" in means:
-            self._totals[TRL_TOKENS] = means.pop("num_tokens")
+        collected = {name: values for name, values in (self._trl or {}).items() if values}
+        if "num_tokens" in collected:
+            self._totals[TRL_TOKENS] = collected.pop("num_tokens")[-1]
         state = self._trainer.state
         if added := state.num_input_tokens_seen - self._tokens_seen:  # a trainer that generates counts there
             state.num_input_tokens_seen = self._tokens_seen
             self._totals[TRL_TOKENS] = self._totals[INPUT_TOKENS] = self._totals.get(INPUT_TOKENS, 0) + added
-        for name in means.keys() & self._weights.keys():
-            self._log({name: means.pop(name)}, self._weights[name])
-        if means:
-            self._log(means, weight)
-        self._log({name: total / self._samples for name, total in self._totals.items()})
+        per_sample = {name: total / self._samples for name, total in self._totals.items()}
+        summaries = {name: self._summarize(name, values, weight) for name, values in collected.items()}
+        self._log({**per_sample, **summaries, **(known or {})})
+
+    def _summarize(self, name: str, values: list[float], weight: float) -> MetricTotal:
+        valid = [float(value) for value in values if not math.isnan(value)]
+        if valid and not self._is_whole:
+            if name.endswith(_MINIMA):
+                return MetricTotal(min(valid), 1, Reduction.MIN)
+            if name.endswith(_MAXIMA):
+                return MetricTotal(max(valid), 1, Reduction.MAX)
+        return trl_mean(valid, self._weights.get(name, weight))
 
     def end_step(self, steps: int, samples: int) -> None:
         """Add the team's latest means, which stand for this many steps and samples."""
@@ -124,6 +143,8 @@ class StepMetrics:
         for name in sorted(names):
             if math.isfinite(means[name]):
                 counters.add_to_window(name, means[name], steps)
+            elif name.endswith("_terminated_length"):  # TRL's value if all completions were truncated
+                counters.add_to_window(name, 0.0, steps)
         if math.isfinite(means.get("loss", math.nan)):
             counters.loss_sum += means["loss"] * steps
             counters.loss_steps += steps

@@ -9,14 +9,12 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch.utils.data import BatchSampler
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import has_length
 
 from frogzmq.client.progress import record_evaluation
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.adapter_record import record_with_adapters
-from frogzmq.integrations.loaders import take_apart
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.run_directory import TrainerCheckpoint
 from frogzmq.integrations.transformers.checks import CALLER, check_training_attributes
@@ -27,19 +25,10 @@ from frogzmq.integrations.transformers.metrics import evaluation_scores, report_
 from frogzmq.integrations.transformers.output import OutputDirectory
 from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.integrations.transformers.trackers import LeaderCallbackHandler
+from frogzmq.integrations.transformers.workload import Workload
 from frogzmq.team.team import Team
 
 logger = logging.getLogger("frogzmq")
-
-# Arguments that change the result or the steps that members take together, and that the team cannot see.
-_COMPARED_ARGUMENTS = (
-    "max_grad_norm",
-    "label_smoothing_factor",
-    "eval_strategy",
-    "eval_steps",
-    "metric_for_best_model",
-    "load_best_model_at_end",
-)
 
 
 class _JoinTeam(TrainerCallback):
@@ -64,6 +53,7 @@ class TeamTrainer(Trainer):
 
     team: Team | None = None
     team_options: TeamOptions
+    _workload_class: type[Workload] = Workload
     _team_loop: TrainerLoop | None = None
     _imported: str | None = None  # the Trainer's checkpoint that this call of train() starts from
     _imported_step = 0
@@ -150,19 +140,10 @@ class TeamTrainer(Trainer):
 
     def _join_team(self, loader: Any) -> None:
         check_training_attributes(self)
-        has_batch_sampler = type(getattr(loader, "batch_sampler", None)) is not BatchSampler
-        data = take_apart(
-            loader, CALLER, len(loader) if has_batch_sampler and has_length(loader) else math.inf
-        )
         options = self.team_options
-        options.announce_batch(data, "gradient_accumulation_steps", self.args.gradient_accumulation_steps)
-        config = {name: str(getattr(self.args, name)) for name in _COMPARED_ARGUMENTS}
-        if data.batch_size is not None:
-            # The team compares what follows from these too, but its messages would not name them.
-            global_batch_size = data.batch_size * self.args.gradient_accumulation_steps
-            config["per_device_train_batch_size times gradient_accumulation_steps"] = str(global_batch_size)
-            if self.args.dataloader_drop_last:
-                config["per_device_train_batch_size with dataloader_drop_last"] = str(data.batch_size)
+        workload = self._workload_class(self, loader, options)
+        workload.announce()
+        config = workload.settings()
         if "config" in options.values:
             config["script"] = options.values["config"]
         self._team_progress = progress = TrainerProgress(self)
@@ -176,12 +157,12 @@ class TeamTrainer(Trainer):
             trainer=progress,
         )
         if self._imported is not None:
-            self._import_checkpoint(self._imported, team, loader, data.batch_size or 1)
-        self._team_loop = TrainerLoop(self, team, progress, data, options)
+            self._import_checkpoint(self._imported, team, loader, workload)
+        self._team_loop = TrainerLoop(self, team, progress, workload, options)
         if team.step and team.step != self._imported_step:
             self.args.eval_on_start = False
 
-    def _import_checkpoint(self, path: str, team: Team, loader: Any, batch_size: int) -> None:
+    def _import_checkpoint(self, path: str, team: Team, loader: Any, workload: Workload) -> None:
         """Start the team's run from a Trainer's checkpoint, whose weights and ``state`` are loaded."""
         args, state = self.args, self.state
         super()._load_optimizer_and_scheduler(path)
@@ -194,8 +175,10 @@ class TeamTrainer(Trainer):
         accumulation = args.gradient_accumulation_steps
         steps_per_epoch = math.ceil(len(loader) / accumulation) if has_length(loader) else state.max_steps
         epoch, steps = divmod(state.global_step, steps_per_epoch)
-        micro_batches = 0 if args.ignore_data_skip else steps * accumulation
-        self._team_progress.counters.epoch_samples = micro_batches * batch_size
+        micro_batches = 0 if args.ignore_data_skip else steps * workload.micro_batches
+        self._team_progress.counters.epoch_samples = micro_batches * (workload.data.batch_size or 1)
+        if hasattr(self, "_buffered_inputs"):
+            self._team_progress.counters.tokens = state.num_input_tokens_seen  # TRL counts generations there
         self._imported_step = state.global_step
         team._skip_to(state.global_step, epoch, micro_batches)
         logger.warning("Loaded the Trainer's checkpoint for step %d from %s.", state.global_step, path)
@@ -268,10 +251,10 @@ class TeamTrainer(Trainer):
         return super().push_to_hub(*args, **kwargs) if self.team is None or self.team.is_leader else None
 
 
-def convert(trainer: Any, options: TeamOptions) -> Any:
-    """Add the methods of ``TeamTrainer`` to a trainer, keeping those of its own class."""
+def convert(trainer: Any, options: TeamOptions, team_class: type[TeamTrainer]) -> Any:
+    """Add the methods of ``team_class`` to a trainer, keeping those of its own class."""
     kind = type(trainer)
-    trainer.__class__ = type(kind.__name__, (TeamTrainer, kind), {"__module__": __name__})
+    trainer.__class__ = type(kind.__name__, (team_class, kind), {"__module__": __name__})
     trainer.team_options = options
     record_with_adapters(trainer.model)
     trainer._team_output = OutputDirectory(trainer.args.output_dir)

@@ -16,7 +16,6 @@ from frogzmq.algorithms.diloco.non_finite import clear_non_finite_state
 from frogzmq.algorithms.diloco.settings import OuterSettings
 from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.algorithms.report import Report
-from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError
 from frogzmq.team import schedule
 from frogzmq.team.accumulation import scale_gradients
@@ -27,7 +26,7 @@ from frogzmq.team.diloco.exchange import DiLoCoExchange, Recovery
 from frogzmq.team.diloco.member import DiLoCoMember
 from frogzmq.team.loop import LoopPlan, TrainingLoop, format_indices
 from frogzmq.team.member import TeamMember
-from frogzmq.team.metrics import heartbeat_means, weigh
+from frogzmq.team.metrics import heartbeat_means, monitor, weigh
 from frogzmq.team.protocol import events
 from frogzmq.team.schedule import Spans
 from frogzmq.tensors.conversion import as_bytes, host_copy
@@ -219,7 +218,7 @@ class DiLoCoLoop(TrainingLoop):
         now = time.monotonic()
         if self._metrics.pending and now >= self._metrics_due_at:
             self._metrics_due_at = now + self.plan.context.timeouts.heartbeat_interval_s
-            progress.record_metrics(step, self.metrics)
+            monitor(step, self.metrics)
 
     def _log_non_finite(self, numbers: list[int]) -> None:
         indices = [index for number in numbers for index in self.source.indices(*self._positions(number))]

@@ -15,7 +15,6 @@ from functools import partial
 from typing import Any, cast
 
 from frogzmq.client.group import GroupHandle
-from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError, Mismatch
 from frogzmq.team import schedule
 from frogzmq.team.accumulation import Accumulator, scale_gradients
@@ -30,13 +29,14 @@ from frogzmq.team.gradients.timing import StepTimer
 from frogzmq.team.gradients.view import StepResult, ViewSteps
 from frogzmq.team.loop import LoopPlan, TrainingLoop
 from frogzmq.team.member import TeamMember
-from frogzmq.team.metrics import add_totals
+from frogzmq.team.metrics import monitor
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import View
 from frogzmq.team.protocol.planner import FIRST_MEASUREMENTS
 from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.schedule import Spans, count
 from frogzmq.team.state.content import Content
+from frogzmq.team.totals import add_totals
 from frogzmq.tensors.handoff import Handoff
 from frogzmq.wire.messages.heartbeats import StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, MetricTotals, Position, StepReport
@@ -434,7 +434,10 @@ class GradientLoop(TrainingLoop):
             self._loss_scaling.back_off()
         self._timer.end_exchange()
         self.member.exchange_s = self._timer.waited_s
-        result = steps.conclude(position.epoch, exchanged)
+        result = steps.conclude(exchanged)
+        if self.plan.division.estimates_speedup:
+            work = [steps.batcher.cost(position.epoch, spans) for spans in steps.assigned]
+            steps.speedup.record(work, exchanged.reports)
         self._inspect_reports(steps, exchanged.reports, after.step, probe)
         return Content(after, result)
 
@@ -470,7 +473,7 @@ class GradientLoop(TrainingLoop):
         if result["loss"] is not None and not has_loss and result["skipped"]:
             metrics = metrics | {"loss": result["loss"]}  # NaN, or a run that has diverged would look healthy
         if metrics:
-            progress.record_metrics(position.step, metrics)
+            monitor(position.step, metrics)
 
     def _metric_weight(self) -> int:
         return 0 if self._has_placeholder else super()._metric_weight()
@@ -480,7 +483,7 @@ class GradientLoop(TrainingLoop):
         self._metrics.pending = add_totals([self._metrics.pending, totals])
         self.member.notify(events.StatusChanged(metrics=self._metrics.encoded()))
 
-    def evaluate(self, evaluation: Evaluation) -> dict[str, float]:
+    def evaluate(self, evaluation: Evaluation) -> dict[str, Any]:
         if not self.is_running or self._awaits_backward:
             return evaluation.run_alone()
         member = self.member

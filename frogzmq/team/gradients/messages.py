@@ -76,16 +76,16 @@ class StepLogger:
         self._logged_speedup = 0.0
         if batcher.members == 1:
             return
+        batches = len(batcher.typical_sizes())
+        idle = f"Only {batches} of {batcher.members} members can work at a time, because"
         if not batcher.is_whole:
             self._log_once("split", self._division.split_warning)
+            if batches < batcher.members and self._division.small_step_advice:
+                self._log_once("idle", f"{idle} {self._division.small_step_advice}")
             return
-        batches = len(batcher.typical_sizes())
         if batches < batcher.members:
-            self._log_once(
-                "idle",
-                f"Only {batches} of {batcher.members} members can work at a time, because a step has "
-                f"{batches} whole batch{'es' * (batches > 1)}. {self._division.idle_advice}",
-            )
+            noun = "batches" if batches > 1 else "batch"
+            self._log_once("idle", f"{idle} a step has {batches} whole {noun}. {self._division.idle_advice}")
         if batches > 1 and batcher.min_size > 1:
             self._log_once(
                 "statistics",

@@ -14,10 +14,10 @@ from frogzmq.team.gather import ReportGatherer
 from frogzmq.team.gradients.exchange import Exchanged
 from frogzmq.team.gradients.speedup import SpeedupMeter
 from frogzmq.team.gradients.timing import reported_paces
-from frogzmq.team.metrics import means
 from frogzmq.team.protocol.events import Choice, View
 from frogzmq.team.protocol.payoff import Payoff, Suffices, Timing
 from frogzmq.team.schedule import Spans
+from frogzmq.team.totals import reduce_totals
 from frogzmq.wire.team import StepReport
 
 # The peer gets the gradients in a few small segments at a time. Otherwise the shared memory and the peer
@@ -69,7 +69,7 @@ class ViewSteps:
     def gatherer(self, has_probe: bool) -> ReportGatherer:
         return self._gatherers[has_probe]
 
-    def conclude(self, epoch: int, exchanged: Exchanged) -> dict[str, Any]:
+    def conclude(self, exchanged: Exchanged) -> dict[str, Any]:
         """Return the ``StepResult`` of the current step, and prepare for the next one."""
         reports = exchanged.reports
         counted = {
@@ -88,7 +88,6 @@ class ViewSteps:
         if exchanged.weight:
             self.weight_per_sample = exchanged.weight / sum(map(schedule.count, counted.values()))
         self.planner.complete_step(reported_paces(reports))
-        self.speedup.record([self.batcher.cost(epoch, spans) for spans in self.assigned], reports)
         result = StepResult(
             gradients=exchanged.gradients,
             buffers=exchanged.buffers,
@@ -96,7 +95,7 @@ class ViewSteps:
             skipped=schedule.union(skipped),
             updates=any(report.updates for report in reports),
             loss=loss,
-            metrics=means(report.metrics for report in reports),
+            metrics=reduce_totals(report.metrics for report in reports),
             stop=int(max(report.stop for report in reports)),
         )
         return dict(result)

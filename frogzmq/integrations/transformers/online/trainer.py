@@ -1,0 +1,31 @@
+"""The methods that ``prepare_trainer`` overrides in an online trainer, besides those of any Trainer."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import Any
+
+from frogzmq.integrations.attributes import replaced
+from frogzmq.integrations.transformers.online.reporting import without_direct_tracking
+from frogzmq.integrations.transformers.online.workload import OnlineWorkload
+from frogzmq.integrations.transformers.trainer import TeamTrainer
+
+
+class OnlineTeamTrainer(TeamTrainer):
+    """Comes before TRL's class in the method resolution order. It is never constructed."""
+
+    _workload_class = OnlineWorkload
+
+    def prediction_step(self, *args: Any, **kwargs: Any) -> Any:
+        with without_direct_tracking(self):
+            return super().prediction_step(*args, **kwargs)
+
+    def log(self, *args: Any, **kwargs: Any) -> None:
+        """Log as TRL does, which may write this member's completions to a shared ``output_dir``."""
+        writes_completions = self.log_completions and bool(self._logs["prompt"])
+        with (
+            self._team_output.locked() if writes_completions else nullcontext(),
+            replaced(self, log_completions=writes_completions),
+            without_direct_tracking(self),
+        ):
+            super().log(*args, **kwargs)
