@@ -28,6 +28,7 @@ from frogzmq.team.launch.names import team_name
 from frogzmq.team.launch.slurm import SlurmRun, claim_slurm_run
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
+from frogzmq.team.state.checkpoint.stops import lift_stop
 from frogzmq.team.team import Team
 
 logger = logging.getLogger("frogzmq")
@@ -129,6 +130,21 @@ class RunDirectory:
             path_for_user(path),
         )
         return True
+
+    def continue_stopped_run(self, checkpoint: Checkpoint | str | None, is_first_call: bool) -> None:
+        """Lift an early stop, unless this process only repeats the start of the run that has stopped.
+
+        ``checkpoint`` is the script's option. Such a directory does not record which jobs have used it.
+        """
+        is_restarted = environment().get(RESTARTED_VARIABLE) == "1"
+        is_repeat = is_restarted or self.is_shared_by_slurm_array
+        if checkpoint is None:
+            is_repeat = is_repeat and (self.was_paused() or self.continues_slurm_run())
+        if not isinstance(checkpoint, Checkpoint):
+            checkpoint = Checkpoint(checkpoint or self._checkpoint_path)
+        with self.locked():
+            if not is_first_call or not (is_repeat or self._has_other_members()):
+                lift_stop(checkpoint.folder)
 
     def end_run(self, team: Team | None) -> None:
         """Record that training has ended. Unless it was stopped, the same command starts a new run."""

@@ -2,19 +2,38 @@
 
 from __future__ import annotations
 
+import math
 import os
 import warnings
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from frogzmq.client.progress import progress as monitored
+from frogzmq.errors import ConfigError
+from frogzmq.files import write_atomic
 from frogzmq.integrations.lightning.packages import lookup
 from frogzmq.integrations.lightning.progress import Progress
 from frogzmq.integrations.lightning.validation import callback_values
 from frogzmq.integrations.schedules import passed_multiple
 from frogzmq.team.schedule import name_of
+from frogzmq.team.state.checkpoint.stops import lift_stop
+
+
+def continue_if_time_was_raised(trainer: Any, folder: Path) -> None:
+    """Continue a stopped run if ``max_time`` is larger than at its last start, as for the other limits."""
+    timer_class = lookup(trainer, "callbacks.Timer")
+    durations = [callback._duration for callback in trainer.callbacks if isinstance(callback, timer_class)]
+    limit_s = min((duration for duration in durations if duration is not None), default=math.inf)
+    path = folder / "max_time"
+    with suppress(OSError, ConfigError):  # the checkpoint reports a directory that cannot be written
+        if path.exists() and limit_s > float(path.read_text()):
+            lift_stop(folder)
+        if path.exists() or limit_s < math.inf:
+            folder.mkdir(parents=True, exist_ok=True)
+            write_atomic(path, str(limit_s), "time limit")
 
 
 def _selects_by_quality(callback: Any) -> bool:

@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import deepcopy
 from typing import Any
 
-from frogzmq.integrations.lightning.checkpoints import ModelFiles
+from frogzmq.integrations.lightning.checkpoints import ModelFiles, continue_if_time_was_raised
 from frogzmq.integrations.lightning.cli import ConfigFiles
 from frogzmq.integrations.lightning.loaders import batches_arguments
 from frogzmq.integrations.lightning.loggers import LeaderLogger
@@ -83,6 +83,8 @@ class FitLoop:
     # ------------------------------------------------------------------------------- the loop
     def run(self) -> None:
         trainer = self._trainer
+        if (checkpoint := self.team._options.checkpoint) is not None:
+            continue_if_time_was_raised(trainer, checkpoint.folder)
         steps = self.team.batches(**batches_arguments(trainer, self._options))
         trainer.fit_loop._data_fetcher.teardown()  # ends the workers of the script's own loader
         trainer.fit_loop._data_fetcher = None
@@ -186,7 +188,8 @@ class FitLoop:
         elif not self.team.is_paused:
             logger.warning(
                 "TeamStrategy: The run has already ended at step %d, so fit() does not train. To continue, "
-                "raise max_epochs or max_steps. To start again, use another checkpoint directory.",
+                "raise max_epochs, max_steps or max_time. To start again, use another checkpoint "
+                "directory.",
                 self._step,
             )
         for files in self._files:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -14,6 +14,7 @@ from transformers.optimization import GreedyLR
 
 from frogzmq.client.progress import progress as monitored
 from frogzmq.errors import ConfigError
+from frogzmq.integrations.attributes import replaced
 from frogzmq.integrations.epochs import Epochs
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.schedules import advance_scheduler, passed_multiple
@@ -21,6 +22,7 @@ from frogzmq.integrations.transformers.metrics import StepMetrics
 from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.integrations.transformers.workload import Workload
 from frogzmq.team.batches import MicroBatches
+from frogzmq.team.state.checkpoint.stops import keep_stop
 from frogzmq.team.team import Team
 
 Report = Callable[[Any, float | None], None]
@@ -82,6 +84,21 @@ class TrainerLoop:
                 self._notify("on_epoch_end")
                 self._report()
         trainer.control.should_training_stop = True
+
+    @contextmanager
+    def keeping_explicit_stop(self) -> Iterator[None]:
+        """Keep the run finished if the script calls ``team.stop()`` instead of using the control."""
+        team, was_called = self._team, False
+
+        def stop() -> None:
+            nonlocal was_called
+            was_called = True
+            Team.stop(team)
+
+        with replaced(team, stop=stop):
+            yield
+        if was_called and team._options.checkpoint is not None:
+            keep_stop(team._options.checkpoint.folder, team._running.position.step)
 
     def _notify(self, event: str) -> None:
         trainer = self._trainer
@@ -182,7 +199,7 @@ class TrainerLoop:
         self._report_with(self._grad_norm, self._learning_rate)
         if trainer.control.should_training_stop:
             if trainer.state.global_step < trainer.state.max_steps:
-                self._team.stop()
+                Team.stop(self._team)  # not an explicit stop
         elif trainer.control.should_epoch_stop:
             raise ConfigError(
                 "A callback set control.should_epoch_stop, but a team cannot skip the rest of an epoch. Use "

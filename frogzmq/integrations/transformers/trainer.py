@@ -85,6 +85,8 @@ class TeamTrainer(Trainer):
         self.callback_handler.callbacks.insert(0, join)
         try:
             self._team_checkpoint = self.team_options.values.get("checkpoint")
+            if resume_from_checkpoint:
+                directory.continue_stopped_run(self._team_checkpoint, is_first_call=self.team is None)
             # A task of an array that starts after the end needs the final state.
             is_needed = resume or self.args.save_strategy != "no" or directory.is_shared_by_slurm_array
             if "checkpoint" not in self.team_options.values and (is_needed or program_run):
@@ -202,7 +204,8 @@ class TeamTrainer(Trainer):
 
         assert self._team_loop is not None
         self._has_entered_team_loop = True
-        self._team_loop.run(model, steps_in_epoch, report)
+        with self._team_loop.keeping_explicit_stop():
+            self._team_loop.run(model, steps_in_epoch, report)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         assert self._team_loop is not None

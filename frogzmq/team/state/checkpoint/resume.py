@@ -10,6 +10,7 @@ from frogzmq.errors import ConfigError, IntegrityError
 from frogzmq.team.schedule import name_of
 from frogzmq.team.setup.fields import config_changes
 from frogzmq.team.state.checkpoint import Checkpoint
+from frogzmq.team.state.checkpoint.stops import is_stop_lifted
 from frogzmq.team.state.content import describe
 from frogzmq.wire.team import Position, Setup
 
@@ -113,4 +114,7 @@ def find_start(
     _check_data(content.position, data, source)
     messages = state.resume(content.value, source) + _config_warnings(setup, content.position.setup, source)
     position = content.position.model_copy(update={"resumed": True, "members": 0})
+    if is_stop_lifted(checkpoint.folder, position.step):
+        position = position.model_copy(update={"stopped_with": None})
+        messages.append("This run was stopped early at that step, and now continues.")
     return Start(position, messages=[f"Loaded the checkpoint for step {position.step}.", *messages])
