@@ -12,6 +12,7 @@ from contextlib import closing, contextmanager
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any
+from unittest.mock import MagicMock
 
 import torch
 from accelerate import Accelerator, DistributedType
@@ -30,6 +31,7 @@ from frogzmq.integrations.epochs import Epochs
 from frogzmq.integrations.launchers import reject_process_group
 from frogzmq.integrations.loaders import take_apart
 from frogzmq.integrations.options import TEAM_OPTIONS, TeamOptions
+from frogzmq.integrations.trackers import TrackerGuard
 from frogzmq.integrations.versions import require_attributes
 from frogzmq.streaming.omitted import omit_streamed, omitting_streamed
 from frogzmq.team.team import Team
@@ -101,7 +103,8 @@ class TeamAccelerator(Accelerator):
         self._team: Team | None = None
         self._run: Run | None = None
         self._iterator: Callable[[], Generator[Any, None, None] | None] = lambda: None
-        self._tracker_arguments: tuple[str, Any, Any] | None = None  # until the trackers are started
+        self._tracker_arguments: tuple[str, Any, Any] | None = None  # until the trackers are created
+        self._guards: list[TrackerGuard] = []
         self._early_logs: list[tuple[Any, ...]] = []  # from before the run has an ID
         self._has_trigger = False
         self._warns_about_gather = True
@@ -292,6 +295,7 @@ class TeamAccelerator(Accelerator):
                 "global batch is constant. Set it before the first use of the training loader."
             )
         self._run.steps.backward(loss, loss if self.scaler is None else self.scaler.scale(loss), weight)
+        self._poll_trackers()
         if self._early_logs and self._run.steps.own_steps:
             logs, self._early_logs = self._early_logs, []
             if self.global_step == 1:  # otherwise they describe a model that the team's has replaced
@@ -343,13 +347,15 @@ class TeamAccelerator(Accelerator):
 
     # ------------------------------------------------------------------------------------- trackers
     def init_trackers(self, project_name: str, config: Any = None, init_kwargs: Any = None) -> None:
-        """Start the trackers when this member first uses them as the leader."""
-        self._tracker_arguments = project_name, config, init_kwargs
+        """Start the trackers once training has begun and this member is the leader."""
+        self._tracker_arguments = project_name, config, init_kwargs or {}
 
-    def _start_trackers(self) -> None:
-        if self._tracker_arguments is not None and self._has_run_id and self.is_main_process:
-            (project_name, config, init_kwargs), self._tracker_arguments = self._tracker_arguments, None
-            super().init_trackers(project_name, config, tracking.with_run_id(init_kwargs, self.team.run_id))
+    def _poll_trackers(self) -> None:
+        if self._tracker_arguments is not None and self._has_run_id:
+            arguments, self._tracker_arguments = self._tracker_arguments, None
+            self._guards = [tracking.create_guard(self, tracker, *arguments) for tracker in self.log_with]
+        for guard in self._guards:
+            guard.poll()
 
     @property
     def _has_run_id(self) -> bool:
@@ -361,7 +367,9 @@ class TeamAccelerator(Accelerator):
                 "TeamAccelerator: get_tracker() was called before training, but only the leader has "
                 "trackers. Call it in the loop, under `if accelerator.is_main_process:`."
             )
-        self._start_trackers()
+        self._poll_trackers()
+        if any(guard.tracker.name == name and not guard.is_started for guard in self._guards):
+            return MagicMock()
         return super().get_tracker(name, unwrap)
 
     def log(self, values: dict[str, Any], step: int | None = None, log_kwargs: Any = None) -> None:
@@ -375,7 +383,7 @@ class TeamAccelerator(Accelerator):
             self._write_log(values, tracking.global_step(run, step), log_kwargs)
 
     def _write_log(self, values: dict[str, Any], step: int | None, log_kwargs: Any) -> None:
-        self._start_trackers()
+        self._poll_trackers()
         if self.is_main_process:
             super().log(values, step, log_kwargs or {})
 

@@ -1,10 +1,14 @@
-"""Makes what a script passes to ``log`` describe the team instead of one member."""
+"""Creates a script's trackers, and makes what it logs describe the team instead of one member."""
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
+from accelerate.tracking import LOGGER_TYPE_TO_CLASS, GeneralTracker
+
 from frogzmq.integrations.accelerate.run import Run
+from frogzmq.integrations.trackers import TrackerGuard, WandbGuard
 
 TRAINING_LOSS_NAMES = frozenset({"train_loss", "train/loss", "training_loss"})
 
@@ -32,7 +36,27 @@ def global_step(run: Run, step: int | None) -> int | None:
     return step
 
 
-def with_run_id(init_kwargs: dict[str, Any] | None, run_id: str) -> dict[str, Any]:
-    """Return the arguments for trackers with which every leader continues the same wandb run."""
-    arguments = init_kwargs or {}
-    return arguments | {"wandb": {"id": run_id, "resume": "allow"} | arguments.get("wandb", {})}
+def create_guard(accelerator: Any, tracker: Any, project: str, config: Any, init_kwargs: Any) -> TrackerGuard:
+    """Do what ``init_trackers`` does for one entry of ``log_with``, but leave the start to a guard."""
+    if not isinstance(tracker, GeneralTracker):
+        kind = LOGGER_TYPE_TO_CLASS[str(tracker)]
+        directory = [accelerator.logging_dir] if kind.requires_logging_directory else []
+        tracker = kind(project, *directory, **init_kwargs.get(str(tracker), {}))
+
+    def start() -> None:
+        tracker.start()
+        if config is not None:
+            guard.attempt(partial(tracker.store_init_configuration, config))
+        guard.protect(getattr(tracker, "tracker", None))
+        if tracker not in accelerator.trackers:
+            accelerator.trackers.append(tracker)
+
+    def finish() -> None:
+        if guard.is_started:
+            guard.attempt(partial(type(tracker).finish, tracker))
+
+    guard_class = WandbGuard if tracker.name == "wandb" else TrackerGuard
+    guard = guard_class(accelerator.team, tracker, start)
+    guard.protect(tracker)
+    tracker.finish = finish
+    return guard

@@ -8,8 +8,11 @@ import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any
+from unittest.mock import MagicMock
 
+from frogzmq.config import environment
 from frogzmq.integrations.lightning.packages import lookup
+from frogzmq.integrations.trackers import TrackerGuard, WandbGuard
 from frogzmq.team.team import Team
 
 _DROPPED_METHODS = ("log_metrics", "save", "after_save_checkpoint")
@@ -25,10 +28,9 @@ class LeaderLogger:
         self._has_files = self._is_csv or isinstance(logger, lookup(trainer, "loggers.TensorBoardLogger"))
         self._is_wandb = isinstance(logger, lookup(trainer, "loggers.WandbLogger"))
         self._needs_version = self._has_files and logger._version is None
-        self._dummy = lookup(trainer, "loggers.logger.DummyExperiment")()
-        self._class: Any = type(logger)
-        self._team: Team | None = None
-        self._is_open = False
+        self._class: Any = getattr(type(logger), "_plain_class", type(logger))  # after an earlier fit()
+        self._guard: TrackerGuard | None = None
+        self._scripts_run: Any = None  # a W&B run that the script has opened
         self._deferred: list[Callable[[], None]] = []
 
     def restrict(self) -> None:
@@ -38,6 +40,7 @@ class LeaderLogger:
             self.logger._experiment = None
         names = [name for name in _DROPPED_METHODS + _DEFERRED_METHODS if hasattr(self._class, name)]
         members: dict[str, Any] = {name: staticmethod(partial(self._call, name)) for name in names}
+        members["_plain_class"] = self._class
         members["finalize"] = staticmethod(self._finalize)
         if isinstance(getattr(self._class, "experiment", None), property):
             members["experiment"] = property(lambda _: self._experiment())
@@ -48,33 +51,59 @@ class LeaderLogger:
         logger = self.logger
         if self._needs_version:
             logger._version = team.run_id
-        if self._is_wandb and logger._id is None and logger._experiment is None:
-            logger._id = logger._wandb_init["id"] = team.run_id
-        self._team = team
+        if self._is_wandb:
+            self._prepare_wandb(team)
+        kind = WandbGuard if self._is_wandb else TrackerGuard
+        self._guard = kind(team, logger, self._start)
+        self.poll()
 
-    def _may_write(self) -> bool:
-        was_open = self._is_open
-        self._is_open = self._team is not None and self._team.is_leader
-        if self._is_open and not was_open:
-            if self._is_csv:
-                self._continue_csv()
-            while self._deferred:
-                self._deferred.pop(0)()
-        return self._is_open
+    def _prepare_wandb(self, team: Team) -> None:
+        logger = self.logger
+        arguments, run = logger._wandb_init, logger._experiment
+        logger._id = arguments["id"] or environment().get("WANDB_RUN_ID") or team.run_id
+        if logger._offline:  # the logger sets WANDB_MODE only after W&B has read it
+            arguments.setdefault("mode", "offline")
+        # If the script has used the logger, that has opened a resumable run with a random ID on each member.
+        is_resumable = run and not run.disabled and run.settings.resume == "allow"
+        if is_resumable and not run._telemetry_obj.feature.set_init_id:
+            arguments["config"] = dict(run.config)
+            run.log = lambda *args, **kwargs: self._experiment().log(*args, **kwargs)  # scripts may keep it
+            WandbGuard.managed_run = run
+        if run is WandbGuard.managed_run or getattr(run, "_is_finished", False):
+            logger._experiment = None
+        self._scripts_run = logger._experiment
+
+    def poll(self) -> bool:
+        """Follow a change of leader, and return whether this member may write now."""
+        if self._guard is None:
+            return False
+        if self._is_csv and not self._guard.team.is_leader:  # the next leader may add columns
+            self._guard.is_started = False
+        return self._guard.poll()
+
+    def _start(self) -> None:
+        assert self._guard is not None
+        if self._is_csv:
+            self._continue_csv()
+        if self._is_wandb:
+            self.logger._experiment = self._scripts_run
+        self._guard.protect(getattr(self.logger, "experiment", None))
+        while self._deferred:
+            self._guard.attempt(self._deferred.pop(0))
 
     def _call(self, name: str, *args: Any, **kwargs: Any) -> None:
         call = partial(getattr(self._class, name), self.logger, *args, **kwargs)
-        if self._may_write():
-            call()
-        elif name in _DEFERRED_METHODS and self._team is None:
+        if self._guard is not None:
+            self._guard.call(call)
+        elif name in _DEFERRED_METHODS:
             self._deferred.append(call)
 
     def _experiment(self) -> Any:
-        return self._class.experiment.fget(self.logger) if self._may_write() else self._dummy
+        return self._class.experiment.fget(self.logger) if self.poll() else MagicMock()
 
     def _finalize(self, status: str) -> None:
-        if self._is_open or self._may_write():
-            self._class.finalize(self.logger, status)
+        if self._guard is not None and (self._guard.is_started or self.poll()):
+            self._guard.attempt(partial(self._class.finalize, self.logger, status))
 
     def _continue_csv(self) -> None:
         """Open a ``CSVLogger`` without losing the rows of earlier leaders, which it would delete."""

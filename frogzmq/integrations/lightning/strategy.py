@@ -160,6 +160,8 @@ class TeamStrategy:
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         assert self._loop is not None
+        for logger in self._loggers:
+            logger.poll()
         return self._loop.runner.training_step(partial(self._base.training_step, *args, **kwargs))
 
     def backward(self, closure_loss: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:

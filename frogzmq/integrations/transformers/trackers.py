@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 from collections import deque
+from functools import partial
 from typing import Any
 
-from transformers import TrainerCallback
 from transformers.integrations import TensorBoardCallback, WandbCallback
 from transformers.trainer_callback import CallbackHandler
 
-from frogzmq.config import mutable_environment
+from frogzmq.integrations.trackers import TrackerGuard, WandbGuard
 from frogzmq.team.team import Team
 
 MAX_EARLY_LOGS = 100
@@ -30,30 +30,35 @@ class LeaderCallbackHandler(CallbackHandler):
     def __init__(self, handler: CallbackHandler) -> None:
         self.__dict__.update(vars(handler))
         self.team: Team | None = None
-        self._started: list[TrainerCallback] = []
+        self._guards: dict[int, TrackerGuard] = {}  # by the ID of the callback
         self._early_logs: deque[dict[str, Any]] = deque(maxlen=MAX_EARLY_LOGS)  # from before train()
 
     def call_event(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         if self.team is None and event == "on_log":
             self._early_logs.append(dict(kwargs["logs"]))
         for callback in self.callbacks:
-            if _is_tracker(callback):
-                if self.team is None or not self.team.is_leader:
-                    continue
-                if callback not in self._started:
-                    self._start(callback, self.team.run_id, args, state, control)
-                    if event == "on_train_begin":
-                        continue
-            control = self._call(callback, event, args, state, control, **kwargs)
+            call = partial(self._call, callback, event, args, state, control, **kwargs)
+            if not _is_tracker(callback):
+                control = call()
+            elif self.team is not None:
+                guard = self._guard(callback, self.team, args, state, control)
+                may_write = guard.poll() or (event == "on_train_end" and guard.is_started)
+                if may_write and self.team.is_leader and event != "on_train_begin":
+                    control = guard.attempt(call) or control
+        if event == "on_train_end":
+            self._early_logs.clear()
         return control
 
-    def _start(self, tracker: Any, run_id: str, args: Any, state: Any, control: Any) -> None:
-        self._started.append(tracker)
+    def _guard(self, tracker: Any, team: Team, *arguments: Any) -> TrackerGuard:
+        if id(tracker) not in self._guards or self._guards[id(tracker)].team is not team:
+            kind = WandbGuard if isinstance(tracker, WandbCallback) else TrackerGuard
+            self._guards[id(tracker)] = kind(team, tracker, partial(self._start, tracker, team, *arguments))
+        return self._guards[id(tracker)]
+
+    def _start(self, tracker: Any, team: Team, args: Any, state: Any, control: Any) -> None:
         if isinstance(tracker, TensorBoardCallback) and tracker.logging_dir is None:
-            tracker.logging_dir = os.path.join(args.output_dir, "runs", run_id)
-        if isinstance(tracker, WandbCallback):
-            mutable_environment().setdefault("WANDB_RUN_ID", run_id)
-            mutable_environment().setdefault("WANDB_RESUME", "allow")
+            tracker.logging_dir = os.path.join(args.output_dir, "runs", team.run_id)
+        tracker._initialized = False  # it is still set after a failed start or an earlier training
         self._call(tracker, "on_train_begin", args, state, control)
         for logs in self._early_logs if state.global_step == 0 else ():
             self._call(tracker, "on_log", args, state, control, logs=logs)
