@@ -90,16 +90,30 @@ class RunDirectory:
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Keep other members from writing or deleting checkpoints in the directory."""
+        self._acquire()
+        try:
+            yield
+        finally:
+            self._write_lock.release()
+
+    @contextmanager
+    def unlocked(self) -> Iterator[None]:
+        """Suspend ``locked``, so that other members can write while this one waits for the network."""
+        depth = self._write_lock.lock_counter
+        self._write_lock.release(force=True)
+        try:
+            yield
+        finally:
+            for _ in range(depth):
+                self._acquire()
+
+    def _acquire(self) -> None:
         try:
             self._write_lock.acquire(timeout=DISK_TIMEOUT_S)
         except Timeout:
             raise DeadlineExceeded(
                 f"Another process has been writing to {self._root} for {DISK_TIMEOUT_S:g} s. Check that disk."
             ) from None
-        try:
-            yield
-        finally:
-            self._write_lock.release()
 
     def was_paused(self) -> bool:
         """Whether a worker has restarted this job, and the checkpoint here is not one that was shipped."""

@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+import os
+import secrets
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from filelock import FileLock, Timeout
+from huggingface_hub.utils import DEFAULT_IGNORE_PATTERNS, filter_repo_objects
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
 
@@ -13,6 +19,7 @@ from frogzmq.config import path_for_user
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.names import TEAM_MARKER
 from frogzmq.integrations.run_directory import RunDirectory
+from frogzmq.platform.files import remove_tree
 from frogzmq.store.checkpoints import CheckpointFiles
 
 logger = logging.getLogger("frogzmq")
@@ -78,6 +85,30 @@ class OutputDirectory(RunDirectory):
         """Record that the team's checkpoint, which is written later, belongs to this one of the Trainer."""
         with suppress(FileNotFoundError):  # a subclass may save elsewhere
             (self._path / f"{PREFIX_CHECKPOINT_DIR}-{step}" / TEAM_MARKER).touch()
+
+    @contextmanager
+    def copy_of(self, folder: Path, ignore_patterns: list[str] | None) -> Iterator[Path]:
+        """Yield a temporary copy of the files to upload, which is made while no member is saving."""
+        staging = self._path / f"_upload-{secrets.token_hex(4)}"
+        patterns = [*(ignore_patterns or []), *DEFAULT_IGNORE_PATTERNS]
+        with ExitStack() as cleanup:
+            cleanup.callback(remove_tree, staging)
+            with self.locked():
+                self._remove_abandoned_copies()
+                cleanup.enter_context(FileLock(staging / "lock", thread_local=False))
+                # Unlike rglob(), walk() tolerates the removal of an earlier copy meanwhile.
+                paths = [Path(parent, name) for parent, _, files in os.walk(folder) for name in files]
+                names = [path.relative_to(folder).as_posix() for path in paths if path.is_file()]
+                for name in filter_repo_objects(names, ignore_patterns=patterns):
+                    (staging / "files" / name).parent.mkdir(parents=True, exist_ok=True)
+                    shutil.copyfile(folder / name, staging / "files" / name)
+            yield staging / "files"
+
+    def _remove_abandoned_copies(self) -> None:
+        for staging in self._path.glob("_upload-*"):
+            with suppress(Timeout, FileNotFoundError):
+                FileLock(staging / "lock").acquire(blocking=False).lock.release()
+                remove_tree(staging)
 
     def _latest_trainer_checkpoint(self) -> str | None:
         latest: str | None = get_last_checkpoint(self._path) if self._path.is_dir() else None

@@ -20,6 +20,7 @@ from frogzmq.integrations.run_directory import TrainerCheckpoint
 from frogzmq.integrations.transformers.checks import CALLER, check_training_attributes
 from frogzmq.integrations.transformers.devices import disable_data_parallel
 from frogzmq.integrations.transformers.evaluation import SharedEvaluation
+from frogzmq.integrations.transformers.hub import log_skipped_upload, uploading_copies, warn_of_failed_upload
 from frogzmq.integrations.transformers.loop import TrainerLoop
 from frogzmq.integrations.transformers.metrics import evaluation_scores, report_best_model
 from frogzmq.integrations.transformers.output import OutputDirectory
@@ -214,6 +215,9 @@ class TeamTrainer(Trainer):
         self._team_progress.restore_best_weights()
         if self._team_progress.best_weights:  # which may be from before this member joined
             report_best_model(self)
+        pushes_checkpoints = self.args.push_to_hub and self.args.hub_strategy != "end"
+        if pushes_checkpoints and self.args.save_strategy != "no" and not self._is_uploader:
+            log_skipped_upload(self.args.output_dir)
         with self._team_output.locked():
             return super()._finalize_training(*args, **kwargs)
 
@@ -246,12 +250,37 @@ class TeamTrainer(Trainer):
         with self._team_output.locked():
             super().save_model(*args, **kwargs)
 
+    def save_state(self, *args: Any, **kwargs: Any) -> None:
+        with self._team_output.locked():
+            super().save_state(*args, **kwargs)
+
+    def save_metrics(self, *args: Any, **kwargs: Any) -> None:
+        with self._team_output.locked():
+            super().save_metrics(*args, **kwargs)
+
+    @property
+    def _is_uploader(self) -> bool:
+        return self.team is None or self.team.is_leader
+
     def _push_from_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        if self.team is None or self.team.is_leader:
-            super()._push_from_checkpoint(*args, **kwargs)
+        if self._is_uploader:
+            try:
+                with uploading_copies(self._team_output):
+                    super()._push_from_checkpoint(*args, **kwargs)
+            except Exception as error:  # it would end each new leader in turn
+                warn_of_failed_upload(error)
+
+    def _finish_current_push(self) -> None:
+        with self._team_output.unlocked():
+            super()._finish_current_push()
 
     def push_to_hub(self, *args: Any, **kwargs: Any) -> Any:
-        return super().push_to_hub(*args, **kwargs) if self.team is None or self.team.is_leader else None
+        if self._is_uploader:
+            with self._team_output.unlocked(), uploading_copies(self._team_output):
+                return super().push_to_hub(*args, **kwargs)
+        self.save_model(_internal_call=True)
+        log_skipped_upload(self.args.output_dir)
+        return None
 
 
 def convert(trainer: Any, options: TeamOptions, team_class: type[TeamTrainer]) -> Any:
