@@ -169,7 +169,7 @@ class GradientLoop(TrainingLoop):
         self.skipped = []
         self._has_taken_over = self._is_discarded = False
         self.plan.state.extend_schedules()
-        self._replica.save_buffers()
+        self._replica.start_step()
         step = self.member.next_step()
         self._began = self.position
         self._timer.start_step()

@@ -12,7 +12,7 @@ from frogzmq.backend.errors import untraced
 from frogzmq.errors import ConfigError
 from frogzmq.team.gradients.buckets import BucketMemory
 from frogzmq.team.gradients.drift import Probe
-from frogzmq.team.state.shared import SharedState
+from frogzmq.team.state.shared import REQUIRES_GRAD_KEY, SharedState
 from frogzmq.tensors.accelerator import accelerator_of
 from frogzmq.tensors.digests import sample_values
 from frogzmq.tensors.packing import copy_all, host_copies
@@ -29,8 +29,8 @@ PROBED_VALUES = 8  # per parameter
 class Replica:
     """Groups the gradients into buckets, applies results, and reads and loads the shared state.
 
-    A forward pass changes buffers such as batch normalization statistics. The state that other threads read
-    during a step therefore has the buffers that ``save_buffers`` copied before it.
+    A forward pass changes buffers such as batch normalization statistics, and PEFT freezes an adapter while
+    it is disabled. The state that other threads read during a step therefore has what ``start_step`` saved.
 
     Attributes:
         trainable: The names of the parameters that require gradients.
@@ -54,28 +54,32 @@ class Replica:
         self._leftover_hook: Any = None
         self._nan_guards: list[Any] = []
         self.refresh()
-        self.save_buffers()
+        self.start_step()
 
     # ------------------------------------------------------------------------------- the shared state
     def read(self) -> dict[str, Any]:
         self.synchronize()  # the optimizer may have run on a stream other than the current one
         state = self._state.read()
         state["model"].update(self.saved_buffers)
+        # The script may have added parameters to the optimizer since, and the state has that group.
+        trainable = self._saved_trainable | set(self._state.optimized())
+        state[REQUIRES_GRAD_KEY] = [name for name, weight in self.parameters.items() if weight in trainable]
         return state
 
     def load(self, state: dict[str, Any], source: str) -> None:
         self._state.load(state, source)
-        self.save_buffers()
+        self.start_step()
 
     def resume(self, state: dict[str, Any], source: str) -> list[str]:
         warnings = self._state.resume(state, source, use_script_settings=self._use_script_settings)
-        self.save_buffers()
+        self.start_step()
         return warnings
 
     def buffers(self) -> dict[str, Tensor]:
         return {name: self._model.get_buffer(name) for name in self._buffer_names}
 
-    def save_buffers(self) -> None:
+    def start_step(self) -> None:
+        self._saved_trainable = {weight for weight in self.parameters.values() if weight.requires_grad}
         self.saved_buffers = {name: buffer.detach().clone() for name, buffer in self.buffers().items()}
 
     # -------------------------------------------------------------------------------------- gradients
