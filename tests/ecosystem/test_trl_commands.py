@@ -51,13 +51,15 @@ def test_sft_survives_a_join_a_stop_and_a_kill(tmp_path: Path) -> None:
     check("trl-sft", "interruptions", tmp_path)
 
 
-def test_dpo_on_two_members_matches_the_stock_adapter(tmp_path: Path) -> None:
-    check("trl-dpo", "together", tmp_path)
+@pytest.mark.parametrize("program", ["trl-dpo", "trl-grpo"])
+def test_two_members_match_the_stock_adapter(tmp_path: Path, program: str) -> None:
+    check(program, "together", tmp_path)
 
 
 @pytest.mark.soak
-def test_dpo_survives_a_join_a_stop_and_a_kill(tmp_path: Path) -> None:
-    check("trl-dpo", "interruptions", tmp_path)
+@pytest.mark.parametrize("program", ["trl-dpo", "trl-grpo"])
+def test_a_run_survives_a_join_a_stop_and_a_kill(tmp_path: Path, program: str) -> None:
+    check(program, "interruptions", tmp_path)
 
 
 @pytest.mark.soak

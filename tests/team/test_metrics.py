@@ -123,3 +123,35 @@ def test_a_member_without_samples_does_not_count_in_the_metrics(scripted):
     (other,) = scripted.run(log_small_steps)
     assert len(run_id) == 16
     assert other.value[1] != run_id
+
+
+def log_many_names(exchange, count):
+    trainer = Trainer(exchange)
+    team = trainer.team
+    for batch in team.batches(ROWS, BATCH, 2):
+        team.log(**{"long" * 100: 2.0}, **{f"class {index}/größe": -1e-100 / 3 for index in range(count)})
+        team.log(**{f"step {team.step}": 1.0})
+        team.backward(trainer.loss(batch))
+        trainer.update()
+        note((team.metrics, frogzmq.stats()))
+    return trainer.result()
+
+
+def test_a_step_averages_more_names_than_the_monitors_show(scripted, caplog):
+    team = scripted.run(*[partial(log_many_names, "exact", 200)] * 2)
+    check_finished(*team)
+    for step, (metrics, stats) in enumerate(team[0].notes):
+        assert len(metrics) == 203
+        assert (metrics["long" * 100], metrics[f"step {step}"]) == (2.0, 1.0)
+        assert stats["frogzmq/loss"] == metrics["loss"]
+    assert "does not average" not in caplog.text
+
+
+@pytest.mark.parametrize("exchange", ["exact", "diloco"])
+def test_too_many_names_cause_one_warning_on_each_member_and_training_continues(scripted, caplog, exchange):
+    team = scripted.run(*[partial(log_many_names, exchange, 1000)] * 2)
+    check_finished(*team)
+    assert caplog.text.count("The team does not average the metric") == sum(
+        bool(member.notes) for member in team
+    )
+    assert all("loss" in metrics for member in team for metrics, _ in member.notes)

@@ -65,6 +65,26 @@ _TRAINING_ARGUMENTS = _SCHEDULE | {
     "report_to": "none",
 }
 _TRL = _TRAINING_ARGUMENTS | {"model_name_or_path": "model", "use_peft": True, "max_length": MAX_LENGTH}
+_GRPO = _TRAINING_ARGUMENTS | {
+    "model_name_or_path": "model",
+    "use_peft": True,
+    "dataset_name": "preferences",
+    "reward_funcs": ["rewards.first_token"],
+    "num_generations": 2,
+    "max_completion_length": 3,
+    "beta": 1.0,  # without it, the evaluation loss is 0
+    "shuffle_dataset": False,  # a team reseeds the generator of this trainer's sampler
+}
+_REWARDS = """
+import torch
+
+# Members draw other random numbers than a single process, so each place in a group has a fixed token.
+torch.multinomial = lambda probabilities, num_samples: torch.arange(len(probabilities))[:, None] % 2
+
+
+def first_token(completion_ids, **_):
+    return [float(tokens[0]) for tokens in completion_ids]
+"""
 _LLAMAFACTORY = _TRAINING_ARGUMENTS | {
     "model_name_or_path": "model",
     "stage": "sft",
@@ -112,6 +132,7 @@ _AXOLOTL_PACKING = {
 PROGRAMS = {
     "trl-sft": Program("trl sft --config config.yaml", _TRL | {"dataset_name": "chat"}, {"packing": True}),
     "trl-dpo": Program("trl dpo --config config.yaml", _TRL | {"dataset_name": "preferences"}),
+    "trl-grpo": Program("trl grpo --config config.yaml", _GRPO),
     "llamafactory": Program("llamafactory-cli train config.yaml", _LLAMAFACTORY, {"packing": True}),
     "swift": Program("swift sft config.yaml", _SWIFT),  # its packing needs FlashAttention
     "axolotl": Program("axolotl train config.yaml", _AXOLOTL, _AXOLOTL_PACKING),
@@ -122,6 +143,7 @@ def write_project(directory: Path, settings: dict[str, object]) -> None:
     """Create a directory with everything that a program reads. It is the same in every call."""
     directory.mkdir(parents=True)
     (directory / "config.yaml").write_text(yaml.safe_dump(settings))
+    (directory / "rewards.py").write_text(_REWARDS)
     _write_model(directory / "model")
     _write_data(directory)
 
