@@ -8,19 +8,31 @@ import logging
 import socket
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from time import monotonic
 from typing import Any, ClassVar
-from unittest.mock import patch
 
 from frogzmq.config import environment
+from frogzmq.integrations.attributes import replaced
 from frogzmq.team.team import Team
 
 logger = logging.getLogger("frogzmq")
 
 RETRY_INTERVAL_S = 60.0
 PAUSE_FACTOR = 20  # times the duration of a failed call, which may have waited for a server
+
+
+class NullTracker:
+    """Stands for a tracker that has not started. It ignores any use, and keeps none of the arguments."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(())
+
+    __getattr__ = __getitem__ = __setitem__ = __call__
 
 
 class TrackerGuard:
@@ -42,7 +54,7 @@ class TrackerGuard:
         if not self.team.is_leader or monotonic() < self._paused_until:
             return False
         if not self.is_started:
-            with patch("sys.stdin", sys.stdin if self._may_prompt else io.StringIO()):
+            with replaced(sys, stdin=sys.stdin if self._may_prompt else io.StringIO()):
                 self.attempt(self._open)
             self._may_prompt = False
         return self.is_started

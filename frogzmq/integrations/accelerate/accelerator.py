@@ -12,7 +12,6 @@ from contextlib import closing, contextmanager
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any
-from unittest.mock import MagicMock
 
 import torch
 from accelerate import Accelerator, DistributedType
@@ -31,7 +30,7 @@ from frogzmq.integrations.epochs import Epochs
 from frogzmq.integrations.launchers import reject_process_group
 from frogzmq.integrations.loaders import take_apart
 from frogzmq.integrations.options import TEAM_OPTIONS, TeamOptions
-from frogzmq.integrations.trackers import TrackerGuard
+from frogzmq.integrations.trackers import NullTracker, TrackerGuard
 from frogzmq.integrations.versions import require_attributes
 from frogzmq.streaming.omitted import omit_streamed, omitting_streamed
 from frogzmq.team.team import Team
@@ -369,7 +368,7 @@ class TeamAccelerator(Accelerator):
             )
         self._poll_trackers()
         if any(guard.tracker.name == name and not guard.is_started for guard in self._guards):
-            return MagicMock()
+            return NullTracker()
         return super().get_tracker(name, unwrap)
 
     def log(self, values: dict[str, Any], step: int | None = None, log_kwargs: Any = None) -> None:

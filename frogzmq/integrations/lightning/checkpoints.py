@@ -28,7 +28,7 @@ def continue_if_time_was_raised(trainer: Any, folder: Path) -> None:
     durations = [callback._duration for callback in trainer.callbacks if isinstance(callback, timer_class)]
     limit_s = min((duration for duration in durations if duration is not None), default=math.inf)
     path = folder / "max_time"
-    with suppress(OSError, ConfigError):  # the checkpoint reports a directory that cannot be written
+    with suppress(OSError, ValueError, ConfigError):  # the checkpoint reports an unusable directory
         if path.exists() and limit_s > float(path.read_text()):
             lift_stop(folder)
         if path.exists() or limit_s < math.inf:

@@ -8,11 +8,10 @@ import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any
-from unittest.mock import MagicMock
 
 from frogzmq.config import environment
 from frogzmq.integrations.lightning.packages import lookup
-from frogzmq.integrations.trackers import TrackerGuard, WandbGuard
+from frogzmq.integrations.trackers import NullTracker, TrackerGuard, WandbGuard
 from frogzmq.team.team import Team
 
 _DROPPED_METHODS = ("log_metrics", "save", "after_save_checkpoint")
@@ -51,10 +50,10 @@ class LeaderLogger:
         logger = self.logger
         if self._needs_version:
             logger._version = team.run_id
-        if self._is_wandb:
-            self._prepare_wandb(team)
         kind = WandbGuard if self._is_wandb else TrackerGuard
         self._guard = kind(team, logger, self._start)
+        if self._is_wandb:
+            self._guard.attempt(partial(self._prepare_wandb, team))
         self.poll()
 
     def _prepare_wandb(self, team: Team) -> None:
@@ -99,7 +98,7 @@ class LeaderLogger:
             self._deferred.append(call)
 
     def _experiment(self) -> Any:
-        return self._class.experiment.fget(self.logger) if self.poll() else MagicMock()
+        return self._class.experiment.fget(self.logger) if self.poll() else NullTracker()
 
     def _finalize(self, status: str) -> None:
         if self._guard is not None and (self._guard.is_started or self.poll()):

@@ -30,6 +30,7 @@ _PRIVATE_MEMBERS = (
     "_get_learning_rate",
     "_track_num_input_tokens",
     "_push_from_checkpoint",
+    "_finish_current_push",
     "_inner_training_loop",
     "_load_optimizer_and_scheduler",
     "_load_scaler",
