@@ -47,7 +47,7 @@ class TrackerGuard:
         self._start = start
         self._may_prompt = team.is_leader  # nobody watches the terminal of a later leader
         self._paused_until = 0.0
-        self._has_warned = False
+        self._reported: set[type] = set()  # the kinds of exception
 
     def poll(self) -> bool:
         """Start the tracker if that is due, and return whether this member may write to it now."""
@@ -77,8 +77,8 @@ class TrackerGuard:
                         writer.all_writers = None  # the next write opens a new file
             if pause_s >= RETRY_INTERVAL_S:  # one rejected value must not cost the following ones
                 self._paused_until = monotonic() + pause_s
-            if not self._has_warned:
-                self._has_warned = True
+            if type(error) not in self._reported:
+                self._reported.add(type(error))
                 logger.warning(
                     f"{type(self.tracker).__name__} failed on {socket.gethostname()} at step "
                     f"{self.team.step} ({type(error).__name__}: {error}). Training continues, but this "
@@ -116,6 +116,8 @@ class WandbGuard(TrackerGuard):
     def poll(self) -> bool:
         import wandb
 
+        if self.is_started and not (self.team.is_leader or self.team._running.member.has_view):
+            return False  # it is catching up, and may still be the leader
         # A former leader must resume the run anew, because its position in the run's history is outdated.
         if not self.team.is_leader or WandbGuard._purpose != (weakref.ref(self.team), True):
             self.is_started = False

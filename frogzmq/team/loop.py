@@ -263,7 +263,7 @@ class TrainingLoop(ABC):
 
     # ---------------------------------------------------------------------------------------- batches
     def _seed(self, *parts: int | str) -> None:
-        """Seed the global generators from the run's seed. Equal ``parts`` give equal numbers."""
+        """Seed the global generators from the run's seed. Equal ``parts`` give equal seeds."""
         setup = self.position.setup
         seed_generators(derive_seed(setup.seed if setup else 0, *parts), self._devices)
 

@@ -263,7 +263,7 @@ class Team:
             micro_batch_size: The most samples that this member computes at once. It can differ between
                 members. Each item is then an iterable of micro-batches, whose gradients are accumulated.
             whole_batches: Whether to give members only whole micro-batches, which have the same samples as in
-                a single process, and the same random numbers on any member. `micro_batch_size` must then be
+                a single process, and the same random seed on any member. `micro_batch_size` must then be
                 equal on all members, and divide `global_batch_size`. A slow member may get no micro-batch
                 in a step. Iterate over such a step as usual, and run the optimizer after it.
             accumulation_steps: With a `batch_sampler`, the number of its batches in each step. Defaults to 1.

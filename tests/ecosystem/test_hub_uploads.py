@@ -141,3 +141,18 @@ def test_only_an_upload_that_the_script_requests_raises(members, tmp_path):
     assert member.notes == [4]
     assert member.log.count("An upload to the Hub has failed") == 2
     assert member.error == "PermissionError: 401 Unauthorized"
+
+
+def push_every_checkpoint(directory):
+    def during_upload():
+        wait_until(lambda: trainer._team_loop is None, "the end of training")
+
+    trainer = build(directory, during_upload, max_steps=12, hub_always_push=True, **CHECKPOINTS)
+    trainer.train()
+
+
+def test_the_number_of_pending_uploads_is_bounded(members, tmp_path):
+    (member,) = members.start(partial(push_every_checkpoint, tmp_path / "out"))
+    members.finish()
+    assert (member.error, len(member.notes)) == (None, 4)
+    assert member.log.count("This checkpoint is not uploaded") == 2

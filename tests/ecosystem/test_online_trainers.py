@@ -234,6 +234,27 @@ def test_with_one_prompt_per_step_the_team_says_so_once_and_logs_the_completions
     assert len(tables[0]) == 2 * STEPS
 
 
+def train_with_unnamed_rewards(function, directory):
+    """Use two rewards with one name, of which one adds a column only to the evaluation's completions."""
+
+    def reward(completion_ids, log_extra, trainer_state, **_):
+        if trainer_state.global_step == 2:
+            log_extra("length", [len(tokens) for tokens in completion_ids])
+        return [float(len(tokens)) for tokens in completion_ids]
+
+    reward.__name__ = "token_sum"
+    trainers.partial_reward = reward
+    return function(directory, max_steps=2, log_completions=True, eval_strategy="steps", eval_steps=2)
+
+
+def test_rewards_may_share_a_name_and_log_columns_only_at_times(members, tmp_path):
+    team = members.start(*[partial(train_with_unnamed_rewards, train_member, tmp_path / "team")] * 2)
+    (reference,) = members.start(partial(train_with_unnamed_rewards, train_alone, tmp_path / "stock"))
+    members.finish()
+    for member in team:
+        assert_same(member, reference, ("/std", "eval_loss"))
+
+
 def crash_after_checkpoint(directory, team):
     if team.step == 6:
         wait_until(lambda: any(directory.glob("_team/**/*6.json")), "the checkpoint")

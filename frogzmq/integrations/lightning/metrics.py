@@ -59,7 +59,7 @@ class TrainingMetrics:
             if not isinstance(value, Tensor) or value.numel() != 1:
                 continue
             name = result.meta.name
-            may_be_loss = weight is not None or name == "loss"
+            may_be_loss = name == "loss" or (weight is not None and not _reduction(result))
             if may_be_loss and loss is not None and value.item() == loss.item():
                 self._team_names[key] = "loss"  # which the team weights by tokens instead of samples
             else:

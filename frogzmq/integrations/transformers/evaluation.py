@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, Subset
 from transformers.trainer_utils import EvalLoopOutput
 
@@ -48,6 +49,10 @@ class SharedEvaluation:
             and len(loader) > 0
         )
         if is_divisible:
+            # A persistent loader's sampler would have another order on a member that joined later.
+            generator = getattr(loader.batch_sampler.sampler, "generator", None)
+            if isinstance(generator, torch.Generator):
+                generator.manual_seed(trainer.args.seed)
             indices = [index for batch in loader.batch_sampler for index in batch]
             batches = list(BatchSampler(indices, unit, drop_last=False))
             values = self._team.evaluate(batches, self._evaluate_batches, len(batches), collate_fn=list)

@@ -17,6 +17,16 @@ from frogzmq.integrations.transformers.output import OutputDirectory
 
 logger = logging.getLogger("frogzmq")
 
+MAX_PENDING_UPLOADS = 4  # each has its own copy of the files
+
+
+def has_room_for_upload(in_progress: Any) -> bool:
+    """Return whether a checkpoint may be uploaded. With ``hub_always_push``, the Trainer has no limit."""
+    if in_progress is None or sum(not job.done() for job in in_progress.jobs) < MAX_PENDING_UPLOADS:
+        return True
+    logger.warning("This checkpoint is not uploaded, because earlier ones still are. Raise save_steps.")
+    return False
+
 
 def uploading_copies(directory: OutputDirectory) -> AbstractContextManager[None]:
     """Replace the Trainer's ``upload_folder``, which older releases import as a function."""

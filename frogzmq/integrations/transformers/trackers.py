@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 from collections import deque
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -23,12 +25,17 @@ def _is_tracker(callback: Any) -> bool:
 class LeaderCallbackHandler(CallbackHandler):
     """Calls the trackers only on the leader, and starts them when this member first is the leader.
 
+    They may wait for the network, so they run inside ``unlocked``, which lets other members save meanwhile.
+
     Attributes:
         team: None until training begins.
     """
 
-    def __init__(self, handler: CallbackHandler) -> None:
+    def __init__(
+        self, handler: CallbackHandler, unlocked: Callable[[], AbstractContextManager[None]]
+    ) -> None:
         self.__dict__.update(vars(handler))
+        self._unlocked = unlocked
         self.team: Team | None = None
         self._guards: dict[int, TrackerGuard] = {}  # by the ID of the callback
         self._early_logs: deque[dict[str, Any]] = deque(maxlen=MAX_EARLY_LOGS)  # from before train()
@@ -42,9 +49,10 @@ class LeaderCallbackHandler(CallbackHandler):
                 control = call()
             elif self.team is not None:
                 guard = self._guard(callback, self.team, args, state, control)
-                may_write = guard.poll() or (event == "on_train_end" and guard.is_started)
-                if may_write and self.team.is_leader and event != "on_train_begin":
-                    control = guard.attempt(call) or control
+                with self._unlocked():
+                    may_write = guard.poll() or (event == "on_train_end" and guard.is_started)
+                    if may_write and self.team.is_leader and event != "on_train_begin":
+                        control = guard.attempt(call) or control
         if event == "on_train_end":
             self._early_logs.clear()
         return control

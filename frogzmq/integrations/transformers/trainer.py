@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import sys
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -20,7 +21,12 @@ from frogzmq.integrations.run_directory import TrainerCheckpoint
 from frogzmq.integrations.transformers.checks import CALLER, check_training_attributes
 from frogzmq.integrations.transformers.devices import disable_data_parallel
 from frogzmq.integrations.transformers.evaluation import SharedEvaluation
-from frogzmq.integrations.transformers.hub import log_skipped_upload, uploading_copies, warn_of_failed_upload
+from frogzmq.integrations.transformers.hub import (
+    has_room_for_upload,
+    log_skipped_upload,
+    uploading_copies,
+    warn_of_failed_upload,
+)
 from frogzmq.integrations.transformers.loop import TrainerLoop
 from frogzmq.integrations.transformers.metrics import evaluation_scores, report_best_model
 from frogzmq.integrations.transformers.output import OutputDirectory
@@ -258,12 +264,15 @@ class TeamTrainer(Trainer):
         with self._team_output.locked():
             super().save_metrics(*args, **kwargs)
 
+    def _unlocked(self) -> AbstractContextManager[None]:
+        return self._team_output.unlocked()
+
     @property
     def _is_uploader(self) -> bool:
         return self.team is None or self.team.is_leader
 
     def _push_from_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        if self._is_uploader:
+        if self._is_uploader and has_room_for_upload(self.push_in_progress):
             try:
                 with uploading_copies(self._team_output):
                     super()._push_from_checkpoint(*args, **kwargs)
@@ -271,12 +280,12 @@ class TeamTrainer(Trainer):
                 warn_of_failed_upload(error)
 
     def _finish_current_push(self) -> None:
-        with self._team_output.unlocked():
+        with self._unlocked():
             super()._finish_current_push()
 
     def push_to_hub(self, *args: Any, **kwargs: Any) -> Any:
         if self._is_uploader:
-            with self._team_output.unlocked(), uploading_copies(self._team_output):
+            with self._unlocked(), uploading_copies(self._team_output):
                 return super().push_to_hub(*args, **kwargs)
         self.save_model(_internal_call=True)
         log_skipped_upload(self.args.output_dir)
@@ -290,7 +299,7 @@ def convert(trainer: Any, options: TeamOptions, team_class: type[TeamTrainer]) -
     trainer.team_options = options
     record_with_adapters(trainer.model)
     trainer._team_output = OutputDirectory(trainer.args.output_dir)
-    trainer.callback_handler = LeaderCallbackHandler(trainer.callback_handler)
+    trainer.callback_handler = LeaderCallbackHandler(trainer.callback_handler, trainer._unlocked)
     if trainer.args.n_gpu > 1:  # the arguments were created before the import
         disable_data_parallel(trainer.args)
         trainer._train_batch_size = trainer.args.train_batch_size

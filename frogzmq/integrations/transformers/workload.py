@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from functools import cached_property
 from typing import Any
 
 from torch import nn
@@ -15,7 +16,7 @@ from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.transformers.checks import CALLER
 from frogzmq.integrations.transformers.costs import sample_costs
 from frogzmq.integrations.transformers.gradients import BatchGradients, StepGradients
-from frogzmq.integrations.transformers.losses import describe_loss
+from frogzmq.integrations.transformers.losses import Loss, describe_loss
 from frogzmq.integrations.transformers.metrics import StepMetrics
 from frogzmq.team.division import Division
 from frogzmq.team.team import Team
@@ -66,9 +67,12 @@ class Workload:
                 settings["per_device_train_batch_size with dataloader_drop_last"] = str(batch_size)
         return settings
 
+    @cached_property
+    def _loss(self) -> Loss:
+        return describe_loss(self._trainer, self.data.options.get("collate_fn"))
+
     def division(self) -> Division:
-        """Decide how the steps are divided. Call this before ``gradients``."""
-        self._loss = describe_loss(self._trainer, self.data.options.get("collate_fn"))
+        """Decide how the steps are divided."""
         costs = sample_costs(self.data.dataset, getattr(self._trainer.args, "max_length", None))
         return replace(self._options.division(self.data, ACCUMULATION, self._loss.reason), costs=costs)
 

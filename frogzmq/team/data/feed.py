@@ -102,6 +102,6 @@ class BatchFeed:
         return self._loader.load(batch, chain(rest(), self._forecast))
 
     def _seed_by_position(self, purpose: str, part: Spans) -> None:
-        """Give a whole micro-batch the same random numbers on any member."""
+        """Give a whole micro-batch the same seed on any member."""
         if self.batcher.is_whole:
             self._seed(purpose, self._current.epoch, part[0][0])

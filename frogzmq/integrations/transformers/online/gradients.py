@@ -30,7 +30,7 @@ class RolloutGradients(StepGradients):
     """Treats each micro-batch of prompts as a step of the stock trainer that has one generation batch."""
 
     def compute(self, step: MicroBatches) -> Iterator[None]:
-        forget_completions(self._trainer)
+        forget_completions(self._trainer)  # in case this member is idle
         self._trainer._last_loaded_step = -1  # after a rollback, vLLM has other weights for the same step
         return super().compute(step)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -27,9 +26,10 @@ def forget_completions(trainer: Any) -> None:
 
 def completion_totals(trainer: Any, rows: int) -> MetricTotals:
     """Return the statistics of the latest ``rows`` completions that are not means over all of them."""
-    values = {name: logged[-1] for name, logged in trainer._metrics["train"].items() if logged}
+    # Reward functions with the same name have several values, which are only averaged.
+    values = {name: logged[0] for name, logged in trainer._metrics["train"].items() if len(logged) == 1}
     totals = {}
-    for (mean, deviation), count in _reward_counts(trainer, rows).items():
+    for (mean, deviation), count in _reward_counts(trainer).items():
         if mean in values and deviation in values:
             totals[mean] = mean_of(values[mean], count)
             totals[deviation] = deviation_of(values[deviation], values[mean], count)
@@ -42,12 +42,12 @@ def completion_totals(trainer: Any, rows: int) -> MetricTotals:
     return totals
 
 
-def _reward_counts(trainer: Any, rows: int) -> dict[tuple[str, str], int]:
+def _reward_counts(trainer: Any) -> dict[tuple[str, str], int]:
     """Count the rewards that are not None, by the names of their mean and their standard deviation."""
-    is_scored = {
-        name: [not math.isnan(reward) for reward in list(rewards)[-rows:]]
-        for name, rewards in trainer._logs.get("rewards", {}).items()
-    }
-    counts = {(f"rewards/{name}/mean", f"rewards/{name}/std"): sum(is_scored[name]) for name in is_scored}
-    counts["reward", "reward_std"] = sum(map(any, zip(*is_scored.values(), strict=True)))
+    if not hasattr(trainer, "_latest_rewards"):
+        return {}
+    is_scored = ~trainer._latest_rewards.isnan()  # by completion and function
+    counts = {("reward", "reward_std"): int(is_scored.any(dim=1).sum())}
+    for name, count in zip(trainer.reward_func_names, is_scored.sum(dim=0).tolist(), strict=True):
+        counts[f"rewards/{name}/mean", f"rewards/{name}/std"] = count
     return counts

@@ -73,10 +73,9 @@ class OnlineWorkload(Workload):
     def settings(self) -> dict[str, str]:
         trainer = self._trainer
         settings = super().settings()
-        if hasattr(trainer, "reward_func_names"):  # stored runs of distillation lack these settings
-            settings |= {name: str(getattr(trainer.args, name, None)) for name in _COMPARED_ARGUMENTS}
-            settings["reward_funcs"] = ", ".join(trainer.reward_func_names)
-            settings[GLOBAL_BATCH] = str(self._step_prompts * self._generations)
+        settings |= {name: str(getattr(trainer.args, name, None)) for name in _COMPARED_ARGUMENTS}
+        settings["reward_funcs"] = ", ".join(getattr(trainer, "reward_func_names", []))
+        settings[GLOBAL_BATCH] = str(self._step_prompts * self._generations)
         return settings
 
     def division(self) -> Division:
