@@ -94,6 +94,7 @@ nav:
           - reference/checkpoints.md
           - reference/low-bandwidth.md
           - reference/transformers.md
+          - reference/online-rl.md
           - reference/lora-example.md
           - reference/accelerate.md
           - reference/lightning.md
