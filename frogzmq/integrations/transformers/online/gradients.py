@@ -15,7 +15,7 @@ from frogzmq.integrations.attributes import replaced
 from frogzmq.integrations.transformers.gradients import StepGradients
 from frogzmq.integrations.transformers.online.reporting import (
     completion_totals,
-    forget_completions,
+    reset_completions,
     without_direct_tracking,
 )
 from frogzmq.integrations.transformers.online.rules import is_mean_over_tokens
@@ -30,7 +30,7 @@ class RolloutGradients(StepGradients):
     """Treats each micro-batch of prompts as a step of the stock trainer that has one generation batch."""
 
     def compute(self, step: MicroBatches) -> Iterator[None]:
-        forget_completions(self._trainer)  # in case this member is idle
+        reset_completions(self._trainer, 0)  # in case this member is idle
         self._trainer._last_loaded_step = -1  # after a rollback, vLLM has other weights for the same step
         return super().compute(step)
 

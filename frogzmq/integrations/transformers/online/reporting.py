@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any
 
 from frogzmq.integrations.attributes import replaced
@@ -18,10 +20,11 @@ def without_direct_tracking(trainer: Any) -> AbstractContextManager[None]:
     return replaced(trainer.args, report_to=[name for name in trainer.args.report_to if name == "wandb"])
 
 
-def forget_completions(trainer: Any) -> None:
-    """Clear the rows for ``log_completions``. TRL relies on a full generation batch to displace them."""
-    for column in trainer._logs.values():
-        column.clear()
+def reset_completions(trainer: Any, rows: int) -> None:
+    """Start a table of this size for ``log_completions``. TRL relies on a batch to fill all its columns."""
+    new_column = partial(deque[Any], maxlen=rows)
+    for name, column in trainer._logs.items():
+        trainer._logs[name] = defaultdict(new_column) if isinstance(column, dict) else new_column()
 
 
 def completion_totals(trainer: Any, rows: int) -> MetricTotals:

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 from typing import Any
 
 from frogzmq.integrations.attributes import replaced
-from frogzmq.integrations.transformers.online.reporting import forget_completions, without_direct_tracking
+from frogzmq.integrations.transformers.online.reporting import reset_completions, without_direct_tracking
 from frogzmq.integrations.transformers.online.workload import OnlineWorkload
 from frogzmq.integrations.transformers.trainer import TeamTrainer
 
@@ -16,9 +16,9 @@ class OnlineTeamTrainer(TeamTrainer):
 
     _workload_class = OnlineWorkload
 
-    def _generate_and_score_completions(self, *args: Any, **kwargs: Any) -> Any:
-        forget_completions(self)
-        return super()._generate_and_score_completions(*args, **kwargs)
+    def _generate_and_score_completions(self, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        reset_completions(self, len(inputs))
+        return super()._generate_and_score_completions(inputs, *args, **kwargs)
 
     def _calculate_rewards(self, *args: Any, **kwargs: Any) -> Any:
         self._latest_rewards = super()._calculate_rewards(*args, **kwargs)
