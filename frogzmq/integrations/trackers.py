@@ -45,7 +45,7 @@ class TrackerGuard:
         self.tracker = tracker
         self.is_started = False
         self._start = start
-        self._may_prompt = team.is_leader  # nobody watches the terminal of a later leader
+        self._may_prompt = team.is_leader  # a later leader's terminal is unattended
         self._paused_until = 0.0
         self._reported: set[type] = set()  # the kinds of exception
 
@@ -118,7 +118,7 @@ class WandbGuard(TrackerGuard):
 
         if self.is_started and not (self.team.is_leader or self.team._running.member.has_view):
             return False  # it is catching up, and may still be the leader
-        # A former leader must resume the run anew, because its position in the run's history is outdated.
+        # A former leader must open the run again, because its position in the run's history is outdated.
         if not self.team.is_leader or WandbGuard._purpose != (weakref.ref(self.team), True):
             self.is_started = False
         may_write = super().poll()

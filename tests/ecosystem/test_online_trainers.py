@@ -79,7 +79,8 @@ def train(trainer, resume=None):
 
     start = weights()
     trainer.train(resume_from_checkpoint=resume)
-    return {"update": weights() - start, "history": trainer.state.log_history}
+    tokens = {"tokens_seen": trainer.state.num_input_tokens_seen}
+    return {"update": weights() - start, "history": [*trainer.state.log_history, tokens]}
 
 
 def train_alone(directory, **arguments):
@@ -104,6 +105,7 @@ def train_member(directory, on_reward=None, resume=None, **arguments):
     class Observer(TrainerCallback):
         def on_step_end(self, *_, **__):
             team = trainer.team
+            assert any(weight.requires_grad for weight in team.model.parameters())
             rows = sum(len(call.kwargs["input_ids"]) for call in generate.call_args_list)
             note({"step": team.step, "own": team.indices, "all": team.global_indices, "generated": rows})
             generate.reset_mock()
@@ -195,6 +197,32 @@ def test_many_rewards_with_long_names_are_logged_and_evaluated_as_in_one_process
         assert "can work at a time" not in member.log
 
 
+def note_evaluation_seed(directory):
+    from trl import GRPOTrainer
+
+    stock_step = GRPOTrainer.prediction_step
+
+    def prediction_step(*args, **kwargs):
+        note(torch.initial_seed())
+        return stock_step(*args, **kwargs)
+
+    GRPOTrainer.prediction_step = prediction_step
+    train_member(directory, max_steps=1, eval_strategy="steps", eval_steps=1)
+
+
+def test_members_evaluate_with_different_random_numbers(members, tmp_path):
+    team = members.start(*[partial(note_evaluation_seed, tmp_path)] * 2)
+    members.finish()
+    assert len({member.notes[1] for member in team}) == 2
+
+
+def test_the_summary_has_the_rewards_since_the_last_log_entry(members, tmp_path):
+    team, reference = run_with_reference(members, tmp_path, logging_steps=4)
+    assert {"train_loss", "reward"} <= reference.value["history"][2].keys()
+    for member in team:
+        assert_same(member, reference)
+
+
 def test_a_stream_with_two_generation_batches_per_step(members, tmp_path):
     team, reference = run_with_reference(members, tmp_path, is_stream=True, steps_per_generation=1)
     for member in team:
@@ -207,7 +235,7 @@ def train_without_trackio_run(directory, **arguments):
     from trl import GRPOTrainer
 
     def train_with_trackio(trainer, **options):
-        trainer.args.report_to = ["trackio"]
+        trainer.args.report_to = ["trackio", "wandb"]
         return super(GRPOTrainer, trainer).train(**options)
 
     trackio = Mock(log=Mock(side_effect=RuntimeError("Call trackio.init() first.")))
@@ -229,6 +257,7 @@ def test_with_one_prompt_per_step_the_team_says_so_once_and_logs_the_completions
         assert_same(member, reference)
         assert member.log.count("because a step has 1 prompt. The others add only fault tolerance.") == 1
         assert "raise gradient_accumulation_steps" in member.log
+    assert sum(member.log.count("W&B gets no completions") for member in team) == 1
     tables = [parquet.read_table(tmp_path / name / "completions") for name in ("team", "stock")]
     assert tables[0]["completion"].to_pylist() == tables[1]["completion"].to_pylist()
     assert len(tables[0]) == 2 * STEPS
@@ -277,12 +306,16 @@ def test_a_run_resumes_from_its_own_checkpoint_and_from_a_stock_one(members, tmp
         assert member.notes[0]["step"] == 6
 
 
-def test_a_member_with_other_sampling_settings_is_refused(members, tmp_path):
-    (first,) = members.start(partial(train_member, tmp_path / "a", max_steps=10**6))
+@pytest.mark.parametrize(
+    "changes", [{"temperature": 0.5}, {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 4}]
+)
+def test_a_member_that_would_compute_other_gradients_is_refused(members, tmp_path, changes):
+    member = partial(train_member, max_steps=10**6, loss_type="bnpo")
+    (first,) = members.start(partial(member, tmp_path / "a"))
     members.collect_until(lambda: first.notes or first.has_exited)
-    (other,) = members.start(partial(train_member, tmp_path / "b", max_steps=10**6, temperature=0.5))
+    (other,) = members.start(partial(member, tmp_path / "b", **changes))
     members.finish(other)
-    assert "temperature" in other.error
+    assert next(iter(changes)) in other.error
     assert not other.notes
 
 
@@ -310,7 +343,10 @@ def check_refusals(directory):
     with pytest.raises(ConfigError, match="has its own sampler"):
         prepare_trainer(trainer).train()
 
-    # Release 0.10.0 has allowed this.
+    with pytest.raises(ConfigError, match="fewer prompts than the 20 of"):
+        prepare_trainer(create(directory, gradient_accumulation_steps=10)).train()
+
+    # Release 0.10.0 allows this.
     trainer = trainers.distillation(
         ARGUMENTS | {"output_dir": str(directory), "gradient_accumulation_steps": 1}
     )

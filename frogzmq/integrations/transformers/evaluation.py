@@ -11,6 +11,7 @@ from transformers.trainer_utils import EvalLoopOutput
 
 from frogzmq.integrations.transformers.losses import is_overridden
 from frogzmq.integrations.transformers.metrics import trl_mean, trl_metrics
+from frogzmq.team.data.seeding import derive_seed
 from frogzmq.team.team import Team
 from frogzmq.team.totals import reduce_totals
 from frogzmq.wire.team import MetricTotals
@@ -73,6 +74,7 @@ class SharedEvaluation:
     def _evaluate_batches(self, batches: list[list[int]]) -> tuple[dict[str, Any], int]:
         loader = self._loader
         indices = [index for batch in batches for index in batch]
+        torch.manual_seed(derive_seed(torch.initial_seed(), indices[0]))  # or all parts would sample alike
         part = DataLoader(
             Subset(loader.dataset, indices),
             loader.batch_sampler.batch_size,

@@ -1,4 +1,4 @@
-"""Uploads a copy of a Trainer's files to the Hub, so that other members can go on saving meanwhile."""
+"""Uploads a copy of a Trainer's files to the Hub, so that other members can continue to save meanwhile."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ logger = logging.getLogger("frogzmq")
 MAX_PENDING_UPLOADS = 4  # each has its own copy of the files
 
 
-def has_room_for_upload(in_progress: Any) -> bool:
+def may_queue_upload(in_progress: Any) -> bool:
     """Return whether a checkpoint may be uploaded. With ``hub_always_push``, the Trainer has no limit."""
     if in_progress is None or sum(not job.done() for job in in_progress.jobs) < MAX_PENDING_UPLOADS:
         return True

@@ -118,7 +118,8 @@ class StepMetrics:
             state.num_input_tokens_seen = self._tokens_seen
             self._totals[TRL_TOKENS] = self._totals[INPUT_TOKENS] = self._totals.get(INPUT_TOKENS, 0) + added
         per_sample = {name: total / self._samples for name, total in self._totals.items()}
-        summaries = {name: self._summarize(name, values, weight) for name, values in collected.items()}
+        names = sorted(collected, key=len)  # so that monitors show those such as "reward" first
+        summaries = {name: self._summarize(name, collected[name], weight) for name in names}
         self._log({**per_sample, **summaries, **(known or {})})
 
     def _summarize(self, name: str, values: list[float], weight: float) -> MetricTotal:
@@ -157,15 +158,19 @@ class StepMetrics:
         is_logging = trainer.control.should_log and bool(means)
         # Trainer divides the summed loss by the steps since the last entry, and logs nothing without steps.
         trainer._globalstep_last_logged = trainer.state.global_step - is_logging
-        trainer._tr_loss.fill_(means.pop("loss", math.nan) if is_logging else 0.0)
-        if self._trl is not None:
-            self._trl.clear()
-            trainer._total_train_tokens = counters.tokens
-            if is_logging:
-                self._trl |= {name: [mean] for name, mean in means.items()}
-                self._trl |= {"num_tokens": [counters.tokens]} if counters.tokens else {}
+        trainer._tr_loss.fill_(means.get("loss", math.nan) if is_logging else 0.0)
+        self._set_trl_metrics(means if is_logging else {})
         if is_logging:
             counters.window = {}
+
+    def _set_trl_metrics(self, means: dict[str, float]) -> None:
+        if self._trl is None:
+            return
+        tokens = self._trainer._total_train_tokens = self._progress.counters.tokens
+        self._trl.clear()
+        self._trl |= {name: [mean] for name, mean in means.items() if name != "loss"}
+        if means and tokens:
+            self._trl["num_tokens"] = [tokens]
 
     def prepare_summary(self) -> None:
         """Make ``train_loss`` the mean over the whole run. The speeds stay those of this process's steps."""
@@ -175,3 +180,4 @@ class StepMetrics:
         divisor = max(trainer.state.global_step - first_step, 0.001)  # as in Trainer
         trainer._total_loss_scalar = counters.loss_sum / max(counters.loss_steps, 1) * divisor
         trainer._tr_loss.zero_()
+        self._set_trl_metrics(counters.window_means())  # TRL adds the steps since its last entry

@@ -22,8 +22,8 @@ from frogzmq.integrations.transformers.checks import CALLER, check_training_attr
 from frogzmq.integrations.transformers.devices import disable_data_parallel
 from frogzmq.integrations.transformers.evaluation import SharedEvaluation
 from frogzmq.integrations.transformers.hub import (
-    has_room_for_upload,
     log_skipped_upload,
+    may_queue_upload,
     uploading_copies,
     warn_of_failed_upload,
 )
@@ -272,7 +272,7 @@ class TeamTrainer(Trainer):
         return self.team is None or self.team.is_leader
 
     def _push_from_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        if self._is_uploader and has_room_for_upload(self.push_in_progress):
+        if self._is_uploader and may_queue_upload(self.push_in_progress):
             try:
                 with uploading_copies(self._team_output):
                     super()._push_from_checkpoint(*args, **kwargs)

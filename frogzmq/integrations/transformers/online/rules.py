@@ -32,14 +32,16 @@ def online_problem(trainer: Any, uses_diloco: bool) -> str:
     args, name = trainer.args, type(trainer).__name__
     if Version(version("trl")) < MINIMUM_TRL:
         return f"{name} needs TRL {MINIMUM_TRL} or later on a team. Run `pip install --upgrade trl`."
-    reuse = "would reuse completions in later steps, but only the member that generated them has them"
     if getattr(args, "num_iterations", 1) > 1:
-        return f"num_iterations={args.num_iterations} {reuse}. Set num_iterations=1."
+        return (
+            f"num_iterations={args.num_iterations} reuses completions, but a team trains on them only once, "
+            "because they stay on one member. Set num_iterations=1."
+        )
     if args.gradient_accumulation_steps % (steps := steps_per_generation(args)):
         return (
-            f"steps_per_generation={steps} (generation_batch_size={args.generation_batch_size}) with "
-            f"gradient_accumulation_steps={args.gradient_accumulation_steps} {reuse}. Set "
-            f"gradient_accumulation_steps to {steps}, or to a multiple of that."
+            f"steps_per_generation={steps} (generation_batch_size={args.generation_batch_size}) keeps "
+            "completions for a later step, but they would be lost with their member. Set "
+            f"gradient_accumulation_steps to {steps} or a multiple of that, or remove both of those options."
         )
     if getattr(args, "use_adaptive_entropy", False):
         return "use_adaptive_entropy would give each member its own coefficient. Use a fixed entropy_coef."
@@ -59,6 +61,18 @@ def is_mean_over_tokens(trainer: Any) -> bool:
     return _loss_name(trainer) in _MEANS_OVER_TOKENS
 
 
+def depends_on_device_batch(trainer: Any) -> bool:
+    """Return whether the gradient depends on which completions share a per-device batch."""
+    args = trainer.args
+    return bool(
+        _loss_name(trainer) == "bnpo"
+        or getattr(args, "top_entropy_quantile", 1) < 1
+        or getattr(args, "entropy_coef", 0)
+        or getattr(trainer, "aux_loss_enabled", False)
+        or has_batch_norm(trainer.model)
+    )
+
+
 def reason_for_whole(trainer: Any) -> str:
     """Return why a prompt's gradient depends on the rest of its generation batch, or "" if it does not."""
     args = trainer.args
@@ -75,10 +89,8 @@ def reason_for_whole(trainer: Any) -> str:
         or getattr(args, "normalize_advantages", False)
     ):
         return "the advantages are normalized over the batch"
-    if getattr(args, "top_entropy_quantile", 1) < 1 or getattr(args, "entropy_coef", 0):
-        return "entropy_coef and top_entropy_quantile depend on the whole batch"
-    if getattr(trainer, "aux_loss_enabled", False) or has_batch_norm(trainer.model):
-        return "the model has a router loss or BatchNorm layers"
+    if depends_on_device_batch(trainer):
+        return "an entropy term, a router loss or BatchNorm depends on the other completions"
     for model in (trainer.model, *getattr(trainer, "teacher_models", {}).values()):
         if not getattr(model.config.get_text_config(), "rope_parameters", None):
             return "TRL pads on the left, which can affect a model without rotary position embeddings"

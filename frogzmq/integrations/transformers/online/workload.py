@@ -9,6 +9,7 @@ from typing import Any
 from torch import nn
 from transformers.trainer_utils import has_length
 
+from frogzmq.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.attributes import replaced
 from frogzmq.integrations.options import TeamOptions
@@ -16,7 +17,11 @@ from frogzmq.integrations.transformers.checks import CALLER
 from frogzmq.integrations.transformers.gradients import StepGradients
 from frogzmq.integrations.transformers.metrics import StepMetrics
 from frogzmq.integrations.transformers.online.gradients import RolloutGradients
-from frogzmq.integrations.transformers.online.rules import reason_for_whole, steps_per_generation
+from frogzmq.integrations.transformers.online.rules import (
+    depends_on_device_batch,
+    reason_for_whole,
+    steps_per_generation,
+)
 from frogzmq.integrations.transformers.workload import ACCUMULATION, GLOBAL_BATCH, Workload
 from frogzmq.streaming.tensor import streams_of
 from frogzmq.team.division import Division
@@ -41,6 +46,11 @@ class OnlineWorkload(Workload):
         passes = steps_per_generation(args)
         self._generations: int = getattr(trainer, "num_generations", 1)
         prompts = args.per_device_train_batch_size * passes // self._generations
+        if has_length(loader) and not len(loader):
+            raise ConfigError(
+                f"{CALLER}: The dataset has fewer prompts than the {prompts} of one generation batch. Add "
+                f"prompts, or lower {ACCUMULATION} or generation_batch_size."
+            )
         with (
             replaced(trainer, num_generations=1, _train_batch_size=prompts),
             replaced(args, per_device_train_batch_size=prompts, generation_batch_size=prompts),
@@ -76,10 +86,13 @@ class OnlineWorkload(Workload):
         settings |= {name: str(getattr(trainer.args, name, None)) for name in _COMPARED_ARGUMENTS}
         settings["reward_funcs"] = ", ".join(getattr(trainer, "reward_func_names", []))
         settings[GLOBAL_BATCH] = str(self._step_prompts * self._generations)
+        if self._options.whole_batches or depends_on_device_batch(trainer):
+            settings["per_device_train_batch_size"] = str(trainer.args.per_device_train_batch_size)
         return settings
 
     def division(self) -> Division:
         reason = reason_for_whole(self._trainer)
+        cause = reason or f"of {option('whole_batches=True')}"
         remedy = "The others add only fault tolerance."
         if hasattr(self._trainer.args, "steps_per_generation"):
             remedy += (
@@ -88,7 +101,7 @@ class OnlineWorkload(Workload):
             )
         return replace(
             self._options.division(self.data, ACCUMULATION, reason),
-            idle_advice=f"Generation batches are not split because {reason or 'you chose that'}. {remedy}",
+            idle_advice=f"Generation batches are not split because {cause}. {remedy}",
             small_step_advice=f"a step has {plural(self._step_prompts, 'prompt')}. The others add only fault "
             f"tolerance. To use them, raise {ACCUMULATION} until a step has at least 4 prompts per member.",
             estimates_speedup=False,
