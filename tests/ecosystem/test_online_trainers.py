@@ -112,6 +112,7 @@ def train_member(directory, on_reward=None, resume=None, **arguments):
 
     def reward(**completions):
         on_reward(trainer.team)
+        completions["log_metric"]("loss", 5.0)  # a reserved name, which is ignored
         return trainers.token_sum(**completions)
 
     speedup.MIN_SECONDS = 0

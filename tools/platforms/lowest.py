@@ -25,6 +25,7 @@ TESTS = (
     "tests/wire/test_compression.py",
 )
 TRANSFORMERS_TESTS = (
+    "tests/ecosystem/test_hub_uploads.py",
     "tests/ecosystem/test_load_model.py",
     "tests/ecosystem/test_model_fit.py",
     "tests/ecosystem/test_model_merge.py",

@@ -111,6 +111,7 @@ class StepMetrics:
         its loss. ``known`` has the metrics that the caller has summarized.
         """
         collected = {name: values for name, values in (self._trl or {}).items() if values}
+        collected.pop("loss", None)  # the team reserves this name
         if "num_tokens" in collected:
             self._totals[TRL_TOKENS] = collected.pop("num_tokens")[-1]
         state = self._trainer.state
