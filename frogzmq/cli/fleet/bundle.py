@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import importlib.util
 import io
 import re
 import zipfile
 from collections.abc import Mapping
 from importlib import metadata
+from importlib.machinery import PathFinder
 from pathlib import Path
 
 import frogzmq
@@ -27,7 +27,7 @@ def pack() -> bytes:
             "in its clone, and try again."
         )
     paths = package_files(installed, Path(frogzmq.__file__).parent)
-    pip = importlib.util.find_spec("pip")
+    pip = PathFinder.find_spec("pip")  # the import hook of setuptools would warn, and unload distutils
     if pip is not None and pip.origin:
         paths |= _list_tree(Path(pip.origin).parent, PIP_DIR)
     contents = {name: path.read_bytes() for name, path in paths.items()}
