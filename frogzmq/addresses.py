@@ -20,7 +20,7 @@ import psutil
 from frogzmq.core.connections.routes import Route
 from frogzmq.errors import ConfigError
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 # Addresses reserved for documentation, used to look up the route to the internet. No packet is sent to them.
 _INTERNET_ADDRESSES = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}

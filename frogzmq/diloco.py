@@ -40,7 +40,7 @@ STREAMING_LR = 0.4
 # How long to wait for the first exchange. The ranks have just finished a collective, so all are running.
 STARTUP_TIMEOUT_S = 120.0
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 # Pickles of earlier releases refer to the settings by this module name.
 sys.modules["frogzmq.team.outer.rules"] = sys.modules[OuterSettings.__module__]

@@ -10,7 +10,7 @@ import os
 import sys
 from collections.abc import Callable, Iterable
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 HIDDEN_ADVICE = (
     "Importing frogzmq.integrations has hidden the launcher's ranks, as a team needs it. To train as a team, "

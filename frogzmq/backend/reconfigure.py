@@ -33,7 +33,7 @@ from frogzmq.wire.messages import PROTOCOL
 from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.messages.groups import JoinGroup, Member
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 
 class ClientRef(Protocol):

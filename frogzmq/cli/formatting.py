@@ -1,4 +1,4 @@
-"""Formats tables, durations, rank lists and the routes to other machines for all commands."""
+"""Formats tables, rank lists and the routes to other machines for all commands."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from typing import Any
 from rich import box
 from rich.table import Table
 from rich.text import Text
+
+from frogzmq.text import format_duration
 
 Row = Mapping[str, Any]
 Names = Mapping[str, str]  # display names by peer id
@@ -110,18 +112,6 @@ def table(
     omitted = (total or len(rows)) - max_rows
     result.caption = f"... and {omitted} more{caption_suffix}" if omitted > 0 else None
     return result
-
-
-def format_duration(value: object) -> str:
-    """Format a duration in seconds: ``0.35ms``, ``31ms``, ``2.4s``, ``3m 12s`` or ``5h 03m``."""
-    if not isinstance(value, (int, float)):
-        return "-"
-    if value < 1:
-        return f"{value * 1e3:.2f}ms" if value < 0.01 else f"{value * 1e3:.0f}ms"
-    if value < 60:
-        return f"{value:.1f}s"
-    minutes = int(value) // 60
-    return f"{minutes}m {int(value) % 60:02d}s" if minutes < 60 else f"{minutes // 60}h {minutes % 60:02d}m"
 
 
 def state_text(row: Row) -> Text:

@@ -8,11 +8,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from frogzmq.cli.formatting import Columns, format_duration, table
+from frogzmq.cli.formatting import Columns, table
 from frogzmq.commands import console
 from frogzmq.config import as_bytes, as_rate, as_seconds
 from frogzmq.daemon.bandwidth.compression import is_slow_link
 from frogzmq.errors import ConfigError, PeerUnreachable
+from frogzmq.text import format_duration
 
 HEADER_OVERHEAD = 1.05  # overhead factor for TCP, IP and frogzmq headers
 # relative size of float32 data after the lossless compression on slow links (``wire.floats``)

@@ -38,7 +38,7 @@ from frogzmq.wire.messages import PROTOCOL
 from frogzmq.wire.messages.groups import Failed, JoinGroup, LocalJoin, LocalJoined, LocalNote
 from frogzmq.wire.messages.session import Error, LocalBye, LocalWelcome, PeerStopping
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 HANDSHAKE_TIMEOUT_S = 10.0  # only a peer that is suspended takes longer to answer `LocalHello`
 # A peer that closes the connection during the handshake is about to exit, which can take seconds on a busy

@@ -36,7 +36,7 @@ from frogzmq.wire.messages.base import FINAL, INLINE, MAPPED, NODATA
 from frogzmq.wire.messages.collectives import ExplainReply, Freed, LocalVerified, Result
 from frogzmq.wire.messages.groups import Failed, JoinGroup, LocalSites
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 # Bytes copied into the arena between two `Ready` messages, which report the progress to the peer. Copying
 # this much takes far longer than sending the message (20 us), yet it is only a small fraction of a large

@@ -49,7 +49,7 @@ from frogzmq.runtime.directories import LOG_NAME, SOCKET_NAME
 from frogzmq.store import space
 from frogzmq.wire.messages import PROTOCOL
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 START_TIMEOUT_S = 30.0  # for a new peer to open its socket, which takes 0.3 to 0.7 s on two shared cores
 MAX_QUOTED_LOG_LINES = 15

@@ -19,7 +19,7 @@ from torch import nn
 from frogzmq.errors import ConfigError
 from frogzmq.files import read_json, write_atomic
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 RECORD_FILE = "trained_model.json"
 FORMAT = 1

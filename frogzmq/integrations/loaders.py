@@ -14,7 +14,7 @@ from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, Seque
 from frogzmq.errors import ConfigError
 from frogzmq.team.division import Division
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 _WORKER_OPTIONS = ("num_workers", "prefetch_factor", "timeout", "worker_init_fn", "multiprocessing_context")
 

@@ -16,7 +16,7 @@ from frogzmq.integrations.run_directory import ProgramRun
 from frogzmq.team.division import Division
 from frogzmq.team.team import OuterExchange, Team
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 TEAM_OPTIONS = (
     *(name for name, each in signature(Team).parameters.items() if each.kind == Parameter.KEYWORD_ONLY),

@@ -31,7 +31,7 @@ from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.checkpoint.stops import lift_stop
 from frogzmq.team.team import Team
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 # Trainer does not upload names that start with an underscore to the Hub.
 CHECKPOINT_DIRECTORY = "_team"

@@ -17,7 +17,7 @@ from frogzmq.config import environment
 from frogzmq.integrations.attributes import replaced
 from frogzmq.team.team import Team
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 RETRY_INTERVAL_S = 60.0
 PAUSE_FACTOR = 20  # times the duration of a failed call, which may have waited for a server

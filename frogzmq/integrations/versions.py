@@ -9,7 +9,7 @@ from importlib.metadata import PackageNotFoundError, version
 
 from frogzmq.errors import ConfigError
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 # The newest release of each framework that the tests have run with. constraints.txt pins the same ones.
 TESTED_VERSIONS = {

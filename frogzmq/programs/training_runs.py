@@ -16,7 +16,7 @@ from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.run_directory import CHECKPOINT_DIRECTORY, ProgramRun
 from frogzmq.programs.hooks import Hooks
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 _QUANTIZED_BITS = {"int8": 8, "fp4": 4}
 _runs: list[ProgramRun] = []

@@ -44,7 +44,7 @@ from frogzmq.runtime.directories import machine_name
 from frogzmq.store.checkpoint_owner import claim_for_sweep_line
 from frogzmq.wire.team import StateManifest
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 

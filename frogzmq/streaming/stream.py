@@ -22,7 +22,7 @@ from frogzmq.streaming.prefetch import Block, Prefetcher, Values, Weight
 from frogzmq.streaming.waits import WaitMeter
 from frogzmq.tensors.accelerator import Event, accelerator_of
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 READ_TIMEOUT_S = 600.0  # for one block
 DEVICE_POLL_INTERVAL_S = 0.001

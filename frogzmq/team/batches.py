@@ -25,7 +25,7 @@ def _check_caller(module: str) -> None:
             "DataLoader, and use Trainer(strategy=frogzmq.integrations.lightning.TeamStrategy())."
         )
     if module == "transformers.trainer":  # this worked in part in earlier releases, so it is not an error
-        logging.getLogger("frogzmq").warning(
+        logging.getLogger(__name__).warning(
             "With team.batches() as its loader, a Trainer cannot accumulate gradients, and counts steps "
             "wrongly on a joining member. Remove the Team, and call "
             "frogzmq.integrations.transformers.prepare_trainer(trainer) instead."

@@ -24,7 +24,7 @@ from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire.limits import JSON_BYTES
 from frogzmq.wire.team import EvaluationReport, MetricTotals
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 MAX_RESULT_BYTES = JSON_BYTES // 4  # of an undivided evaluation, whose JSON is escaped once more
 UNNAMED = ""  # the name of the metric if the user's function returns a single number

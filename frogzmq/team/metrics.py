@@ -20,7 +20,7 @@ from frogzmq.wire.limits import METRIC_NAME_CHARS, TEAM_METRICS_BYTES
 from frogzmq.wire.metrics import LOSS, MAX_METRICS
 from frogzmq.wire.team import LoggedMetrics, MetricTotal, MetricTotals
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 _EVALUATION_METRICS = 8  # a step with too many metrics leaves the monitors room for this many others
 _TOTAL_BYTES = 80  # the longest JSON of a MetricTotal, with the punctuation around it

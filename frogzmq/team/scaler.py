@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 
 def find_enabled_scaler(objects: Iterable[Any]) -> GradScaler | None:

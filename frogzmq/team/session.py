@@ -28,7 +28,7 @@ from frogzmq.wire.messages.heartbeats import HeartbeatReceived, LoadingSamples, 
 from frogzmq.wire.messages.jobs import JobJoin
 from frogzmq.wire.messages.pairing import AdmitMachines, Enroll
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 
 def is_recoverable(error: BaseException) -> bool:

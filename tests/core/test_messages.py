@@ -126,7 +126,7 @@ class Network:
             self.groups[host].messages.handle(current, self.now, out)
             pending += self.apply_effects(host, out)
 
-    def apply_effects(self, host: int, out: list[Effect]) -> list[object]:  # noqa: C901 - one case per effect
+    def apply_effects(self, host: int, out: list[Effect]) -> list[object]:
         events: list[object] = []
         for effect in out:
             match effect:

@@ -64,7 +64,7 @@ class Step(NamedTuple):
     lr: float
 
 
-def make_module(adam=False, weighted=True):  # noqa: C901  the class needs Lightning, which only members import
+def make_module(adam=False, weighted=True):
     import lightning.pytorch as pl
 
     class Module(pl.LightningModule):
@@ -138,7 +138,7 @@ def suffer(team, flags):
         time.sleep(0.5 * (team.step - JOIN_STEP))  # joining takes steps, so waiting for it would deadlock
 
 
-def make_observer(pl, flags, delay_s, faults):  # noqa: C901
+def make_observer(pl, flags, delay_s, faults):
     """Return a callback that notes each step, slows the member down, and causes or awaits ``faults``."""
 
     class Observer(pl.Callback):

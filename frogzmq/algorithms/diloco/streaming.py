@@ -24,7 +24,7 @@ from frogzmq.client.progress import progress
 from frogzmq.errors import DeadlineExceeded
 from frogzmq.tensors.handoff import Handoff
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 TIMED_STEPS = 5  # inner steps over which the speed is averaged
 # An exchange waits for a member that is in the middle of a step for this many steps, within these bounds.

@@ -33,7 +33,7 @@ from frogzmq.errors import ConfigError, PeerUnreachable
 from frogzmq.wire.limits import GROUP_RANKS
 from frogzmq.wire.messages.jobs import JobJoin
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 Rendezvous = Iterator[tuple[Store, int, int]]
 DEFAULT_TIMEOUT = timedelta(minutes=30)

@@ -69,7 +69,7 @@ from frogzmq.wire import messages
 from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.messages.groups import Member
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 # The delay between polls of the store grows by a factor of 1.5 from the minimum to the maximum.
 MIN_POLL_INTERVAL_S = 0.0005

@@ -48,7 +48,7 @@ from frogzmq.config import set_for_children, store_variable
 from frogzmq.core.connections.contact import host_of
 from frogzmq.wire.messages.jobs import JobJoin
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 LAST_CALL_S = 5
 JOIN_TIMEOUT_S = 600

@@ -18,12 +18,7 @@ import frogzmq
 from frogzmq.addresses import BULK_PORT, DEFAULT_PORT
 from frogzmq.cli.doctor import system_checks
 from frogzmq.cli.doctor.findings import Finding, print_findings
-from frogzmq.cli.formatting import (
-    describe_route_with_reason,
-    describe_skew,
-    format_duration,
-    spell_out_routes,
-)
+from frogzmq.cli.formatting import describe_route_with_reason, describe_skew, spell_out_routes
 from frogzmq.cli.machines import NamedMachine, find_machine, list_machines
 from frogzmq.cli.monitor.details import INTERNAL_ERRORS, peer_names
 from frogzmq.cli.monitor.fabric import describe_sites, machines_by_site
@@ -41,7 +36,7 @@ from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_with_othe
 from frogzmq.runtime import directories, last_failure
 from frogzmq.runtime.control import NoPeerRunning
 from frogzmq.store import space
-from frogzmq.text import format_bytes
+from frogzmq.text import format_bytes, format_duration
 from frogzmq.wire import limits
 from frogzmq.wire.messages import PROTOCOL
 

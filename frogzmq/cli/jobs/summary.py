@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from frogzmq.cli.formatting import format_duration
 from frogzmq.commands import EXIT_INTERRUPTED
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.placement import as_sentence
 from frogzmq.remote.launcher.supervisor import Outcome, Participant, Supervisor, describe, detail_of
 from frogzmq.remote.names import join_names
+from frogzmq.text import format_duration
 from frogzmq.wire.launch import JobState, JobStatus
 from frogzmq.wire.metrics import EVALUATION_LOSSES, LOSS
 

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
-from frogzmq.cli.formatting import Row, format_duration
+from frogzmq.cli.formatting import Row
 from frogzmq.cli.jobs.ranking import Ranking, best_model, rank_lines
 from frogzmq.cli.jobs.rows import job_row, jobs_of
 from frogzmq.platform.processes import shell_command
@@ -18,7 +18,7 @@ from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import Sweep
 from frogzmq.remote.launcher.machines import Cause
 from frogzmq.remote.names import quote_job
-from frogzmq.text import format_bytes
+from frogzmq.text import format_bytes, format_duration
 from frogzmq.wire import limits
 from frogzmq.wire.launch import JobState, Results, exit_text
 from frogzmq.wire.metrics import EVALUATION_LOSSES, LOSS

@@ -32,13 +32,12 @@ from frogzmq.cli.formatting import (
     Row,
     describe_problem,
     describe_route_with_reason,
-    format_duration,
     ranks_text,
     spell_out_routes,
     state_text,
     table,
 )
-from frogzmq.text import format_bytes
+from frogzmq.text import format_bytes, format_duration
 from frogzmq.wire.reports import printable
 
 # Limits on the number of rows shown.

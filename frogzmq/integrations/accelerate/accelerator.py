@@ -36,7 +36,7 @@ from frogzmq.streaming.omitted import omit_streamed, omitting_streamed
 from frogzmq.team.team import Team
 from frogzmq.wire.team import UNBOUNDED_END
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 _ADDITIONS = ("team", "global_step")  # every other public member replaces one of Accelerator's
 _RESUME_ADVICE = (

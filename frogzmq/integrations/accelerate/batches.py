@@ -12,7 +12,7 @@ from frogzmq.integrations.labels import count_labels, has_loss_per_sample
 from frogzmq.team.batches import MicroBatches
 from frogzmq.team.schedule import count
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 _CAUSAL_SUFFIXES = ("ForCausalLM", "LMHeadModel", "ForConditionalGeneration")
 _MEAN_OF_MEANS = (

@@ -11,7 +11,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.streaming.tensor import streams_of
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 _SHARDING_PLUGINS = (
     "deepspeed_plugin",

@@ -21,7 +21,7 @@ from frogzmq.integrations.epochs import Epochs
 from frogzmq.team.progress_bars import above_progress_bars
 from frogzmq.team.team import Team
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 MAX_EPOCHS_AFTER_END = 100  # bounds a `while` loop whose own step counter will never reach its limit
 COUNTER_ADVICE = (

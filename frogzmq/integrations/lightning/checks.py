@@ -16,7 +16,7 @@ from frogzmq.integrations.lightning.packages import lookup, require
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.team.data.batching import has_batch_norm
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 # What a team sets or reads, by the path from the Trainer. `overridden` checks the methods that it replaces.
 _INTERNALS = {

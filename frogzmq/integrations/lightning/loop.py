@@ -25,7 +25,7 @@ from frogzmq.integrations.lightning.validation import restore_metrics, validate
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.schedules import passed_multiple
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 
 class FitLoop:

@@ -15,7 +15,7 @@ from frogzmq.integrations.options import TeamOptions
 from frogzmq.team.launch.slurm import claim_slurm_run
 from frogzmq.team.state.checkpoint import Checkpoint
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 _NEVER_S = 1e9
 

@@ -18,7 +18,7 @@ from frogzmq.team.batches import MicroBatches
 from frogzmq.team.schedule import count
 from frogzmq.team.team import Team
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 WEIGHT_KEY = "loss_weight"
 _MEAN_OF_MEANS = (

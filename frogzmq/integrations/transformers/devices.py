@@ -15,7 +15,7 @@ import torch
 from frogzmq.integrations.launchers import selected_device
 from frogzmq.integrations.versions import require_attributes
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 
 def limit_arguments_to_one_gpu() -> None:

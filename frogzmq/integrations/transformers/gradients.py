@@ -26,7 +26,7 @@ from frogzmq.integrations.transformers.metrics import StepMetrics
 from frogzmq.team.batches import MicroBatches
 from frogzmq.team.team import Team
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 _SUM_OF_MEANS = (
     "The stock Trainer adds up the mean losses of accumulated batches for this model, which ignores "

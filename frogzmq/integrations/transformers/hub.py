@@ -15,7 +15,7 @@ from transformers import trainer as trainer_module
 from frogzmq.integrations.attributes import replaced
 from frogzmq.integrations.transformers.output import OutputDirectory
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 MAX_PENDING_UPLOADS = 4  # each has its own copy of the files
 

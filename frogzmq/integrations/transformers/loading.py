@@ -36,7 +36,7 @@ from frogzmq.streaming.tensor import StreamedTensor
 from frogzmq.tensors.accelerator import available_accelerator
 from frogzmq.text import format_bytes
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 CALLER = "load_model()"
 _AUTOMATIC_DEVICE_MAPS = ("auto", "balanced", "balanced_low_0", "sequential")

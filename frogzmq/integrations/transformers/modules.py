@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from frogzmq.tensors.digests import sample_values
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 SAMPLED_VALUES = 8  # per tensor
 

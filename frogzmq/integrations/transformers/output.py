@@ -22,7 +22,7 @@ from frogzmq.integrations.run_directory import RunDirectory
 from frogzmq.platform.files import remove_tree
 from frogzmq.store.checkpoints import CheckpointFiles
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 
 def _step_of(name: str) -> int:

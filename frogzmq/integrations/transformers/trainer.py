@@ -35,7 +35,7 @@ from frogzmq.integrations.transformers.trackers import LeaderCallbackHandler
 from frogzmq.integrations.transformers.workload import Workload
 from frogzmq.team.team import Team
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 
 class _JoinTeam(TrainerCallback):

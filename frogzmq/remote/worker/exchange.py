@@ -17,7 +17,7 @@ from frogzmq.remote.worker.service import Worker
 from frogzmq.types import PeerId
 from frogzmq.wire.launch import OrdersReply, OrdersRequest
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 REQUEST_TIMEOUT_S = 4.0
 

@@ -33,7 +33,7 @@ from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.launch import FilesReply, JobState, JobStatus, Results
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 SUSPEND_TIMEOUT_S = 5.0
 MAX_EXPORTED = 16  # digests in a record

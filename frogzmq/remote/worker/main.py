@@ -31,7 +31,7 @@ from frogzmq.runtime.directories import is_listening
 from frogzmq.types import PeerId
 from frogzmq.wire.reports import printable
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 TICK_S = 0.25
 MAINTENANCE_INTERVAL_S = 1.0

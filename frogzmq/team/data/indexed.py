@@ -19,7 +19,7 @@ from frogzmq.team.data.sandbox import InspectorProcess, StartupError
 from frogzmq.team.schedule import Spans
 from frogzmq.wire.team import Position
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 SLOW_PROBE_S = 10.0
 _SLOW_PROBE_MESSAGE = (

@@ -21,7 +21,7 @@ from frogzmq.team.state.content import Content
 from frogzmq.team.state.frozen import FrozenBase
 from frogzmq.wire.team import Position
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 
 class _ReplicatedAnchor:

@@ -32,7 +32,7 @@ from frogzmq.tensors.digests import sample_values, tensor_digest
 from frogzmq.text import list_some
 from frogzmq.wire.team import METADATA_KEY, OMITTED_KEY
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 WATCHED_VALUES = 64  # per tensor
 LARGE_BUFFER_BYTES = 32 << 20

@@ -16,7 +16,7 @@ from frogzmq.team.setup.settings import plain_name
 from frogzmq.team.state.content import decode, encode
 from frogzmq.text import list_some
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 
 def check_round_trip(name: str, part: Any, load: Callable[[Any], object] | None, is_strict: bool) -> None:

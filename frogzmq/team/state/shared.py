@@ -33,7 +33,7 @@ from frogzmq.wire.team import METADATA_KEY
 
 __all__ = ["METADATA_KEY", "REQUIRES_GRAD_KEY", "SharedState", "config_settings", "optimizer_settings"]
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 REQUIRES_GRAD_KEY = "requires grad"  # the names of the parameters that are not frozen
 

@@ -35,7 +35,7 @@ from frogzmq.integrations.transformers.repositories import (
     stored_quantization,
 )
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 _ACCESS_OPTIONS = ("cache_dir", "local_files_only", "token")  # these also apply to the adapter
 _OTHER_SHAPE = (

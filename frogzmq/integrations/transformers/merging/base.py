@@ -27,7 +27,7 @@ from frogzmq.integrations.transformers.repositories import saved_class, stored_q
 from frogzmq.streaming.placement import Budgets
 from frogzmq.text import list_some
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 HUB_OPTIONS = ("cache_dir", "local_files_only", "token", "revision", "subfolder")
 _AUTO_CLASSES = {

@@ -17,7 +17,7 @@ from frogzmq.integrations.transformers.merging import patterns
 from frogzmq.integrations.transformers.merging.base import Base
 from frogzmq.integrations.transformers.repositories import find_file
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 _OMITTED = (*patterns.OLD_WEIGHTS, *patterns.HIDDEN)
 

@@ -16,7 +16,7 @@ from transformers.trainer_utils import align_special_tokens
 from frogzmq.integrations.adapter_record import input_embeddings
 from frogzmq.integrations.transformers.merging.adapter import Adapter
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 _WHOLE_MATRIX = r"(\.token_adapter)?(\.base_layer)?\.weight"
 _REPLY = "frogzmq reply"

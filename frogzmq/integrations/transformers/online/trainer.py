@@ -11,7 +11,7 @@ from frogzmq.integrations.transformers.online.reporting import reset_completions
 from frogzmq.integrations.transformers.online.workload import OnlineWorkload
 from frogzmq.integrations.transformers.trainer import TeamTrainer
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 
 class OnlineTeamTrainer(TeamTrainer):

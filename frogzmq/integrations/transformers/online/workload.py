@@ -28,7 +28,7 @@ from frogzmq.team.division import Division
 from frogzmq.team.team import Team
 from frogzmq.text import plural
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 _COMPARED_ARGUMENTS = (
     *("loss_type", "beta", "entropy_coef", "top_entropy_quantile", "mask_truncated_completions"),

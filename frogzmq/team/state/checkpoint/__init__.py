@@ -30,7 +30,7 @@ from frogzmq.wire.team import StateManifest
 if TYPE_CHECKING:
     from frogzmq.team.state.checkpoint.dcp import CheckpointReader, CheckpointWriter
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 DEFAULT_INTERVAL_S = 60.0
 REPEAT_ERROR_INTERVAL_S = 600.0  # a failure that persists is logged again this often

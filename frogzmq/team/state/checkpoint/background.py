@@ -15,7 +15,7 @@ from multiprocessing.util import Finalize
 from frogzmq.platform import forks
 from frogzmq.team.state.content import Content
 
-logger = logging.getLogger("frogzmq")
+logger = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 0.005
 
