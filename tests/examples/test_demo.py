@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import os
 import re
 import shutil
@@ -18,7 +18,7 @@ from support.waiting import wait_until
 
 from frogzmq.workbench.lab import sandbox
 
-TOOLS = Path(__file__).resolve().parents[2] / "tools"
+DEMO = Path(__file__).resolve().parents[2] / "tools" / "demo"
 # The demo sees an ordinary user without capabilities, who can still read this Python installation.
 AS_ORDINARY_USER = ["unshare", "--user", "--map-user=1000", "--map-group=1000"]
 SHORT = ["--epochs", "1", "--team-steps", "3"]
@@ -26,8 +26,12 @@ SHORT = ["--epochs", "1", "--team-steps", "3"]
 
 @pytest.fixture
 def demo(monkeypatch):
-    monkeypatch.syspath_prepend(TOOLS)
-    return importlib.import_module("demo")
+    monkeypatch.syspath_prepend(DEMO)
+    spec = importlib.util.spec_from_file_location("demo", DEMO / "__main__.py")
+    module = importlib.util.module_from_spec(spec)
+    monkeypatch.setitem(sys.modules, "demo", module)
+    spec.loader.exec_module(module)
+    return module
 
 
 def outcome(digest="ab" * 32, loss=0.25, seconds=1.0):
@@ -68,7 +72,7 @@ def test_speedup_uses_the_slowest_rank_and_needs_both_backends_on_emulated_links
 def test_exit_code_is_nonzero_if_either_part_fails(demo, monkeypatch, team, ddp, code):
     monkeypatch.setitem(sys.modules, "demo_training", demo)  # avoids importing torch
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", "")  # restored afterward
-    monkeypatch.setattr(sys, "argv", ["demo.py", "--epochs", "2", "--backends", "gloo"])
+    monkeypatch.setattr(sys, "argv", ["demo", "--epochs", "2", "--backends", "gloo"])
     monkeypatch.setattr(demo, "show_team", lambda *_: team)
     monkeypatch.setattr(demo, "show_ddp", lambda *_: ddp)
     assert demo.show(demo.parse(), "") == code
@@ -99,7 +103,7 @@ def running_demo(*arguments, prefix=(), **env):
         env |= dict.fromkeys(("HOME", "TMPDIR", "XDG_RUNTIME_DIR", "XDG_STATE_HOME", "XDG_CACHE_HOME"), home)
         env |= {"FROGZMQ_RUNTIME_DIR": f"{home}/own", "FROGZMQ_CONFIG": "/missing", "FROGZMQ_NNODES": "8:9"}
         with subprocess.Popen(
-            [*prefix, sys.executable, TOOLS / "demo.py", *arguments],
+            [*prefix, sys.executable, DEMO, *arguments],
             env=os.environ | env,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

@@ -8,7 +8,7 @@ from pathlib import Path
 from frogzmq.wire import frames, limits, local
 
 ROOT = Path(__file__).resolve().parents[2]
-_spec = importlib.util.spec_from_file_location("wiredoc", ROOT / "tools" / "wiredoc.py")
+_spec = importlib.util.spec_from_file_location("wiredoc", ROOT / "tools" / "generate" / "wiredoc.py")
 assert _spec is not None and _spec.loader is not None  # noqa: PT018
 wiredoc = importlib.util.module_from_spec(_spec)
 _spec.loader.exec_module(wiredoc)
@@ -16,7 +16,7 @@ _spec.loader.exec_module(wiredoc)
 
 def test_protocol_reference_is_up_to_date() -> None:
     assert (ROOT / "docs" / "reference" / "protocol.md").read_text() == wiredoc.document(), (
-        "run python tools/wiredoc.py"
+        "run python tools/generate/wiredoc.py"
     )
 
 

@@ -17,7 +17,7 @@ from frogzmq.wire import published
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "reference" / "events.md"
-_spec = importlib.util.spec_from_file_location("wiredoc", ROOT / "tools" / "wiredoc.py")
+_spec = importlib.util.spec_from_file_location("wiredoc", ROOT / "tools" / "generate" / "wiredoc.py")
 assert _spec is not None
 assert _spec.loader is not None
 wiredoc = importlib.util.module_from_spec(_spec)

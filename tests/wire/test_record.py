@@ -18,7 +18,7 @@ from frogzmq.wire.messages.base import U32, U63, Flags, WireModel
 from frogzmq.wire.messages.point_to_point import RankNumber
 
 ROOT = Path(__file__).resolve().parents[2]
-_spec = importlib.util.spec_from_file_location("wirerecord", ROOT / "tools" / "wirerecord.py")
+_spec = importlib.util.spec_from_file_location("wirerecord", ROOT / "tools" / "generate" / "wirerecord.py")
 wirerecord = importlib.util.module_from_spec(_spec)
 _spec.loader.exec_module(wirerecord)
 
@@ -139,6 +139,6 @@ def test_the_record_is_replaced_only_for_a_higher_protocol(tmp_path):
         with pytest.raises(SystemExit, match="Raise PROTOCOL"):
             wirerecord.write(lines(protocol, "added"), path)
         assert not wirerecord.check(lines(7), path)
-    assert "Run: python tools/wirerecord.py" in wirerecord.check(lines(8, "added"), path)
+    assert "Run: python tools/generate/wirerecord.py" in wirerecord.check(lines(8, "added"), path)
     wirerecord.write(lines(8, "added"), path)
     assert not wirerecord.check(lines(8, "added"), path)

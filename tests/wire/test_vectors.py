@@ -18,7 +18,7 @@ from frogzmq.wire.frames import (
 )
 from frogzmq.wire.messages.base import Message
 
-HINT = "The wire format changed. If this is intended, increment PROTOCOL and run tools/wirevectors.py."
+HINT = "The wire format changed. If intended, increment PROTOCOL and run tools/generate/wirevectors.py."
 
 
 def name_of(message: object) -> str:

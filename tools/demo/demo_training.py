@@ -17,7 +17,7 @@ from torch.utils.data import TensorDataset
 import frogzmq
 import frogzmq.team.team
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "examples"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "examples"))
 import train_ddp
 
 STEP_S = 0.1  # the model is tiny, so each step sleeps as if a GPU were computing it

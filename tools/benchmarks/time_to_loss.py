@@ -1,8 +1,8 @@
 """Calculates how long a LoRA fine-tune on two sites takes to reach a validation loss, with each exchange.
 
-    python tools/time_to_loss.py steps    # fine-tunes until the validation loss reaches the target
-    python tools/time_to_loss.py times    # times steps on emulated sites, where computing is a sleep
-    python tools/time_to_loss.py report   # prints the table, and plots the product of the two
+    python tools/benchmarks/time_to_loss.py steps  # fine-tunes until the validation loss reaches the target
+    python tools/benchmarks/time_to_loss.py times  # times steps on emulated sites, where computing is a sleep
+    python tools/benchmarks/time_to_loss.py report # prints the table, and plots the product of the two
 
 The first two need root for the lab. `steps` needs the extra [finetune], and `report` the extra [report].
 Each run is added to the record when it ends. If a run was repeated, the report uses the latest one.

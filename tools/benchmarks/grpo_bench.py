@@ -18,7 +18,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-EXAMPLE = Path(__file__).resolve().parents[1] / "examples" / "grpo.py"
+EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "grpo.py"
 PROCESSES = {"stock": 1, "gloo": 2, "team": 2}
 WARM_UP_STEPS = 4
 TIMEOUT_S = 3600

@@ -34,7 +34,7 @@ from frogzmq.workbench.lab import sandbox
 from frogzmq.workbench.lab.lab import interrupt_on_signals
 from frogzmq.workbench.lab.layout import Layout, load_layout
 
-LAYOUT = str(Path(__file__).resolve().parents[1] / "peers" / "labs" / "homes.toml")
+LAYOUT = str(Path(__file__).resolve().parents[2] / "peers" / "labs" / "homes.toml")
 KILLED, JOINING = 1, 3  # machine numbers
 EPOCH_TIMEOUT_S = 60.0
 CLEANUP_TIMEOUT_S = 20.0

@@ -1,0 +1,330 @@
+"""Generate ``docs/reference/protocol.md`` from the models, layouts and limits in ``frogzmq.wire``.
+
+``python tools/generate/wiredoc.py`` writes the file. ``--check`` only checks that it is up to date.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import dataclasses
+import inspect
+import struct
+import sys
+import types
+import typing
+from collections.abc import Iterator
+from enum import Enum
+from pathlib import Path
+from typing import Any
+
+from pydantic import BaseModel
+from pydantic.fields import FieldInfo
+
+from frogzmq.wire import frames, limits, local, messages
+from frogzmq.wire.frames import CHUNK_KIND, ChunkHeader
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.groups import GroupOptions, Loss, Member
+from frogzmq.wire.messages.heartbeats import Heartbeat, HeartbeatPart
+from frogzmq.wire.messages.jobs import Participant, RoundParticipant
+from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOutcome
+from frogzmq.wire.messages.monitoring import MetricUpdate
+from frogzmq.wire.messages.pairing import HostRecord
+from frogzmq.wire.messages.stopping import StoppingMember
+from frogzmq.wire.messages.store import Holding
+
+TARGET = Path(__file__).resolve().parents[2] / "docs" / "reference" / "protocol.md"
+CODES = {"B": "u8", "H": "u16", "I": "u32", "Q": "u64"}
+INTRO = f"""# Wire protocol, version {messages.PROTOCOL}
+
+This page is generated from `frogzmq/wire/` by `python tools/generate/wiredoc.py`. Edit the source instead.
+
+frogzmq has two protocols, which share one version number. The [peer-to-peer protocol](#peer-to-peer) runs
+over ZeroMQ between machines. The [rank-to-peer protocol](#rank-to-peer) runs over a local socket
+within one machine. These rules apply to both:
+
+- Integers are little-endian, structs have no padding, and JSON is UTF-8.
+- In JSON, every field is required unless it has a default, numbers must be finite, and bytes are base64.
+- Unknown JSON fields are rejected. The exceptions are `LocalHello` and `LocalWelcome`, so that a different
+  protocol version is reported as a version mismatch.
+- A receiver checks sizes against the [limits](#limits) before it parses a message or allocates memory.
+- Input that is not exactly one valid message raises a `WireError`, which is attributed to the sender.
+- Messages are identified by their kind number, which precedes the name in each heading below. Names are not
+  sent, and kind numbers are never reused.
+
+The following fields have the same meaning in all messages, unless a message says otherwise:
+
+| Field | Description |
+|---|---|
+| `gid` | ID of a process group. |
+| `seq` | Number of an operation in its group, starting at 1. |
+| `job` | Name of a job. |
+| `round` | ID of a rendezvous round. |
+| `who` | The [`Identity`](#object-identity) of a peer. |
+| `code`, `text` | Name of an error class in `frogzmq.errors`, and a human-readable message. |
+| `nonce`, `req` | A number that the requester chooses and the reply echoes. |
+| `handle` | The number by which a rank refers to a group on its local connection. |
+| `seg`, `off` | A location in the arena: segment number and byte offset. |
+| `ready` | Number of bytes, counted from the start, that can already be read. |
+"""
+PEER = """## Peer to peer
+
+Frame 1 of every message starts with a four-byte prefix that is the same in all protocol versions:
+
+| Byte | Description |
+|---|---|
+| 0, 1 | The magic bytes `FZ` |
+| 2 | Protocol version |
+| 3 | Kind |
+
+A receiver that finds a different version ignores the rest and raises `VersionMismatch`, which names both
+versions. A **control message** is one frame: the prefix, followed by one JSON object. A **chunk** is two
+frames, or one if it is small.
+"""
+RANK = """## Rank to peer
+
+On Linux, `peer.sock` in the runtime directory is a Unix `SOCK_SEQPACKET` socket. In the portable
+implementation (macOS and Windows), it is a private JSON file with the `port`, `pid` and `secret` of a TCP
+listener on 127.0.0.1. Each datagram is then preceded by its length as a 32-bit integer, after this handshake:
+
+1. The client sends a greeting (32 random bytes and its pid as a 32-bit integer) and `MAC(1, greeting)`.
+2. The peer sends a challenge (32 random bytes) and `MAC(2, greeting + challenge)`.
+3. The client sends `MAC(3, greeting + challenge)`.
+
+`MAC(n, data)` is HMAC-SHA256 of the text `frogzmq local socket n`, a space and `data`. The key is the text of
+the secret.
+
+Byte 0 of a datagram is its kind. Ranks send kinds below 64, and the peer sends kinds 64 and above. A rank's
+first datagram is `LocalHello`, which carries the protocol version. The peer replies with `LocalWelcome` or
+`Error`.
+
+In **JSON kinds**, byte 1 is 1 if more fragments follow and 0 otherwise. The rest of the datagram is a
+fragment of one JSON object. No other JSON message may be sent between the fragments of one message, but
+binary datagrams may.
+
+In **binary kinds**, a struct follows the kind byte. In `Post`, the struct is followed by `descriptor_len`
+bytes of descriptor. The `flags` field is a combination of these bits:
+
+| Flag | Value | Used in | Description |
+|---|---|---|---|
+| `INLINE` | 1 | all kinds with `flags` | The entire payload follows, and any `ready` field equals its size. |
+| `NODATA` | 2 | `Post`, `Result` | The rank contributes or receives no data. |
+| `FINAL` | 4 | `Result`, `MessageArrived` | The data is complete. Always set with `INLINE` or `NODATA`. |
+| `MAPPED` | 8 | `Result` | The data is in several extents of the arena. |
+
+With `MAPPED`, the extents follow the struct in order, each as a segment (u16), an offset (u64) and a size
+(u64).
+"""
+
+
+def docs_of(source: str) -> dict[str, str]:
+    """Map each documented assignment in ``source`` (``name`` or ``Class.name``) to its text, on one line.
+
+    An assignment is documented by a trailing ``#: text`` comment or by a string literal that follows it.
+    """
+    docs: dict[str, str] = {}
+    lines = source.splitlines()
+
+    def walk(body: list[ast.stmt], prefix: str) -> None:
+        for statement, next_statement in zip(body, [*body[1:], None], strict=True):
+            if isinstance(statement, ast.ClassDef):
+                walk(statement.body, f"{statement.name}.")
+            target = statement.targets[0] if isinstance(statement, ast.Assign) else None
+            target = statement.target if isinstance(statement, ast.AnnAssign) else target
+            if isinstance(target, ast.Name):
+                text = lines[statement.end_lineno - 1].partition("  #: ")[2]
+                if isinstance(next_statement, ast.Expr) and isinstance(next_statement.value, ast.Constant):
+                    text = str(next_statement.value.value)
+                if text:
+                    docs[prefix + target.id] = " ".join(text.split())
+
+    walk(ast.parse(source).body, "")
+    return docs
+
+
+DOCS: dict[str, str] = {}
+for _path in [
+    *Path(messages.__file__).parent.glob("*.py"),
+    *(Path(each.__file__) for each in (frames, limits)),
+]:
+    DOCS |= docs_of(_path.read_text("utf-8"))
+
+
+def table(*rows: tuple[str, ...]) -> Iterator[str]:
+    """Yield the lines of a Markdown table. The first row is the header."""
+    yield "| " + " | ".join(rows[0]) + " |"
+    yield "|" + "---|" * len(rows[0])
+    for row in rows[1:]:
+        yield "| " + " | ".join(cell.replace("|", "\\|").replace("``", "`") for cell in row) + " |"
+    yield ""
+
+
+def type_text(annotation: Any, metadata: list[Any]) -> str:
+    """Describe a field's type and its constraints."""
+    annotation = getattr(annotation, "__supertype__", annotation)  # unwrap a NewType
+    origin = typing.get_origin(annotation)
+    args = typing.get_args(annotation)
+    if origin is typing.Annotated:
+        constraints = [
+            constraint
+            for item in args[1:]
+            for constraint in (item.metadata if isinstance(item, FieldInfo) else [item])
+        ]
+        return type_text(args[0], constraints)
+    bounds = ", ".join(text for item in metadata if (text := bound_text(item)))
+    bounds = f" ({bounds})" if bounds else ""
+    if origin is list:
+        return f"list{bounds} of {type_text(args[0], [])}"
+    if origin in (tuple, typing.Union, types.UnionType):
+        parts = [type_text(arg, []) for arg in args]
+        return f"[{', '.join(parts)}]" if origin is tuple else " or ".join(parts)
+    if origin is dict:
+        return "object"
+    if origin is typing.Literal or issubclass(annotation, Enum):
+        return "one of " + ", ".join(
+            f"`{value}`" for value in args or [member.value for member in annotation]
+        )
+    is_object = issubclass(annotation, BaseModel) or dataclasses.is_dataclass(annotation)
+    return (f"`{annotation.__name__}`" if is_object else annotation.__name__) + bounds
+
+
+def bound_text(item: Any) -> str:
+    """Describe one constraint of a field."""
+    pattern = getattr(item, "pattern", None)
+    if pattern:
+        return f"`{pattern}`"
+    for name, text in (("ge", ">= {}"), ("le", "<= {}"), ("lt", "< {}"), ("max_length", "at most {}")):
+        value = getattr(item, name, None)
+        if value is not None:
+            if isinstance(value, int) and value > 65535 and value & (value - 1) == 0:
+                return text.format(f"2**{value.bit_length() - 1}")
+            return text.format(value)
+    return ""
+
+
+def fields_of(model: Any) -> dict[str, FieldInfo]:
+    if issubclass(model, BaseModel):
+        return dict(model.model_fields)
+    hints = typing.get_type_hints(model, include_extras=True)
+    return {
+        name: FieldInfo.from_annotated_attribute(hints[name], value) for name, value in vars(model()).items()
+    }
+
+
+def model_rows(model: type) -> Iterator[str]:
+    """Yield the table of the fields of a model or a data class."""
+    if not fields_of(model):
+        yield "No fields.\n"
+        return
+    rows: list[tuple[str, ...]] = [("Field", "Type", "Description")]
+    for name, info in fields_of(model).items():
+        doc = next((DOCS[key] for cls in model.__mro__ if (key := f"{cls.__name__}.{name}") in DOCS), "")
+        value = {} if dataclasses.is_dataclass(info.default) else getattr(info.default, "value", info.default)
+        default = "" if info.is_required() else f", default `{value!r}`"
+        rows.append((f"`{name}`", type_text(info.annotation, info.metadata) + default, doc))
+    yield from table(*rows)
+
+
+def struct_rows(fields: list[tuple[str, str]], owner: str) -> Iterator[str]:
+    """Yield the table of a packed struct. ``owner`` is the name of the class that documents its fields."""
+    rows: list[tuple[str, ...]] = [("Offset", "Field", "Type", "Description")]
+    offset = 0
+    for name, code in fields:
+        kind = CODES.get(code, f"{code[:-1]} bytes")
+        rows.append((str(offset), f"`{name}`", kind, DOCS.get(f"{owner}.{name}", "")))
+        offset += struct.calcsize("<" + code)
+    yield from table(*rows)
+
+
+def section(title: str, documented: object) -> Iterator[str]:
+    """Yield a heading and the docstring of a class or function."""
+    yield f"### {title}\n"
+    yield inspect.cleandoc(documented.__doc__ or "").replace("``", "`") + "\n"
+
+
+def peer_part() -> Iterator[str]:
+    """Yield the section on the peer-to-peer protocol."""
+    yield PEER
+    for control in frames.CONTROL:
+        yield from section(f"{control.KIND} {control.__name__}", control)
+        yield from model_rows(control)
+    yield from section(f"{CHUNK_KIND} Chunk", ChunkHeader)
+    yield (
+        f"Frame 1 is the {frames.CHUNK_HEADER_BYTES}-byte header below, and frame 2 is the payload.\n"
+        f"A payload of up to {limits.SINGLE_FRAME_BYTES} bytes may instead follow the header in frame 1.\n\n"
+        "If `width` is 0, the payload is `size` uncompressed bytes. Otherwise it consists of\n"
+        "little-endian elements of `width` bytes and is compressed. Each element is split into byte\n"
+        "planes, least significant first: 1 + 1 bytes for width 2, 2 + 1 + 1 for width 4, and\n"
+        "4 + 2 + 1 + 1 for width 8. The payload holds the stored length of each plane (u32), followed by\n"
+        "the planes. A plane that has its full length is uncompressed. A shorter one is a single\n"
+        "Zstandard frame (RFC 8878) that includes its content size.\n"
+    )
+    yield from struct_rows(list(frames.CHUNK_LAYOUT), "ChunkHeader")
+    yield from section(f"{frames.RELAY_KIND} Relayed data", frames.RelayHeader)
+    yield from struct_rows(list(frames.RELAY_LAYOUT), frames.RelayHeader.__name__)
+    yield from section(f"{frames.ANNOUNCE_KIND} Plaintext chunk announcement", frames.announce)
+    yield from section(
+        f"{frames.ANNOUNCE_ENCRYPTED_KIND} Encrypted chunk announcement", frames.announce_encrypted
+    )
+    shared_objects = (
+        Identity,
+        Member,
+        GroupOptions,
+        Participant,
+        KeyValueCall,
+        KeyValueOutcome,
+        RoundParticipant,
+        MetricUpdate,
+        StoppingMember,
+        HostRecord,
+        Holding,
+        Heartbeat,
+        *typing.get_args(HeartbeatPart),
+        Loss,
+    )
+    for shared in shared_objects:
+        yield from section(f"Object {shared.__name__}", shared)
+        yield from model_rows(shared)
+
+
+def rank_part() -> Iterator[str]:
+    """Yield the section on the rank-to-peer protocol, ordered by kind number."""
+    yield RANK
+    for kind, cls in sorted(local.DATAGRAMS.items()):
+        fields = local.packed_fields(cls)
+        if not fields:
+            yield from section(f"{kind} {cls.__name__} (JSON)", cls)
+            yield from model_rows(cls)
+            continue
+        yield from section(f"{kind} {cls.__name__}", cls)
+        rows = [(f"{name}_len" if name == "descriptor" else name, row.code) for name, row in fields.items()]
+        yield from struct_rows([("kind", "B"), *rows], cls.__name__)
+
+
+def limits_part() -> Iterator[str]:
+    """Yield the table of limits."""
+    yield "## Limits\n\nSizes are in bytes and lengths are in characters.\n"
+    names = [name for name in vars(limits) if name.isupper()]
+    rows = [(f"`{name}`", f"{getattr(limits, name):,}", DOCS[name]) for name in names]
+    yield from table(("Limit", "Value", "Description"), *rows)
+
+
+def document() -> str:
+    """Return the complete protocol reference as Markdown."""
+    lines = [INTRO, *peer_part(), *rank_part(), *limits_part()]
+    return "\n".join(lines).rstrip() + "\n"
+
+
+def write_or_check(target: Path, text: str) -> None:
+    """Write a generated document. With ``--check`` on the command line, only check that it is up to date."""
+    parser = argparse.ArgumentParser(description=f"Generate {target.name} from the source code.")
+    parser.add_argument("--check", action="store_true", help="Only check that the file is up to date.")
+    if not parser.parse_args().check:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        target.write_text(text)
+    elif not target.exists() or target.read_text() != text:
+        sys.exit(f"{target.name} is out of date. Run `python {sys.argv[0]}` to regenerate it.")
+
+
+if __name__ == "__main__":
+    write_or_check(TARGET, document())
