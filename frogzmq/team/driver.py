@@ -83,7 +83,7 @@ class MachineDriver:
                     self.session.send(SendHeartbeat(beat=effect.beat))
         for effect in effects:
             if isinstance(effect, events.Log):
-                self.session.log(effect.text)
+                self.session.log(effect.text, routine=effect.routine)
         return [effect for effect in effects if not isinstance(effect, events.SendHeartbeat | events.Log)]
 
     # --------------------------------------------------------------------------- the heartbeat thread
@@ -98,7 +98,8 @@ class MachineDriver:
     def _on_stop(self, requester: str) -> None:
         if not self.machine.stop_request:
             self.session.log(
-                f"Stopping after the current step, because `frogzmq stop` was run on {requester}."
+                f"Stopping after the current step, because `frogzmq stop` was run on {requester}.",
+                routine=True,
             )
             self.dispatch(events.StopRequested(StopRequest.PAUSE, at_once=False))
 

@@ -209,7 +209,7 @@ class TrainingLoop(ABC):
         try:
             self.is_running = True
             signals.install()
-            member.log(f"This member trains on {describe_devices(self._model.parameters())}.")
+            member.log(f"This member trains on {describe_devices(self._model.parameters())}.", routine=True)
             # A backward pass in a device thread could not be interrupted while it waits for other members.
             with torch.autograd.set_multithreading_enabled(False):
                 for batch in self._iterate():

@@ -99,6 +99,7 @@ class TeamMember:
         saves_memory: bool = True,
     ) -> None:
         self._session = session
+        self.log = session.log
         self._state = state
         self._handoff = handoff
         self._plan = plan
@@ -154,8 +155,8 @@ class TeamMember:
         self._fetcher.check_donors()
 
     def _report_start(self) -> None:
-        for text in self._start.messages:
-            self.log(text)
+        for message in self._start.messages:
+            self.log(message.text, routine=message.routine)
         if self._stays_finished:
             self.log("This run was ended by team.stop(). To continue it, raise epochs or steps.")
         if self._checkpoint is not None:
@@ -254,9 +255,6 @@ class TeamMember:
     # ---------------------------------------------------------------------------------------- reports
     def notify(self, event: events.Event) -> None:
         self._apply(self._driver.dispatch(event))
-
-    def log(self, text: str) -> None:
-        self._session.log(text)
 
     def announce_loading(self, samples: LoadingSamples) -> None:
         """Tell the peer what is being loaded, so that the team learns of it even after a crash."""
@@ -428,7 +426,7 @@ class TeamMember:
             return True
         snapshot = self._donor.snapshot_if_stable()
         if snapshot is not None:
-            self.log(f"Saving a checkpoint for step {snapshot.position.step} before exiting.")
+            self.log(f"Saving a checkpoint for step {snapshot.position.step} before exiting.", routine=True)
             self._save(snapshot)
         return snapshot is not None
 
@@ -493,5 +491,7 @@ class TeamMember:
         else:
             checkpoint.wait()  # `frogzmq stop` reports the outcome
             reason = checkpoint.error or f"it saved a checkpoint for step {step}"
-        self.log(f"This member has stopped: {reason}")
+        self.log(
+            f"This member has stopped: {reason}", routine=checkpoint is not None and not checkpoint.error
+        )
         return not (checkpoint and checkpoint.error), reason

@@ -17,6 +17,7 @@ from frogzmq.client.progress import progress
 from frogzmq.client.store import StoreClient
 from frogzmq.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.errors import FrogError, GroupBroken, PeerUnreachable, RankLost, ServiceUnavailable
+from frogzmq.logs import log_routine
 from frogzmq.team.departure import describe_crash
 from frogzmq.team.launch.machines import Launch
 from frogzmq.team.progress_bars import above_progress_bars
@@ -171,9 +172,13 @@ class TeamSession:
         self._steps.close(False, reason)
 
     # ---------------------------------------------------------------------------------------- reports
-    def log(self, text: str) -> None:
+    def log(self, text: str, *, routine: bool = False) -> None:
+        """Log a warning, or a ``routine`` event at the INFO level."""
         with above_progress_bars():
-            logger.warning("%s: %s", self.job, text)
+            if routine:
+                log_routine(logger, "%s: %s", self.job, text)
+            else:
+                logger.warning("%s: %s", self.job, text)
 
     def record_step(
         self, step: int, fraction_done: float, epoch: int | None, total_steps: int, advice: str

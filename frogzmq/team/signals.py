@@ -98,9 +98,9 @@ class SignalGuard:
             if signum not in self._child_handlers and callable(signal.getsignal(signum)):
                 self._child_handlers[signum] = signal.signal(signum, lambda *_: None)
 
-    def _log(self, text: str) -> None:
+    def _log(self, text: str, *, routine: bool = False) -> None:
         if self._member.has_checkpoint:
-            self._member.log(text)
+            self._member.log(text, routine=routine)
 
     def _defer(self, signum: int) -> None:
         self._deferred = signum
@@ -108,7 +108,10 @@ class SignalGuard:
         self._timer = threading.Timer(self._deferral_s, signals.raise_in_main_thread, [signum])
         self._timer.daemon = True
         self._timer.start()
-        self._log("Finishing the current step to save a checkpoint. Press Ctrl-C again to exit without one.")
+        self._log(
+            "Finishing the current step to save a checkpoint. Press Ctrl-C again to exit without one.",
+            routine=True,
+        )
 
     def _deliver(self, signum: int, frame: FrameType | None) -> None:
         self._deferred = None

@@ -411,7 +411,7 @@ def scripted_team() -> Iterator[ScriptedTeam]:
         )
 
     logger = logging.getLogger("frogzmq")
-    handler = _MemberLogs(logging.WARNING)
+    handler = _MemberLogs(logging.INFO)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "argv", ["train.py"])  # the default name of the job
         patch.setattr(logger, "handlers", [*logger.handlers, handler])

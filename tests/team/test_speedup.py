@@ -85,7 +85,7 @@ def logged_speed(work, speeds, network_s, allows_idle=True, update_s=0.0):
     batcher = SimpleNamespace(allows_idle=allows_idle, batch_size=sum(work), smallest_share=1)
     steps = SimpleNamespace(batcher=batcher, names="abc"[: len(work)], speedup=SpeedupMeter(len(work)))
     messages = []
-    logger = StepLogger(messages.append, Division())
+    logger = StepLogger(lambda text, routine=False: messages.append(text), Division())
     for _ in range(50):
         steps.speedup.record(work, reports)
         logger.log_speed(steps, reports)

@@ -11,7 +11,7 @@ from frogzmq.team.gradients.speedup import Speedup, slow_member
 from frogzmq.team.gradients.timing import reported_paces
 from frogzmq.team.gradients.view import ViewSteps
 from frogzmq.team.loop import format_indices
-from frogzmq.team.protocol.events import LISTED_MEMBERS
+from frogzmq.team.protocol.events import LISTED_MEMBERS, LogFunction
 from frogzmq.team.schedule import Spans
 from frogzmq.text import list_some
 from frogzmq.wire.team import StepReport
@@ -46,7 +46,7 @@ def _slowdown_advice(speedup: Speedup, names: list[str]) -> str:
 
 
 class StepLogger:
-    def __init__(self, log: Callable[[str], None], division: Division) -> None:
+    def __init__(self, log: LogFunction, division: Division) -> None:
         self._log = log
         self._division = division
         self._topics: set[str] = set()  # of the messages that are logged only once
@@ -125,7 +125,7 @@ class StepLogger:
         if needs_advice:
             self._log_once("slowdown", f"{text} {_slowdown_advice(speedup, names)}")
         else:
-            self._log(text)
+            self._log(text, routine=True)
 
     def log_shares(self, steps: ViewSteps, step: int) -> None:
         now = time.monotonic()
@@ -141,7 +141,7 @@ class StepLogger:
             # The first steps of a new member are slow, so its share changes again soon.
             self._shares_due_at = now + SHARES_INTERVAL_S / (10 if members_changed else 1)
             listed = list_some([f"{share} on {name}" for name, share in shares.items()], LISTED_SHARES)
-            self._log(f"Local batch sizes from step {step}: {listed}.")
+            self._log(f"Local batch sizes from step {step}: {listed}.", routine=True)
 
     def log_skipped(
         self, steps: ViewSteps, reports: list[StepReport], step: int, indices: Callable[[Spans], list[int]]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from frogzmq.backend.lone_ranks import launcher_environment
@@ -14,6 +14,7 @@ from frogzmq.runtime.schedulers import SlurmTask, is_ray_worker, slurm_task
 from frogzmq.team.launch.names import TeamName
 from frogzmq.team.launch.slurm import enrollment_of_job
 from frogzmq.team.launch.store import LauncherStore
+from frogzmq.team.protocol.events import LogFunction
 from frogzmq.team.protocol.requirements import AnnouncedMachines
 from frogzmq.wire.messages.pairing import AdmitMachines, Enroll
 from frogzmq.wire.team import RankRecord
@@ -22,8 +23,6 @@ STORE_TIMEOUT_S = 300.0  # for the other ranks to start their teams, which follo
 _ENROLL_ADVICE = (
     "enroll them with `frogzmq invite --reusable`, FROGZMQ_INVITATION_FILE and FROGZMQ_ENROLL_HOSTS"
 )
-
-Log = Callable[[str], None]
 
 
 @dataclass(frozen=True)
@@ -43,12 +42,12 @@ class Launch:
         self._timeout_s = min(STORE_TIMEOUT_S, timeout_s)
         self._meeting: Meeting | None = None
 
-    def meet(self, client: Client, log: Log) -> Meeting:
+    def meet(self, client: Client, log: LogFunction) -> Meeting:
         """Return how to meet the other members. With a launcher's store, this waits for them to start."""
         self._meeting = self._meeting or self._arrange(client, log)
         return self._meeting
 
-    def _arrange(self, client: Client, log: Log) -> Meeting:
+    def _arrange(self, client: Client, log: LogFunction) -> Meeting:
         env, name = launcher_environment(), self._name
         store, task = LauncherStore.detect(env), slurm_task(env)
         requests = []
@@ -82,7 +81,7 @@ def _meeting_of(records: list[RankRecord], name: TeamName, requests: list[Enroll
     )
 
 
-def _enroll_in_slurm_job(task: SlurmTask, name: TeamName, log: Log) -> list[Enroll]:
+def _enroll_in_slurm_job(task: SlurmTask, name: TeamName, log: LogFunction) -> list[Enroll]:
     try:
         return [enrollment_of_job(task, name)]
     except ConfigError as error:
@@ -90,7 +89,7 @@ def _enroll_in_slurm_job(task: SlurmTask, name: TeamName, log: Log) -> list[Enro
         return []
 
 
-def _warn_about_ray_nodes(client: Client, log: Log) -> None:
+def _warn_about_ray_nodes(client: Client, log: LogFunction) -> None:
     """Plain Ray tasks have no store, and nothing says how many of them belong to the team."""
     ray = sys.modules.get("ray")
     if ray is None or not ray.is_initialized() or client.peek()["fabric"]["allowed_keys"]:

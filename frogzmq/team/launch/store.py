@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -20,6 +20,7 @@ from frogzmq.backend.rendezvous.init_method import open_store
 from frogzmq.config import store_from_environment
 from frogzmq.errors import FrogError
 from frogzmq.team.launch.names import TeamName
+from frogzmq.team.protocol.events import LogFunction
 from frogzmq.text import list_some
 from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.team import RankRecord
@@ -55,9 +56,7 @@ class LauncherStore:
             return None
         return cls(host, port, rank, world_size, nodes)
 
-    def exchange(
-        self, who: Identity, name: TeamName, timeout_s: float, log: Callable[[str], None]
-    ) -> list[RankRecord]:
+    def exchange(self, who: Identity, name: TeamName, timeout_s: float, log: LogFunction) -> list[RankRecord]:
         """Return the records of the ranks that have started a team in time, by rank. Log any others."""
         own = RankRecord(
             who=who, team=name.text, is_chosen=name.is_chosen, nonce=secrets.token_hex(8), echoes=[]
@@ -81,7 +80,7 @@ class LauncherStore:
     def _missing(self, records: dict[int, RankRecord]) -> str:
         return list_some([f"rank {rank}" for rank in range(self.world_size) if rank not in records])
 
-    def _collect(self, records: dict[int, RankRecord], timeout_s: float, log: Callable[[str], None]) -> None:
+    def _collect(self, records: dict[int, RankRecord], timeout_s: float, log: LogFunction) -> None:
         """Add the other ranks to ``records``, which has this rank's."""
         started_at = time.monotonic()
         notice_at = started_at + FIRST_NOTICE_S
@@ -106,7 +105,10 @@ class LauncherStore:
             if now >= notice_at:
                 notice_at = now + NOTICE_INTERVAL_S
                 missing = self._missing(records)
-                log(f"Waiting up to {timeout_s:g} s for the launcher's {missing} to start a team.")
+                log(
+                    f"Waiting up to {timeout_s:g} s for the launcher's {missing} to start a team.",
+                    routine=True,
+                )
             time.sleep(POLL_INTERVAL_S)
 
 

@@ -45,6 +45,7 @@ class CatchUp:
 @dataclass(frozen=True)
 class KeepWaiting:
     reason: str
+    routine: bool = True  # False if the wait points to a failure
 
 
 Decision: TypeAlias = View | CatchUp | KeepWaiting | Finish
@@ -171,12 +172,13 @@ class Agreement:
         else:
             self._requirement.check_not_left_behind(roster)
         clique = sorted(self._clique(), key=seniority)
-        excluded = self._unreached(active) or self._outscored(clique, active, now) or self._no_slot(active)
+        disconnected = self._unreached(active) or self._outscored(clique, active, now)
+        excluded = disconnected or self._no_slot(active)
         has_best_state = all(member.progress.step < roster.beat.progress.step for member in active)
         if excluded and not has_best_state:  # otherwise the others must fetch this member's state first
             text = clip(excluded, NAME_CHARS)
             roster.update(replace(roster.status, phase=TeamPhase.SPARE, since=-1, text=text))
-            return KeepWaiting(excluded)
+            return KeepWaiting(excluded, routine=not disconnected)
         catch_up = self._catch_up(active)
         if catch_up is not None:
             if roster.status.phase == TeamPhase.SPARE:
@@ -301,11 +303,12 @@ class Agreement:
         if ahead := [member for member in inactive if member.progress.step > mine.progress.step]:
             return KeepWaiting(
                 f"Waiting for the more advanced state of {names_of(ahead)}. If this persists, check the "
-                "connections to the other members with `frogzmq doctor`."
+                "connections to the other members with `frogzmq doctor`.",
+                routine=False,
             )
         shortage = self._requirement.shortage(roster, members) if needs_quorum else ""
         if shortage:
-            return KeepWaiting(shortage)
+            return KeepWaiting(shortage, routine=not self.has_trained)
         view_id = name_of(lineage, [_view_row(member) for member in members])
         roster.update(replace(roster.status, view=view_id))
         late = [member for member in members if member.beat.id != mine.id and member.status.view != view_id]

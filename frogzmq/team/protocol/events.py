@@ -335,7 +335,14 @@ class SendHeartbeat:
 
 @dataclass(frozen=True)
 class Log:
+    """Log a warning, or a ``routine`` event, which needs no action from the user."""
+
     text: str
+    routine: bool = False
+
+
+class LogFunction(Protocol):
+    def __call__(self, text: str, *, routine: bool = False) -> None: ...
 
 
 @dataclass(frozen=True)

@@ -83,10 +83,12 @@ class Follower:
         roster = self._roster
         if not roster.status.done:
             self._requirement.check_not_left_behind(roster)
-            reason = self._need(working) or self._benefit(working, now)
-            if not reason:
+            if need := self._need(working):
+                out.append(Log(need))
+            elif benefit := self._benefit(working, now):
+                out.append(Log(benefit, routine=True))
+            else:
                 return
-            out.append(Log(reason))
         roster.update(replace(roster.status, phase=TeamPhase.JOINING, text=""))
 
     def on_view(self, view: View, out: list[Effect]) -> None:

@@ -163,7 +163,7 @@ class MemberMachine:
         merge_crash_reports(roster, beat.crashes, self.position.epoch, out)
         if beat.status.stop > self.stop_request and beat.status.phase not in GONE_PHASES:
             roster.update(replace(roster.status, stop=beat.status.stop))
-            out.append(Log(f"{event.member} reports a request to stop after the current step."))
+            out.append(Log(f"{event.member} reports a request to stop after the current step.", routine=True))
         if beat.status.phase == TeamPhase.STALLED and previous and previous.status.phase != TeamPhase.STALLED:
             self._extend_deadline(now)
 
@@ -283,7 +283,7 @@ class MemberMachine:
         ]
         if step or self._rules.requirement.is_elastic:
             subjects = [names_of(joined)] if len(joined) > LISTED_MEMBERS else map(str, joined)
-            out.extend(Log(f"{subject} joined at step {step}.") for subject in subjects)
+            out.extend(Log(f"{subject} joined at step {step}.", routine=True) for subject in subjects)
         self._previous_members = {member.beat.id for member in self.view.members}
         # All members take the run's identity from rank 0. Before the first step, that is its own setup.
         first = self.view.members[0].beat.experiment
@@ -440,7 +440,7 @@ class MemberMachine:
         if isinstance(decision, KeepWaiting):
             if now >= self._notice_at:
                 self._notice_at = now + NOTICE_INTERVAL_S
-                out.append(Log(decision.reason))
+                out.append(Log(decision.reason, decision.routine))
             return events.Wait()
         if isinstance(decision, CatchUp):
             self._last_failure = f"Could not catch up with {decision.donors[0]}."

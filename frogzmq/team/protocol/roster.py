@@ -147,7 +147,7 @@ class Roster:
         if status.phase in GONE_PHASES and previous.status.phase not in GONE_PHASES and not status.done:
             if self.conflict(member) is not None:
                 out.append(Log(f"{member} exited without joining this team: {status.text}"))
-            else:
+            else:  # both are warnings, because a member also leaves if its script raises an exception
                 verb = "left" if status.phase == TeamPhase.LEFT else "was lost"
                 out.append(Log(f"{member} {verb} at step {step}: {status.text}"))
         if status.phase == TeamPhase.STALLED != previous.status.phase:

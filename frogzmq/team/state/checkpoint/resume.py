@@ -7,6 +7,7 @@ from typing import Any, Protocol
 
 from frogzmq.config import path_for_user
 from frogzmq.errors import ConfigError, IntegrityError
+from frogzmq.team.protocol.events import Log
 from frogzmq.team.schedule import name_of
 from frogzmq.team.setup.fields import config_changes
 from frogzmq.team.state.checkpoint import Checkpoint
@@ -39,7 +40,7 @@ class Start:
     position: Position
     imported: bool = False
     damage: IntegrityError | None = None
-    messages: list[str] = field(default_factory=list)
+    messages: list[Log] = field(default_factory=list)
 
 
 def seal(position: Position, state: Any) -> Position:
@@ -95,7 +96,8 @@ def find_start(
     if interrupted is not None and interrupted.step:
         _check_data(interrupted, data, "the interrupted loop")
         position = interrupted.model_copy(update={"members": 0})
-        return Start(position, messages=[f"Continuing the interrupted loop from step {position.step}."])
+        continuing = Log(f"Continuing the interrupted loop from step {position.step}.", routine=True)
+        return Start(position, messages=[continuing])
     if checkpoint is None:
         return Start(_initial_position(state, setup, initial))
     checkpoint.allow_infinities(state.read())
@@ -109,12 +111,13 @@ def find_start(
     if not content.position.data:
         from frogzmq.team.state.checkpoint.dcp import restore_keys
 
-        messages = state.resume(restore_keys(content.value, state.read()), source)
+        messages = [Log(text) for text in state.resume(restore_keys(content.value, state.read()), source)]
         return Start(_initial_position(state, setup, initial), imported=True, messages=messages)
     _check_data(content.position, data, source)
-    messages = state.resume(content.value, source) + _config_warnings(setup, content.position.setup, source)
+    warnings = state.resume(content.value, source) + _config_warnings(setup, content.position.setup, source)
     position = content.position.model_copy(update={"resumed": True, "members": 0})
+    messages = [Log(f"Loaded the checkpoint for step {position.step}.", routine=True), *map(Log, warnings)]
     if is_stop_lifted(checkpoint.folder, position.step):
         position = position.model_copy(update={"stopped_with": None})
-        messages.append("This run was stopped early at that step, and now continues.")
-    return Start(position, messages=[f"Loaded the checkpoint for step {position.step}.", *messages])
+        messages.append(Log("This run was stopped early at that step, and now continues.", routine=True))
+    return Start(position, messages=messages)

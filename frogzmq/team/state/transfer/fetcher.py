@@ -120,7 +120,8 @@ class StateFetcher:
         self._session.log(
             f"This member has the state of step {best.position.step}. It downloaded "
             f"{downloaded_bytes / unit_bytes:.2f} of {total_bytes / unit_bytes:.2f} {unit} from {senders} "
-            f"member{'s' * (senders != 1)} in {time.monotonic() - started_at:.1f} s."
+            f"member{'s' * (senders != 1)} in {time.monotonic() - started_at:.1f} s.",
+            routine=True,
         )
         return assembly.contents()[0]
 
