@@ -24,7 +24,6 @@ from frogzmq.team.data.feed import BatchFeed, LocalBatch
 from frogzmq.team.data.padding import has_padded_labels
 from frogzmq.team.data.screening import ScreenedLoader
 from frogzmq.team.data.seeding import derive_seed, seed_generators
-from frogzmq.team.departure import describe_crash, find_crash
 from frogzmq.team.division import Division
 from frogzmq.team.evaluation import Evaluation
 from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
@@ -33,6 +32,7 @@ from frogzmq.team.protocol import events
 from frogzmq.team.protocol.setups import make_setup
 from frogzmq.team.scaler import LossScaling
 from frogzmq.team.schedule import Spans
+from frogzmq.team.session import ENDED_EARLY, describe_crash
 from frogzmq.team.signals import SignalGuard
 from frogzmq.team.state.shared import SharedState
 from frogzmq.team.totals import reduce_totals
@@ -204,7 +204,7 @@ class TrainingLoop(ABC):
         self.feed = BatchFeed(self._loader, self.plan.batcher, self._seed)
         self._signals = signals = SignalGuard(member)
         clean = True
-        reason = "it exited its training loop"
+        reason = ENDED_EARLY
         earlier_error = sys.exc_info()[1]
         try:
             self.is_running = True
@@ -217,8 +217,11 @@ class TrainingLoop(ABC):
                     yield batch
             self._finish()
         except GeneratorExit as closing:
-            if not signals.interrupted:  # only the reason changes, because the script may catch the exception
-                reason = find_crash(closing, earlier_error) or reason
+            handled = closing.__context__  # set if the script leaves as in `finally: team.leave()`
+            while isinstance(handled, GeneratorExit):
+                handled = handled.__context__
+            if isinstance(handled, Exception) and handled is not earlier_error and not signals.interrupted:
+                reason = describe_crash(handled)  # it still leaves cleanly, because the script may recover
             raise
         except (Exception, KeyboardInterrupt) as error:
             clean = False

@@ -13,12 +13,12 @@ from frogzmq.client.client import Client
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.handles import PendingReply
 from frogzmq.client.jobs import derive_job_name, qualify_job_name
+from frogzmq.client.lifecycle import summarize_error
 from frogzmq.client.progress import progress
 from frogzmq.client.store import StoreClient
 from frogzmq.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.errors import FrogError, GroupBroken, PeerUnreachable, RankLost, ServiceUnavailable
 from frogzmq.logs import log_routine
-from frogzmq.team.departure import describe_crash
 from frogzmq.team.launch.machines import Launch
 from frogzmq.team.progress_bars import above_progress_bars
 from frogzmq.team.protocol.requirements import AnnouncedMachines
@@ -30,6 +30,17 @@ from frogzmq.wire.messages.jobs import JobJoin
 from frogzmq.wire.messages.pairing import AdmitMachines, Enroll
 
 logger = logging.getLogger(__name__)
+
+
+# Python closes a loop's generator in the same way after `break` and after an exception in the loop's body. It
+# does so before `sys.excepthook` runs, and the other members cannot wait for that.
+ENDED_EARLY = "its training loop ended early, either on purpose or with an error (see its output)"
+
+
+def describe_crash(error: BaseException) -> str:
+    """Return the reason for leaving that the other members log after an exception."""
+    summary = summarize_error(error)
+    return f"it crashed with {summary}" if isinstance(error, Exception) else summary
 
 
 def is_recoverable(error: BaseException) -> bool:

@@ -1,4 +1,4 @@
-"""The other members learn whether a member has crashed, or has left its loop on purpose."""
+"""The other members learn why a member is gone, or where to look if the cause is unknown."""
 
 from __future__ import annotations
 
@@ -61,20 +61,21 @@ def call_exit():
 
 
 CRASHED = "it crashed with "
-LEFT = "it exited its training loop"
+UNKNOWN = "its training loop ended early, either on purpose or with an error .see its output"
 CASES = {
-    "exception": (partial(train, run_out_of_memory), f"{CRASHED}an exception in test_departure.py, line"),
-    "wrapped": (partial(train, run_out_of_memory, like_a_progress_bar), f"{CRASHED}an exception in"),
+    "exception": (partial(train, run_out_of_memory), UNKNOWN),
+    "wrapped": (partial(train, run_out_of_memory, like_a_progress_bar), UNKNOWN),
     "framework": (like_a_framework, f"{CRASHED}OutOfMemoryError: CUDA out of memory."),
-    "break": (partial(train, lambda: None), LEFT),
-    "wrapped break": (partial(train, lambda: None, like_a_progress_bar), LEFT),
-    "second attempt": (break_in_a_second_attempt, LEFT),
-    "exit": (partial(train, call_exit), LEFT),
+    "break": (partial(train, lambda: None), UNKNOWN),
+    "wrapped break": (partial(train, lambda: None, like_a_progress_bar), UNKNOWN),
+    "second attempt": (break_in_a_second_attempt, UNKNOWN),
+    "exit": (partial(train, call_exit), UNKNOWN),
 }
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_the_survivor_logs_why_a_member_is_gone(scripted, case):
+def test_the_survivor_logs_why_a_member_is_gone(scripted, caplog, case):
+    caplog.set_level("WARNING", "frogzmq")  # each of them may be a crash
     script, text = CASES[case]
     survivor, other = scripted.run(train, script)
     check_finished(survivor)

@@ -10,12 +10,12 @@ from typing import Any
 from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.client.group import GroupHandle
 from frogzmq.team.context import TeamContext
-from frogzmq.team.departure import describe_crash
 from frogzmq.team.diloco.exchange import DiLoCoExchange
 from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import View
 from frogzmq.team.protocol.stepping import BackgroundStepping
+from frogzmq.team.session import ENDED_EARLY, describe_crash
 from frogzmq.team.setup.settings import plain_name
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.frozen import FrozenBase
@@ -93,7 +93,7 @@ class DiLoCoMember:
         self._thread.start()
         atexit.register(self.close)  # No thread may be inside torch when the interpreter shuts down.
 
-    def close(self, clean: bool = True, reason: str = "it exited its training loop") -> None:
+    def close(self, clean: bool = True, reason: str = ENDED_EARLY) -> None:
         """Leave the team, and wait for the exchange thread."""
         atexit.unregister(self.close)
         if not self.exchange.streaming.has_ended:
