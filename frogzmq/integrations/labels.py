@@ -12,7 +12,9 @@ IGNORED_LABEL = -100
 
 def has_loss_per_sample(model: nn.Module) -> bool:
     """Return whether the loss has a term for each sample, although there is a label for each token."""
-    return any(kind.__name__.endswith("ForCTC") for each in model.modules() for kind in type(each).__mro__)
+    return any(
+        kind.__name__.endswith("ForCTC") for module in model.modules() for kind in type(module).__mro__
+    )
 
 
 def count_labels(batch: Any, is_shifted: bool) -> Tensor | None:

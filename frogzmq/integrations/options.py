@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from inspect import Parameter, signature
+from inspect import signature
 from typing import Any
 
 from torch import nn
@@ -18,10 +18,8 @@ from frogzmq.team.team import OuterExchange, Team
 
 logger = logging.getLogger(__name__)
 
-TEAM_OPTIONS = (
-    *(name for name, each in signature(Team).parameters.items() if each.kind == Parameter.KEYWORD_ONLY),
-    "whole_batches",
-)
+_KEYWORDS = [name for name, value in signature(Team).parameters.items() if value.kind == value.KEYWORD_ONLY]
+TEAM_OPTIONS = (*_KEYWORDS, "whole_batches")
 _SPLIT_WARNING = (
     "The team splits each batch among its members. That gives a single process's result only if the loss is "
     "a plain mean, and not with class weights, in-batch negatives or BatchNorm."
@@ -39,10 +37,9 @@ class TeamOptions:
     """
 
     def __init__(self, caller: str, values: Mapping[str, Any], program_run: ProgramRun | None = None) -> None:
-        for name in sorted(values.keys() - set(TEAM_OPTIONS)):
-            raise ConfigError(
-                f"{caller}: There is no option {name}. The options of a team are {', '.join(TEAM_OPTIONS)}."
-            )
+        if unknown := values.keys() - set(TEAM_OPTIONS):
+            name, known = min(unknown), ", ".join(TEAM_OPTIONS)
+            raise ConfigError(f"{caller}: There is no option {name}. The options of a team are {known}.")
         self._caller = caller
         self.program_run = program_run
         self.values = {"frozen": "verify", **values}
@@ -107,7 +104,7 @@ class TeamOptions:
 
     def create_team(self, model: nn.Module, optimizer: Any, **parts: Any) -> Team:
         """Create the team. ``parts`` are the other objects with a state. None stands for an absent one."""
-        shared = {} if self.uses_diloco else {name: each for name, each in parts.items() if each is not None}
+        shared = {} if self.uses_diloco else {name: part for name, part in parts.items() if part is not None}
         team = Team(model, optimizer, **self.values, **shared)
         team._set_caller(self._caller)
         return team

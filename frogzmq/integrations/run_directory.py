@@ -127,10 +127,9 @@ class RunDirectory:
 
     def continues_slurm_run(self) -> bool:
         """Whether a task of this Slurm job or array has saved the checkpoint, for this same experiment."""
-        path = self._checkpoint_path
-        if self._slurm_run is None or not (path / self._slurm_run.id).exists():
+        if self._slurm_run is None or not (self._checkpoint_path / self._slurm_run.id).exists():
             return False
-        return CheckpointFiles(path).has_checkpoints()
+        return CheckpointFiles(self._checkpoint_path).has_checkpoints()
 
     def continues_command(self) -> bool:
         """Return whether this same command of ``--team`` has left an unfinished run, and log it if so."""
@@ -177,7 +176,7 @@ class RunDirectory:
         write_atomic(self._checkpoint_path / _COMMAND_FILE, text, "the state of the run")
 
     def _worker_markers(self) -> list[Path]:
-        """Under a worker, return the files that show that this job has opened the checkpoint before.
+        """Return the files that show that this job of a worker has opened the checkpoint before.
 
         One is named after the relative path, because the next attempt of a job has another directory.
         """
@@ -237,7 +236,7 @@ class RunDirectory:
     def _move_checkpoint_aside(self) -> None:
         path = self._checkpoint_path
         previous = path.with_name(f"{path.name}.previous")
-        deleted = f" An older {previous.name} was deleted." * previous.exists()
+        deleted = f" An older {previous.name} was deleted." if previous.exists() else ""
         was_finished = self._recorded_command() == _FINISHED
         remove_tree(previous)
         path.rename(previous)

@@ -46,20 +46,19 @@ def _parse(limits: MaxMemory, source: str) -> dict[str, int]:
     if isinstance(limits, Mapping):
         pairs = [(str(key), value) for key, value in limits.items()]
     elif isinstance(limits, str):
-        pairs = [each.rpartition("=")[::2] for each in limits.split(",") if each.strip()]
+        pairs = [entry.rpartition("=")[::2] for entry in limits.split(",") if entry.strip()]
     else:
         pairs = [] if limits is None else [(_TRAINING_DEVICE, limits)]
     sizes = {}
     for key, value in pairs:
         name = key.strip().lower()
-        if (
-            name not in (_TRAINING_DEVICE, *_DEVICE_TYPES)
-            and not (name := name.rpartition(":")[2]).isdecimal()
-        ):
-            raise ConfigError(
-                f"{source}: {key!r} is not a device. Use a GPU's index, 'mps' or 'cpu', as in "
-                f"{ {0: '10GiB', 'cpu': '24GiB'} if isinstance(limits, Mapping) else '0=10GiB,cpu=24GiB' }."
-            )
+        if name not in (_TRAINING_DEVICE, *_DEVICE_TYPES):
+            name = name.rpartition(":")[2]  # as in "cuda:0"
+            if not name.isdecimal():
+                example = {0: "10GiB", "cpu": "24GiB"} if isinstance(limits, Mapping) else "0=10GiB,cpu=24GiB"
+                raise ConfigError(
+                    f"{source}: {key!r} is not a device. Use a GPU's index, 'mps' or 'cpu', as in {example}."
+                )
         if name in sizes:
             raise ConfigError(
                 f"{source}: {limits!r} has two sizes for one device. Write a size like '1.5GiB'."

@@ -31,7 +31,7 @@ class BufferPool:
 
     def take(self, size: int) -> Bytes:
         free = [memory for memory, user in self._mappings.items() if user() is None]
-        memory = next((each for each in free if len(each) == size), None)
+        memory = next((mapping for mapping in free if len(mapping) == size), None)
         if memory is None:
             while free:  # blocks of different shapes must not each keep their buffers
                 del self._mappings[free.pop()]

@@ -63,5 +63,5 @@ class CastWatcher:
         return sum(growth.values())
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A copy of the model gets a built-in hook that returns its inputs, and needs no frogzmq."""
+        """Give a copy of the model a built-in hook that returns its inputs, and needs no frogzmq."""
         return partial, ({}.get,)

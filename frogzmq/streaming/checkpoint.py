@@ -110,7 +110,7 @@ class SafetensorsCheckpoint:
                     f"Cannot stream from {file.name}, because {name} has the dtype {entry['dtype']}. Use an "
                     "unquantized checkpoint, or one with bitsandbytes' 4-bit weights."
                 )
-            start, end = (_LENGTH_BYTES + length + each for each in entry["data_offsets"])
+            start, end = (_LENGTH_BYTES + length + offset for offset in entry["data_offsets"])
             tensor = StoredTensor(Region(file, start, version), entry["shape"], entry["dtype"], self._origins)
             if end - start != tensor.nbytes or end > version[0]:
                 raise ValueError(name)

@@ -34,7 +34,7 @@ def mark_streamable(model: nn.Module) -> None:
 
 def is_streamable(model: nn.Module) -> bool:
     """Return whether ``mark_streamable`` was called for the model or one of its modules."""
-    return any(_STREAMABLE_MARK in vars(each) for each in model.modules())
+    return any(_STREAMABLE_MARK in vars(module) for module in model.modules())
 
 
 class Collector:

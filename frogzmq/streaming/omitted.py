@@ -34,9 +34,9 @@ def _is_reference(value: object) -> bool:
 
 def omit_streamed(state: MutableMapping[str, Any]) -> None:
     """Replace the streamed weights in a state dict with references to them, so that it can be saved."""
-    state.update(
-        {key: _reference_to(each) for key, each in state.items() if isinstance(each, StreamedTensor)}
-    )
+    for key, value in list(state.items()):
+        if isinstance(value, StreamedTensor):
+            state[key] = _reference_to(value)
 
 
 def restore_streamed(state: MutableMapping[str, Any], own: Mapping[str, Any]) -> None:
@@ -49,7 +49,7 @@ def restore_streamed(state: MutableMapping[str, Any], own: Mapping[str, Any]) ->
     Raises:
         ConfigError: If the model has other weights than the one that was saved.
     """
-    keys = [key for key, each in state.items() if key in own and _is_reference(each)]
+    keys = [key for key, value in state.items() if key in own and _is_reference(value)]
     if different := [key for key in keys if not _reference_to(own[key]).equal(state[key].cpu())]:
         raise ConfigError(
             "Cannot load the checkpoint: it was trained with a different base model. The frozen weight "

@@ -33,7 +33,7 @@ def _reject_gradient(name: str, _: Tensor) -> NoReturn:
 
 
 class StreamedParameter(StreamedTensor):
-    """Comes before the class of the original parameter in the method resolution order."""
+    """A stand-in for a parameter. It precedes that parameter's class in the method resolution order."""
 
     original_class: Any
     quant_state: Any  # only if it has 4 bits
@@ -55,7 +55,7 @@ class StreamedParameter(StreamedTensor):
         return cast(nn.Parameter, parameter)
 
     def to(self, *args: Any, **kwargs: Any) -> Tensor:
-        """bitsandbytes' own method would construct an ordinary parameter, and also moves the scales."""
+        """Move the weight and its scales. bitsandbytes' own method would construct an ordinary parameter."""
         moved: Tensor = Tensor.to(self, *args, **kwargs)
         if moved is self or not is_four_bit(self) or not isinstance(moved, StreamedTensor):
             return moved
@@ -87,8 +87,8 @@ def streamed_parameter(recipe: Recipe, original: nn.Parameter) -> nn.Parameter:
 
 def make_resident(module: nn.Module) -> None:
     """Replace the streamed parameters of a module and its children with ordinary ones."""
-    for each in module.modules():
-        for name, parameter in list(each.named_parameters(recurse=False)):
+    for layer in module.modules():
+        for name, parameter in list(layer.named_parameters(recurse=False)):
             if isinstance(parameter, StreamedParameter):
                 with torch.no_grad():
-                    setattr(each, name, parameter._ordinary())
+                    setattr(layer, name, parameter._ordinary())

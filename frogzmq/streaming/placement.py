@@ -91,7 +91,7 @@ class Placement:
         return self.bytes_in(Tier.DEVICE) + buffers
 
     def blocks_in(self, tier: Tier) -> list[str]:
-        return [name for name, each in self.tiers.items() if each is tier]
+        return [name for name, chosen in self.tiers.items() if chosen is tier]
 
     def bytes_in(self, tier: Tier) -> int:
         """Return the size of the weights in ``tier``, without buffers."""
@@ -144,6 +144,6 @@ def place(size: ModelSize, budgets: Budgets) -> Placement:
     capacity = budgets.device - size.fixed - DEVICE_BUFFER_BLOCKS * size.largest_block
     tiers |= dict.fromkeys(_spread(size.blocks, capacity), Tier.DEVICE)
     if budgets.ram is not None:
-        rest = {name: each for name, each in size.blocks.items() if tiers[name] is Tier.DISK}
+        rest = {name: nbytes for name, nbytes in size.blocks.items() if tiers[name] is Tier.DISK}
         tiers |= dict.fromkeys(_spread(rest, budgets.ram - RAM_BUFFER_BLOCKS * size.largest_block), Tier.RAM)
     return Placement(size, budgets, tiers)

@@ -82,8 +82,8 @@ class Prefetcher:
         """Return the values of the first block, and prepare for the following ones."""
         window = upcoming[:DEVICE_BUFFER_BLOCKS]
         # The disk is slower than the bus, so it must also work while blocks from RAM are computed.
-        on_disk = (each for each in upcoming[DEVICE_BUFFER_BLOCKS:] if each.tier is Tier.DISK)
-        read_ahead = list(islice(on_disk, int(self.uploads)))
+        on_disk = (block for block in upcoming[DEVICE_BUFFER_BLOCKS:] if block.tier is Tier.DISK)
+        read_ahead = list(islice(on_disk, 1)) if self.uploads else []
         _keep_only(self._window, window)
         _keep_only(self._read_ahead, [*window, *read_ahead])
         for block in window:
@@ -104,21 +104,21 @@ class Prefetcher:
         else:
             on_host = Future()
             on_host.set_result(
-                {each: each.source for each in block.weights if isinstance(each.source, Tensor)}
+                {weight: weight.source for weight in block.weights if isinstance(weight.source, Tensor)}
             )
         if self._uploader is None:
             return on_host
-        transfer = DeviceTransfer([(each.shape, each.dtype) for each in block.weights], self._device)
+        transfer = DeviceTransfer([(weight.shape, weight.dtype) for weight in block.weights], self._device)
         return self._uploader.submit(self._upload, transfer, on_host)
 
     def _read(self, block: Block) -> Values:
         started = time.perf_counter()
         values = {
-            each: each.source.read(each.shape, each.dtype, each.digest, self._pool.take)
-            for each in block.weights
-            if isinstance(each.source, Region)
+            weight: weight.source.read(weight.shape, weight.dtype, weight.digest, self._pool.take)
+            for weight in block.weights
+            if isinstance(weight.source, Region)
         }
-        self.bytes_read += sum(each.nbytes for each in values)
+        self.bytes_read += sum(weight.nbytes for weight in values)
         self.read_s += time.perf_counter() - started
         return values
 

@@ -20,7 +20,7 @@ from frogzmq.streaming.files import Region
 from frogzmq.streaming.heap import HeapTrimmer
 from frogzmq.streaming.prefetch import Block, Prefetcher, Values, Weight
 from frogzmq.streaming.waits import WaitMeter
-from frogzmq.tensors.accelerator import Event, accelerator_of
+from frogzmq.tensors.accelerator import accelerator_of
 
 logger = logging.getLogger(__name__)
 
@@ -92,8 +92,8 @@ class WeightStream:
         if self._forward_needs_gradients:
             is_evaluation = self._usual_modes.get(caller) and not caller.training
             self._wants_placeholders = caller in self._usual_modes and not is_evaluation
-            inputs = (each for each in (*args, *kwargs.values()) if torch.is_tensor(each) and each.ndim >= 2)
-            self._samples = next((len(each) for each in inputs), 0)
+            tensors = filter(torch.is_tensor, (*args, *kwargs.values()))
+            self._samples = next((len(tensor) for tensor in tensors if tensor.ndim >= 2), 0)
 
     def _end_forward(self, *_: object) -> None:
         self._forward_needs_gradients = self._wants_placeholders = False
@@ -105,7 +105,7 @@ class WeightStream:
         An evaluation still gets the real weights: a forward pass without gradients, or one for which the
         model has been switched to evaluation mode.
         """
-        self._usual_modes = {each: each.training for each in self._callers}
+        self._usual_modes = {caller: caller.training for caller in self._callers}
         try:
             yield
         finally:
@@ -121,7 +121,8 @@ class WeightStream:
             DeadlineExceeded: If its disk does not respond.
         """
         is_backward = torch._C._current_graph_task_id() != -1
-        if self._has_used_placeholders if is_backward else self._wants_placeholders:
+        is_placeholder = self._has_used_placeholders if is_backward else self._wants_placeholders
+        if is_placeholder:
             self._has_used_placeholders = True
             self._heap.check()
             value = PLACEHOLDER_FLOAT if weight.dtype.is_floating_point else PLACEHOLDER_INTEGER
@@ -144,8 +145,8 @@ class WeightStream:
         self._heap.check()
         # At the end of a pass, the next one most likely returns through the same blocks.
         later, earlier = self.blocks[index + 1 :], self.blocks[:index][::-1]
-        upcoming = [self.blocks[index], *(earlier if is_backward else later)]
-        upcoming += later if is_backward else earlier
+        following = [*earlier, *later] if is_backward else [*later, *earlier]
+        upcoming = [self.blocks[index], *following]
         try:
             self._values, waited_s = self._wait(self._prefetcher.advance(upcoming), upcoming[0])
         except BaseException:
@@ -172,12 +173,13 @@ class WeightStream:
     def _wait(self, future: Future[Values], block: Block) -> tuple[Values, float]:
         """Return a block's values, and for how long the device was idle until they arrived."""
         deadline = monotonic() + READ_TIMEOUT_S
-        computing = None if future.done() else self._mark_queued_work()
-        while computing and not (future.done() or computing.query()) and monotonic() < deadline:
-            wait([future], DEVICE_POLL_INTERVAL_S)
+        if self._prefetcher.uploads and not future.done():
+            computing = accelerator_of(self.device).record_event()
+            while computing and not (future.done() or computing.query()) and monotonic() < deadline:
+                wait([future], DEVICE_POLL_INTERVAL_S)
         idle_since = perf_counter()
         if not wait([future], max(deadline - monotonic(), 0)).done:
-            files = {each.source.file.name for each in block.weights if isinstance(each.source, Region)}
+            files = {weight.source.file.name for weight in block.weights if isinstance(weight.source, Region)}
             remedy = f"They are in RAM, so check {self.device} with `frogzmq doctor --device`."
             if files:
                 remedy = f"Check the disk that holds the file {min(files)}, and prefer a local disk."
@@ -185,9 +187,6 @@ class WeightStream:
                 f"The weights of {block.name} have not arrived after {READ_TIMEOUT_S:g} s. {remedy}"
             )
         return future.result(), perf_counter() - idle_since
-
-    def _mark_queued_work(self) -> Event | None:
-        return accelerator_of(self.device).record_event() if self._prefetcher.uploads else None
 
 
 @untraced

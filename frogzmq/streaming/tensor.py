@@ -130,7 +130,7 @@ class StreamedTensor(Tensor):
         for target in _written_tensors(function, args, kwargs):
             if isinstance(target, StreamedTensor):
                 raise write_error(target.weight_name)
-        args, kwargs = tree_map_only(StreamedTensor, lambda each: each._recipe.compute(), (args, kwargs))
+        args, kwargs = tree_map_only(StreamedTensor, lambda tensor: tensor._recipe.compute(), (args, kwargs))
         with nullcontext() if function.namespace == "aten" else _callers_autocast():
             return function(*args, **kwargs)
 
@@ -151,8 +151,8 @@ class StreamedTensor(Tensor):
         if isinstance(layouts, Tensor):
             return StreamedTensor(recipe.then(step, layouts))
         return [
-            StreamedTensor(recipe.then(step._replace(output=index), each))
-            for index, each in enumerate(layouts)
+            StreamedTensor(recipe.then(step._replace(output=index), layout))
+            for index, layout in enumerate(layouts)
         ]
 
     def _convert(self, dtype: torch.dtype, device: torch.device) -> Any:
@@ -175,7 +175,7 @@ class StreamedTensor(Tensor):
 
     @data.setter
     def data(self, value: Tensor) -> None:
-        """``Module.to`` assigns a conversion of the weight. torch would ignore any other new values."""
+        """Accept a conversion of the weight, as from ``Module.to``. torch would ignore other new values."""
         if isinstance(value, StreamedTensor):
             torch._C.TensorBase.data.__set__(self, value)  # type: ignore[attr-defined]
             self._recipe = value._recipe
@@ -240,12 +240,13 @@ def _callers_autocast() -> Iterator[None]:
 def _written_arguments(function: Any) -> list[tuple[int, str]]:
     """Return the positions and names of the arguments that an operation modifies."""
     schema = function._schema
-    return [
-        (position, each.name)
-        for position, each in enumerate(schema.arguments)
+    written = []
+    for position, argument in enumerate(schema.arguments):
+        is_declared = argument.alias_info and argument.alias_info.is_write
         # The schemas of collectives, such as c10d::broadcast_, do not declare their writes.
-        if (each.alias_info and each.alias_info.is_write) or (position == 0 and schema.name.endswith("_"))
-    ]
+        if is_declared or (position == 0 and schema.name.endswith("_")):
+            written.append((position, argument.name))
+    return written
 
 
 def _written_tensors(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[Any]:
@@ -260,4 +261,5 @@ def digest_of(tensor: Tensor) -> str:
 
 def streams_of(model: nn.Module) -> list[WeightStream]:
     """Return the streams of a model's weights. There is one for each streamed model that it contains."""
-    return list(dict.fromkeys(each.stream for each in model.parameters() if isinstance(each, StreamedTensor)))
+    streams = [weight.stream for weight in model.parameters() if isinstance(weight, StreamedTensor)]
+    return list(dict.fromkeys(streams))

@@ -38,19 +38,20 @@ class WaitMeter:
 
     def end_micro_batch(self, samples: int) -> None:
         """Update the advice. ``samples`` is the size of the micro-batch, or 0 if that is unknown."""
-        passes = [each for each in (self._forward, self._backward) if each.computed_s > 0]
+        passes = [times for times in (self._forward, self._backward) if times.computed_s > 0]
         self._forward, self._backward = _Times(), _Times()
-        waited_s = sum(each.waited_s for each in passes)
-        total_s = waited_s + sum(each.computed_s for each in passes)
+        waited_s = sum(times.waited_s for times in passes)
+        total_s = waited_s + sum(times.computed_s for times in passes)
         self._has_waited.append(waited_s > max(ADVISED_WAIT_FRACTION * total_s, ADVISED_WAIT_S))
         if not all(self._has_waited):
             self.advice = ""
             return
         # Both passes read the same blocks, so the one that computes less decides.
-        factor = max(1 + each.waited_s / each.computed_s for each in passes)
-        size = f"of {math.ceil(samples * factor)} samples instead of {samples}"
+        factor = max(1 + times.waited_s / times.computed_s for times in passes)
+        size = f"{factor:.1f} times as large"
+        if samples:
+            size = f"of {math.ceil(samples * factor)} samples instead of {samples}"
         self.advice = (
             f"Each micro-batch waits {waited_s:.2f} s for weights, which is {waited_s / total_s:.0%} of its "
-            "time in the model's blocks. Micro-batches "
-            f"{size if samples else f'{factor:.1f} times as large'} would hide that."
+            f"time in the model's blocks. Micro-batches {size} would hide that."
         )

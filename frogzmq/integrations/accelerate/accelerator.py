@@ -211,10 +211,12 @@ class TeamAccelerator(Accelerator):
         reason = checks.sync_batch_norm_reason(self._parts.model, self._team_options)
         division = self._team_options.division(data, "gradient_accumulation_steps", reason)
         # A stopped run continues only if a limit is raised. Passing one for the first time must do that.
+        unlimited_epochs = sys.maxsize if self._max_steps else sys.maxsize - 1
+        unlimited_steps = UNBOUNDED_END + 1 if self._epochs else None
         batches = team.batches(
             **data.batches_arguments(self.gradient_accumulation_steps, division),
-            epochs=self._epochs or (sys.maxsize if self._max_steps else sys.maxsize - 1),
-            steps=self._max_steps or (UNBOUNDED_END + 1 if self._epochs else None),
+            epochs=self._epochs or unlimited_epochs,
+            steps=self._max_steps or unlimited_steps,
             seed=self.dataloader_config.data_seed or 0,
         )
         steps = Steps(team, self._parts, self.gradient_accumulation_steps, uses_diloco)
@@ -241,7 +243,9 @@ class TeamAccelerator(Accelerator):
     def _iterate(self) -> Generator[Any, None, None]:
         assert self._training_loader is not None
         loader, moves_batches = self._training_loader
-        run = self._run = self._run or self._create_run(loader)
+        if self._run is None:
+            self._run = self._create_run(loader)
+        run = self._run
         with closing(run.iterate()) as batches:
             for batch in batches:
                 if self._epochs is not None and run.epoch >= self._epochs:
@@ -281,7 +285,8 @@ class TeamAccelerator(Accelerator):
         Raises:
             ConfigError: If this is not called once for a batch of the training loader.
         """
-        for name in kwargs:
+        if kwargs:
+            name = next(iter(kwargs))
             raise ConfigError(f"TeamAccelerator: backward() does not support {name}. Remove that argument.")
         if self._run is None:
             raise ConfigError(
@@ -316,7 +321,7 @@ class TeamAccelerator(Accelerator):
 
     # ------------------------------------------------------------------------------------ gathering
     def _check_gather(self, name: str, value: Any) -> None:
-        """Evaluation needs no gathering, because each member sees all of it. Training batches differ."""
+        """Refuse to gather from training batches. In an evaluation, each member sees all batches."""
         if self._run is None or self._run.steps.batch is None or self.gradient_state.in_dataloader:
             return
         if not (torch.is_grad_enabled() and self.team.model.training):

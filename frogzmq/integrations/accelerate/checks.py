@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import Any
 
 from torch import nn
@@ -53,42 +54,25 @@ def reject_streamed_export(model: nn.Module) -> None:
 
 def warn_about_settings(accelerator: Any) -> None:
     """Warn about the settings that have no effect in a team."""
-    hook = str(getattr(accelerator.ddp_handler, "comm_hook", "no"))
-    settings = [
-        (
-            not accelerator.gradient_state.sync_with_dataloader,
-            "sync_with_dataloader=False",
-            "A team's step never spans two epochs.",
-        ),
-        (
-            accelerator.use_stateful_dataloader,
-            "use_stateful_dataloader=True",
-            'To save the position in the training data, pass checkpoint="DIRECTORY".',
-        ),
-        (
-            hook != "no",
-            "The comm_hook of DistributedDataParallelKwargs",
-            "To compress the gradients, pass exchange=frogzmq.hooks.QuantizedState().",
-        ),
-        (
-            accelerator.init_handler is not None,
-            "InitProcessGroupKwargs",
-            "There is no process group. To change how long members wait, pass timeout=SECONDS.",
-        ),
-        (
-            set(accelerator.rng_types) - {"generator"},
-            "rng_types",
-            "The team seeds the global generators itself, with other numbers for each batch.",
-        ),
-    ]
-    for is_set, name, advice in settings:
-        if is_set:
-            logger.warning("TeamAccelerator: %s has no effect. %s", name, advice)
+    warn = partial(logger.warning, "TeamAccelerator: %s has no effect. %s")
+    if not accelerator.gradient_state.sync_with_dataloader:
+        warn("sync_with_dataloader=False", "A team's step never spans two epochs.")
+    if accelerator.use_stateful_dataloader:
+        advice = 'To save the position in the training data, pass checkpoint="DIRECTORY".'
+        warn("use_stateful_dataloader=True", advice)
+    if str(getattr(accelerator.ddp_handler, "comm_hook", "no")) != "no":
+        advice = "To compress the gradients, pass exchange=frogzmq.hooks.QuantizedState()."
+        warn("The comm_hook of DistributedDataParallelKwargs", advice)
+    if accelerator.init_handler is not None:
+        advice = "There is no process group. To change how long members wait, pass timeout=SECONDS."
+        warn("InitProcessGroupKwargs", advice)
+    if set(accelerator.rng_types) - {"generator"}:
+        warn("rng_types", "The team seeds the global generators itself, with other numbers for each batch.")
 
 
 def sync_batch_norm_reason(model: nn.Module, options: TeamOptions) -> str | None:
     """Return the reason for whole batches if the model asks for statistics that cover a whole batch."""
-    if not any(isinstance(each, nn.SyncBatchNorm) for each in model.modules()):
+    if not any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
         return None
     if options.whole_batches is False:
         logger.warning(

@@ -65,7 +65,7 @@ class Registered:
         self.wrapped = wrapped
         self.held: Any = None
         state = wrapped.state_dict()
-        size = sum(each.nbytes for each in tree_leaves(state) if isinstance(each, Tensor))
+        size = sum(leaf.nbytes for leaf in tree_leaves(state) if isinstance(leaf, Tensor))
         self._initial = deepcopy(state) if size <= MAX_RESET_BYTES else None
 
     def state_dict(self) -> Any:
@@ -102,16 +102,16 @@ class Parts:
         self.model = _trained_model(prepared)
         self.epoch_loss = EpochLoss()
         self._schedulers = prepared.schedulers
-        known = [prepared.optimizer, *prepared.models, *prepared.schedulers]
-        others = [each for each in prepared.registered if not any(_unwrapped(each) is it for it in known)]
+        known = {id(item) for item in (prepared.optimizer, *prepared.models, *prepared.schedulers)}
+        others = [item for item in prepared.registered if id(_unwrapped(item)) not in known]
         # A prepared model that is not trained, such as an EMA, comes last. Checkpoints number these objects.
-        untrained = [each for each in prepared.models if each not in self.model.modules()]
-        others += [each for each in untrained if any(each is it for it in prepared.registered)]
+        untrained = [model for model in prepared.models if model not in self.model.modules()]
+        others += [model for model in untrained if any(model is item for item in prepared.registered)]
         self._registered = list(map(Registered, others))
 
     def create_team(self, options: TeamOptions, scaler: Any) -> Team:
-        parts = {f"scheduler{index or ''}": each for index, each in enumerate(self._schedulers)}
-        parts |= {f"registered{index}": each for index, each in enumerate(self._registered)}
+        parts = {f"scheduler{index or ''}": part for index, part in enumerate(self._schedulers)}
+        parts |= {f"registered{index}": part for index, part in enumerate(self._registered)}
         return options.create_team(
             self.model, self.optimizer, scaler=scaler, epoch_loss=self.epoch_loss, **parts
         )
@@ -122,26 +122,26 @@ class Parts:
         Until then, the team reads the saved state of the registered objects. Calls can be nested.
         """
         persistent = self.model.state_dict().keys()
-        buffers = {name: each.clone() for name, each in self.model.named_buffers() if name in persistent}
+        buffers = {name: value.clone() for name, value in self.model.named_buffers() if name in persistent}
         groups = [(group, dict(group)) for group in self.optimizer.param_groups]
-        states = [(each, deepcopy(each.wrapped.state_dict()), each.held) for each in self._registered]
-        for each, state, held in states:
-            each.held = state if held is None else held
+        states = [(part, deepcopy(part.wrapped.state_dict()), part.held) for part in self._registered]
+        for part, state, held in states:
+            part.held = state if held is None else held
 
         def restore() -> None:
             for name, buffer in buffers.items():
                 self.model.get_buffer(name).detach().copy_(buffer)
             for group, values in groups:
                 group.update(values)
-            for each, state, held in states:
-                each.load_state_dict(deepcopy(state))
-                each.held = held
+            for part, state, held in states:
+                part.load_state_dict(deepcopy(state))
+                part.held = held
 
         return restore
 
     def reset_registered(self) -> None:
-        for each in self._registered:
-            each.reset()
+        for part in self._registered:
+            part.reset()
 
 
 def _unwrapped(value: Any) -> Any:
@@ -153,9 +153,9 @@ def _unwrapped(value: Any) -> Any:
 
 def _trained_model(prepared: Prepared) -> nn.Module:
     """Return the prepared models that the optimizer trains. Others, such as a teacher, are not shared."""
-    trained = {each for group in prepared.optimizer.param_groups for each in group["params"]}
+    trained = {parameter for group in prepared.optimizer.param_groups for parameter in group["params"]}
     models = [model for model in prepared.models if not trained.isdisjoint(model.parameters())]
-    if not trained <= {each for model in models for each in model.parameters()}:
+    if not trained <= {parameter for model in models for parameter in model.parameters()}:
         raise ConfigError(
             "TeamAccelerator: The optimizer has parameters that are not in a prepared model, so their "
             "gradients would not be averaged. Pass all modules that it trains to prepare()."
@@ -164,12 +164,12 @@ def _trained_model(prepared: Prepared) -> nn.Module:
 
 
 def _reject_unprepared_schedulers(prepared: Prepared) -> None:
-    known = {id(each) for outer in prepared.schedulers for _, each in nested_schedulers("", outer)}
-    for each in gc.get_objects():  # an optimizer does not know its schedulers
-        is_unknown = issubclass(type(each), LRScheduler) and id(each) not in known
-        if is_unknown and _unwrapped(getattr(each, "optimizer", None)) is prepared.optimizer:
+    known = {id(inner) for outer in prepared.schedulers for _, inner in nested_schedulers("", outer)}
+    for candidate in gc.get_objects():  # an optimizer does not know its schedulers
+        is_unknown = issubclass(type(candidate), LRScheduler) and id(candidate) not in known
+        if is_unknown and _unwrapped(getattr(candidate, "optimizer", None)) is prepared.optimizer:
             raise ConfigError(
-                f"TeamAccelerator: The optimizer's {type(each).__name__} was not prepared, so a member that "
+                f"TeamAccelerator: The optimizer's {type(candidate).__name__} was not prepared, so a member that "
                 "joins late would have the wrong learning rate. Add "
                 "`scheduler = accelerator.prepare(scheduler)`."
             )

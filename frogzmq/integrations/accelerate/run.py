@@ -40,7 +40,7 @@ class Phase(Enum):
 
 
 class Run:
-    """One training run. ``batches`` is the result of ``team.batches()``, which has not started yet.
+    """One training run. ``epochs`` has not started yet.
 
     Attributes:
         epoch: The script's current epoch, or its latest one between epochs.
@@ -183,7 +183,8 @@ class Run:
 
     def _skip_epoch(self) -> Iterator[Batch]:
         is_ahead = self._team_is_ahead
-        self._epochs_after_end += not is_ahead
+        if not is_ahead:
+            self._epochs_after_end += 1
         if self._epochs_after_end > MAX_EPOCHS_AFTER_END:
             raise ConfigError(
                 f"TeamAccelerator: The run ended at step {self._team.step}, but the script keeps starting "
@@ -229,7 +230,8 @@ class Run:
         self.phase = Phase.ENDED
 
     def end_at_exit(self, has_failed: bool) -> None:
-        """Within an epoch, a `break` looks like `sys.exit(1)`, which must not stop the others."""
+        """End the run or only leave it, because the script exits without ``end_training``."""
+        # Within an epoch, a `break` looks like `sys.exit(1)`, which must not stop the others.
         is_between_epochs = self.phase == Phase.BETWEEN_EPOCHS and self._unused is None
         if (is_between_epochs or self.is_triggered) and not has_failed:
             self.end()

@@ -59,7 +59,7 @@ class Steps:
         self._parts = parts
         self.uses_diloco = uses_diloco
         self._weights = LossWeights(parts.model, accumulation_steps)
-        self._has_result = False  # the step that `team.step` counts next has had its backward pass
+        self.has_result = False  # the step that `team.step` counts next has had its backward pass
         self._step = 0
         self.accumulation_steps = accumulation_steps
         self.batch: Batch | None = None
@@ -72,15 +72,11 @@ class Steps:
     @property
     def completed(self) -> int:
         """The number of steps that the team has completed. A step counts from its last backward pass."""
-        return self._step + 1 if self._has_result else self._team.step
-
-    @property
-    def has_result(self) -> bool:
-        return self._has_result
+        return self._step + 1 if self.has_result else self._team.step
 
     def leave_step(self) -> None:
-        """Call before the team moves on."""
-        self._has_result = False
+        """Forget the step's result. Call this before the team moves on."""
+        self.has_result = False
 
     def advance_followers(self) -> None:
         for scheduler in self.followers:
@@ -111,9 +107,9 @@ class Steps:
                 "calling backward(). The first loader that is prepared is the training loader. To evaluate "
                 "on it, put the whole loop under `with torch.no_grad():`."
             )
-        kept_gradients = self._has_result and not batches[-1].had_optimizer_step
-        gradients = (each.grad for each in model.parameters() if each.grad is not None)
-        if kept_gradients and any(each.any() for each in gradients):
+        kept_gradients = self.has_result and not batches[-1].had_optimizer_step
+        gradients = (parameter.grad for parameter in model.parameters() if parameter.grad is not None)
+        if kept_gradients and any(gradient.any() for gradient in gradients):
             raise ConfigError(
                 "TeamAccelerator: The script called neither optimizer.step() nor optimizer.zero_grad() after "
                 f"the last batch of step {self._step}. {ACCUMULATION_ADVICE}"
@@ -149,7 +145,7 @@ class Steps:
     def _end_step(self, step: MicroBatches) -> float:
         """Record the step's result, and return its global loss."""
         team = self._team
-        self._has_result = True
+        self.has_result = True
         self.own_steps += 1
         self.loss = team.metrics.get("loss", team.loss) if self.uses_diloco else team.loss
         batches = step.total if self.uses_diloco else step.count_consumed()

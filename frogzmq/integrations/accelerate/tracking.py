@@ -17,9 +17,8 @@ def global_values(run: Run, values: dict[str, Any], epoch_loss: float) -> dict[s
     """Replace the training loss, which the script has summed over this member's batches only."""
     if run.steps.loss is None:
         return values
-    if run.steps.batch is None:
-        return values | dict.fromkeys(values.keys() & TRAINING_LOSS_NAMES, epoch_loss)
-    return values | dict.fromkeys(values.keys() & TRAINING_LOSS_NAMES, run.steps.loss)
+    loss = epoch_loss if run.steps.batch is None else run.steps.loss
+    return values | dict.fromkeys(values.keys() & TRAINING_LOSS_NAMES, loss)
 
 
 def global_step(run: Run, step: int | None) -> int | None:

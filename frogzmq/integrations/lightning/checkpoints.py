@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import operator
 import os
 import warnings
 from contextlib import suppress
@@ -132,9 +133,10 @@ class ModelFiles:
         if callback.best_model_score is not None:
             score = float(callback.best_model_score)
             best = progress.best_scores.get(callback.state_key, score)
-            progress.best_scores[callback.state_key] = (min if callback.mode == "min" else max)(best, score)
+            best = min(best, score) if callback.mode == "min" else max(best, score)
+            progress.best_scores[callback.state_key] = best
             is_new = self._best is None or self._best[1].get(callback.monitor) != score
-            if is_new and score == progress.best_scores[callback.state_key]:
+            if is_new and score == best:
                 validation = progress.validation if progress.validated_step == self._indexed_step else {}
                 self._best = self._indexed_step, callback_values(validation) | {callback.monitor: score}
                 self._report_best()
@@ -155,7 +157,8 @@ class ModelFiles:
         callback = self.callback
         best = progress.best_scores.get(callback.state_key)
         own = callback.best_model_score
-        if best is not None and (own is None or (own > best if callback.mode == "min" else own < best)):
+        is_worse = operator.gt if callback.mode == "min" else operator.lt
+        if best is not None and (own is None or is_worse(own, best)):
             warnings.warn(
                 f"TeamStrategy: The best checkpoint, with {callback.monitor}={best:.5g}, was saved while "
                 "this member was not in the team, so it is not this member's best_model_path. Take it from "

@@ -82,12 +82,8 @@ def check_trainer(trainer: Any) -> None:
             "Pass a number of batches or a fraction of an epoch.",
         )
     for name, advice in _UNSUPPORTED_CALLBACKS.items():
-        if any(isinstance(each, lookup(trainer, f"callbacks.{name}")) for each in trainer.callbacks):
+        if any(isinstance(callback, lookup(trainer, f"callbacks.{name}")) for callback in trainer.callbacks):
             raise unsupported(f"the callback {name}", advice)
-    _check_plugins(trainer)
-
-
-def _check_plugins(trainer: Any) -> None:
     if type(trainer.precision_plugin).backward is not lookup(trainer, "plugins.Precision").backward:
         raise unsupported(
             f"the plugin {type(trainer.precision_plugin).__name__}, which overrides backward()",
@@ -115,7 +111,7 @@ def sync_batch_norm_reason(trainer: Any, options: TeamOptions) -> str | None:
     module = trainer.lightning_module
     if trainer._accelerator_connector._layer_sync is not None and has_batch_norm(module):
         reason = "the Trainer has sync_batchnorm=True"
-    elif any(isinstance(each, torch.nn.SyncBatchNorm) for each in module.modules()):
+    elif any(isinstance(layer, torch.nn.SyncBatchNorm) for layer in module.modules()):
         reason = "the module has SyncBatchNorm layers"
     else:
         return None
@@ -149,8 +145,8 @@ def check_optimization(trainer: Any, uses_diloco: bool) -> None:
         raise unsupported("training without an optimizer", "Return one from configure_optimizers().")
     if isinstance(optimizer, torch.optim.LBFGS):
         raise unsupported("LBFGS, which computes several gradients in a step", "Use another optimizer.")
-    for config in trainer.lr_scheduler_configs if uses_diloco else ():
-        if not isinstance(config.scheduler, LRScheduler):
+    for config in trainer.lr_scheduler_configs:
+        if uses_diloco and not isinstance(config.scheduler, LRScheduler):
             raise unsupported(
                 f"the scheduler {type(config.scheduler).__name__} with DiLoCo",
                 "Use a scheduler from torch.optim.lr_scheduler.",

@@ -24,11 +24,11 @@ def register_strategy(cls: Any) -> None:
         # The parser takes a class path without any options for a name, which the Trainer lowercases.
         strategies.StrategyRegistry.register(f"{__package__}.{cls.__name__}".lower(), cls, override=True)
     defaults = TeamOptions(cls.__name__, {}).values
-    options = [
-        each.replace(default=defaults.get(name, each.default), annotation=_TYPES.get(name, each.annotation))
-        for name, each in signature(Team, eval_str=True).parameters.items()
-        if name in TEAM_OPTIONS
-    ]
+    options = []
+    for name, option in signature(Team, eval_str=True).parameters.items():
+        if name in TEAM_OPTIONS:
+            default = defaults.get(name, option.default)
+            options.append(option.replace(default=default, annotation=_TYPES.get(name, option.annotation)))
     whole = Parameter("whole_batches", Parameter.KEYWORD_ONLY, default=None, annotation=bool | None)
     cls.__new__.__signature__ = Signature([Parameter("cls", Parameter.POSITIONAL_ONLY), whole, *options])
 
@@ -41,17 +41,20 @@ class ConfigFiles:
 
     def __init__(self, trainer: Any) -> None:
         cli = sys.modules.get(f"{package_of(trainer)}.cli")
-        callbacks = [each for each in trainer.callbacks if cli and isinstance(each, cli.SaveConfigCallback)]
-        for callback in callbacks:
-            require(callback, ["already_saved", "overwrite"])
         self._trainer = trainer
-        self._callbacks = [each for each in callbacks if not each.already_saved]
-        for callback in self._callbacks:
-            callback.already_saved = True
+        self._callbacks = []
+        for callback in trainer.callbacks:
+            if cli and isinstance(callback, cli.SaveConfigCallback):
+                require(callback, ["already_saved", "overwrite"])
+                if not callback.already_saved:
+                    callback.already_saved = True
+                    self._callbacks.append(callback)
 
     def save(self, team: Team) -> None:
         """Save on the leader. Only a new run refuses to replace a file, which is then another run's."""
-        for callback in self._callbacks if team.is_leader else ():
+        if not team.is_leader:
+            return
+        for callback in self._callbacks:
             callback.already_saved = False
             callback.overwrite = callback.overwrite or team.step > 0
             callback.setup(self._trainer, self._trainer.lightning_module, "fit")

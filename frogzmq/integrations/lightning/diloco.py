@@ -12,7 +12,7 @@ from frogzmq.integrations.schedules import advance_scheduler, passed_multiple
 
 
 class DiLoCoFitLoop(FitLoop):
-    """With DiLoCo, ``team.step`` counts all members' batches, and epochs and schedules are derived from it.
+    """Derives epochs and schedules from ``team.step``, which with DiLoCo counts all members' batches.
 
     The last epoch ends after the team's loop, so that its hooks see the merged model.
     """

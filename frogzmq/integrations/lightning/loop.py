@@ -56,7 +56,7 @@ class FitLoop:
             trainer.optimizers[0],
             scaler=trainer.scaler,
             trainer=self._shared,
-            **{f"scheduler{index or ''}": each for index, each in enumerate(schedulers)},
+            **{f"scheduler{index or ''}": scheduler for index, scheduler in enumerate(schedulers)},
         )
         metrics = TrainingMetrics(trainer, team, self._progress)
         self.runner = StepRunner(trainer, team, metrics, self._on_result, options.uses_diloco)
@@ -100,8 +100,8 @@ class FitLoop:
         """Run all steps, and return whether there were any."""
         trainer = self._trainer
         step = next(steps, None)
-        for each in self._loggers:
-            each.join(self.team)
+        for leader_logger in self._loggers:
+            leader_logger.join(self.team)
         for files in self._files:
             files.join(self.team.run_id)
         if step is None:
@@ -198,7 +198,7 @@ class FitLoop:
             files.warn_if_best_is_elsewhere(self._progress)
 
     def _end_last_epoch(self, has_trained: bool) -> None:
-        """If the run ended within an epoch, end that epoch and count it, as Lightning does."""
+        """End and count the epoch that the run has left unfinished, if any, as Lightning does."""
         trainer = self._trainer
         progress = self._progress
         epoch = self.team.epoch

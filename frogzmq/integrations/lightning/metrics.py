@@ -21,7 +21,7 @@ _REDUCTIONS = {"min": Reduction.MIN, "max": Reduction.MAX, "sum": Reduction.SUM}
 
 
 class TrainingMetrics:
-    """Lightning first records a member's own values. They are overwritten after the step's backward pass."""
+    """Lets Lightning record a member's own values, and overwrites them after the step's backward pass."""
 
     def __init__(self, trainer: Any, team: Team, progress: Progress) -> None:
         self._results = trainer.fit_loop.epoch_loop._results
@@ -53,7 +53,9 @@ class TrainingMetrics:
         values: dict[str, Any] = {}
         for key, logged in self._logged.items():
             result = self._results[key]
-            require(result, _RESULT_ATTRIBUTES + _TOTALS * _is_mean(result))
+            require(result, _RESULT_ATTRIBUTES)
+            if result.is_tensor and result.meta.is_mean_reduction:
+                require(result, _TOTALS)
             self._warn_if_local(result)
             value = logged if result.is_tensor else logged._forward_cache
             if not isinstance(value, Tensor) or value.numel() != 1:
@@ -120,7 +122,3 @@ def _reduction(result: Any) -> str:
     if not result.is_tensor:
         return ""
     return next((name for name in _REDUCTIONS if getattr(result.meta, f"is_{name}_reduction")), "")
-
-
-def _is_mean(result: Any) -> bool:
-    return bool(result.is_tensor and result.meta.is_mean_reduction)

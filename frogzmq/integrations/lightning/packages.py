@@ -30,9 +30,8 @@ def require_lightning(package: str | None = None) -> None:
 
 def package_of(instance: object) -> str:
     """Return the package from which ``instance``, or its class, derives."""
-    modules = [
-        each.__module__ for each in (instance if isinstance(instance, type) else type(instance)).__mro__
-    ]
+    kind = instance if isinstance(instance, type) else type(instance)
+    modules = [base.__module__ for base in kind.__mro__]
     return next(name for module in modules for name in _DISTRIBUTIONS if module.startswith(f"{name}."))
 
 

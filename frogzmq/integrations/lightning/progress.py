@@ -49,14 +49,14 @@ class SharedProgress:
 
     def __init__(self, trainer: Any, progress: Progress) -> None:
         local = tuple(lookup(trainer, f"callbacks.{name}") for name in _LOCAL_CALLBACKS)
-        self._callbacks = [each for each in trainer.callbacks if not isinstance(each, local)]
+        self._callbacks = [callback for callback in trainer.callbacks if not isinstance(callback, local)]
         self._progress = progress
         self.was_loaded = False
         self.commit()
 
     def commit(self) -> None:
-        callbacks = {each.state_key: state for each in self._callbacks if (state := each.state_dict())}
-        state = vars(self._progress) | {"callbacks": callbacks}
+        states = [(callback.state_key, callback.state_dict()) for callback in self._callbacks]
+        state = vars(self._progress) | {"callbacks": {key: values for key, values in states if values}}
         self._committed: dict[str, Any] = tree_map(lambda leaf: leaf, state)  # tensors are not copied
 
     def state_dict(self) -> dict[str, Any]:
@@ -64,8 +64,8 @@ class SharedProgress:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         state = {"epoch_reductions": {}} | deepcopy(state)  # which checkpoints of 0.10.0 lack
-        for each in fields(Progress):
-            setattr(self._progress, each.name, state[each.name])
+        for entry in fields(Progress):
+            setattr(self._progress, entry.name, state[entry.name])
         for callback in self._callbacks:
             if callback.state_key in state["callbacks"]:
                 callback.load_state_dict(state["callbacks"][callback.state_key])
@@ -88,5 +88,5 @@ def set_epoch(trainer: Any, epoch: int) -> None:
 
 
 def _set(tracker: Any, value: int) -> None:
-    for each in fields(tracker):
-        setattr(tracker, each.name, value)
+    for counter in fields(tracker):
+        setattr(tracker, counter.name, value)

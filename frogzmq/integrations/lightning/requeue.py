@@ -40,7 +40,7 @@ def ignore_hpc_checkpoints(trainer: Any) -> None:
 
 
 def provide_checkpoint(trainer: Any, options: TeamOptions) -> None:
-    """If the job can be requeued, give a team without a checkpoint one that is saved only when it exits."""
+    """Give a job that can be requeued a checkpoint if it has none. That is saved only when it exits."""
     is_requeued = getattr(trainer._accelerator_connector.cluster_environment, "auto_requeue", False)
     if "checkpoint" in options.values or not is_requeued or "://" in trainer.default_root_dir:
         return

@@ -109,7 +109,7 @@ class TeamStrategy:
         return self.parallel_devices[0] if self.parallel_devices else torch.device("cpu")
 
     def _configure_launcher(self) -> None:
-        """The last call from ``Trainer.__init__``."""
+        """Choose the device and the package. This is the last call from ``Trainer.__init__``."""
         if (device := selected_device()) is not None and device.type == self.root_device.type:
             self.parallel_devices = [device]
         checks.check_devices(len(self.parallel_devices), self.num_nodes)
@@ -122,14 +122,13 @@ class TeamStrategy:
         self._base.setup_environment()
         trainer = self.lightning_module.trainer
         requeue.ignore_hpc_checkpoints(trainer)
-        known = [each.logger for each in self._loggers] + [each.callback for each in self._files]
-        is_new = partial(_is_absent, known)
-        self._loggers += [LeaderLogger(trainer, each) for each in filter(is_new, trainer.loggers)]
-        self._files += [
-            ModelFiles(trainer, each)
-            for each in filter(is_new, trainer.callbacks)
-            if isinstance(each, lookup(trainer, "callbacks.ModelCheckpoint"))
-        ]
+        for logger in trainer.loggers:
+            if not any(known.logger is logger for known in self._loggers):
+                self._loggers.append(LeaderLogger(trainer, logger))
+        for callback in trainer.callbacks:
+            is_known = any(files.callback is callback for files in self._files)
+            if not is_known and isinstance(callback, lookup(trainer, "callbacks.ModelCheckpoint")):
+                self._files.append(ModelFiles(trainer, callback))
         if trainer.state.fn == "fit":
             reject_process_group("TeamStrategy", "frogzmq.integrations.lightning")
             checks.check_module(self.lightning_module)
@@ -184,7 +183,3 @@ class TeamStrategy:
     def remove_checkpoint(self, filepath: Any) -> None:
         with suppress(FileNotFoundError):  # another member on this machine may be removing it too
             self._base.remove_checkpoint(filepath)
-
-
-def _is_absent(items: list[Any], item: Any) -> bool:
-    return all(each is not item for each in items)

@@ -156,8 +156,8 @@ def _argument_problem(trainer: Any) -> str:
 def _device_problem(trainer: Any) -> str:
     if (own := selected_device()) is None:
         return ""
-    devices = {each.device for each in trainer.model.parameters()}
-    others = sorted(str(each) for each in devices if each.type == own.type and each != own)
+    devices = {parameter.device for parameter in trainer.model.parameters()}
+    others = sorted(str(device) for device in devices if device.type == own.type and device != own)
     if not others:
         return ""
     return (

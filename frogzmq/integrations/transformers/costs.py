@@ -18,14 +18,13 @@ def sample_costs(dataset: Any, max_length: int | None) -> Indices | None:
     columns = _arrow_lengths(dataset) or _list_lengths(dataset)
     if not columns:
         return None
-    costs: Indices = SAMPLE_OVERHEAD_TOKENS + sum(
-        each.astype(np.int64).clip(0, max_length) for each in columns
-    )
+    tokens = sum(lengths.astype(np.int64).clip(0, max_length) for lengths in columns)
+    costs: Indices = SAMPLE_OVERHEAD_TOKENS + tokens
     return costs if len(costs) and costs.min() < costs.max() else None
 
 
 def _arrow_lengths(dataset: Any) -> list[Any]:
-    """Arrow stores the offsets of lists apart from their values, so no token is read."""
+    """Return the lengths in each column of tokens. Arrow stores them apart, so no token is read."""
     datasets = sys.modules.get("datasets")
     if datasets is None or type(dataset) is not datasets.Dataset or dataset.format["type"] == "custom":
         return []

@@ -103,7 +103,7 @@ def predict_fit(
         model, load_config = _build_empty(_model_class(config, revision), config, stored, options)
     quantizer = load_config.hf_quantizer
     placement = place(measure(model, load_config), choose_budgets(device, max_memory, local_process_count()))
-    download = _space(Path(constants.HF_HUB_CACHE), sum(each.missing_bytes for each in shards))
+    download = _space(Path(constants.HF_HUB_CACHE), sum(shard.missing_bytes for shard in shards))
     converted = _space(default_offload_folder(), _converted_bytes(model, load_config, placement, stored))
     problems = [
         find_problem(placement, device, quantizer),
@@ -161,8 +161,8 @@ def _converted_bytes(
     model: Any, load_config: Any, placement: Placement, stored: Mapping[str, torch.dtype]
 ) -> int:
     """Return the size of the weights on disk that the loader would cast, quantize or fuse."""
-    renamings = [each for each in load_config.weight_mapping if isinstance(each, WeightRenaming)]
-    converters = [each for each in load_config.weight_mapping if isinstance(each, WeightConverter)]
+    renamings = [entry for entry in load_config.weight_mapping if isinstance(entry, WeightRenaming)]
+    converters = [entry for entry in load_config.weight_mapping if isinstance(entry, WeightConverter)]
     parameters = dict(model.named_parameters())
     unconverted = {}
     for key, dtype in stored.items():
@@ -206,8 +206,8 @@ def _format_problems(placement: Placement, quantizer: Any, dtypes: set[str]) -> 
 
 def _disk_problems(download: Space, converted: Space) -> list[str]:
     problems = []
-    for disk, free in {each.disk: each.free for each in (download, converted)}.items():
-        needed = sum(each.needed for each in (download, converted) if each.disk == disk)
+    for disk, free in {space.disk: space.free for space in (download, converted)}.items():
+        needed = sum(space.needed for space in (download, converted) if space.disk == disk)
         if needed > free:
             problems.append(
                 f"It needs {format_bytes(needed)} on the disk {disk}, but only {format_bytes(free)} is free. "

@@ -84,9 +84,8 @@ class BatchGradients(StepGradients):
         # oldest ones count all labels of a causal model, although label smoothing skips the first ones.
         self._recounts_labels = is_encoder_decoder or trainer.label_smoother is not None
         self._has_own_step = is_overridden(trainer, "training_step")
-        self._has_own_count = is_overridden(trainer, "get_batch_samples") or is_overridden(
-            trainer, "_get_num_items_in_batch"
-        )
+        counting_methods = ("get_batch_samples", "_get_num_items_in_batch")
+        self._has_own_count = any(is_overridden(trainer, name) for name in counting_methods)
         # Whether the team may differ from the stock Trainer in a way that has not been logged.
         self._may_differ = loss.is_mean and trainer.args.gradient_accumulation_steps > 1
 
@@ -170,9 +169,9 @@ class BatchGradients(StepGradients):
         """Return whether the stock Trainer adds up the batches' losses. Otherwise it takes their mean."""
         trainer = self._trainer
         is_scaled = getattr(trainer, "loss_is_scaled_for_ga", None)
-        return bool(
-            trainer.model_accepts_loss_kwargs and items is not None if is_scaled is None else is_scaled
-        )
+        if is_scaled is not None:
+            return bool(is_scaled)
+        return bool(trainer.model_accepts_loss_kwargs) and items is not None
 
     def _weight(self, step: MicroBatches, index: int, inputs: Any, items: Any) -> float:
         """Return the number of terms that a micro-batch's loss is the mean of."""
@@ -198,8 +197,7 @@ class BatchGradients(StepGradients):
 
         def backward(loss: Tensor, **_: Any) -> None:
             self._metrics.log_micro_batch(metric_weight)
-            self._team.backward(
-                loss if accelerator.scaler is None else accelerator.scaler.scale(loss), weight
-            )
+            scaled = loss if accelerator.scaler is None else accelerator.scaler.scale(loss)
+            self._team.backward(scaled, weight)
 
         return replaced(accelerator, backward=backward)

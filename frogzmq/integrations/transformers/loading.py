@@ -57,7 +57,7 @@ def training_device(device_map: Any = None) -> torch.device:
     else:
         names = list(device_map.values()) if isinstance(device_map, Mapping) else [device_map]
         try:
-            (device,) = {torch.empty(0, device=each).device for each in names}
+            (device,) = {torch.empty(0, device=name).device for name in names}
         except (AssertionError, RuntimeError, TypeError, ValueError):  # torch asserts that it has CUDA
             device = torch.device("meta")
     if device.type == "meta":

@@ -102,13 +102,12 @@ class TrainerLoop:
 
     def _notify(self, event: str) -> None:
         trainer = self._trainer
-        trainer.control = getattr(trainer.callback_handler, event)(
-            trainer.args, trainer.state, trainer.control
-        )
+        call_callbacks = getattr(trainer.callback_handler, event)
+        trainer.control = call_callbacks(trainer.args, trainer.state, trainer.control)
 
     # -------------------------------------------------------------------------------------- gradients
     def _run_step(self, step: MicroBatches | None) -> None:
-        """None announces a step in which this member is idle. That step follows once it has a result."""
+        """Run a step. None announces one in which this member is idle, and which follows with its result."""
         trainer = self._trainer
         team = self._team
         self._has_ended_epoch = False
@@ -170,7 +169,7 @@ class TrainerLoop:
             self._report()
 
     def _count_steps(self, global_step: int) -> None:
-        """With DiLoCo, move on to ``global_step``, and do the periodic work of the steps in between."""
+        """Move on to DiLoCo's ``global_step``, and do the periodic work of the steps in between."""
         trainer = self._trainer
         args, state = trainer.args, trainer.state
         previous = state.global_step
@@ -187,9 +186,8 @@ class TrainerLoop:
 
         control = trainer.control
         control.should_log |= is_due(args.logging_strategy, state.logging_steps)
-        control.should_evaluate |= (
-            is_due(args.eval_strategy, state.eval_steps) and args.eval_delay <= global_step
-        )
+        if global_step >= args.eval_delay:
+            control.should_evaluate |= is_due(args.eval_strategy, state.eval_steps)
         control.should_save |= is_due(args.save_strategy, state.save_steps)
         self._report()
 

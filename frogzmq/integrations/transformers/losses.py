@@ -124,7 +124,7 @@ def _trainer_reason(trainer: Any) -> str:
     for name in LOSS_METHODS:
         if is_overridden(trainer, name):
             return f"{type(trainer).__name__} has its own {name}()"
-    if trainer.compute_loss_func is not None and callable(trainer.compute_loss_func):
+    if callable(trainer.compute_loss_func):
         return "the trainer has a compute_loss_func"
     if stock.__name__ == "DPOTrainer" and getattr(trainer, "loss_types", None) != ["sigmoid"]:
         return f"the DPO loss {trainer.args.loss_type} is not known to be a plain mean"
@@ -156,7 +156,8 @@ def _head_reason(trainer: Any, model: Any) -> str:
 
 
 def _miscounts_first_labels(trainer: Any, model: Any) -> bool:
-    """Transformers 5.6 counts labels that are never predicted. Only its shared loss divides by that count."""
+    """Return whether the Trainer counts more labels than the loss is divided by."""
+    # Transformers 5.6 counts labels that are never predicted. Only its shared loss divides by that count.
     if hasattr(trainer, "_loss_shifts_labels") or not shifts_labels(trainer):
         return False
     uses_shared_loss = "loss_function" in inspect.unwrap(type(model).forward).__code__.co_names

@@ -156,13 +156,16 @@ class StepMetrics:
         trainer = self._trainer
         counters = self._progress.counters
         means = counters.window_means()
-        is_logging = trainer.control.should_log and bool(means)
         # Trainer divides the summed loss by the steps since the last entry, and logs nothing without steps.
-        trainer._globalstep_last_logged = trainer.state.global_step - is_logging
-        trainer._tr_loss.fill_(means.get("loss", math.nan) if is_logging else 0.0)
-        self._set_trl_metrics(means if is_logging else {})
-        if is_logging:
+        if trainer.control.should_log and means:
+            trainer._globalstep_last_logged = trainer.state.global_step - 1
+            trainer._tr_loss.fill_(means.get("loss", math.nan))
+            self._set_trl_metrics(means)
             counters.window = {}
+        else:
+            trainer._globalstep_last_logged = trainer.state.global_step
+            trainer._tr_loss.zero_()
+            self._set_trl_metrics({})
 
     def _set_trl_metrics(self, means: dict[str, float]) -> None:
         if self._trl is None:

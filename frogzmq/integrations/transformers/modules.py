@@ -36,10 +36,8 @@ class OtherModules:
         """Look for modules that have been created since the last call."""
         trainer = self._trainer
         trained = set(map(id, trainer.model.parameters()))
-        owners = [
-            ("trainer", trainer),
-            *((type(each).__name__, each) for each in trainer.callback_handler.callbacks),
-        ]
+        owners = [("trainer", trainer)]
+        owners += [(type(callback).__name__, callback) for callback in trainer.callback_handler.callbacks]
         for owner_name, owner in owners:
             for attribute, module in vars(owner).items():
                 name = f"{owner_name}.{attribute}"
@@ -56,7 +54,7 @@ class OtherModules:
         """Warn if computing this member's batches changes a module. Steps 1, 2, 4 and so on are checked."""
         self._watched_steps += 1
         is_due = self._watched_steps.bit_count() == 1
-        before = {name: _sample(each) for name, each in self._modules.items()} if is_due else {}
+        before = {name: _sample(module) for name, module in self._modules.items()} if is_due else {}
         yield
         for name in before.keys() - self._reported:
             if _sample(self._modules[name]) != before[name]:
@@ -84,8 +82,8 @@ class OtherModules:
 def _sample(module: nn.Module) -> bytes:
     """Return a few values of each tensor. An update through ``.data`` would not change its version."""
     values = [
-        sample_values(each, SAMPLED_VALUES).cpu().double()
-        for each in (*module.parameters(), *module.buffers())
-        if type(each) in (Tensor, nn.Parameter) and each.is_floating_point() and not each.is_meta
+        sample_values(tensor, SAMPLED_VALUES).cpu().double()
+        for tensor in (*module.parameters(), *module.buffers())
+        if type(tensor) in (Tensor, nn.Parameter) and tensor.is_floating_point() and not tensor.is_meta
     ]
     return torch.cat(values).numpy().tobytes() if values else b""

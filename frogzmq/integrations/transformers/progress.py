@@ -80,7 +80,7 @@ class TrainerProgress:
             "log_history": torch.frombuffer(bytearray(encoded), dtype=torch.uint8),
             "counters": asdict(self.counters),
             "callbacks": {
-                name: each.state().get("attributes", {}) for name, each in self._callbacks().items()
+                name: callback.state().get("attributes", {}) for name, callback in self._callbacks().items()
             },
             "best_weights": self.best_weights,
             "modules": self.modules.state_dict(),
@@ -103,14 +103,14 @@ class TrainerProgress:
         callbacks: dict[str, Any] = {}
         for callback in self._trainer.callback_handler.callbacks:
             if isinstance(callback, ExportableState):
-                position = sum(type(each) is type(callback) for each in callbacks.values())
+                position = sum(type(other) is type(callback) for other in callbacks.values())
                 callbacks[f"{type(callback).__name__} {position}"] = callback
         return callbacks
 
     def remember_best_weights(self) -> None:
         """Copy the weights that training can change. Those that an earlier copy has are always included."""
         model = self._trainer.model
-        names = {name for name, each in model.named_parameters() if each.requires_grad}
+        names = {name for name, parameter in model.named_parameters() if parameter.requires_grad}
         names |= dict(model.named_buffers()).keys() | self.best_weights.keys()
         self.best_weights = {
             name: host_copy(tensor) for name, tensor in model.state_dict().items() if name in names

@@ -75,14 +75,14 @@ def _describe(error: BaseException) -> str:
     causes = [error]
     while cause := causes[-1].__cause__ or causes[-1].__context__:
         causes.append(cause)
-    responses = [each.response for each in causes if isinstance(each, errors.HfHubHTTPError)]
+    responses = [cause.response for cause in causes if isinstance(cause, errors.HfHubHTTPError)]
     if any(response.status_code == HTTPStatus.TOO_MANY_REQUESTS for response in responses):
         return (
             "The Hub has limited the number of requests (HTTP 429). Try again in five minutes. The limit is "
             "higher after `hf auth login`."
         )
     for kind, text in _HUB_PROBLEMS.items():
-        if any(isinstance(each, kind) for each in causes):
+        if any(isinstance(cause, kind) for cause in causes):
             return text
     return " ".join(" ".join(str(error).splitlines()[:3]).split()) or type(error).__name__
 
@@ -200,7 +200,7 @@ def list_shards(name: str, config: Any, revision: str | None) -> list[Shard]:
         index = read_json(find_file(name, file, revision=revision), "index of weights")
         shards = sorted(set(index["weight_map"].values()))
     with ThreadPoolExecutor(_PARALLEL_REQUESTS) as pool:
-        return list(pool.map(lambda each: _read_shard(name, each, revision), shards))
+        return list(pool.map(lambda shard: _read_shard(name, shard, revision), shards))
 
 
 def _read_shard(name: str, file: str, revision: str | None) -> Shard:
@@ -216,7 +216,7 @@ def _read_shard(name: str, file: str, revision: str | None) -> Shard:
         dtypes = _read_dtypes(path)
     else:
         header = HfApi().parse_safetensors_file_metadata(name, file, revision=revision)
-        dtypes = {key: each.dtype for key, each in header.tensors.items()}
+        dtypes = {key: tensor.dtype for key, tensor in header.tensors.items()}
     return Shard(missing_bytes, dict(sorted(dtypes.items())))
 
 

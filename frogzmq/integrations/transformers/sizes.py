@@ -26,7 +26,7 @@ def streamable_weights(model: Any) -> dict[str, list[str]]:
 def loaded_dtype(name: str, parameter: Tensor, load_config: Any) -> torch.dtype:
     """Return the dtype that an unquantized parameter will have. Some layers stay in float32."""
     plan = load_config.dtype_plan or {}
-    exceptions = (each for glob, each in plan.items() if re.search(glob.replace("*", ".*"), name))
+    exceptions = (dtype for glob, dtype in plan.items() if re.search(glob.replace("*", ".*"), name))
     return next(exceptions, parameter.dtype)
 
 
@@ -36,9 +36,8 @@ def loaded_bytes(model: Any, name: str, load_config: Any) -> int:
     if is_four_bit(parameter):
         layer = model.get_submodule(name.rpartition(".")[0])
         options = vars(parameter)
-        scale_bytes = (
-            1 + _SCALE_BYTES / _NESTED_BLOCK_SIZE if options["compress_statistics"] else _SCALE_BYTES
-        )
+        is_nested = options["compress_statistics"]
+        scale_bytes = 1 + _SCALE_BYTES / _NESTED_BLOCK_SIZE if is_nested else _SCALE_BYTES
         size: float = layer.in_features * layer.out_features * (0.5 + scale_bytes / options["blocksize"])
         return math.ceil(size)
     if quantizer is None or not quantizer.param_needs_quantization(model, name):
@@ -54,4 +53,4 @@ def measure(model: Any, load_config: Any) -> ModelSize:
         if name not in model.all_tied_weights_keys
     }
     blocks = {block: sum(map(sizes.pop, names)) for block, names in streamable_weights(model).items()}
-    return ModelSize(sum(sizes.values()) + sum(each.nbytes for each in model.buffers()), blocks)
+    return ModelSize(sum(sizes.values()) + sum(buffer.nbytes for buffer in model.buffers()), blocks)

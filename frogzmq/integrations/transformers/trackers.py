@@ -68,8 +68,9 @@ class LeaderCallbackHandler(CallbackHandler):
             tracker.logging_dir = os.path.join(args.output_dir, "runs", team.run_id)
         tracker._initialized = False  # it is still set after a failed start or an earlier training
         self._call(tracker, "on_train_begin", args, state, control)
-        for logs in self._early_logs if state.global_step == 0 else ():
-            self._call(tracker, "on_log", args, state, control, logs=logs)
+        if state.global_step == 0:
+            for logs in self._early_logs:
+                self._call(tracker, "on_log", args, state, control, logs=logs)
 
     def _call(self, callback: Any, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         names = (

@@ -52,7 +52,7 @@ class _JoinTeam(TrainerCallback):
 
 
 class TeamTrainer(Trainer):
-    """Comes before the user's class in the method resolution order. It is never constructed.
+    """A team's overrides, which ``convert`` puts before the user's class. It is never constructed.
 
     Attributes:
         team: The team of the latest call of ``train()``, or None before the first.
@@ -156,9 +156,8 @@ class TeamTrainer(Trainer):
         if "config" in options.values:
             config["script"] = options.values["config"]
         self._team_progress = progress = TrainerProgress(self)
-        self.team = self.callback_handler.team = team = TeamOptions(
-            CALLER, options.values | {"checkpoint": self._team_checkpoint, "config": config}
-        ).create_team(
+        values = options.values | {"checkpoint": self._team_checkpoint, "config": config}
+        self.team = self.callback_handler.team = team = TeamOptions(CALLER, values).create_team(
             self.model,
             getattr(self.optimizer, "optimizer", self.optimizer),  # without Accelerate's wrapper
             scheduler=self.lr_scheduler,

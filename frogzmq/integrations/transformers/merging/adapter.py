@@ -134,9 +134,8 @@ def _load_adapter(model: Any, adapter: Adapter) -> Any:
     """Do what ``PeftModel.from_pretrained`` does, but require that the adapter matches the model."""
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Model (has|with) `tie_word_embeddings=True`")
-        adapted = MODEL_TYPE_TO_PEFT_MODEL_MAPPING.get(adapter.config.task_type, PeftModel)(
-            model, adapter.config
-        )
+        peft_class = MODEL_TYPE_TO_PEFT_MODEL_MAPPING.get(adapter.config.task_type, PeftModel)
+        adapted = peft_class(model, adapter.config)
     # PEFT's own check also rejects the copies of resized embeddings that it saves.
     keys = adapted.load_adapter(
         str(adapter.directory),

@@ -45,10 +45,9 @@ def list_companions(base: Base, adapter: Path | None = None, has_new_tokens: boo
     files = _list_base(base)
     if adapter is None:
         return files
-    if base.directory.resolve() in adapter.resolve().parents:
-        files = {
-            name: path for name, path in files.items() if adapter.resolve() not in path.resolve().parents
-        }
+    resolved = adapter.resolve()
+    if base.directory.resolve() in resolved.parents:
+        files = {name: path for name, path in files.items() if resolved not in path.resolve().parents}
     for group in groups:
         if _glob(adapter, group):
             for name in _glob(base.directory, group):
@@ -71,5 +70,5 @@ def _list_base(base: Base) -> dict[str, Path]:
             omitted.append(name.removesuffix(CONFIG_NAME) + "*")
     files = _glob(base.directory, ["**/*"])
     return {
-        name: path for name, path in files.items() if not any(fnmatchcase(name, each) for each in omitted)
+        name: path for name, path in files.items() if not any(fnmatchcase(name, glob) for glob in omitted)
     }

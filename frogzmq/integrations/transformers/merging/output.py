@@ -49,7 +49,7 @@ def new_directory(output: Path) -> Iterator[Path]:
     try:
         yield directory
         with _explaining_write_errors(output):
-            files.sync_many((each for each in directory.rglob("*") if each.is_file()), [directory])
+            files.sync_many((path for path in directory.rglob("*") if path.is_file()), [directory])
             with suppress(FileNotFoundError):
                 target.rmdir()
             files.replace(directory, target)
@@ -110,8 +110,8 @@ def _merged_parts(model: Any, blocks: list[str], steps: Steps) -> Iterator[dict[
             while steps.get(layer):
                 trim_heap()  # glibc would keep the previous step's temporary tensors
                 steps[layer].pop(0)()
-        part = {key: each for key, each in block.state_dict(prefix=f"{name}.").items() if key not in tied}
-        rest = {key: each for key, each in rest.items() if key not in part}
+        part = {key: value for key, value in block.state_dict(prefix=f"{name}.").items() if key not in tied}
+        rest = {key: value for key, value in rest.items() if key not in part}
         yield part
         part.clear()
         for layer in block.modules():
@@ -170,7 +170,7 @@ def _write_shards(base: Base, steps: Steps, directory: Path) -> set[str]:
 
 
 def _restore_outer_config(base: Base, written: set[str], directory: Path) -> None:
-    """If only the language model of a multimodal base was trained, let the whole model load again."""
+    """Let a whole multimodal model load again if only its language model was trained."""
     config = base.model.config
     stored = {key for keys in base.keys.values() for key in keys}
     has_stored_layout = base.ignored and written - stored <= {"lm_head.weight"}

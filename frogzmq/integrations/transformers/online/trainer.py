@@ -15,7 +15,7 @@ logger = logging.getLogger(__name__)
 
 
 class OnlineTeamTrainer(TeamTrainer):
-    """Comes before TRL's class in the method resolution order. It is never constructed."""
+    """A team's overrides, which ``convert`` puts before TRL's class. It is never constructed."""
 
     _workload_class = OnlineWorkload
     _has_missed_table = False
