@@ -7,7 +7,6 @@ ready or that were used.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Sequence
 from pathlib import Path
@@ -18,8 +17,6 @@ from frogzmq.daemon.ranks.server import RankServer
 from frogzmq.daemon.transport.network import PeerNetwork
 from frogzmq.platform import polling
 from frogzmq.platform.processes import trim_heap
-
-log = logging.getLogger("frogzmq.peer")
 
 # An "ephemeral" peer is started on demand by a rank. It exits this long after its last rank has disconnected.
 EPHEMERAL_GRACE_S = 1.0

@@ -27,192 +27,135 @@ from frogzmq.errors import WireError
 from frogzmq.wire import limits
 from frogzmq.wire.frames import parse_json
 from frogzmq.wire.limits import DESCRIPTOR_BYTES, INLINE_BYTES, RESULT_EXTENTS, TENSOR_BYTES
+from frogzmq.wire.messages import (
+    calls,
+    collectives,
+    connections,
+    groups,
+    heartbeats,
+    jobs,
+    key_value,
+    monitoring,
+    pairing,
+    point_to_point,
+    session,
+    stopping,
+    store,
+)
 from frogzmq.wire.messages.base import FINAL, INLINE, MAPPED, NODATA, Buffer, PackedField, RankJson
-from frogzmq.wire.messages.calls import CallResult, FinishCall, IncomingCall, Serve, StartCall
 from frogzmq.wire.messages.collectives import (
-    Consumed,
-    ConsumedWithDigest,
-    Explain,
-    ExplainReply,
-    Freed,
-    IntranodeDone,
-    LocalVerified,
     Post,
-    Ready,
     Result,
 )
-from frogzmq.wire.messages.connections import PathCheckReply, PathCheckRequest
 from frogzmq.wire.messages.groups import (
-    Failed,
-    GroupAnswer,
-    GroupQuery,
-    Leave,
     LocalJoin,
-    LocalJoined,
-    LocalNote,
-    LocalSites,
 )
-from frogzmq.wire.messages.heartbeats import HeartbeatReceived, LoadingSamples, SendHeartbeat
-from frogzmq.wire.messages.jobs import (
-    JobClose,
-    JobCloseNotice,
-    JobFailed,
-    JobFormed,
-    JobJoin,
-    JobLeave,
-    JobNote,
-    JobStatusReply,
-    JobStatusRequest,
-    ParticipantGone,
-    RoundAnswer,
-    RoundQuery,
-)
-from frogzmq.wire.messages.key_value import KeyValueReply, KeyValueRequest
-from frogzmq.wire.messages.monitoring import Peek, PeekReply, ProgressReport, WriteEvent
-from frogzmq.wire.messages.pairing import AdmitMachines, Enroll
 from frogzmq.wire.messages.point_to_point import (
     ANY_SOURCE,
-    InlineMessagesRead,
     MessageArrived,
     MessageBytes,
-    MessageBytesRequest,
-    MessageConsumed,
-    MessageDone,
-    MessageFailed,
     ReceiveMessage,
     SendMessage,
 )
 from frogzmq.wire.messages.session import (
-    Error,
-    KeepRunning,
-    Lease,
-    LeaseReply,
-    LocalBye,
-    LocalHello,
-    LocalWelcome,
     PeerStopping,
-    ProcessAnswer,
-    ProcessQuery,
-    ReleaseLease,
-    Stop,
-    StopAnswer,
-    StopIfIdle,
-)
-from frogzmq.wire.messages.stopping import (
-    MemberLeftNotice,
-    TeamStopNotice,
-    TeamStopReply,
-    TeamStopRequest,
-    WorkerStopRequest,
 )
 from frogzmq.wire.messages.store import (
-    CatalogPage,
-    CatalogRequest,
-    ChunkConsumed,
-    FetchChunks,
-    FetchContent,
-    FetchDone,
     FetchedFragment,
-    FetchProgress,
-    OfferAccepted,
-    OfferChunks,
-    OfferedChunkRequest,
     OfferedFragment,
-    RefreshStore,
-    StoreRefreshed,
 )
 
 DATAGRAMS: dict[int, type] = {
-    1: LocalHello,
-    2: LocalJoin,
-    3: Lease,
-    4: Post,
-    5: Ready,
-    6: Consumed,
-    7: Leave,
-    8: Explain,
-    9: LocalBye,
-    10: Peek,
-    11: Stop,
-    12: ReleaseLease,
-    13: ConsumedWithDigest,
-    14: IntranodeDone,
-    15: ProgressReport,
-    16: GroupQuery,
-    17: ProcessQuery,
-    18: RoundQuery,
-    19: StopIfIdle,
-    20: SendMessage,
-    21: MessageBytes,
-    22: ReceiveMessage,
-    23: MessageConsumed,
-    24: InlineMessagesRead,
-    30: PathCheckRequest,
-    40: JobJoin,
-    41: JobLeave,
-    42: JobStatusRequest,
-    43: KeyValueRequest,
-    44: JobClose,
-    45: SendHeartbeat,
-    50: LoadingSamples,
-    46: TeamStopRequest,
-    47: KeepRunning,
-    48: WriteEvent,
-    49: WorkerStopRequest,
-    51: Serve,
-    52: StartCall,
-    53: FinishCall,
-    54: RefreshStore,
-    55: CatalogRequest,
-    56: FetchContent,
-    57: FetchChunks,
-    58: ChunkConsumed,
-    59: OfferChunks,
-    60: OfferedFragment,
-    61: Enroll,
-    62: AdmitMachines,
-    64: LocalWelcome,
-    65: LocalJoined,
-    66: LeaseReply,
-    67: Result,
-    68: Failed,
-    69: Freed,
-    70: ExplainReply,
-    71: PeekReply,
-    72: Error,
-    73: LocalNote,
-    74: LocalVerified,
-    75: GroupAnswer,
-    76: ProcessAnswer,
-    77: RoundAnswer,
-    78: PeerStopping,
-    79: StopAnswer,
-    84: MessageArrived,
-    85: MessageBytesRequest,
-    86: MessageDone,
-    87: MessageFailed,
-    90: PathCheckReply,
-    110: JobFormed,
-    111: JobNote,
-    112: JobFailed,
-    113: ParticipantGone,
-    114: JobStatusReply,
-    115: KeyValueReply,
-    116: JobCloseNotice,
-    117: HeartbeatReceived,
-    118: TeamStopReply,
-    119: TeamStopNotice,
-    120: MemberLeftNotice,
-    121: IncomingCall,
-    122: CallResult,
-    123: StoreRefreshed,
-    124: CatalogPage,
-    125: FetchedFragment,
-    126: FetchProgress,
-    127: FetchDone,
-    128: OfferAccepted,
-    129: OfferedChunkRequest,
-    130: LocalSites,
+    1: session.LocalHello,
+    2: groups.LocalJoin,
+    3: session.Lease,
+    4: collectives.Post,
+    5: collectives.Ready,
+    6: collectives.Consumed,
+    7: groups.Leave,
+    8: collectives.Explain,
+    9: session.LocalBye,
+    10: monitoring.Peek,
+    11: session.Stop,
+    12: session.ReleaseLease,
+    13: collectives.ConsumedWithDigest,
+    14: collectives.IntranodeDone,
+    15: monitoring.ProgressReport,
+    16: groups.GroupQuery,
+    17: session.ProcessQuery,
+    18: jobs.RoundQuery,
+    19: session.StopIfIdle,
+    20: point_to_point.SendMessage,
+    21: point_to_point.MessageBytes,
+    22: point_to_point.ReceiveMessage,
+    23: point_to_point.MessageConsumed,
+    24: point_to_point.InlineMessagesRead,
+    30: connections.PathCheckRequest,
+    40: jobs.JobJoin,
+    41: jobs.JobLeave,
+    42: jobs.JobStatusRequest,
+    43: key_value.KeyValueRequest,
+    44: jobs.JobClose,
+    45: heartbeats.SendHeartbeat,
+    50: heartbeats.LoadingSamples,
+    46: stopping.TeamStopRequest,
+    47: session.KeepRunning,
+    48: monitoring.WriteEvent,
+    49: stopping.WorkerStopRequest,
+    51: calls.Serve,
+    52: calls.StartCall,
+    53: calls.FinishCall,
+    54: store.RefreshStore,
+    55: store.CatalogRequest,
+    56: store.FetchContent,
+    57: store.FetchChunks,
+    58: store.ChunkConsumed,
+    59: store.OfferChunks,
+    60: store.OfferedFragment,
+    61: pairing.Enroll,
+    62: pairing.AdmitMachines,
+    64: session.LocalWelcome,
+    65: groups.LocalJoined,
+    66: session.LeaseReply,
+    67: collectives.Result,
+    68: groups.Failed,
+    69: collectives.Freed,
+    70: collectives.ExplainReply,
+    71: monitoring.PeekReply,
+    72: session.Error,
+    73: groups.LocalNote,
+    74: collectives.LocalVerified,
+    75: groups.GroupAnswer,
+    76: session.ProcessAnswer,
+    77: jobs.RoundAnswer,
+    78: session.PeerStopping,
+    79: session.StopAnswer,
+    84: point_to_point.MessageArrived,
+    85: point_to_point.MessageBytesRequest,
+    86: point_to_point.MessageDone,
+    87: point_to_point.MessageFailed,
+    90: connections.PathCheckReply,
+    110: jobs.JobFormed,
+    111: jobs.JobNote,
+    112: jobs.JobFailed,
+    113: jobs.ParticipantGone,
+    114: jobs.JobStatusReply,
+    115: key_value.KeyValueReply,
+    116: jobs.JobCloseNotice,
+    117: heartbeats.HeartbeatReceived,
+    118: stopping.TeamStopReply,
+    119: stopping.TeamStopNotice,
+    120: stopping.MemberLeftNotice,
+    121: calls.IncomingCall,
+    122: calls.CallResult,
+    123: store.StoreRefreshed,
+    124: store.CatalogPage,
+    125: store.FetchedFragment,
+    126: store.FetchProgress,
+    127: store.FetchDone,
+    128: store.OfferAccepted,
+    129: store.OfferedChunkRequest,
+    130: groups.LocalSites,
 }
 """Datagram classes by kind byte. Ranks send kinds 1 to 63, and the peer sends 64 and above. Append-only."""
 KINDS = {cls: kind for kind, cls in DATAGRAMS.items()}
@@ -257,28 +200,28 @@ def _encoder(cls: Callable[P, object]) -> Callable[P, bytes]:
     return cast("Callable[P, bytes]", pack if is_numeric else encode)
 
 
-encode_lease = _encoder(Lease)
-encode_lease_reply = _encoder(LeaseReply)
-encode_release_lease = _encoder(ReleaseLease)
-encode_ready = _encoder(Ready)
-encode_freed = _encoder(Freed)
-encode_consumed = _encoder(Consumed)
-encode_consumed_with_digest = _encoder(ConsumedWithDigest)
-encode_intranode_done = _encoder(IntranodeDone)
-encode_verified = _encoder(LocalVerified)
-encode_explain = _encoder(Explain)
-encode_send_message = _encoder(SendMessage)
-encode_message_bytes = _encoder(MessageBytes)
-encode_message_arrived = _encoder(MessageArrived)
-encode_message_bytes_request = _encoder(MessageBytesRequest)
-encode_message_done = _encoder(MessageDone)
-encode_receive_message = _encoder(ReceiveMessage)
-encode_message_consumed = _encoder(MessageConsumed)
-encode_inline_messages_read = _encoder(InlineMessagesRead)
-encode_fetched_fragment = _encoder(FetchedFragment)
-encode_chunk_consumed = _encoder(ChunkConsumed)
-encode_offered_chunk_request = _encoder(OfferedChunkRequest)
-encode_offered_fragment = _encoder(OfferedFragment)
+encode_lease = _encoder(session.Lease)
+encode_lease_reply = _encoder(session.LeaseReply)
+encode_release_lease = _encoder(session.ReleaseLease)
+encode_ready = _encoder(collectives.Ready)
+encode_freed = _encoder(collectives.Freed)
+encode_consumed = _encoder(collectives.Consumed)
+encode_consumed_with_digest = _encoder(collectives.ConsumedWithDigest)
+encode_intranode_done = _encoder(collectives.IntranodeDone)
+encode_verified = _encoder(collectives.LocalVerified)
+encode_explain = _encoder(collectives.Explain)
+encode_send_message = _encoder(point_to_point.SendMessage)
+encode_message_bytes = _encoder(point_to_point.MessageBytes)
+encode_message_arrived = _encoder(point_to_point.MessageArrived)
+encode_message_bytes_request = _encoder(point_to_point.MessageBytesRequest)
+encode_message_done = _encoder(point_to_point.MessageDone)
+encode_receive_message = _encoder(point_to_point.ReceiveMessage)
+encode_message_consumed = _encoder(point_to_point.MessageConsumed)
+encode_inline_messages_read = _encoder(point_to_point.InlineMessagesRead)
+encode_fetched_fragment = _encoder(store.FetchedFragment)
+encode_chunk_consumed = _encoder(store.ChunkConsumed)
+encode_offered_chunk_request = _encoder(store.OfferedChunkRequest)
+encode_offered_fragment = _encoder(store.OfferedFragment)
 _pack_post = _STRUCTS[Post].pack
 _pack_result = _STRUCTS[Result].pack
 

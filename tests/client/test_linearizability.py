@@ -22,7 +22,7 @@ import json, os, random, sys, time
 from frogzmq.client import Client
 from frogzmq.errors import FrogError
 from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOp
-from frogzmq.wire.local import JobJoin
+from frogzmq.wire.messages.jobs import JobJoin
 
 out, number = sys.argv[1], int(sys.argv[2])
 client, rng = Client(), random.Random(number)

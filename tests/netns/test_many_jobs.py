@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.cold_start]
 PARTICIPANT = """
 import sys
 from frogzmq.client import Client
-from frogzmq.wire.local import JobJoin
+from frogzmq.wire.messages.jobs import JobJoin
 
 for line in sys.stdin:
     job, size = line.split()

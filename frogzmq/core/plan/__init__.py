@@ -24,41 +24,17 @@ the position of each piece. The result of one rank is its *interval*, and a mach
 the intervals of its ranks back to back.
 """
 
-from frogzmq.core.plan.build import (
-    LARGE_TENSOR_CHUNKS,
-    PLAN_VERSION,
-    TWO_HOST_LARGE_TENSOR_CHUNKS,
-    is_sharded,
-    make_plan,
-    resolve_mode,
-    uses_sites,
-)
+from frogzmq.core.plan.build import PLAN_VERSION, is_sharded, make_plan, uses_sites
 from frogzmq.core.plan.local import SYNCHRONIZING_KINDS, LocalPlan
 from frogzmq.core.plan.model import COMBINING_KINDS, Machine, Part, Plan, make_hosts
-from frogzmq.core.plan.ring import ring_chunk_nbytes, ring_ranges
 from frogzmq.core.plan.routes import Router, Sites
-from frogzmq.core.plan.shares import (
-    MIN_TURN_BYTES,
-    TOTAL_SHARES,
-    UNKNOWN_RATE_TURN_BYTES,
-    bottleneck_time,
-    min_turn_bytes,
-    owner_shares,
-    rooted_shares,
-)
-from frogzmq.core.plan.spans import ALIGN, TARGET_TURNS, split_spans
+from frogzmq.core.plan.shares import bottleneck_time, min_turn_bytes, owner_shares, rooted_shares
+from frogzmq.core.plan.spans import split_spans
 
 __all__ = [
-    "ALIGN",
     "COMBINING_KINDS",
-    "LARGE_TENSOR_CHUNKS",
-    "MIN_TURN_BYTES",
     "PLAN_VERSION",
     "SYNCHRONIZING_KINDS",
-    "TARGET_TURNS",
-    "TOTAL_SHARES",
-    "TWO_HOST_LARGE_TENSOR_CHUNKS",
-    "UNKNOWN_RATE_TURN_BYTES",
     "LocalPlan",
     "Machine",
     "Part",
@@ -71,9 +47,6 @@ __all__ = [
     "make_plan",
     "min_turn_bytes",
     "owner_shares",
-    "resolve_mode",
-    "ring_chunk_nbytes",
-    "ring_ranges",
     "rooted_shares",
     "split_spans",
     "uses_sites",

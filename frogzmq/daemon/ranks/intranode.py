@@ -7,7 +7,6 @@ from the buffer, as if they had been posted, and replies only to the ranks that 
 
 from __future__ import annotations
 
-import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -18,8 +17,6 @@ from frogzmq.types import GroupId
 
 if TYPE_CHECKING:
     from frogzmq.memory.shared_buffer import SharedBuffer
-
-log = logging.getLogger("frogzmq.peer")
 
 
 class SharedBuffers:

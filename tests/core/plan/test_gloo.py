@@ -5,14 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.core.plan import (
-    LARGE_TENSOR_CHUNKS,
-    TWO_HOST_LARGE_TENSOR_CHUNKS,
-    make_hosts,
-    make_plan,
-    ring_chunk_nbytes,
-    ring_ranges,
-)
+from frogzmq.core.plan import make_hosts, make_plan
+from frogzmq.core.plan.build import LARGE_TENSOR_CHUNKS, TWO_HOST_LARGE_TENSOR_CHUNKS
+from frogzmq.core.plan.ring import ring_chunk_nbytes, ring_ranges
 from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 
 

@@ -10,7 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.plans import itemsize, plans
 
-from frogzmq.core.plan import ALIGN, TARGET_TURNS, Machine, make_hosts, make_plan, resolve_mode, split_spans
+from frogzmq.core.plan import Machine, make_hosts, make_plan, split_spans
+from frogzmq.core.plan.build import resolve_mode
+from frogzmq.core.plan.spans import ALIGN, TARGET_TURNS
 from frogzmq.errors import Mismatch
 from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 

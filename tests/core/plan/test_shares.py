@@ -6,14 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.core.plan import (
-    MIN_TURN_BYTES,
-    TOTAL_SHARES,
-    UNKNOWN_RATE_TURN_BYTES,
-    min_turn_bytes,
-    owner_shares,
-    rooted_shares,
-)
+from frogzmq.core.plan import min_turn_bytes, owner_shares, rooted_shares
+from frogzmq.core.plan.shares import MIN_TURN_BYTES, TOTAL_SHARES, UNKNOWN_RATE_TURN_BYTES
 
 
 def all_reduce_time(rates: list[float], shares: list[float]) -> float:
