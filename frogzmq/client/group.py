@@ -189,7 +189,8 @@ class GroupHandle:
             )
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         handle: OpHandle | Series
-        if needs_segments(descriptor, self.order, limit := self.segment_limit(descriptor)):
+        limit = self.segment_bytes or self._segments.max_bytes(descriptor)
+        if needs_segments(descriptor, self.order, limit):
             handle = Series(self, list(split_descriptor(descriptor, limit)), src, sinks, timeout_s, finish)
             ops = handle.ops
         else:
@@ -212,10 +213,6 @@ class GroupHandle:
         if self._queue or self._has_demand:
             self.start_queued()
         return handle
-
-    def segment_limit(self, descriptor: Descriptor) -> int:
-        """Return the largest size of a segment of this collective, in bytes."""
-        return self.segment_bytes or self._segments.max_bytes(descriptor)
 
     def _hold(self, intranode: IntranodeOps, ops: Sequence[OpHandle], waits: bool) -> bool:
         """Mark ``ops`` as held if they should try the fast path. Return whether they are held."""
@@ -639,7 +636,7 @@ class GroupHandle:
             self.settle_demand()
 
     def tick(self, now: float) -> None:
-        """If an op has timed out, ask the peer for an explanation and then break the group."""
+        """Break the group if an op has timed out, after asking the peer for an explanation."""
         with self._lock:
             timed_out = [op for op in self._pending_handles() if now >= op.deadline]
         if not timed_out:

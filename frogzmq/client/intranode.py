@@ -272,11 +272,9 @@ class ChunkedExchange:
         # By source rank: the bytes that it sends to this rank, and their offset in its chunks. The sizes are
         # empty if this rank has no output.
         self._incoming_sizes = [row[0 if same_for_all else rank] for row in blocks] if has_output else []
-        # A source rank has no entry for itself in its chunks, so the entries of higher ranks move down by
-        # one.
-        self._incoming_offsets = [
-            0 if same_for_all else (rank - (rank > other)) * step_bytes for other in self._ranks
-        ]
+        # A source rank has no entry for itself in its chunks, so those of higher ranks move down by one.
+        entries = [rank - 1 if rank > other else rank for other in self._ranks]
+        self._incoming_offsets = [0 if same_for_all else entry * step_bytes for entry in entries]
 
     def output_views(self, sinks: Sequence[Bytes]) -> Sequence[Bytes] | None:
         """Return one output view per source rank, or a single view if the op reduces."""

@@ -109,7 +109,7 @@ def derive_job_name(kind: str, name: str) -> str:
 
 
 def qualify_job_name(name: str) -> str:
-    """In a queued job, put that job's name before ``name``, so that no other job's processes can join.
+    """Prefix ``name`` with the queued job's name, if any, so that no other job's processes can join.
 
     The queued job's own name, which is the default for its processes, stays as it is.
     """

@@ -294,12 +294,13 @@ class TrainingProgress:
         sampled_at, steps, fraction_done, waited_s = self._samples[0]
         window_s = max(now - sampled_at, 1e-6)
         fraction_gained = self._fraction_done - fraction_done
+        left_s = 0.0
+        if fraction_gained > 0:
+            left_s = min(max(1 - self._fraction_done, 0) * window_s / fraction_gained, 1e9)
         return {
             "elapsed_s": now - self._started_at,
             "steps_per_s": max(self._steps - steps, 0) / window_s,
-            "left_s": min(max(1 - self._fraction_done, 0) * window_s / fraction_gained, 1e9)
-            if fraction_gained > 0
-            else 0.0,
+            "left_s": left_s,
             "waiting_share": min((self.waited_s - waited_s) / window_s, 1.0),
         }
 
@@ -358,7 +359,7 @@ progress = TrainingProgress()
 
 def record_evaluation(step: int, values: Mapping[str, object]) -> None:
     """Report the numbers among a framework's evaluation results, which may be the last of this process."""
-    numbers = {name: each for name, each in values.items() if isinstance(each, float) and name != LOSS}
+    numbers = {name: value for name, value in values.items() if isinstance(value, float) and name != LOSS}
     progress.record_metrics(step, numbers)
     progress.flush()
 

@@ -51,7 +51,7 @@ def digest_words(words: Sequence[str]) -> str:
 
 
 def describe_difference(own_digest: str, others: Iterable[tuple[str, str]]) -> str:
-    """A warning that names the machines whose script differs from this one. Empty if there are none.
+    """Return a warning that names the machines whose script differs from this one, or an empty string.
 
     Args:
         own_digest: This machine's digest.
@@ -85,7 +85,7 @@ def _file_digest(path: str | None) -> str:
 
 
 def _find_module(name: str) -> str | None:
-    """The file that ``python -m name`` runs. Imports nothing, because parent packages are user code."""
+    """Find the file that ``python -m name`` runs. Imports nothing, because parent packages are user code."""
     top, *rest = parts = name.split(".")
     if not all(parts):
         return None

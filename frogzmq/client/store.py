@@ -239,7 +239,7 @@ class StoreClient(Closable):
             content=search.content,
             sources=search.hints,
             audience=search.audience,
-            stall_timeout_s=search.stall_timeout_s,
+            stall_timeout_s=float(search.stall_timeout_s),
         )
         # The peer serves the chunks to other receivers while this connection is open, and as an entry later.
         with closing(self._connect()) as connection:
@@ -270,10 +270,9 @@ class StoreClient(Closable):
             if message is not None:
                 silent_s = 0.0
                 yield message
-            # A longer wait means that this process was suspended.
-            elif (silent_s := silent_s + min(time.monotonic() - started_at, 1.0)) > (
-                stall_timeout_s + REPLY_TIMEOUT_S
-            ):
+                continue
+            silent_s += min(time.monotonic() - started_at, 1.0)  # longer only if this process was suspended
+            if silent_s > stall_timeout_s + REPLY_TIMEOUT_S:
                 raise DeadlineExceeded(f"This machine's peer has not responded for {silent_s:.0f} s.")
 
     # -------------------------------------------------------------- process memory
@@ -372,12 +371,12 @@ class StoreClient(Closable):
                 sources=search.hints,
                 audience=search.audience,
                 urgent=search.urgent,
-                stall_timeout_s=search.stall_timeout_s,
+                stall_timeout_s=float(search.stall_timeout_s),
             )
             done = self._receive_chunks(request, found.__setitem__, search.cancel)
             if done.code:
                 raise from_code(done.code, done.text)
-            search.add_sources([peer for peer, _ in done.senders])
+            search.sources = search.hints + [peer for peer, _ in done.senders]
         return found
 
     def _receive_chunks(
@@ -397,28 +396,21 @@ class StoreClient(Closable):
         return message
 
 
+@dataclass
 class _Search:
     """The arguments that all steps of one fetch by content digest share."""
 
-    def __init__(
-        self,
-        content: str,
-        sources: Sequence[PeerId],
-        stall_timeout_s: float,
-        cancel: threading.Event | None,
-        *,
-        urgent: bool,
-    ) -> None:
-        self.content = content
-        self.stall_timeout_s = float(stall_timeout_s)
-        self.cancel = cancel
-        self.urgent = urgent
-        self.audience: list[PeerId] | None = None
-        self.hints: list[PeerId] = []
-        self.add_sources(sources)
+    content: str
+    sources: Sequence[PeerId]
+    stall_timeout_s: float
+    cancel: threading.Event | None
+    urgent: bool
+    audience: list[PeerId] | None = None
 
-    def add_sources(self, sources: Sequence[PeerId]) -> None:
-        self.hints = list(dict.fromkeys([*self.hints, *sources]))[: limits.FETCH_SOURCES]
+    @property
+    def hints(self) -> list[PeerId]:
+        """The distinct sources that fit into a request."""
+        return list(dict.fromkeys(self.sources))[: limits.FETCH_SOURCES]
 
 
 def _checked(digest: str, timeout_s: float) -> str:
@@ -441,7 +433,8 @@ def _batches(chunks: Sequence[ChunkRef]) -> Iterator[list[tuple[str, int]]]:
 def _bitmap(chunks: Sequence[tuple[str, int]], held: Collection[str]) -> bytes:
     bits = bytearray((len(chunks) + 7) // 8)
     for index, (digest, _) in enumerate(chunks):
-        bits[index // 8] |= (digest in held) << index % 8
+        if digest in held:
+            bits[index // 8] |= 1 << index % 8
     return bytes(bits)
 
 

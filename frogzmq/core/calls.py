@@ -104,7 +104,8 @@ class CallRouter:
         """The time at which ``tick`` must be called next."""
         times = [min(call.expires_at, call.link_deadline, call.send_at) for call in self._outgoing.values()]
         times += [call.expires_at for call in self._incoming.values()]
-        times += [next(iter(self._replies.values()))[0]] if self._replies else []
+        if self._replies:
+            times.append(next(iter(self._replies.values()))[0])
         return min(times, default=math.inf)
 
     # ---------------------------------------------------------------- local processes

@@ -10,6 +10,7 @@ from frogzmq.core.effects import Effect
 from frogzmq.core.names import with_distinct_names
 from frogzmq.core.plan import make_hosts
 from frogzmq.core.settings import CoreSettings
+from frogzmq.text import format_ranks
 from frogzmq.types import GroupId, PeerId
 from frogzmq.wire.messages.groups import JoinGroup, Loss
 
@@ -45,6 +46,7 @@ class GroupState(ABC):
         self.settings = settings
         self.members = {member.rank: member for member in with_distinct_names(join.members)}
         self.hosts = make_hosts({rank: PeerId(m.who.peer) for rank, m in self.members.items()})
+        self.identities = [self.members[host.ranks[0]].who for host in self.hosts]  # By host index.
         self.my_host = next(i for i, host in enumerate(self.hosts) if host.peer == me)
         self.host_of = {host.peer: i for i, host in enumerate(self.hosts)}
         self.local_ranks: dict[int, bool] = {}
@@ -64,12 +66,11 @@ class GroupState(ABC):
 
     def machine_text(self, host: int) -> str:
         """Describe a machine for use in messages, for example `machine vm (ranks 2, 3)`."""
-        ranks = self.hosts[host].ranks
-        return machine_text(self.members[ranks[0]].who.name, ranks)
+        return machine_text(self.identities[host].name, self.hosts[host].ranks)
 
     def instance(self, host: int) -> str:
         """Return the instance ID (one run of the peer process) under which a machine's ranks joined."""
-        return self.members[self.hosts[host].ranks[0]].who.instance
+        return self.identities[host].instance
 
     def rank_text(self, rank: int) -> str:
         """Describe a rank for use in messages."""
@@ -102,4 +103,4 @@ class GroupState(ABC):
 
 def machine_text(name: str, ranks: tuple[int, ...] | list[int]) -> str:
     """Format a machine name with its ranks, for example `machine vm (ranks 2, 3)`."""
-    return f"machine {name} (rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))})"
+    return f"machine {name} ({format_ranks(ranks)})"

@@ -288,7 +288,7 @@ class PeerCore:
     def _on_rank_joined(self, event: events.RankJoined, now: float, out: list[Effect]) -> None:
         if event.join.authorizes:
             self.authorization.add_process_group(
-                each.who for each in event.join.members if each.who.peer != self.id
+                member.who for member in event.join.members if member.who.peer != self.id
             )
         self._groups.on_rank_joined(event, now, out)
 
@@ -319,7 +319,8 @@ class PeerCore:
             self.stats.drops += 1
             return False
         accepted = group.accepts(peer, header)
-        self.stats.duplicates += not accepted
+        if not accepted:
+            self.stats.duplicates += 1
         return accepted
 
     def _on_chunk(self, event: events.ChunkReceived, now: float, out: list[Effect]) -> None:

@@ -44,7 +44,7 @@ class CoreSettings:
     hello_timeout_s: float = 2.0
     """Time allowed from dialing one address to receiving its `Welcome`, which takes 4 round trips.
 
-    The timeout grows with each failed round of attempts.
+    The timeout grows with each failed pass over the peer's addresses.
     """
     reach_timeout_s: float = 20.0
     """Total time for trying all addresses of a peer before it is declared unreachable."""

@@ -212,7 +212,9 @@ class SharedBuffer:
 
 def find(directories: Iterable[Path], gid: str, ranks: int) -> SharedBuffer | None:
     """Open a group's buffer in the first of ``directories`` that has it, or return None."""
-    for directory in directories if supported() else ():
+    if not supported():
+        return None
+    for directory in directories:
         with suppress(OSError):
             return SharedBuffer(path_of(directory, gid), ranks)
     return None

@@ -35,7 +35,7 @@ _COMPARISON_OPS = (ReduceOp.MIN, ReduceOp.MAX)
 def reduce_ring(
     out: Bytes, inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, divide_by: int = 0
 ) -> None:
-    """Like ``reduce_into``, but with Gloo's arithmetic. ``inputs`` are in ring order (``plan.sources``)."""
+    """Reduce into ``out`` with Gloo's arithmetic. ``inputs`` are in ring order (``plan.sources``)."""
     if dtype.kind not in ("float", "half") or len(inputs) < 2 or not out.nbytes:
         reduce_into(out, inputs, dtype, reduce, divide_by)
         return

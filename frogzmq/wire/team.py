@@ -21,7 +21,7 @@ from frogzmq.wire.messages.base import (
     HexDigest,
     HexGroup,
     Identity,
-    MaybeRound,
+    MaybeId,
     Name,
     PerSecond,
     Seconds,
@@ -62,8 +62,8 @@ class Position(WireModel):
     epoch: U63 = 0
     #: The remaining samples of the epoch.
     pool: SampleSpans = Field(default=[(0, UNBOUNDED_END)], min_length=1)
-    lineage: MaybeRound = ""  #: Digest of the steps that led to this state.
-    origin: MaybeRound = ""  #: The lineage before the first step.
+    lineage: MaybeId = ""  #: Digest of the steps that led to this state.
+    origin: MaybeId = ""  #: The lineage before the first step.
     sealed: bool = False
     """Whether the lineage is a digest of the state's bytes, as at the start and the end of a run."""
     views: Annotated[list[tuple[HexGroup, U63]], Field(max_length=limits.TEAM_VIEWS)] = Field(default=[])
@@ -120,9 +120,9 @@ class StateRequest(WireModel):
     the state at ``step`` or later.
     """
 
-    transfer: MaybeRound  #: ``Download.id`` of the caller's heartbeat.
+    transfer: MaybeId  #: ``Download.id`` of the caller's heartbeat.
     what: Literal["steps", "state"]
-    lineage: MaybeRound = ""
+    lineage: MaybeId = ""
     step: U63 = 0
 
 
@@ -212,7 +212,7 @@ class StepReport(MetricsModel):
 
 
 class EvaluationReport(MetricsModel):
-    """What each member sends to all other members in every round of a shared evaluation."""
+    """What each member sends to all other members in every exchange of a shared evaluation."""
 
     samples: U63  #: Length of the dataset. It must be equal on all members.
     speed: PerSecond  #: Training samples per second; 0 if unknown.

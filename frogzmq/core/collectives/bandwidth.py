@@ -162,7 +162,7 @@ class GroupPlans:
     def __init__(self, group: GroupState, finder: SiteFinder) -> None:
         self.group = group
         self.sites = GroupSites(group, finder)
-        identities = [group.members[host.ranks[0]].who for host in group.hosts]
+        identities = group.identities
         self._declared = declared = [_slower(identity.uplink, identity.downlink) for identity in identities]
         # Oldest first. An older table is kept while operations may still use it.
         self.tables = [BandwidthTable(0, 0, declared)]
@@ -301,7 +301,7 @@ class GroupPlans:
         group = self.group
         self._new_link_at = min(self._new_link_at, now) if self.latest_rates[host] else now
         self._last_report_at = now
-        self.latest_rates[host] = _slower(rate, group.members[group.hosts[host].ranks[0]].who.downlink)
+        self.latest_rates[host] = _slower(rate, group.identities[host].downlink)
         self._schedule_evaluation(now)
 
     def _schedule_evaluation(self, now: float) -> None:

@@ -490,9 +490,9 @@ class Group(GroupState):
 
         A part with a single chunk needs no manifest, because the chunk's digest already covers it.
         """
-        for part in (
-            dict.fromkeys(op.local_plan.part_of.values()) if op.local_plan.plan.num_pieces > 1 else ()
-        ):
+        if op.local_plan.plan.num_pieces <= 1:
+            return
+        for part in dict.fromkeys(op.local_plan.part_of.values()):
             root = op.part_root(part.index) if len(op.local_plan.plan.part_spans[part.index]) > 1 else None
             if root is not None:  # There is no root unless every chunk was hashed.
                 arrivals = [
@@ -579,19 +579,13 @@ class Group(GroupState):
         fails if that machine closes the group while chunks are missing here that no other machine holds.
         """
         self.update_host_watermark(host, message.upto, out)
-        for seq in sorted(self.ops) if message.upto >= FINAL_WATERMARK else ():
-            op = self.ops[seq]
-            if (
-                op.plan is not None
-                and host in op.missing_chunks()
-                and not self._available_elsewhere(op, host)
-            ):
-                text = (
-                    f"Operation {seq} failed: {self.machine_text(host)} closed the group before all of its "
-                    "data had arrived."
-                )
-                self.fail(seq, "RankLost", text, now, out)
-                break
+        if message.upto >= FINAL_WATERMARK:
+            for seq, op in sorted(self.ops.items()):
+                is_waiting = op.plan is not None and host in op.missing_chunks()
+                if is_waiting and not self._available_elsewhere(op, host):
+                    text = f"{self.machine_text(host)} closed the group before all of its data had arrived."
+                    self.fail(seq, "RankLost", f"Operation {seq} failed: {text}", now, out)
+                    break
         if message.ask:
             out.append(Send(self.hosts[host].peer, OpDone(gid=self.gid_hex, upto=self.watermark)))
 
@@ -781,8 +775,9 @@ class Group(GroupState):
             attempt = op.repair_attempts[origin] = op.repair_attempts.get(origin, -1) + 1
             keys_by_host: dict[int, list[ChunkKey]] = {}
             for key in keys[:MAX_REPAIR_CHUNKS]:
-                # The original sender is a candidate only if it is alive.
-                candidates = [origin] * alive + self._other_holders(op, key)
+                candidates = self._other_holders(op, key)
+                if alive:
+                    candidates = [origin, *candidates]
                 if candidates:
                     keys_by_host.setdefault(candidates[attempt % len(candidates)], []).append(key)
             for host, host_keys in sorted(keys_by_host.items()):

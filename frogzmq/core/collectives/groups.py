@@ -288,12 +288,13 @@ class GroupRegistry:
         snapshot = summary_snapshot(group)
         if group.stragglers.began_at is not None or snapshot["broken_by"]:
             self.closed_snapshots.append(snapshot)
-        if group.broken and group.formation is not None and not group.formation.settled:
-            self._keep_failure(group.failure_message())
-        for host in group.failed_hosts if group.broken else ():
-            if len(self._undelivered_failures) >= MAX_FAILED_GROUPS:
-                del self._undelivered_failures[next(iter(self._undelivered_failures))]
-            self._undelivered_failures[group.instance(host), group.gid_hex] = group.failure_message(host)
+        if group.broken:
+            if group.formation is not None and not group.formation.settled:
+                self._keep_failure(group.failure_message())
+            for host in group.failed_hosts:
+                if len(self._undelivered_failures) >= MAX_FAILED_GROUPS:
+                    del self._undelivered_failures[next(iter(self._undelivered_failures))]
+                self._undelivered_failures[group.instance(host), group.gid_hex] = group.failure_message(host)
         self.stats.ops_done += group.ops_done
         group.close(out)
 

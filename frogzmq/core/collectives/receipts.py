@@ -33,6 +33,7 @@ from frogzmq.core.collectives.op import Op
 from frogzmq.core.effects import Effect, HashResult, NotifyVerified, Send, SendNotice
 from frogzmq.core.group_state import GroupState, machine_text
 from frogzmq.core.plan import Plan
+from frogzmq.text import format_ranks
 from frogzmq.types import Digest, OpKind
 from frogzmq.wire.limits import RECEIPT_ROWS
 from frogzmq.wire.messages.collectives import OpReceipt
@@ -182,12 +183,9 @@ def describe(divergence: Divergence, machines: Sequence[str]) -> str:
     names = " and ".join(machines[host] for host in divergence.hosts)
     several = len(divergence.ranks if divergence.aspect == "rank" else divergence.hosts) > 1
     if divergence.aspect == "rank":
-        rank_list = ", ".join(map(str, divergence.ranks))
+        ranks = format_ranks(divergence.ranks)
         pronoun = "their" if several else "its"
-        return (
-            f"the bytes received by rank{'s' * several} {rank_list} differ from the result "
-            f"on {pronoun} machine"
-        )
+        return f"the bytes received by {ranks} differ from the result on {pronoun} machine"
     noun, predicate = _PHRASES[divergence.aspect]
     if not divergence.certain:
         return f"{names} have different {noun}, and there is no majority to determine which is correct"

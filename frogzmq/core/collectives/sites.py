@@ -25,14 +25,13 @@ class GroupSites:
     def __init__(self, group: GroupState, finder: SiteFinder) -> None:
         self._group = group
         self._finder = finder
-        self._machines = [group.members[host.ranks[0]].who for host in group.hosts]
         self._may_have_sites = 2 < len(group.hosts) <= limits.BANDWIDTH_ROWS
         self.neighbors: dict[int, list[int] | None] = {}
         self._announced: tuple[int, ...] = ()
         self._has_formed = self._has_advised = False
 
     def own_neighbors(self) -> list[int] | None:
-        return self._finder.neighbors(self._machines) if self._may_have_sites else None
+        return self._finder.neighbors(self._group.identities) if self._may_have_sites else None
 
     @property
     def is_measuring(self) -> bool:
@@ -60,7 +59,7 @@ class GroupSites:
     def site_of(self, neighbors: Mapping[int, list[int] | None]) -> tuple[int, ...]:
         """Return each machine's site, or an empty tuple if the sites are unknown or do not affect plans."""
         known = [row for _, row in sorted(neighbors.items()) if row is not None]
-        if len(known) < len(self._machines):
+        if len(known) < len(self._group.identities):
             return ()
         site_of = number_sites([set(row) for row in known])
         return site_of if 1 < len(set(site_of)) < len(site_of) else ()
@@ -92,7 +91,7 @@ class GroupSites:
             return
         self._has_advised = True
         hosts = sorted(range(len(group.hosts)), key=sites.site_of.__getitem__)
-        names = ", ".join(self._machines[host].name for host in hosts)
+        names = ", ".join(group.identities[host].name for host in hosts)
         text = (
             "The ranks alternate between sites (machines that share an uplink), so a site uploads "
             f"{copies:.1f} copies of each all-reduce instead of {best_copies:.1f}. To avoid that, number the "

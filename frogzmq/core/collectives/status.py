@@ -9,6 +9,7 @@ from frogzmq.core.collectives.op import Op
 from frogzmq.core.collectives.receipts import OpRecord, receipt_digest
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.plan import Plan
+from frogzmq.text import format_ranks
 from frogzmq.wire.frames import MESSAGE_SEQ, split_seq
 
 MAX_OPS_SHOWN = 64
@@ -20,12 +21,9 @@ def explain(group: Group, seq: int, peers: PeerTable) -> str:
 
     The result is a fragment that the client appends to its timeout error.
     """
-    if (
-        group.first_failure is not None
-        and seq >= group.first_failure.seq
-        and (seq < MESSAGE_SEQ or group.broken)
-    ):
-        return group.first_failure.text
+    failure = group.first_failure
+    if failure is not None and seq >= failure.seq and (seq < MESSAGE_SEQ or group.broken):
+        return failure.text
     if seq >= MESSAGE_SEQ:
         return group.messages.explain(*split_seq(seq))
     op = group.ops.get(seq)
@@ -36,17 +34,18 @@ def explain(group: Group, seq: int, peers: PeerTable) -> str:
         missing_hosts = group.receipts.missing_hosts(seq) if group.receipts is not None else []
         names = ", ".join(group.machine_text(host) for host in missing_hosts) or "its ranks"
         return f"operation {seq} has completed on this machine and is waiting for receipts from {names}"
-    reasons = [
-        f"rank {rank} is alive but "
-        + (
-            f"has contributed only {op.ready_bytes[rank]} bytes so far"
-            if rank in op.posted
-            else "has not called the operation"
-        )
-        for rank, alive in group.local_ranks.items()
-        if not op.has_contributed(rank) and alive
-    ]
-    reasons += _explain_remote(group, op, peers) if op.plan is not None else []
+    reasons = []
+    for rank in group.live_ranks:
+        if op.has_contributed(rank):
+            continue
+        if rank in op.posted:
+            reasons.append(
+                f"rank {rank} is alive but has contributed only {op.ready_bytes[rank]} bytes so far"
+            )
+        else:
+            reasons.append(f"rank {rank} is alive but has not called the operation")
+    if op.plan is not None:
+        reasons += _explain_remote(group, op, peers)
     return "; ".join(reasons) or f"operation {seq} has all contributions and is being reduced"
 
 
@@ -56,22 +55,17 @@ def _explain_remote(group: Group, op: Op, peers: PeerTable) -> list[str]:
     If some machines have reported late ranks, those ranks are the cause, and the other reachable machines are
     not listed.
     """
-    missing_hosts = sorted(op.missing_chunks())
+    missing_hosts = set(op.missing_chunks())
     if op.local_plan.plan.routes:  # A late rank's data may come through another machine.
-        missing_hosts = sorted(
-            {*missing_hosts, *(host for host, late in op.late_remote_ranks.items() if late)}
-        )
+        missing_hosts.update(host for host, late in op.late_remote_ranks.items() if late)
     cause_known = any(op.late_remote_ranks.get(host) for host in missing_hosts)
     reasons = []
-    for host in missing_hosts:
+    for host in sorted(missing_hosts):
         late_ranks = op.late_remote_ranks.get(host)
         is_up = peers.is_up(group.hosts[host].peer)
         if late_ranks and is_up:
-            name = group.members[group.hosts[host].ranks[0]].who.name
-            ranks = (
-                f"ranks {', '.join(map(str, late_ranks))}" if len(late_ranks) > 1 else f"rank {late_ranks[0]}"
-            )
-            reasons.append(f"waiting for {ranks} on machine {name} (alive) to contribute")
+            name = group.identities[host].name
+            reasons.append(f"waiting for {format_ranks(late_ranks)} on machine {name} (alive) to contribute")
         elif not is_up or not cause_known:
             state = "alive" if is_up else "not reachable"
             reasons.append(
@@ -86,8 +80,11 @@ def group_snapshot(group: Group, now: float) -> dict[str, Any]:
     The key `lines` holds the agreed bandwidths, `mail` the point-to-point messages, and `gone` the ranks that
     have left or failed.
     """
-    is_forming = group.formation is not None and not group.formation.settled
-    state = "broken" if group.broken else "forming" if is_forming else "running"
+    state = "running"
+    if group.broken:
+        state = "broken"
+    elif group.formation is not None and not group.formation.settled:
+        state = "forming"
     # Leave out operations that are open only because closing them is deferred (`LocalPlan.can_defer_close`).
     in_flight = [
         op
@@ -196,13 +193,14 @@ def _receipt(group: Group, record: OpRecord, plan: Plan) -> dict[str, Any]:
     result = record.result
     roots = [record.parts.get(part.index) for part in plan.parts]
     known_roots = [root for root in roots if root is not None]
-    receipt = (
-        receipt_digest(record.seq, digest, known_roots, result)
-        if result and len(known_roots) == len(roots)
-        else None
-    )
-    report = record.reports.get(group.my_host)
-    names = [group.members[host.ranks[0]].who.name for host in group.hosts]
+    receipt = None
+    if result and len(known_roots) == len(roots):
+        receipt = receipt_digest(record.seq, digest, known_roots, result)
+    said = None
+    if report := record.reports.get(group.my_host):
+        rows = report.to_dict().items()
+        said = {key: list(map(list, row)) if isinstance(row, list) else row for key, row in rows}
+    names = [who.name for who in group.identities]
     return {
         "group": group.name,
         "gid": group.gid_hex,
@@ -224,11 +222,7 @@ def _receipt(group: Group, record: OpRecord, plan: Plan) -> dict[str, Any]:
         "machines": [
             {"name": name, "ranks": list(host.ranks)} for name, host in zip(names, group.hosts, strict=True)
         ],
-        "said": report
-        and {
-            key: list(map(list, row)) if isinstance(row, list) else row
-            for key, row in report.to_dict().items()
-        },
+        "said": said,
     }
 
 

@@ -93,9 +93,9 @@ class Authorization:
         self._keys[grantor] = dict(keys)
         self._keys = {grantor: keys for grantor, keys in self._keys.items() if keys}
         previous, self.grants = self.grants, {}
-        for each in sorted(self._keys, key=lambda each: list(Source).index(each.source)):
-            for peer, key in self._keys[each].items():
-                self.grants.setdefault(peer, Grant(key, each.source))
+        for holder in sorted(self._keys, key=lambda holder: list(Source).index(holder.source)):
+            for peer, key in self._keys[holder].items():
+                self.grants.setdefault(peer, Grant(key, holder.source))
         lost = [peer for peer in dict.fromkeys([*previous, *revoked]) if peer not in self.grants]
         withdrawn = [peer for peer in [*self.withdrawn, *lost] if peer not in self.grants]
         self.withdrawn = dict.fromkeys(withdrawn[-limits.HOSTS :])

@@ -202,17 +202,17 @@ class Contact:
     relayed_at: float = -math.inf  # time of the last relayed traffic
     rehello_pending: bool = False
     """Whether a Hello sent after a reconnect is unanswered. The next Welcome then starts a new epoch."""
-    queue: list[str] = field(default_factory=list)  # addresses left in this round, best first
+    queue: list[str] = field(default_factory=list)  # addresses left in this pass, best first
     fallbacks: list[str] = field(default_factory=list)
     """Inbound and relayed routes, which are tried after all addresses have failed."""
-    rounds: int = 0  # dialing rounds that have failed so far
-    auth_failures: int = 0  # consecutive rounds in which authentication failed
+    passes: int = 0  # dialing passes that have failed so far
+    auth_failures: int = 0  # consecutive passes in which authentication failed
     dial_errors: dict[str, LinkFailure] = field(default_factory=dict)  # by address, since ``since``
     seeds: dict[str, str] = field(default_factory=dict)
     """Configured addresses that lead to this peer, each with its key."""
     persistent: bool = False  # the peer is a known host, so it is dialed whether or not a job needs it
     since: float = 0.0  # when the current dialing or downtime began
-    round_at: float = -math.inf  # when the last dialing round began
+    pass_at: float = -math.inf  # when the last dialing pass began
     reason: str = ""  # why the peer is lost or down
     other_protocol: int | None = None  # its protocol version, if that prevents a link
     mismatch_at: float = -math.inf  # when it last used ``other_protocol``
@@ -223,7 +223,7 @@ class Contact:
     reply_by: float = math.inf  # an idle link that is being checked is closed unless it replies by then
     replace_at: float = -math.inf  # earliest time to dial another replacement for a silent link
     stale: bool = False  # the link was silent for so long that it will be replaced even if it recovers
-    inbound_streak: int = 0  # consecutive replacement rounds with inbound traffic from the peer
+    inbound_streak: int = 0  # consecutive replacement passes with inbound traffic from the peer
     inbound_at: float = -math.inf  # when anything last arrived on the connection that the other peer opened
     ping_at: float = math.inf
     pings: dict[int, float] = field(default_factory=dict)  # send time by nonce
@@ -359,7 +359,9 @@ class Seed:
 
     def row(self) -> dict[str, object]:
         """Return this address's row in the status snapshot."""
-        state = "self" if self.is_self else "known" if self.peer else "dialling"
+        state = "known" if self.peer else "dialling"
+        if self.is_self:
+            state = "self"
         return {
             "peer": self.peer or "",
             "name": "",

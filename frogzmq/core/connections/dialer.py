@@ -1,6 +1,6 @@
 """Establishes links to other peers, replaces silent links, and searches for better paths.
 
-A peer's addresses are dialed concurrently, best first, in rounds with exponential backoff. The first address
+A peer's addresses are dialed concurrently, best first, in passes with exponential backoff. The first address
 that answers this peer's Hello with a Welcome becomes the link. If no address answers and the other peer has
 connected to this machine, that inbound connection is used in both directions. ``core.connections.table``
 decides which peers are alive and which links are needed.
@@ -36,14 +36,14 @@ from frogzmq.wire.messages.connections import Hello, Ping, Pong, Welcome
 STAGGER_S = 0.25  # delay before the next address is dialed in parallel (RFC 8305, section 5)
 AUTH_REDIAL_S = 0.5
 AUTH_BACKOFF_FACTOR = 2.7  # delays after failed authentication: 0.5, 1.4, 3.6, 10, 27, 30 s
-RELAYS_PER_ROUND = 2  # other peers that are tried as relays in one round
-# While a job is waiting for the peer, the delay between rounds stays in this range.
+RELAYS_PER_PASS = 2  # other peers that are tried as relays in one pass
+# While a job is waiting for the peer, the delay between passes stays in this range.
 EAGER_REDIAL_S = 0.25
 EAGER_REDIAL_MAX_S = 2.0
-MAX_TIMEOUT_FACTOR = 4  # ``hello_timeout_s`` is multiplied by the round number, up to this
+MAX_TIMEOUT_FACTOR = 4  # ``hello_timeout_s`` is multiplied by the pass number, up to this
 REPLACE_INTERVAL_S = 1.0  # initial interval between attempts to replace a silent link
-MAX_REPLACE_ROUNDS = 20  # after this many failed rounds, a link that has recovered is kept
-ROTATION_ROUNDS = 3  # all other addresses of the peer are tried within this many replacement rounds
+MAX_REPLACE_PASSES = 20  # after this many failed passes, a link that has recovered is kept
+ROTATION_PASSES = 3  # all other addresses of the peer are tried within this many replacement passes
 
 
 class Dialer:
@@ -78,30 +78,31 @@ class Dialer:
     def send_hello(self, endpoint: str) -> None:
         self.out.append(SendOnLink(endpoint, Hello(who=self.me)))
 
-    # ------------------------------------------------------------------- rounds
-    def begin_round(self, contact: Contact, others: Iterable[Contact], now: float) -> bool:
-        """Start a round that tries every address and then the fallback routes.
+    # ------------------------------------------------------------------- passes
+    def begin_pass(self, contact: Contact, others: Iterable[Contact], now: float) -> bool:
+        """Start a pass that tries every address and then the fallback routes.
 
         ``others`` are the possible relays. The peer's inbound connection is tried after its addresses,
         because two machines that switched to each other's connections at the same moment would both
-        disconnect. Returns False if the round has already failed.
+        disconnect. Returns False if the pass has already failed.
         """
         contact.queue = [endpoint for endpoint, _ in contact.candidates(self.me)]
         contact.queue.sort(key=lambda endpoint: not self.route(endpoint).direct)
-        contact.round_at = now
+        contact.pass_at = now
         contact.deadline = math.inf
         contact.fallbacks = [INBOUND_SCHEME + contact.peer, *self._relay_endpoints(contact, others)]
-        # After a failed round, try the inbound connection first. The exception is a round in which every
+        # After a failed pass, try the inbound connection first. The exception is a pass in which every
         # address refused the connection: the peer may just have started late, and a refusal takes no time.
-        refused = {each for each, error in contact.dial_errors.items() if error.fault == LinkFault.REFUSED}
+        errors = contact.dial_errors.items()
+        refused = {endpoint for endpoint, error in errors if error.fault == LinkFault.REFUSED}
         all_refused = refused.issuperset(contact.queue)
-        addresses_failed = contact.rounds and not contact.auth_failures and not all_refused
+        addresses_failed = contact.passes and not contact.auth_failures and not all_refused
         if addresses_failed and contact.has_inbound(now, self.settings.slow_after_s):
             contact.queue.insert(0, contact.fallbacks.pop(0))
         return self.dial_next(contact, now)
 
     def dial_next(self, contact: Contact, now: float) -> bool:
-        """Dial the next address, even if attempts are pending. Returns False if the round has failed."""
+        """Dial the next address, even if attempts are pending. Returns False if the pass has failed."""
         keys = dict(contact.candidates(self.me))
         while contact.queue or (contact.fallbacks and not contact.attempts):
             if not contact.queue:
@@ -118,7 +119,7 @@ class Dialer:
                 owner_name = describe_peer(owner.who) if isinstance(owner, Contact) else "a configured peer"
                 contact.dial_errors[endpoint] = LinkFailure(f"already in use for {owner_name}")
                 continue
-            timeout_factor = min(contact.rounds + 1, MAX_TIMEOUT_FACTOR)
+            timeout_factor = min(contact.passes + 1, MAX_TIMEOUT_FACTOR)
             contact.attempts[endpoint] = Attempt(now + self.settings.hello_timeout_s * timeout_factor)
             contact.next_attempt_at = now + STAGGER_S if contact.queue else math.inf
             self.dial(contact, endpoint, keys.get(endpoint, ""))
@@ -128,12 +129,12 @@ class Dialer:
 
     @staticmethod
     def _relay_endpoints(contact: Contact, others: Iterable[Contact]) -> list[str]:
-        """Return the relayed endpoints for this round, rotating through the other peers, nearest first.
+        """Return the relayed endpoints for this pass, rotating through the other peers, nearest first.
 
-        The first round uses no relay, so that a slow direct path gets a second chance before a detour is
+        The first pass uses no relay, so that a slow direct path gets a second chance before a detour is
         chosen.
         """
-        if not contact.rounds:
+        if not contact.passes:
             return []
         relays = [
             other
@@ -143,30 +144,30 @@ class Dialer:
             and not other.endpoint.startswith(RELAY_SCHEME)
         ]
         relays.sort(key=lambda other: other.rtt.smoothed)
-        first = contact.rounds * RELAYS_PER_ROUND % max(len(relays), 1)
+        first = contact.passes * RELAYS_PER_PASS % max(len(relays), 1)
         return [
             f"{RELAY_SCHEME}{other.peer}/{contact.peer}"
-            for other in (relays[first:] + relays[:first])[:RELAYS_PER_ROUND]
+            for other in (relays[first:] + relays[:first])[:RELAYS_PER_PASS]
         ]
 
-    def backoff_after_round(self, contact: Contact) -> float:
-        """Return the delay in seconds before redialing a peer after a failed round."""
+    def backoff_after_pass(self, contact: Contact) -> float:
+        """Return the delay in seconds before redialing a peer after a failed pass."""
         if any(error.fault in AUTH_FAULTS for error in contact.dial_errors.values()):
             # The key becomes authorized only if a user acts or the job also starts on that machine. Make at
             # most 6 attempts per minute.
             contact.auth_failures += 1
             delay = AUTH_REDIAL_S * AUTH_BACKOFF_FACTOR ** min(contact.auth_failures - 1, 16)
             return min(delay, self.settings.redial_max_s) * self._rng.uniform(0.9, 1.0)
-        return self.backoff(contact.rounds, eager=contact.state == State.DIALING)
+        return self.backoff(contact.passes, eager=contact.state == State.DIALING)
 
-    def backoff(self, rounds: int, *, eager: bool = False) -> float:
+    def backoff(self, passes: int, *, eager: bool = False) -> float:
         """Return an exponential backoff in seconds, with jitter so that peers do not dial in lockstep."""
         first = self.settings.redial_min_s
         longest = self.settings.redial_max_s
         if eager:
             first = EAGER_REDIAL_S
             longest = EAGER_REDIAL_MAX_S
-        return min(longest, first * float(2 ** min(rounds, 16))) * self._rng.uniform(0.8, 1.0)
+        return min(longest, first * float(2 ** min(passes, 16))) * self._rng.uniform(0.8, 1.0)
 
     def drop_attempts(self, contact: Contact) -> None:
         for endpoint in contact.attempts:
@@ -188,7 +189,7 @@ class Dialer:
         if contact.attempts:
             self.drop_attempts(contact)
             contact.dial_errors.clear()
-        contact.rounds = 0
+        contact.passes = 0
 
     def replacement_due(self, contact: Contact) -> float:
         """Return when to dial the next replacement for the link."""
@@ -203,9 +204,9 @@ class Dialer:
         If no address responds but the peer keeps sending on the connection that it opened, that inbound
         connection is tried too.
         """
-        contact.replace_at = now + REPLACE_INTERVAL_S * (1 + contact.rounds // MAX_REPLACE_ROUNDS)
+        contact.replace_at = now + REPLACE_INTERVAL_S * (1 + contact.passes // MAX_REPLACE_PASSES)
         contact.stale = True
-        if contact.rounds >= MAX_REPLACE_ROUNDS and now < contact.link_active_at + self.settings.slow_after_s:
+        if contact.passes >= MAX_REPLACE_PASSES and now < contact.link_active_at + self.settings.slow_after_s:
             self.cancel_replacement(contact)
             return
         current_address = address_of(contact.endpoint)
@@ -213,16 +214,16 @@ class Dialer:
         others = [address for address in keys if address != current_address]
         # an inbound connection cannot be redialed
         addresses = [current_address] if route_type_of(current_address) != "called" else []
-        addresses += others[contact.rounds % ROTATION_ROUNDS :: ROTATION_ROUNDS]
-        has_inbound = contact.rounds > 0 and contact.has_inbound(now, self.settings.slow_after_s)
+        addresses += others[contact.passes % ROTATION_PASSES :: ROTATION_PASSES]
+        has_inbound = contact.passes > 0 and contact.has_inbound(now, self.settings.slow_after_s)
         contact.inbound_streak = contact.inbound_streak + 1 if has_inbound else 0
-        contact.rounds += 1
+        contact.passes += 1
         deadline = now + 2 * self.settings.hello_timeout_s
         for address in addresses:
             endpoint = self.dial_parallel(contact, address, keys.get(address, contact.who.key))
             contact.attempts[endpoint] = Attempt(deadline)
         inbound = INBOUND_SCHEME + contact.peer
-        if contact.inbound_streak >= ROTATION_ROUNDS and inbound not in self.links:
+        if contact.inbound_streak >= ROTATION_PASSES and inbound not in self.links:
             contact.attempts[inbound] = Attempt(deadline)
             self.dial(contact, inbound, "")
 
@@ -296,7 +297,8 @@ class PathSearch:
 
     def detach(self, contact: Contact, endpoint: str) -> None:
         """Remove ``endpoint`` from the trials, if it is one, without closing its connection."""
-        self._open_trials -= contact.trials.pop(endpoint, None) is not None
+        if contact.trials.pop(endpoint, None) is not None:
+            self._open_trials -= 1
 
     def on_trial_failed(self, contact: Contact, endpoint: str, now: float) -> None:
         self._abandon(contact, endpoint)

@@ -170,10 +170,10 @@ class PeerTable:
         """
         contact = self._get_or_create(who) if who.peer != self.me.peer and self.may_connect(who) else None
         if contact is not None and contact.state == State.DOWN:
-            # A first round tries no relay, so repeated requests must not begin with one each time.
-            has_failed = contact.rounds > 0 and contact.who.instance == who.instance
+            # A first pass tries no relay, so repeated requests must not begin with one each time.
+            has_failed = contact.passes > 0 and contact.who.instance == who.instance
             contact.who = who
-            self._start_dialing(contact, now, failed_rounds=1 if has_failed and is_alive else 0)
+            self._start_dialing(contact, now, failed_passes=1 if has_failed and is_alive else 0)
         return self._finish(now)
 
     def mark_idle(self, peer: PeerId, now: float) -> list[Effect]:
@@ -709,7 +709,7 @@ class PeerTable:
         contact.rehello_pending = False
         contact.reason = ""
         contact.other_protocol = None
-        contact.rounds = 0
+        contact.passes = 0
         contact.auth_failures = 0
         contact.dormant = False
         contact.stale = False
@@ -760,36 +760,36 @@ class PeerTable:
                 self._on_attempt_failed(owner, endpoint, why, now)
 
     # ------------------------------------------------- dialing and failure handling
-    def _start_dialing(self, contact: Contact, now: float, failed_rounds: int = 0) -> None:
+    def _start_dialing(self, contact: Contact, now: float, failed_passes: int = 0) -> None:
         self._disconnect(contact)
         contact.state = State.DIALING
         contact.since = now
-        contact.rounds = failed_rounds
+        contact.passes = failed_passes
         contact.dormant = False
         contact.auth_failures = 0
         contact.dial_errors.clear()
-        self._begin_round(contact, now)
+        self._begin_pass(contact, now)
 
-    def _begin_round(self, contact: Contact, now: float) -> None:
-        if not self._dialer.begin_round(contact, self.contacts.values(), now):
-            self._on_round_failed(contact, now)
+    def _begin_pass(self, contact: Contact, now: float) -> None:
+        if not self._dialer.begin_pass(contact, self.contacts.values(), now):
+            self._on_pass_failed(contact, now)
 
     def _dial_next(self, contact: Contact, now: float) -> None:
         if not self._dialer.dial_next(contact, now):
-            self._on_round_failed(contact, now)
+            self._on_pass_failed(contact, now)
 
-    def _on_round_failed(self, contact: Contact, now: float) -> None:
-        """Handle a round in which every address failed."""
+    def _on_pass_failed(self, contact: Contact, now: float) -> None:
+        """Handle a pass in which every address failed."""
         if now > contact.mismatch_at + MISMATCH_RETENTION_S:
             contact.other_protocol = None
-        # No job is waiting for an idle peer, so it gets only one round.
+        # No job is waiting for an idle peer, so it gets only one pass.
         if contact.idle and contact.state == State.DIALING:
             self._mark_down(contact, unreachable_text(contact, self.me, now), now)
         elif contact.idle and not contact.is_configured:
             contact.dormant = True
         else:
-            contact.deadline = now + self._dialer.backoff_after_round(contact)
-            contact.rounds += 1
+            contact.deadline = now + self._dialer.backoff_after_pass(contact)
+            contact.passes += 1
 
     def _on_attempt_failed(self, contact: Contact, endpoint: str, failure: LinkFailure, now: float) -> None:
         """Record that the attempt at ``endpoint`` failed, and continue with the next one."""
@@ -831,10 +831,10 @@ class PeerTable:
         contact.state = State.DOWN
         contact.reason = reason
         contact.since = now
-        contact.rounds = 0
-        contact.deadline = now + self._dialer.backoff_after_round(contact)
+        contact.passes = 0
+        contact.deadline = now + self._dialer.backoff_after_pass(contact)
         if is_unreported:
-            contact.rounds = 1  # the failed round counts as the first
+            contact.passes = 1  # the failed pass counts as the first
         else:
             self._dialer.out.append(PeerDown(contact.peer, reason, bye))
         if challenger is not None:
@@ -869,7 +869,7 @@ class PeerTable:
         for contact in self.contacts.values():
             if contact is not skip and not contact.is_on_machine_of(self.me):
                 if contact.state not in ATTACHED:
-                    contact.rounds = 0  # the earlier failures may have been this machine's fault
+                    contact.passes = 0  # the earlier failures may have been this machine's fault
                 self._reconnect(contact, now, addresses_changed=addresses_changed)
         for seed in self._seeds.values():
             if seed.peer is None:
@@ -880,12 +880,12 @@ class PeerTable:
     def _reconnect(self, contact: Contact, now: float, *, addresses_changed: bool) -> None:
         """Check that the link to ``contact`` still works, or dial it without waiting if there is none.
 
-        Unless the addresses have changed, a recent reply or dialing round is sufficient.
+        Unless the addresses have changed, a recent reply or dialing pass is sufficient.
         """
         settings = self.settings
         self._changed.append(contact)
         if addresses_changed:
-            contact.rounds = 0
+            contact.passes = 0
             contact.replace_at = min(contact.replace_at, now)
         if contact.state in ATTACHED:
             # A link that a job needs is pinged all the time, and replaced if it is silent.
@@ -895,16 +895,10 @@ class PeerTable:
                 contact.reply_by = min(contact.reply_by, now + timeout_s)
                 contact.ping_at = now
         elif not any(attempt.connected for attempt in contact.attempts.values()):
-            is_recent = bool(contact.attempts) and now - contact.round_at < settings.hello_timeout_s
+            is_recent = bool(contact.attempts) and now - contact.pass_at < settings.hello_timeout_s
             if addresses_changed or not is_recent:
                 self._dialer.drop_attempts(contact)
                 contact.deadline = now
-
-    def _on_link_check_failed(self, contact: Contact, now: float) -> None:
-        description = f"peer {describe_peer(contact.who)} at {address_of(contact.endpoint)}"
-        self._mark_down(contact, f"{description}: the connection no longer responds", now)
-        if contact.state == State.DOWN:  # otherwise a challenger has taken over
-            self._start_dialing(contact, now)
 
     # ----------------------------------------------------------------------- timers
     def _on_sign_of_life(self, contact: Contact, now: float) -> None:
@@ -918,7 +912,7 @@ class PeerTable:
             contact.dormant = False
             # The peer is alive after all. Limit the redial rate, because only the outbound path may be
             # broken.
-            soon = max(now, contact.round_at + 2 * self.settings.hello_timeout_s)
+            soon = max(now, contact.pass_at + 2 * self.settings.hello_timeout_s)
             contact.deadline = min(contact.deadline, soon)
 
     def _compensate_suspension(self, now: float) -> None:
@@ -1038,7 +1032,7 @@ class PeerTable:
         ):
             contact.deadline = math.inf  # stop redialing; any message from the peer still revives it
         else:
-            self._begin_round(contact, now)
+            self._begin_pass(contact, now)
 
     def _advance_attempts(self, contact: Contact, now: float) -> None:
         """Fail the attempts that have timed out, and dial the next address if it is due."""
@@ -1056,7 +1050,10 @@ class PeerTable:
             self._take_over(contact, challenger, now)
             return
         if contact.idle and now >= contact.reply_by:
-            self._on_link_check_failed(contact, now)
+            description = f"peer {describe_peer(contact.who)} at {address_of(contact.endpoint)}"
+            self._mark_down(contact, f"{description}: the connection no longer responds", now)
+            if contact.state == State.DOWN:  # otherwise a challenger has taken over
+                self._start_dialing(contact, now)
             return
         if contact.relaying and now > contact.relayed_at + RELAY_IDLE_S:
             contact.relaying = False

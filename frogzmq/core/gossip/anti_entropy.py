@@ -209,8 +209,9 @@ class AntiEntropy:
         differing: dict[int, list[Any]] = {
             index: [] for index in span if local_digests[index] != remote_digests[index]
         }
-        for index, row in table.rows(differing, now) if differing else ():
-            differing[index].append(row)
+        if differing:
+            for index, row in table.rows(differing, now):
+                differing[index].append(row)
         rows: list[Any] = []
         stop = span.stop
         for index, bucket_rows in differing.items():

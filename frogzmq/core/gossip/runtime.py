@@ -59,7 +59,9 @@ WAN = replace(
 
 def timing_for(rtt_s: float, current: TimingProfile) -> TimingProfile:
     """Return the profile for a median RTT. Between the two thresholds, the current profile is kept."""
-    return WAN if rtt_s > WAN_RTT_S else LAN if rtt_s < LAN_RTT_S else current
+    if rtt_s > WAN_RTT_S:
+        return WAN
+    return LAN if rtt_s < LAN_RTT_S else current
 
 
 class MemberJoined(NamedTuple):

@@ -250,8 +250,10 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
         else:
             discarded = self.records[victim].row
             self._remove(victim)
-        self.dropped += is_active(discarded)
-        self.evicted += not is_active(discarded)
+        if is_active(discarded):
+            self.dropped += 1
+        else:
+            self.evicted += 1
         return victim is not None
 
     def overflow_warning(self) -> str:

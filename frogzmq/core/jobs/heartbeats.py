@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import Effect, LogDeparture, Send, SendToProcess, Warn
 from frogzmq.core.jobs.directory import JobDirectory
-from frogzmq.core.jobs.participants import LocalParticipant, denial_text
+from frogzmq.core.jobs.participants import LocalParticipant, denial_text, team_members
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.messages.base import Identity
@@ -181,7 +181,7 @@ class HeartbeatRelay:
     def _forget_departed(self) -> None:
         """Forget the members of jobs whose record has expired, because the status lists them with it."""
         records, me = self._directory.records, self._directory.me.peer
-        kept = (each for each in self._departed if (each.participant.join.job, me) in records)
+        kept = (local for local in self._departed if (local.participant.join.job, me) in records)
         self._departed = deque(kept, maxlen=limits.PARTICIPANTS)
 
     def _records_without_heartbeat(self, job: str, now: float) -> list[JobRecordMessage]:
@@ -231,11 +231,7 @@ class HeartbeatRelay:
 
     def _deliver(self, job: str, machine: Identity, beat: Heartbeat, now: float, out: list[Effect]) -> None:
         """Record a heartbeat and pass it to the team's local members."""
-        local_members = [
-            participant
-            for participant in self._participants.values()
-            if participant.join.member and participant.join.job == job
-        ]
+        local_members = team_members(self._participants, job)
         if not local_members:
             self._latest.pop(job, None)
             return
@@ -254,23 +250,37 @@ class HeartbeatRelay:
         ``partners`` has the (peer, pid) of the members with which it has shared a view or the final state.
         """
         return [
-            {"pid": each.participant.pid, "number": each.participant.id, "step": each.beat.progress.step}
-            | {"is_present": is_present, "is_done": each.beat.status.done}
-            | {"is_stopping": bool(each.beat.status.stop), "partners": sorted(map(list, each.partners))}
+            {
+                "pid": local.participant.pid,
+                "number": local.participant.id,
+                "step": local.beat.progress.step,
+                "is_present": is_present,
+                "is_done": local.beat.status.done,
+                "is_stopping": bool(local.beat.status.stop),
+                "partners": sorted(map(list, local.partners)),
+            }
             for is_present, members in ((False, self._departed), (True, self._local.values()))
-            for each in members
-            if each.participant.join.job == job
+            for local in members
+            if local.participant.join.job == job
         ]
 
     def snapshot(self, now: float) -> list[dict[str, object]]:
         """Return one status row per team member. ``heard_s_ago`` is the age of its latest heartbeat."""
         return [
-            {"job": job, "machine": heartbeat.who.name, "heard_s_ago": now - received_at, "pid": beat.pid}
-            | {"phase": beat.status.phase.value, "step": beat.progress.step, "share": beat.performance.share}
-            | {"speed": beat.performance.speed, "speedup": beat.performance.speedup, "text": beat.status.text}
+            {
+                "job": job,
+                "machine": heartbeat.who.name,
+                "heard_s_ago": now - received_at,
+                "pid": heartbeat.beat.pid,
+                "phase": heartbeat.beat.status.phase.value,
+                "step": heartbeat.beat.progress.step,
+                "share": heartbeat.beat.performance.share,
+                "speed": heartbeat.beat.performance.speed,
+                "speedup": heartbeat.beat.performance.speedup,
+                "text": heartbeat.beat.status.text,
+            }
             for job, members in self._latest.items()
             for heartbeat, received_at in members.values()
-            for beat in [heartbeat.beat]
         ]
 
 

@@ -76,6 +76,11 @@ class LocalParticipant:
         return self.to_record(now).model_copy(update=update)
 
 
+def team_members(participants: Mapping[ConnId, LocalParticipant], job: str) -> list[LocalParticipant]:
+    """Return the local participants that are members of the team ``job``."""
+    return [local for local in participants.values() if local.join.member and local.join.job == job]
+
+
 def closed_participant_ids(row: JobRecordMessage) -> set[int]:
     """Return the ids of the participants in ``row`` for which the job was closed."""
     return {participant.id for participant in row.participants if participant.closed}
@@ -157,11 +162,7 @@ def _describe_other_machines(
     If there are none, list the connected machines (``neighbors``) that have not started the job.
     """
     states = {peer: {participant.state for participant in row.participants} for peer, row in rows.items()}
-    running = [
-        rows[peer].who.name
-        for peer, machine_states in states.items()
-        if ParticipantState.RUNNING in machine_states
-    ]
+    running = [row.who.name for peer, row in rows.items() if ParticipantState.RUNNING in states[peer]]
     if running:
         return [
             f"The job is already running on {list_some(running)}. New participants wait until it restarts."
@@ -182,18 +183,15 @@ def _describe_disconnected(peers: PeerTable, mentioned: Container[PeerId]) -> li
             f"This machine is not paired with any other machines{denied}. To pair one, run `frogzmq invite` "
             "on it, and then `frogzmq join TOKEN` on this machine."
         ]
-    contacts = [contact for peer, contact in peers.contacts.items() if peer not in mentioned]
-    disconnected = [
-        contact for contact in contacts if contact.is_configured and not peers.is_up(contact.peer)
-    ]
     by_protocol: dict[int | None, list[str]] = {}
-    for contact in disconnected:
-        by_protocol.setdefault(contact.other_protocol, []).append(contact.who.name)
-    texts = [
-        other_protocol_text(protocol, "Each of " * (len(names) > 1) + list_some(names))
-        for protocol, names in by_protocol.items()
-        if protocol is not None
-    ]
+    for peer, contact in peers.contacts.items():
+        if peer not in mentioned and contact.is_configured and not peers.is_up(peer):
+            by_protocol.setdefault(contact.other_protocol, []).append(contact.who.name)
+    texts = []
+    for protocol, names in by_protocol.items():
+        if protocol is not None:
+            subject = f"Each of {list_some(names)}" if len(names) > 1 else names[0]
+            texts.append(other_protocol_text(protocol, subject))
     unreachable = by_protocol.get(None)
     if unreachable:
         texts.append(

@@ -11,7 +11,7 @@ from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import Effect, Send, SendToProcess, Warn
 from frogzmq.core.events import JobRequestReceived
 from frogzmq.core.jobs.directory import JobDirectory
-from frogzmq.core.jobs.participants import LocalParticipant, denial_text
+from frogzmq.core.jobs.participants import LocalParticipant, denial_text, team_members
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.messages.base import Identity
@@ -70,7 +70,7 @@ class StopRelay:
         members = []
         records = self._directory.all_records(job)
         for peer, row in records.items():
-            listed = [each for each in row.participants if each.state == ParticipantState.MEMBER]
+            listed = [entry for entry in row.participants if entry.state == ParticipantState.MEMBER]
             is_local = peer == me.peer
             if not listed or (not is_local and (denied_by is not None or peer in self._peers.denied)):
                 continue
@@ -82,8 +82,8 @@ class StopRelay:
             else:
                 self._add_peer(row.who, now, out)
             members += [
-                StoppingMember(peer=peer, name=row.who.name, id=each.id, pid=each.pid, reachable=reachable)
-                for each in listed
+                StoppingMember(peer=peer, name=row.who.name, id=entry.id, pid=entry.pid, reachable=reachable)
+                for entry in listed
             ]
         refusal = "" if denied_by is None else denial_text(me, denied_by)
         reply = TeamStopReply(
@@ -99,16 +99,13 @@ class StopRelay:
     ) -> None:
         """Deliver the stop of a job of this machine's worker to that job's members, and reply with them."""
         me = self._directory.me
-        members = [
-            each
-            for each in self._participants.values()
-            if each.join.member and each.join.worker_job == request.worker_job
-        ]
-        out += [SendToProcess(each.conn, TeamStopNotice(requester=request.requester)) for each in members]
-        rows = [
-            StoppingMember(peer=me.peer, name=me.name, id=each.id, pid=each.pid, reachable=True)
-            for each in members
-        ]
+        rows = []
+        for local in self._participants.values():
+            if local.join.member and local.join.worker_job == request.worker_job:
+                out.append(SendToProcess(local.conn, TeamStopNotice(requester=request.requester)))
+                rows.append(
+                    StoppingMember(peer=me.peer, name=me.name, id=local.id, pid=local.pid, reachable=True)
+                )
         reply = TeamStopReply(req=request.req, members=rows, machines=[me.peer], refusal="")
         out.append(SendToProcess(event.conn, reply))
 
@@ -125,19 +122,15 @@ class StopRelay:
 
         Such a member protects its whole team, because members pass a stop request on to each other.
         """
-        if any(each.join.job == job and each.join.worker_job for each in self._participants.values()):
+        if any(local.join.job == job and local.join.worker_job for local in self._participants.values()):
             return self._directory.me.name
         for row in self._directory.eligible_records(job).values():
-            if any(each.protected and each.state == ParticipantState.MEMBER for each in row.participants):
+            if any(entry.protected and entry.state == ParticipantState.MEMBER for entry in row.participants):
                 return row.who.name
         return ""
 
     def _deliver(self, job: str, requester: Identity, out: list[Effect]) -> None:
-        members = [
-            participant
-            for participant in self._participants.values()
-            if participant.join.member and participant.join.job == job
-        ]
+        members = team_members(self._participants, job)
         if any(requester.peer not in member.stop_requesters for member in members):
             out.append(Warn(f"{job}: `frogzmq stop` was run on {requester.name}."))
         for member in members:

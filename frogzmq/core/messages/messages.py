@@ -26,6 +26,7 @@ from frogzmq.core.effects import Effect
 from frogzmq.core.group_state import GroupState
 from frogzmq.core.messages.matching import MatchingQueue, PostedReceive, RankMessage
 from frogzmq.core.messages.transfer import MessageReceiver, MessageSender
+from frogzmq.text import list_some, plural
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import INLINE_BYTES
 from frogzmq.wire.messages.point_to_point import (
@@ -242,7 +243,8 @@ class GroupMessages:
         self, message: RankMessage, receive: PostedReceive, now: float, out: list[Effect]
     ) -> None:
         """Deliver a complete inline message and close it."""
-        self.queues[receive.rank].inline_sent += not message.reserved
+        if not message.reserved:
+            self.queues[receive.rank].inline_sent += 1
         self.received += 1
         del self.matched[receive.rank, receive.receive_number]
         out.append(
@@ -269,7 +271,8 @@ class GroupMessages:
         if receive is None:
             return  # The receive that matches it later will fail.
         self.matched.pop((receive.rank, receive.receive_number), None)
-        self.queues[receive.rank].inline_sent -= message.reserved
+        if message.reserved:
+            self.queues[receive.rank].inline_sent -= 1
         error_text = f"A message with tag {message.tag} from rank {message.key.src} was lost: {text}"
         out.append(
             effects.FailReceive(self.group.gid, receive.rank, receive.receive_number, "RankLost", error_text)
@@ -420,10 +423,8 @@ class GroupMessages:
         unmatched = [entry for entry in queue.messages() if receive.src in (events.ANY_RANK, entry.key.src)]
         if not unmatched:
             return "no unmatched message has arrived"
-        shown = ", ".join(
-            f"tag {other.tag} from rank {other.key.src} ({other.size} bytes)" for other in unmatched[:8]
-        )
-        return f"found {len(unmatched)} unmatched message(s) with other tags: {shown}"
+        tags = [f"tag {other.tag} from rank {other.key.src} ({other.size} bytes)" for other in unmatched]
+        return f"found {plural(len(tags), 'unmatched message')} with other tags: {list_some(tags, 8)}"
 
 
 def _snapshot_row(entry: RankMessage | PostedReceive, now: float) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from random import Random
 from frogzmq.core.events import FetchStarted
 from frogzmq.core.store.links import Links
 from frogzmq.core.store.source import BACKGROUND_WINDOW, URGENT_WINDOW, Source
-from frogzmq.text import list_some
+from frogzmq.text import list_some, plural
 from frogzmq.types import PeerId
 from frogzmq.wire.content import CUT_BYTES
 from frogzmq.wire.messages.store import Availability, ContentStatus
@@ -161,7 +161,8 @@ class Fetch:
         if in_flight or not self._is_exhausted(links, idle_s):
             return None
         if any(source.refused for source in self.sources.values()):
-            text = f"No machine can supply the remaining {_chunks(len(self.wanted))} of {self._subject}."
+            chunks = plural(len(self.wanted), "chunk")
+            text = f"No machine can supply the remaining {chunks} of {self._subject}."
             advice = (
                 "If the files were changed or deleted after they were added to the store, add them again."
             )
@@ -200,10 +201,6 @@ class Fetch:
         return f"Asked: {list_some(parts, MAX_NAMES_SHOWN)}."
 
 
-def _chunks(count: int, adjective: str = "") -> str:
-    return f"{count} {adjective}chunk{'' if count == 1 else 's'}"
-
-
 def _condition(source: Source, links: Links) -> str:
     if not links.is_up(source.peer):
         return "not reachable"
@@ -212,5 +209,5 @@ def _condition(source: Source, links: Links) -> str:
     if source.availability is None or source.requests or source.timed_out:
         return "does not respond"
     if source.corrupt:
-        return f"sent {_chunks(source.corrupt.total(), 'corrupt ')}"
-    return f"could not read {_chunks(len(source.refused))}" if source.refused else "has only a part"
+        return f"sent {plural(source.corrupt.total(), 'corrupt chunk')}"
+    return f"could not read {plural(len(source.refused), 'chunk')}" if source.refused else "has only a part"

@@ -183,12 +183,6 @@ class ChunkFetcher:
             return False
         return source.is_training or self._links.is_training(now)
 
-    def _has_buffer_space(self, fetch: Fetch) -> bool:
-        if fetch.to_disk:
-            return self._unwritten_bytes < MAX_UNWRITTEN_BYTES
-        requested = sum(source.requested_bytes for source in fetch.sources.values())
-        return requested + fetch.undelivered_bytes < MAX_UNDELIVERED_BYTES
-
     def _fill_windows(self, fetch: Fetch, now: float, out: list[Effect]) -> None:
         """Give each source one request in turn, until all are full or have nothing more to offer."""
         batches: defaultdict[Source, list[str]] = defaultdict(list)
@@ -213,7 +207,12 @@ class ChunkFetcher:
             self._send_requests(fetch, source, digests, out)
 
     def _can_request(self, fetch: Fetch, source: Source) -> bool:
-        return source.has_capacity(fetch.window) and self._has_buffer_space(fetch)
+        if not source.has_capacity(fetch.window):
+            return False
+        if fetch.to_disk:
+            return self._unwritten_bytes < MAX_UNWRITTEN_BYTES
+        requested = sum(other.requested_bytes for other in fetch.sources.values())
+        return requested + fetch.undelivered_bytes < MAX_UNDELIVERED_BYTES
 
     def _add_request(self, fetch: Fetch, source: Source, digest: str, now: float) -> None:
         source.add_request(digest, fetch.wanted[digest], now)

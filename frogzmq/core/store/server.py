@@ -70,7 +70,8 @@ class ChunkServer:
                 in_flight[digest] += 1
             elif self._waiting_counts[peer] < MAX_WAITING:
                 requesters = self._waiting.setdefault(digest, {})
-                self._waiting_counts[peer] += peer not in requesters
+                if peer not in requesters:
+                    self._waiting_counts[peer] += 1
                 requesters[peer] = request.urgent or requesters.get(peer, False)
                 self._assign(digest)
         self._start_reads(out)

@@ -166,7 +166,7 @@ class Compressor:
     def _add_to_cache(self, position: tuple[Any, ...], compression: Compression) -> None:
         cache = self._cache
         cache[position] = compression
-        while len(cache) > MAX_CACHED_CHUNKS or sum(each.size for each in cache.values()) > MAX_CACHED_BYTES:
+        while len(cache) > MAX_CACHED_CHUNKS or sum(item.size for item in cache.values()) > MAX_CACHED_BYTES:
             del cache[next(iter(cache))]
 
     def clear_cache(self) -> None:

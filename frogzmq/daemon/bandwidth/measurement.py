@@ -64,7 +64,8 @@ class RateEstimator:
         informative = is_bottleneck or max(sample.acked_bytes.values(), default=0) >= BULK_BYTES
         if self._num_samples < INITIAL_SAMPLES and informative:
             self._num_samples += 1
-            self._num_bottleneck_samples += is_bottleneck
+            if is_bottleneck:
+                self._num_bottleneck_samples += 1
             if (
                 self._num_samples == INITIAL_SAMPLES
                 and self._num_bottleneck_samples < MIN_BOTTLENECK_FRACTION * INITIAL_SAMPLES

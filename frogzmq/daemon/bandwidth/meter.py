@@ -213,7 +213,8 @@ class UplinkMeter(Meter):
             backlog = (
                 old.unsent_bytes or new.unsent_bytes or machine in previously_backlogged | self._backlogged
             )
-            self._acked_without_backlog += 0 if backlog or machine in self.site_hosts else acked_bytes
+            if not backlog and machine not in self.site_hosts:
+                self._acked_without_backlog += acked_bytes
             if acked_bytes >= MIN_PROGRESS_BYTES:
                 queue_s = new.rtt_us / 1e6 - self.rtt_s[machine]
                 delays[machine] = max(queue_s, delays.get(machine, 0.0))

@@ -34,14 +34,14 @@ from frogzmq.types import PeerId
 
 log = logging.getLogger("frogzmq.transport")
 
-CHECK_INTERVAL_S = 1.0  # time between two readings of the connections, and between probe rounds for a machine
+CHECK_INTERVAL_S = 1.0  # time between two readings of the connections, and between probes of a machine
 PROBE_POLL_INTERVAL_S = 0.2  # how often running probes are polled
 # A stall is significant once it has lasted this long and the oldest packet was retransmitted this often.
 MIN_STALL_S = 7.0
 MIN_RETRANSMITS = 4
 # Consecutive probes that must be lost. Each uses a new connection, and the kernel retransmits each one.
 MIN_LOST_PROBES = 9
-PROBES_PER_ROUND = 3  # probes started together for one machine
+PARALLEL_PROBES = 3  # probes started together for one machine
 MAX_PROBED_MACHINES = 16  # machines probed at the same time
 PROBE_TIMEOUT_S = 2.0  # time for a full-sized packet to arrive, which allows three retransmissions on a LAN
 # How long a closed connection's stall is remembered. Within this time, the large packet has been sent again
@@ -234,7 +234,7 @@ class BlackHoleDetector:
                 if address in suspects and local_port not in own_ports
             }
             for machine in sorted(probe_ports)[:MAX_PROBED_MACHINES]:
-                for _ in range(PROBES_PER_ROUND):
+                for _ in range(PARALLEL_PROBES):
                     with suppress(OSError):
                         self._probes.append(MtuProbe(machine, probe_ports[machine], suspects[machine], now))
         if black_holes:

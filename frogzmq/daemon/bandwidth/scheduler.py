@@ -304,7 +304,7 @@ class LaneSet:
 
 OpKey: TypeAlias = tuple[bytes, int]  # (group id, operation number)
 BURST_S = 0.02  # maximum burst size, as transmission time at the pacing rate
-# minimum time between two dispatch rounds, because chunks are queued by the dozen
+# minimum time between two dispatch passes, because chunks are queued by the dozen
 MIN_DISPATCH_INTERVAL_S = 0.001
 MAX_IDLE_S = 1.0
 """If nothing was sent for this long, a machine with no data in flight is sent a chunk regardless of pacing.
@@ -366,7 +366,7 @@ class SendScheduler:
             return False
         priority = self._op_priorities.get(op)
         if priority is None:
-            priority = self._op_priorities[op] = next(self._count) + background * BACKGROUND_SEQ
+            priority = self._op_priorities[op] = next(self._count) + (BACKGROUND_SEQ if background else 0)
             if len(self._op_priorities) > MAX_TRACKED_OPS:
                 del self._op_priorities[next(iter(self._op_priorities))]
         peer.put(priority, head, payload, cost, build_frames)

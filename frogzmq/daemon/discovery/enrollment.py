@@ -77,7 +77,9 @@ class Enrollment:
     def run(self, now: float) -> None:
         if self._port is not None:
             self._port.expire_requests(now)
-            self._ask(now)
+            self._candidates.update(self._hearsay | self._listed)
+            for address in self._candidates.due(now, self._is_connected):
+                self._port.ask(address, now)
             if now >= self._alone_notice_at:
                 self._alone_notice_at = math.inf
                 self._report_if_alone()
@@ -96,16 +98,18 @@ class Enrollment:
 
     # ---------------------------------------------------------------------------------------- lookups
     def _look_up(self, own_endpoints: list[str]) -> None:
-        """Run in the background thread. Without ``own_endpoints``, only read the invitation."""
+        """Read the invitation and, given ``own_endpoints``, find addresses. Runs in a background thread."""
         request, found = self._request, _Lookup()
         try:
             if request.invitation_file:
                 found.invitation = read_invitation(Path(request.invitation_file))
             else:
                 found.invitation = parse_invitation(request.invitation, "FROGZMQ_INVITATION")
-            for host in request.hosts if own_endpoints else ():
+            if not own_endpoints:
+                return
+            for host in request.hosts:
                 self._resolve(host, found)
-            if own_endpoints and self._directory is not None:
+            if self._directory is not None:
                 found.addresses |= self._directory.exchange(own_endpoints)
         except ConfigError as error:
             found.problems.append(str(error))
@@ -166,19 +170,12 @@ class Enrollment:
             self._port.close()
             self._port = None
 
-    # ---------------------------------------------------------------------------------- introductions
-    def _ask(self, now: float) -> None:
-        assert self._port is not None
-        self._candidates.update(self._hearsay | self._listed)
-        for address in self._candidates.due(now, self._is_connected):
-            self._port.ask(address, now)
-
     def _is_connected(self, peer: str) -> bool:
-        """Large clusters close the links that they do not need, so it suffices that gossip finds it alive."""
         core, members = self._core, self._core.membership.members
         if peer not in self._enrolled:
             return peer == core.id
         peer = PeerId(peer)
+        # Large clusters close the links that they do not need, so it suffices that gossip finds it alive.
         return core.peers.is_up_or_connecting(peer) or (peer in members.records and not members.is_gone(peer))
 
     def _introduce(self) -> Introduction:
@@ -200,7 +197,7 @@ class Enrollment:
         if len(self._enrolled) > limits.HOSTS:
             gone = (peer for peer in self._enrolled if not self._is_connected(peer))
             del self._enrolled[next(gone, who.peer)]
-        keys = {peer: each.who.key for peer, each in self._enrolled.items()}
+        keys = {peer: enrolled.who.key for peer, enrolled in self._enrolled.items()}
         self._driver.execute(self._core.authorize(self._grantor, keys, self._driver.clock()))
 
     def _on_reply(self, address: str, reply: Introduction | LinkFailure) -> None:
@@ -229,7 +226,7 @@ class Enrollment:
             )
 
     def _report_failure(self, address: str, failure: LinkFailure) -> None:
-        """Stay silent about what a machine that has exited, or has not started yet, would also cause."""
+        """Report a failure, unless a machine that has exited or has not started yet would also cause it."""
         is_named_by_user = self._listed.get(address) == ""
         if failure.fault in AUTH_FAULTS:
             self._report(

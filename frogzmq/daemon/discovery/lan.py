@@ -30,6 +30,7 @@ from frogzmq.daemon.discovery.known_hosts import KnownHostsSync
 from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.daemon.workers import WorkerThreads
+from frogzmq.text import list_some
 from frogzmq.types import PeerId
 from frogzmq.wire.messages.base import Identity
 
@@ -182,7 +183,7 @@ class LanDiscovery:
                     "No other machine was discovered on this LAN, so multicast may be blocked. These "
                     "machines are dialed only at their saved addresses: %s. To add an address, run "
                     "`frogzmq allow NAME ADDRESS`.",
-                    ", ".join(missing[:10]),
+                    list_some(missing, 10),
                 )
 
     def _restart(self) -> None:

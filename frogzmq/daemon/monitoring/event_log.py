@@ -87,7 +87,7 @@ class EventLog:
         group = self._core.groups.get(effect.gid)
         self.deadline = 0.0
         if group is not None and not self._core.jobs.teams.is_running(group.job):
-            names = ", ".join(group.members[host.ranks[0]].who.name for host in group.hosts)
+            names = ", ".join(who.name for who in group.identities)
             job = f" of job {group.job}" if group.job else ""
             self._write_if_changed(
                 effect.gid, "began", f"group {group.name}{job}: {group.size} ranks on {names}"
@@ -221,8 +221,9 @@ class EventFile:
         with suppress(OSError):
             with open(files.open_file(path, os.O_RDWR | os.O_CREAT, private=True), "r+b", 0) as file:
                 size = file.seek(0, os.SEEK_END)
-                truncated = size > 0 and files.read_at(file.fileno(), 1, size - 1) != b"\n"
-                line = b"\n" * truncated + entry.model_dump_json().encode() + b"\n"
+                line = entry.model_dump_json().encode() + b"\n"
+                if size > 0 and files.read_at(file.fileno(), 1, size - 1) != b"\n":
+                    line = b"\n" + line  # The previous entry was truncated.
                 files.write_at(file.fileno(), line, size)
             if size + len(line) >= FILE_BYTES:
                 # Windows refuses while a reader has a file open. The peer must not wait, so the next entry

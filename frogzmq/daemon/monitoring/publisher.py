@@ -164,11 +164,12 @@ class Publisher:
         if topics - op_topics - report_topics and now >= self._next_state_poll_at:
             self._next_state_poll_at = now + STATE_POLL_INTERVAL_S
             self._publish_state(self._read_state())
-        busy = bool(op_topics and self._driver.core.groups)
-        self.deadline = (
-            now + OPS_POLL_INTERVAL_S if busy else now + STATE_POLL_INTERVAL_S if topics else math.inf
-        )
-        if not topics:
+        if op_topics and self._driver.core.groups:
+            self.deadline = now + OPS_POLL_INTERVAL_S
+        elif topics:
+            self.deadline = now + STATE_POLL_INTERVAL_S
+        else:
+            self.deadline = math.inf
             self._rows.clear()
 
     def _send(self, topic: str, at: float, fields: dict[str, Any]) -> None:

@@ -90,8 +90,9 @@ class SharedBuffers:
             return 0
         last = buffer.retire(rank)
         group = self._core.groups.get(gid)
-        for seq in list(group.ops) if group is not None else ():
-            self.collect_inputs(gid, seq)
+        if group is not None:
+            for seq in list(group.ops):
+                self.collect_inputs(gid, seq)
         return last
 
     def add_op_counts(self, row: dict[str, Any]) -> int:

@@ -127,7 +127,8 @@ class MessageServer:
                     f"Unexpected inline payload of {request.ready} bytes for a {message.size}-byte message."
                 )
             message.inline = True
-            member.messages.eager_inline += not message.requested
+            if not message.requested:
+                member.messages.eager_inline += 1
             self.driver.messages.put(key, request.payload)
         elif message.extent is None:
             arena = self.ranks.arena
@@ -194,7 +195,8 @@ class MessageServer:
         member = message.member
         member.messages.unfinished -= 1
         if message.inline:
-            member.messages.eager_inline -= not message.requested
+            if not message.requested:
+                member.messages.eager_inline -= 1
             self._count_inline_finished(member)
         else:
             # The rank may be closing its connection right now, in which case a failed send does not matter.

@@ -289,16 +289,6 @@ def _decode_supported(encoded: bytes) -> Descriptor:
     return descriptor
 
 
-def _create_listener(path: Path) -> local_socket.Listener:
-    # A killed peer may have left the file behind. This peer holds the lock, so no other peer is using it.
-    try:
-        return local_socket.listen(path)
-    except OSError as error:
-        if error.errno == errno.EMFILE or error.errno in DISK_FULL_ERRNOS:  # the caller explains these
-            raise
-        raise ConfigError(f"Cannot listen on {path}: {error.strerror}.") from None
-
-
 class RankServer:
     """Accepts and serves the connections of all local processes.
 
@@ -379,7 +369,13 @@ class RankServer:
 
     # ------------------------------------------------------------------ connections
     def _bind(self, path: Path) -> None:
-        self.listener = _create_listener(path)
+        # A killed peer may have left the file behind. This peer holds the lock, so no other peer uses it.
+        try:
+            self.listener = local_socket.listen(path)
+        except OSError as error:
+            if error.errno == errno.EMFILE or error.errno in DISK_FULL_ERRNOS:  # the caller explains these
+                raise
+            raise ConfigError(f"Cannot listen on {path}: {error.strerror}.") from None
         self.path = path
         self.fd = self.listener.fileno()
         self._poller.register(self.fd, polling.READ)

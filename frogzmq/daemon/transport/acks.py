@@ -61,7 +61,7 @@ class AckRequester:
         return True
 
     def send_on_lane(self, lane: Lane, head: bytes, payload: Any, now: float) -> None:
-        """Like ``Lane.send``, with marks."""
+        """Send a chunk on a lane, with the marks that measure its delivery."""
         if lane.tag not in self.meter.known_lanes:  # It was opened after this chunk was queued.
             lane.send(head, payload, now)
             return
@@ -105,6 +105,6 @@ class AckRequester:
 
 
 def _is_within_machine(link: Link | ReturnLink) -> bool:
-    """An encrypted inbound connection from a loopback address does not count, because it may be relayed."""
+    # An encrypted inbound connection from a loopback address does not count, because it may be relayed.
     host = link.lane_set.host
     return (host.startswith("127.") or host == "::1") and (isinstance(link, Link) or not link.encrypted)

@@ -180,7 +180,8 @@ class AesSender:
             )
 
     def _record_retransmit(self, link: AesLink, chunk_id: bytes) -> None:
-        link.num_retransmitted += not link.sent[chunk_id]
+        if not link.sent[chunk_id]:
+            link.num_retransmitted += 1
         link.sent[chunk_id] = True
         if link.num_retransmitted > BASE_ALLOWED_RETRANSMITS + link.num_sent // CHUNKS_PER_ALLOWED_RETRANSMIT:
             self._fail(link, "too many chunks sent to its AES port were lost or corrupted")

@@ -201,8 +201,9 @@ class PeerNetwork:
                 saturated = uplink.queue_delay_s.get(host, 0.0) >= SATURATED_DELAY_S
                 rate_bps = uplink.acked_bytes[host] * 8 / (now - previous_sample_at) if saturated else 0.0
                 core.peers.on_send_progress(PeerId(peer), now, rate_bps)
-        if rate is not None:
-            self.report_uplink_rate(rate)
+        if rate is not None:  # In bits per second. Infinity means that the uplink was never the bottleneck.
+            pacer_limited = transport.scheduler.pacer.was_bottleneck(rate / 8)
+            self.driver.feed(events.UplinkSample(rate, uplink.saturated, pacer_limited))
 
     def _update_site_hosts(self) -> None:
         """Tell the meter which traffic stays within the site. Between two groups, the last answer holds."""
@@ -225,11 +226,6 @@ class PeerNetwork:
             rate = self.core.measured_uplink  # Without TCP statistics, the busy time is unknown.
         busy_s = 8 * sent_bytes / rate if rate else max(self.uplink.busy_s.values(), default=0.0)
         self.fast_link.sample(_read_cpu_clocks(), sent_bytes, busy_s)
-
-    def report_uplink_rate(self, rate: float) -> None:
-        """Report a measured uplink rate in bits per second. Infinity means it was never the bottleneck."""
-        pacer_limited = self.transport.scheduler.pacer.was_bottleneck(rate / 8)
-        self.driver.feed(events.UplinkSample(rate, self.uplink.saturated, pacer_limited))
 
     def count_sent(self, now: float) -> None:
         """Report to the core the bytes sent to each peer since the last call. Used only to display rates."""

@@ -157,5 +157,5 @@ class Sockets:
         socket.send_multipart(frames, zmq.NOBLOCK)
 
     def mark_dirty_deferred(self, socket: ZmqSocket) -> None:
-        """Like ``mark_dirty``, for a socket that rarely receives. It is read when the event loop is idle."""
+        """Mark a socket that rarely receives as dirty. It is read only when the event loop is idle."""
         self._deferred.add(self._fds[socket])

@@ -233,7 +233,9 @@ class Transport:
 
     def add_lanes(self, addresses: set[str]) -> None:
         """Open additional lanes to the machines at these IP addresses."""
-        for link in self.attached.values() if addresses else ():
+        if not addresses:
+            return
+        for link in self.attached.values():
             if isinstance(link, Link) and link.host in addresses:
                 link.add_lanes()
 

@@ -86,7 +86,7 @@ class Identity(WireModel):
 
 
 JobName = Annotated[str, Field(pattern=r"^[ -~]{1,64}$")]
-MaybeRound = Annotated[str, Field(pattern=r"^([0-9a-f]{32})?$")]  #: A round ID, or empty.
+MaybeId = Annotated[str, Field(pattern=r"^([0-9a-f]{32})?$")]  #: A 128-bit ID or digest, or empty.
 Seconds = Annotated[float, Field(ge=0, le=1e9)]
 Count = Annotated[int, Field(ge=0, le=limits.GROUP_RANKS)]
 

@@ -18,7 +18,7 @@ from frogzmq.wire.messages.base import (
     Count,
     Identity,
     JobName,
-    MaybeRound,
+    MaybeId,
     Name,
     PerSecond,
     WireModel,
@@ -97,7 +97,7 @@ class Experiment:
     """Identifies what a member trains, and the run that its state belongs to."""
 
     setup: Name = ""  #: Digest of the member's ``Setup``, which describes what its script trains.
-    origin: MaybeRound = ""  #: ``Position.origin``
+    origin: MaybeId = ""  #: ``Position.origin``
     run_setup: Name = ""  #: Digest of ``Position.setup``.
     resumed: bool = False  #: ``Position.resumed``
     missing_setups: Annotated[list[Name], MaxLen(limits.TEAM_DONORS)] = field(default_factory=list)
@@ -110,7 +110,7 @@ class Status:
 
     phase: Annotated[TeamPhase, Field(strict=False)] = TeamPhase.JOINING
     text: Name = ""  #: Why the member has left, failed or stalled, or why it is on standby or follows.
-    view: MaybeRound = ""  #: The view in which it trains, or the view or end that it proposes.
+    view: MaybeId = ""  #: The view in which it trains, or the view or end that it proposes.
     attempt: U63 = 0  #: Number of views that the member has left. It ensures that no view is repeated.
     since: Annotated[int, Field(ge=-1, lt=1 << 63)] = -1  #: The first step that it took part in; -1 for none.
     held: SampleSpans = field(default_factory=list)  #: Samples of an interrupted step whose gradient it has.
@@ -129,8 +129,8 @@ class Progress:
 
     step: U63 = 0  #: Number of steps.
     evaluations: U63 = 0  #: Number of shared evaluations.
-    lineage: MaybeRound = ""  #: Digest of those steps and evaluations. Equal lineages imply equal states.
-    last_view: MaybeRound = ""  #: The view in which the member finished its last step.
+    lineage: MaybeId = ""  #: Digest of those steps and evaluations. Equal lineages imply equal states.
+    last_view: MaybeId = ""  #: The view in which the member finished its last step.
     size: Count = 0  #: Number of members in that view.
     followers: Count = 0  #: Number of followers at that time.
     dropped: U63 = 0  #: Total steps that the member rolled back to adopt the state of another partition.
@@ -154,7 +154,7 @@ class Performance:
 class Download:
     """The transfer with which a member catches up."""
 
-    id: MaybeRound = ""  #: Empty if there is none. Donors keep what they have offered while it is unchanged.
+    id: MaybeId = ""  #: Empty if there is none. Donors keep what they have offered while it is unchanged.
     donors: Annotated[list[MemberId], MaxLen(limits.TEAM_DONORS)] = field(default_factory=list)
 
 

@@ -23,7 +23,7 @@ from frogzmq.wire.messages.base import (
     Identity,
     JobName,
     LongText,
-    MaybeRound,
+    MaybeId,
     Name,
     Query,
     QueryAnswer,
@@ -55,7 +55,7 @@ class Participant(WireModel):
     min_size: Count  #: Minimum number of participants that it accepts for the job.
     max_size: Count  #: Maximum number of participants that it accepts for the job.
     state: ParticipantState = Field(strict=False)
-    round: MaybeRound  #: Its current or most recent round.
+    round: MaybeId  #: Its current or most recent round.
     waited_s: Seconds  #: Seconds that it has been waiting.
     text: Annotated[str, Field(max_length=limits.PARTICIPANT_CHARS)]
     """Human-readable reason why it left."""
