@@ -87,13 +87,10 @@ def worker(
     with exclusive(state_dir(directory)):
         settings = configure(directory, allowed or [], hours)
         if settings.allowed:
-            print(
-                "Allowed machines can run any code as this user. Press Ctrl-C to stop the worker.", flush=True
-            )
+            advice = "Allowed machines can run any code as this user. Press Ctrl-C to stop the worker."
         else:
-            print(
-                "No other machine is allowed yet. To allow one, run `frogzmq worker allow NAME`.", flush=True
-            )
+            advice = "No other machine is allowed yet. To allow one, run `frogzmq worker allow NAME`."
+        print(advice, flush=True)
         with RemoteCalls(directory, persistent=True) as calls:
             WorkerProcess(calls, dict(environment()), _other_machines).run()
 
@@ -218,7 +215,7 @@ def status(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
         print(f"Queued jobs that wait while this worker is off: {waiting:,}. `frogzmq jobs` lists them.")
     print("Jobs:" if report.jobs else "Jobs: none")
     for job in report.jobs:
-        results = f", with {job.results} results" * job.results.must_be_kept
+        results = f", with {job.results} results" if job.results.must_be_kept else ""
         name = f"{job.full_name} (attempt {job.attempt.number})" if job.attempt else job.full_name
         _print(f"  {name} from {job.launcher_name}: {job.state}{results}. {job.detail}".rstrip())
 

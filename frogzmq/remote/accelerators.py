@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from frogzmq.compat import StrEnum
 from frogzmq.errors import ConfigError
+from frogzmq.text import plural
 from frogzmq.wire import limits
 from frogzmq.wire.launch import Device
 
@@ -100,8 +101,8 @@ def mask(inventory: Inventory, positions: Sequence[int], env: Mapping[str, str])
     names = [name.strip() for name in own.split(",")][:total] if own else list(map(str, range(total)))
     if missing := [position for position in positions if position not in range(len(names))]:
         raise ConfigError(
-            f"The job was given GPU {missing[0]} (counting from 0), but the worker now has {len(names)} "
-            f"GPU{'s' * (len(names) != 1)}. Check the worker's GPUs, and launch the job again."
+            f"The job was given GPU {missing[0]} (counting from 0), but the worker now has "
+            f"{plural(len(names), 'GPU')}. Check the worker's GPUs, and launch the job again."
         )
     if not variables and len(positions) < total:
         raise ConfigError(

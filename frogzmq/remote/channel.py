@@ -140,12 +140,12 @@ class WorkerEndpoint:
             age_s = now - self._issued_at
             current = self._accepted.get(self._ticket)
             if current is None or age_s >= TICKET_INTERVAL_S or len(current) >= MAX_REQUESTS_PER_TICKET:
-                kept = (
-                    {self._ticket: current} if current is not None and age_s < 2 * TICKET_INTERVAL_S else {}
-                )
+                self._accepted = {}
+                if current is not None and age_s < 2 * TICKET_INTERVAL_S:
+                    self._accepted[self._ticket] = current
                 self._ticket = secrets.token_hex(16)
                 self._issued_at = now
-                self._accepted = {**kept, self._ticket: set()}
+                self._accepted[self._ticket] = set()
             salts = self._accepted.get(ticket)
             if salts is None or salt in salts or len(salts) >= 2 * MAX_REQUESTS_PER_TICKET:
                 return False

@@ -107,7 +107,7 @@ def prepare(  # noqa: PLR0913  the options are keyword-only
                 return _use(entry, log)
             stack.callback(_evict, cache_dir)
             stack.callback(_remove_unless_ready, entry)
-            env = {**_versions_without_git(local), **env}
+            env = {**_versions_without_git(local or LocalEnvironment()), **env}
             job = installer.Installation(
                 entry, root, base, env, sources.files, log, cancel, INSTALL_TIMEOUT_S
             )
@@ -184,11 +184,11 @@ def _check_canceled(cancel: threading.Event) -> None:
         raise Canceled("The job was stopped.")
 
 
-def _versions_without_git(local: LocalEnvironment | None) -> dict[str, str]:
+def _versions_without_git(local: LocalEnvironment) -> dict[str, str]:
     """Give setuptools-scm the launching machine's versions, because ``.git`` is not shipped."""
     return {
         f"SETUPTOOLS_SCM_PRETEND_VERSION_FOR_{each.name.upper().replace('-', '_')}": each.version
-        for each in (local.editables if local else [])
+        for each in local.editables
     }
 
 
@@ -197,8 +197,9 @@ def _build(installation: installer.Installation, wanted: Requirements, sources: 
     wanted, warnings = adapt(wanted, base)
     must_resolve = not base.satisfies(wanted, {each.name for each in wanted.editables if each.name})
     has_interpreter = must_resolve or bool(wanted.editables)
-    for package in installation.run(wanted, must_resolve) if has_interpreter else []:
-        warnings += warnings_about(package, base)
+    if has_interpreter:
+        for package in installation.run(wanted, must_resolve):
+            warnings += warnings_about(package, base)
     tree = os.walk(files.extended_path(entry))  # uv installs files whatever the length of their paths
     size = sum(os.lstat(Path(parent, name)).st_size for parent, _, names in tree for name in names)
     record = {
@@ -212,15 +213,14 @@ def _build(installation: installer.Installation, wanted: Requirements, sources: 
 
 
 def _cache_key(root: Path, wanted: Requirements, base: Installed) -> str:
-    """A digest of what determines the environment, apart from ``root`` and the code in source directories."""
+    """Hash what determines the environment, apart from ``root`` and the code in source directories."""
     parts: list[object] = [FORMAT, base.fingerprint(), wanted.source, wanted.options, wanted.settings]
-    parts += [
-        [
+    for items in (wanted.dependencies, wanted.constraints, wanted.overrides):
+        rows = [
             [item.applies(), str(item), item.hashes, item.source, item.is_editable, item.is_from_conda]
             for item in items
         ]
-        for items in (wanted.dependencies, wanted.constraints, wanted.overrides)
-    ]
+        parts.append(rows)
     parts += [[each.model_dump(), requirement_fields(root / each.directory)] for each in wanted.editables]
     inputs: list[Path] = []
     for path in wanted.local_indexes:
@@ -264,13 +264,8 @@ def _read_record(entry: Path) -> _Record | None:
         is_intact = not data["has_interpreter"] or installer.interpreter(entry).exists()
         if data["format"] == FORMAT and is_intact:
             used_at = (entry / _READY).stat().st_mtime
-            return _Record(
-                data["has_interpreter"],
-                int(data["size"]),
-                list(data["warnings"]),
-                dict(data["sources"]),
-                used_at,
-            )
+            size, warnings, sources = int(data["size"]), list(data["warnings"]), dict(data["sources"])
+            return _Record(data["has_interpreter"], size, warnings, sources, used_at)
     return None
 
 

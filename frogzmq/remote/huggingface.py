@@ -10,10 +10,9 @@ import json
 import os
 import re
 import shutil
-import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
@@ -22,6 +21,7 @@ from typing import NamedTuple
 from frogzmq.errors import ConfigError
 from frogzmq.files import describe_os_error, expand_path, read_json, write_atomic
 from frogzmq.platform.files import create_link, home_dir, remove
+from frogzmq.remote.locks import in_background
 
 PREFIX = "hf:"
 OFFLINE_VARIABLE = "HF_HUB_OFFLINE"
@@ -235,8 +235,10 @@ def _download(
     try:
         # A launch that can do without the Hub must not wait for its retries.
         timeout_s = LISTING_TIMEOUT_S if _has_weights(cached) else None
-        available = _call(lambda: api.list_repo_files(repository, revision=revision), timeout_s)
-        files = _files_to_download(repository, available, cached)
+        listing = in_background(lambda: api.list_repo_files(repository, revision=revision))
+        if not wait([listing], timeout_s).done:
+            raise TimeoutError(f"There was no answer within {timeout_s} s")
+        files = _files_to_download(repository, listing.result(), cached)
         if missing := [file for file in files if file not in cached]:
             log(f"Downloading {len(missing)} of the files of {repository} into the Hugging Face cache.")
             patterns = [re.sub(r"[*?[]", r"[\g<0>]", file) for file in missing]
@@ -253,21 +255,6 @@ def _download(
         ) from None
 
 
-def _call(function: Callable[[], list[str]], timeout_s: float | None) -> list[str]:
-    future: Future[list[str]] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(function())
-        except Exception as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    if not wait([future], timeout_s).done:
-        raise TimeoutError(f"There was no answer within {timeout_s} s")
-    return future.result()
-
-
 def _files_to_download(repository: str, available: list[str], cached: list[str]) -> list[str]:
     files = [file for file in needed_files(available) if not file.startswith("runs/")]
     if _has_weights(cached):  # do not download the same weights in a second format
@@ -276,7 +263,8 @@ def _files_to_download(repository: str, available: list[str], cached: list[str])
         }
         files = [f for f in files if not (_SAFETENSORS.fullmatch(f) and PurePosixPath(f).parent in pickled)]
         files = [file for file in files if not _OTHER_FORMAT.fullmatch(file)]
-    if not any(map(_is_torch_weights, files)) and sum(map(bool, map(_OTHER_FORMAT.fullmatch, files))) > 1:
+    other_weights = [file for file in files if _OTHER_FORMAT.fullmatch(file)]
+    if len(other_weights) > 1 and not any(map(_is_torch_weights, files)):
         raise ConfigError(
             f"it has several weight files, and none for PyTorch. Choose one: hf download {repository} FILE"
         )

@@ -1,10 +1,14 @@
-"""Lets the jobs of one worker take turns with an entry of a cache."""
+"""Helpers for threads: a lock for each entry of a cache, and calls in the background."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Hashable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager
+from typing import TypeVar
+
+T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.05
 
@@ -34,3 +38,17 @@ class KeyLocks:
             if is_free:
                 self._held.add(key)
             return is_free
+
+
+def in_background(work: Callable[[], T]) -> Future[T]:
+    """Call ``work`` in a daemon thread. The threads of an executor would delay the exit of the process."""
+    future: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="frogzmq-background", daemon=True).start()
+    return future

@@ -25,10 +25,6 @@ def is_chunk(path: str) -> bool:
     return _CHUNK.fullmatch(path) is not None
 
 
-def count_files(count: int) -> str:
-    return f"{count:,} file{'s' * (count != 1)}"
-
-
 def quote(word: str | os.PathLike[str]) -> str:
     """Quote one argument of a command."""
     return shell_command([word])

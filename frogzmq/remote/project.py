@@ -102,7 +102,7 @@ def _check_root(root: Path, env: Mapping[str, str]) -> None:
 
 
 def _relative_forms(root: Path, path: Path) -> list[str]:
-    """The paths by which the walk can reach ``path``: its own, and its target's if it is a symlink."""
+    """Return the paths by which the walk can reach ``path``: its own, and its target's if it is a symlink."""
     forms = (Path(os.path.realpath(path.parent), path.name), Path(os.path.realpath(path)))
     return [form.relative_to(root).as_posix() for form in forms if form.is_relative_to(root)]
 
@@ -150,16 +150,19 @@ def _walk(root: Path, excluded: set[str]) -> tuple[list[str], list[str], list[st
         if is_state or _ENVIRONMENT_MARKERS & entries.keys():
             continue
         _check_count(root, max(len(entries), len(files) + len(directories) + len(links)))
-        directories += [prefix[:-1]] * (path_problem(prefix[:-1]) is None)
+        if path_problem(prefix[:-1]) is None:
+            directories.append(prefix[:-1])
         rules = rules.inside(directory, root_prefix + prefix, entries)
         for name, entry in entries.items():
             path, is_directory = prefix + name, entry.is_dir(follow_symlinks=False)
             if is_never_shipped(name):
-                secrets.update(_relative_forms(root, root / path) if entry.is_symlink() else ())
+                if entry.is_symlink():
+                    secrets.update(_relative_forms(root, root / path))
             elif path in excluded or is_own_directory(name):
                 continue
             elif rules.ignores(root_prefix + path, is_directory):
-                ignored += [path] * (len(ignored) < MAX_ENTRIES)
+                if len(ignored) < MAX_ENTRIES:
+                    ignored.append(path)
             elif entry.is_symlink():
                 links.append(path)
             elif is_directory:
@@ -186,8 +189,9 @@ def _inner_links(root: Path, links: list[str], shipped: set[str], trees: list[Pa
             resolved = Path(os.path.realpath(root / link)).relative_to(root)
             parent = posixpath.dirname(link)
             if resolved.as_posix() in shipped or any(map(resolved.is_relative_to, trees)):
-                is_direct = (hop := posixpath.normpath(posixpath.join(parent, target))) in names
-                is_direct |= hop == resolved.as_posix()  # otherwise it passes a link that may be left out
+                hop = posixpath.normpath(posixpath.join(parent, target))
+                # Otherwise it passes a link that may be left out.
+                is_direct = hop in names or hop == resolved.as_posix()
                 kept[link] = target if is_direct else posixpath.relpath(resolved.as_posix(), parent or ".")
     return kept
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from frogzmq.text import format_bytes
+from frogzmq.text import format_bytes, plural
 from frogzmq.wire.launch import Device
 
 MIN_FREE_FRACTION = 0.5  # of a GPU's memory, for a job without --gpu-memory
@@ -70,4 +70,4 @@ def device_obstacle(devices: Sequence[Device], gpus: int, min_bytes: int | None)
 
 
 def count_gpus(count: int) -> str:
-    return f"{count or 'no'} GPU{'s' * (count != 1)}"
+    return plural(count, "GPU") if count else "no GPUs"

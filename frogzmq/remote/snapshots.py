@@ -69,7 +69,7 @@ def add_snapshot(
     content, found = add_scan(
         store, found, partial(commit, name=name), copy=copy, pack_bytes=pack_bytes, progress=progress
     )
-    rows = [(found.info.st_mtime_ns, found.info.st_mode)] * (content.kind == "directory")
+    rows = [(found.info.st_mtime_ns, found.info.st_mode)] if content.kind == "directory" else []
     rows += [(source.state.mtime_ns, source.mode) for source in found.sources]
     records = (_RECORD.pack(min(max(time, 0), _MAX_TIME_NS), mode & PERMISSIONS) for time, mode in rows)
     targets = json.dumps({**found.links, **(links or {})}, sort_keys=True).encode()
@@ -90,7 +90,7 @@ class Tree:
 
     @classmethod
     def read(cls, store: Store, snapshot: Snapshot) -> Tree:
-        """Raises ``MissingChunks``, or ``WireError`` if the snapshot is malformed or unsafe."""
+        """Read a snapshot. Raises ``MissingChunks``, or ``WireError`` if it is malformed or unsafe."""
         entries = list_files(store, snapshot.content, directories=True)
         tree = cls(entries, {"": FileEntry("", is_directory=True)} | {entry.path: entry for entry in entries})
         if snapshot.attributes:
@@ -165,7 +165,7 @@ class Tree:
         if not self.is_unchanged("", root):
             yield ""
             return
-        pending = [("", root)] * self.items[""].is_directory
+        pending = [("", root)] if self.items[""].is_directory else []
         while pending:
             prefix, directory = pending.pop()
             with os.scandir(directory) as entries:
@@ -189,6 +189,7 @@ def _link_or_copy(root: str, path: str, target: str) -> bool:
         return True
     with suppress(OSError):
         if not link.is_relative_to(source):
-            (shutil.copytree if source.is_dir() else shutil.copy2)(source, link)
+            copy = shutil.copytree if source.is_dir() else shutil.copy2
+            copy(source, link)
             return True
     return False

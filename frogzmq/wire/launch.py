@@ -147,27 +147,15 @@ class JobSpec(WireModel):
     @property
     def digests(self) -> list[str]:
         """All content that the job needs."""
-        shared = [each for share in (*self.shares, *self.models) for each in (share.digest, share.attributes)]
-        return [digest for digest in (self.project, self.project_attributes, *shared) if digest]
+        digests = [self.project, self.project_attributes]
+        for share in (*self.shares, *self.models):
+            digests += [share.digest, share.attributes]
+        return [digest for digest in digests if digest]
 
     def status(self, launcher: PeerId, launcher_name: str, state: JobState, **fields: Any) -> JobStatus:
         """Describe the job. The arguments are left out unless they are among the ``fields``."""
-        same = (
-            "id",
-            "name",
-            "created_at",
-            "elastic",
-            "workers",
-            "output",
-            "keeper",
-            "sweep",
-            "gpus",
-            "script",
-            "retries",
-            "backup",
-            "attempt",
-        )
-        fields = {name: getattr(self, name) for name in same} | fields
+        common = JobSpec.model_fields.keys() & JobStatus.model_fields.keys()
+        fields = {name: getattr(self, name) for name in common if name != "arguments"} | fields
         return JobStatus(launcher=launcher, launcher_name=launcher_name, state=state, **fields)
 
 

@@ -17,6 +17,7 @@ from frogzmq.cli.jobs.varied_arguments import NUMERIC, varied_arguments
 from frogzmq.remote.launcher.listing import Sweep
 from frogzmq.remote.launcher.sweeps import Lines
 from frogzmq.remote.names import join_names
+from frogzmq.text import inflect
 from frogzmq.wire.reports import printable
 
 FORMULA_STARTS = ("=", "+", "-", "@")
@@ -47,8 +48,7 @@ def print_sweep(sweep: Sweep, ranking: Ranking, written: Lines) -> None:
                 where = join_names(machine["name"] for machine in attempt["machines"])
                 explained[f"an attempt on {where}", attempt["error"]].add(row["line"])
     for (state, text), numbers in explained.items():
-        noun = "Line" if len(numbers) == 1 else "Lines"
-        print(printable(f"{noun} {ranks_text(numbers)} ({state}): {text}"))
+        print(printable(f"{inflect(len(numbers), 'Line')} {ranks_text(numbers)} ({state}): {text}"))
     if any(row["best"] for row in rows):
         print("Lines with a best step show the evaluation of the model saved at that step.")
     print(printable(f"{sweep}{tables.best_line(sweep, ranking)}"), flush=True)

@@ -59,7 +59,7 @@ def _read_machines(directory: Path) -> tuple[list[NamedMachine], float]:
 
 
 def _is_addressable(machine: NamedMachine) -> bool:
-    """A job's code and variables must not reach a machine that is only enrolled, or came with a launcher."""
+    """Return whether a machine may receive jobs. Guests must not see a job's code and variables."""
     if machine.is_local:
         return True
     if machine.host is not None:

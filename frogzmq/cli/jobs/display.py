@@ -162,7 +162,7 @@ class JobDisplay:
             if self._progress.pop(machine, None):
                 self.refresh()
             return
-        prefix = f"frogzmq {self._command}: " + f"{machine}: " * bool(machine)
+        prefix = f"frogzmq {self._command}: {machine}: " if machine else f"frogzmq {self._command}: "
         amount = f": {100 * done // total} % of {format_bytes(total)}" if total else ""
         if not self._progress:
             self._log_progress_at = time.monotonic() + LOGGED_PROGRESS_INTERVAL_S

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 import time
 from collections.abc import Iterable
@@ -20,6 +19,7 @@ from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.contents import CommandLine, Contents, output_directory
 from frogzmq.remote.launcher.listing import launch_name
 from frogzmq.remote.launcher.machines import Machine
+from frogzmq.remote.launcher.placement import Demand
 from frogzmq.remote.launcher.records import AwaitedRecord, ProjectRecord, Records
 from frogzmq.remote.launcher.shipping import Shipment
 from frogzmq.remote.worker.validation import check_spec
@@ -52,6 +52,12 @@ class LaunchOptions(NamedTuple):
         """Return whether the job is elastic. ``--team`` and ``--as-backend`` decide that by themselves."""
         return by_default if self.hooks is None else self.hooks.mode == "team"
 
+    def demand(self, contents: Contents, is_elastic: bool) -> Demand:
+        is_named = not self.is_all
+        return Demand(
+            is_elastic, is_named, self.size, contents.largest_bytes, self.gpus, self.gpu_memory_bytes
+        )
+
     @property
     def is_all(self) -> bool:
         return ALL in (name.strip() for name in self.on.split(","))
@@ -74,7 +80,7 @@ def catch_up(command: CommandLine, options: LaunchOptions, records: Records, dis
 
 
 def draft_spec(command: CommandLine, contents: Contents, options: LaunchOptions, is_elastic: bool) -> JobSpec:
-    """Return the order without its content and machines, so that it can be checked early."""
+    """Return the job without its content and machines, so that it can be checked early."""
     spec = JobSpec(
         id=secrets.token_hex(16),
         name=options.name or launch_name(Path(command.script).name),
@@ -105,7 +111,7 @@ def draft_spec(command: CommandLine, contents: Contents, options: LaunchOptions,
 
 
 def with_content(cluster: Cluster, spec: JobSpec, shipment: Shipment) -> JobSpec:
-    """Have the peer serve the content, and return the order that names it."""
+    """Have the peer serve the content, and return the job that names it."""
     with StoreClient(cluster.calls.directory) as client:
         client.refresh()
     project = {"project": shipment.project.content, "project_attributes": shipment.project.attributes}
@@ -116,10 +122,10 @@ def with_content(cluster: Cluster, spec: JobSpec, shipment: Shipment) -> JobSpec
 
 def record_launch(records: Records, spec: JobSpec, contents: Contents, expected: Iterable[Machine]) -> None:
     """Remember where a job or a sweep came from, and that the ``expected`` machines will have results."""
-    apart = [share.name for share in contents.shares] + [contents.output] * bool(contents.output)
-    project = ProjectRecord(
-        root=os.fspath(contents.root), search_path=contents.search_path, shipped_apart=apart
-    )
+    apart = [share.name for share in contents.shares]
+    if contents.output:
+        apart.append(contents.output)
+    project = ProjectRecord(root=str(contents.root), search_path=contents.search_path, shipped_apart=apart)
     records.save_project(spec.id, project)
     if contents.output:
         peers: list[str] = [machine.peer for machine in expected]

@@ -70,17 +70,20 @@ class Fetch:
                 self._cluster.request(machine, request, Done)
                 results = Results.FETCHED if is_complete else Results.PARTLY_FETCHED
                 job.statuses[machine] = job.statuses[machine].model_copy(update={"results": results})
-        if absent := dict.fromkeys([*pending, *silent]):
+        if absent := [machine.name for machine in dict.fromkeys([*pending, *silent])]:
             say(
-                f"warning: The results may be incomplete, because {join_names(each.name for each in absent)} "
+                f"warning: The results may be incomplete, because {join_names(absent)} "
                 f"has not reported the end of the job. To fetch the rest later, run `{command}`."
             )
         elif len(received) == len(machines):
             self._records.settle(job.job_id)
         return is_stored
 
-    def other_files(self, directory: Path) -> bool:
-        """Store what the job wrote outside its output directory. Return False on a failure."""
+    def other_files(self, directory: Path | None) -> bool:
+        """Store what the job wrote elsewhere in ``directory``, or only list it. Return False on a failure."""
+        if directory is None:
+            self.list_other_files()
+            return True
         machines = [machine for machine, status in self._job.statuses.items() if status.other_files]
         if not machines:
             self._display.say(
@@ -101,10 +104,8 @@ class Fetch:
         if not statuses:
             return
         output = self._job.info.output
-        where = f"outside {output}" if output else "and it has no --output"
-        self._display.say(
-            f"The job wrote files{',' * (not output)} {where}. They remain on the workers for now:"
-        )
+        what = f"files outside {output}" if output else "files, and it has no --output"
+        self._display.say(f"The job wrote {what}. They remain on the workers for now:")
         for machine, status in statuses.items():
             self._display.line(f"  {machine.name}: {status.other_files}")
         self._display.line(f"  To fetch them, run `frogzmq logs {self._name} --other-files DIR`.")
@@ -141,7 +142,7 @@ class Fetch:
         """Have the workers add the files to their stores, all at the same time."""
         replies: dict[Machine, FilesReply] = {}
         waiting = dict.fromkeys(machines, (0, time.monotonic()))  # the progress, and when it was made
-        wait_s = POLL_S * (len(machines) == 1)
+        wait_s = POLL_S if len(machines) == 1 else 0.0  # the first pass only starts them all
         while waiting:
             for machine in list(waiting):
                 request = FilesRequest(id=self._job.info.id, other_files=other_files, wait_s=wait_s)
@@ -190,10 +191,9 @@ class Fetch:
 
 
 def fetch_previous_results(cluster: Cluster, awaited: AwaitedRecord, name: str, display: JobDisplay) -> None:
-    """Before a launch, fetch the ``awaited`` results of the output directory ``name``, or warn."""
-    answers = Survey(
-        cluster, [each for each in cluster.machines if each.peer in awaited.workers]
-    ).of_connected()
+    """Fetch the ``awaited`` results of the output directory ``name`` before a launch, or warn."""
+    workers = [machine for machine in cluster.machines if machine.peer in awaited.workers]
+    answers = Survey(cluster, workers).of_connected()
     job = next((job for job in list_jobs(answers) if job.job_id == awaited.id), None)
     silent = [
         machine
@@ -226,9 +226,11 @@ def warn_about_unfetched(
     cluster: Cluster, answers: Answers, contents: Contents, awaited_id: str, display: JobDisplay
 ) -> None:
     """Name this machine's other unfetched results that seem to belong into the output directory."""
+    if not contents.output:
+        return
     records = Records(state_dir(cluster.calls.directory))
     names = []
-    for job in list_jobs(answers) if contents.output else ():
+    for job in list_jobs(answers):
         info = job.info
         is_open = job.results is Results.UNFETCHED and info.job_id != awaited_id
         if is_open and info.launcher == cluster.calls.me.peer and overlap(info.output, contents.output):

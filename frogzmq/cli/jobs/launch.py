@@ -18,12 +18,7 @@ from frogzmq.config import environment, locate_runtime_dir, state_dir
 from frogzmq.errors import ConfigError
 from frogzmq.programs.hooks import Hooks
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
-from frogzmq.remote.launcher.contents import (
-    CommandLine,
-    Contents,
-    Surroundings,
-    check_contents,
-)
+from frogzmq.remote.launcher.contents import CommandLine, Contents, Surroundings, check_contents
 from frogzmq.remote.launcher.follower import Follower
 from frogzmq.remote.launcher.history import History
 from frogzmq.remote.launcher.listing import NAME_CHARS, launch_name, list_jobs
@@ -37,7 +32,7 @@ from frogzmq.remote.launcher.supervisor import Supervisor
 from frogzmq.remote.names import quote_job
 from frogzmq.remote.sealing import seal_order
 from frogzmq.store.disk import Store
-from frogzmq.text import format_bytes
+from frogzmq.text import format_bytes, plural
 from frogzmq.wire.launch import JobSpec
 
 ELASTIC_SURVEY_S = 2.0  # A slower machine joins an elastic job a moment later.
@@ -59,7 +54,8 @@ def launch(command: CommandLine, options: LaunchOptions) -> int:
     _check_team_checkpoint(command, options.hooks)
     state = state_dir(locate_runtime_dir(explicit=options.runtime)[0])
     try:
-        code = (queue if is_queued else _launch)(command, options, Records(state))
+        start = queue if is_queued else _launch
+        code = start(command, options, Records(state))
         History(state).prune()
         return code
     except BrokenPipeError:
@@ -72,7 +68,7 @@ def launch(command: CommandLine, options: LaunchOptions) -> int:
 
 
 def _check_team_checkpoint(command: CommandLine, hooks: Hooks | None) -> None:
-    """Each launch has a new working directory, so a checkpoint there resumes only if it is brought back."""
+    """Check that a team can resume. Each launch has a new directory, so a checkpoint there must come back."""
     if hooks is None or hooks.mode != "team":
         return
     if hooks.checkpoint and not (PurePath(hooks.checkpoint).root or hooks.checkpoint.startswith("~")):
@@ -89,7 +85,7 @@ def _check_team_checkpoint(command: CommandLine, hooks: Hooks | None) -> None:
 
 
 def _launch(command: CommandLine, options: LaunchOptions, records: Records) -> int:
-    nnodes = options.size
+    has_size = options.size is not None  # raises if --nnodes is invalid
     with (
         JobDisplay("run", merges=True) as display,
         Store.of_peer(options.runtime) as store,
@@ -98,16 +94,9 @@ def _launch(command: CommandLine, options: LaunchOptions, records: Records) -> i
         awaited_id = catch_up(command, options, records, display)
         here = Surroundings(Path.cwd(), environment(), store, records.result_directories())
         contents = check_contents(command, here, display.say)
-        is_elastic = bool(contents.elastic_api) if options.nnodes is None else ":" in options.nnodes
+        is_elastic = ":" in (options.nnodes or "") if has_size else bool(contents.elastic_api)
         is_elastic = options.is_elastic(by_default=is_elastic)
-        demand = Demand(
-            is_elastic,
-            not options.is_all,
-            nnodes,
-            contents.largest_bytes,
-            options.gpus,
-            options.gpu_memory_bytes,
-        )
+        demand = options.demand(contents, is_elastic)
         spec = draft_spec(command, contents, options, is_elastic)
         with open_cluster(options.runtime, persistent=True) as cluster:
             seal_order(cluster.keys, [], spec)  # fails if it is too large
@@ -162,15 +151,13 @@ def _survey(cluster: Cluster, machines: list[Machine], demand: Demand) -> Answer
 def _reserve(cluster: Cluster, job_id: str, answers: Answers, demand: Demand) -> Placement:
     """Choose and reserve the machines. If another launch takes one first, choose again."""
     refusals: Answers = {}
-    while refusal := cluster.reserve(
-        (placement := _place(cluster, answers, demand)).accepting,
-        job_id,
-        demand.gpus,
-        demand.gpu_memory_bytes,
-    ):
+    while True:
+        placement = _place(cluster, answers, demand)
+        refusal = cluster.reserve(placement.accepting, job_id, demand.gpus, demand.gpu_memory_bytes)
+        if not refusal:
+            return placement
         refusals |= refusal
         answers = _survey(cluster, list(answers), demand) | refusals
-    return placement
 
 
 def _place(cluster: Cluster, answers: Answers, demand: Demand) -> Placement:
@@ -178,7 +165,7 @@ def _place(cluster: Cluster, answers: Answers, demand: Demand) -> Placement:
 
 
 def _record(spec: JobSpec, contents: Contents, placement: Placement, records: Records) -> JobSpec:
-    """Record the launch, and return the order with its machines."""
+    """Record the launch, and return the job with its machines."""
     workers = [machine.peer for machine in placement.addressed]
     unwilling = [machine.peer for machine in placement.unwilling]
     limits = {"min_nodes": placement.min_nodes, "max_nodes": placement.max_nodes}
@@ -188,7 +175,7 @@ def _record(spec: JobSpec, contents: Contents, placement: Placement, records: Re
 
 
 def _describe_kind(contents: Contents, demand: Demand, placement: Placement, options: LaunchOptions) -> str:
-    count = f"{placement.min_nodes} machine{'s' * (placement.min_nodes != 1)}"
+    count = plural(placement.min_nodes, "machine")
     if demand.is_elastic:
         if demand.nnodes:
             return f"The job is elastic, with {placement.min_nodes} to {placement.max_nodes} machines."
@@ -227,6 +214,6 @@ def _run(
     Recorder(cluster, display.say).record([session.job])
     runs_here = any(each.machine.is_local for each in supervisor.participants)
     display.say(f"The workers have all files{'' if runs_here else ', so this machine can go offline'}.")
-    display.line(f"  Follow it{' and fetch its results' * bool(spec.output)}: frogzmq logs -f {name}")
+    display.line(f"  Follow it{' and fetch its results' if spec.output else ''}: frogzmq logs -f {name}")
     display.line(f"  Stop it: frogzmq stop {name}")
     return 0

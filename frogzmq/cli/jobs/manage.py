@@ -6,7 +6,6 @@ import sys
 import time
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, closing, contextmanager
-from functools import partial
 from pathlib import Path
 
 from frogzmq.cli.jobs.connect import open_cluster
@@ -48,13 +47,16 @@ def show_logs(runtime: Path | None, name: str, destinations: Destinations, *, fo
         runs = History(state_dir(cluster.calls.directory)).runs()
         survey = Survey(cluster, cluster.machines)
         job = find_job(list_jobs(survey.of_connected(), runs), name, me)
-        is_reported = partial(_is_reported, name, me)
+
+        def is_reported(answers: Answers) -> bool:
+            return find_job(list_jobs(answers), name, me) is not None
+
         answers = survey.until(is_reported) if job is None else survey.until(is_reported, HISTORY_WAIT_S)
         job = find_job(list_jobs(answers, runs), name, me)
         if job is None:
             raise ConfigError(explain_missing(name, answers))
         destinations = _check_destinations(job, destinations, follow)
-        confirm_owner(job, me, "Fetch its files" * any(destinations), yes=yes)
+        confirm_owner(job, me, "Fetch its files" if any(destinations) else "", yes=yes)
         if isinstance(job, Job) and job.is_attempt and not job.parts:  # it was named by its own id
             return _show_job(cluster, job, destinations, display, follow=False)
         if isinstance(job, Job) and not (follow and _needs_polling(job)):
@@ -71,10 +73,6 @@ def show_logs(runtime: Path | None, name: str, destinations: Destinations, *, fo
 def _needs_polling(job: Job) -> bool:
     """Return whether a job's workers are not known yet, or may change."""
     return bool(job.info.retries or (job.info.keeper and not job.statuses and not job.has_ended))
-
-
-def _is_reported(name: str, me: str, answers: Answers) -> bool:
-    return find_job(list_jobs(answers), name, me) is not None
 
 
 def _kind(job: Job | Sweep) -> str:
@@ -120,15 +118,16 @@ def _conclude(
     """Print a job's state, fetch its files, and return the command's exit code."""
     display.say(f"Job {job.full_name}: {job.label}. {job.reason}".rstrip())
     for machine, status in (job.remembered | job.statuses).items():
-        display.line(
-            f"  {machine.name}: {'' if machine in job.known else 'When last seen: '}{describe(status)}"
-        )
+        when = "" if machine in job.known else "When last seen: "
+        display.line(f"  {machine.name}: {when}{describe(status)}")
     is_complete = _fetch(cluster, job, destinations, display, follow=follow)
     explain_omissions(cluster, job, display)
     Recorder(cluster, display.say).record_all([job])
     lacks_files = not is_complete or (destinations.results and job.results is Results.UNFETCHED)
     require_same_protocol("Some output or results may be missing.", [job], [job] if lacks_files else [])
-    return (_exit_code(job) if follow else 0) or (0 if is_complete else EXIT_ERROR)
+    if follow and (code := _exit_code(job)):
+        return code
+    return 0 if is_complete else EXIT_ERROR
 
 
 def _fetch(
@@ -141,15 +140,11 @@ def _fetch(
         is_complete = fetch.results(destinations.results, silent_machines(job))
     elif job.results is Results.UNFETCHED:
         is_complete = bool(job.statuses) or not (follow or destinations.results)
-        display.say(
-            f"To fetch its results{'' if job.statuses else ' once its workers are back'}, run `{command}`."
-        )
+        when = "" if job.statuses else " once its workers are back"
+        display.say(f"To fetch its results{when}, run `{command}`.")
     elif destinations.results is not None:
         is_complete = False
         display.say(f"No reachable worker has results of job {job.full_name}.")
-    if destinations.other_files is None:
-        fetch.list_other_files()
-        return is_complete
     return fetch.other_files(destinations.other_files) and is_complete
 
 
@@ -158,10 +153,8 @@ def _exit_code(job: Job) -> int:
     if not job.has_ended:
         return EXIT_ERROR
     if job.state is JobState.FAILED:
-        return (
-            max((exit_status(each.exit_code or 0) for each in job.known.values()), default=0)
-            or EXIT_CHECK_FAILED
-        )
+        codes = [exit_status(status.exit_code) for status in job.known.values() if status.exit_code]
+        return max(codes, default=0) or EXIT_CHECK_FAILED
     return EXIT_INTERRUPTED if job.state is JobState.STOPPED else 0
 
 
@@ -237,7 +230,7 @@ def _check_destinations(job: Job | Sweep, destinations: Destinations, follow: bo
     is_running = isinstance(job, Job) and job.is_active and job.state is not JobState.FINISHED
     if any(destinations) and not follow and is_running:
         raise ConfigError(f"Job {job.full_name} has not ended yet. Add -f to wait for its results.")
-    results, others = (path and path.absolute() for path in destinations)
+    results, others = (path.absolute() if path else None for path in destinations)
     # Without an output directory, whatever the job wrote is what the user wants.
     return Destinations(results, others) if job.info.output else Destinations(None, others or results)
 
@@ -271,10 +264,7 @@ def stop_queued(cluster: Cluster, job: Job | Sweep, *, force: bool, timeout_s: f
     deadline = time.monotonic() + timeout_s
     with JobDisplay("stop") as display:
         watch = Watch(cluster, job.info, display, is_sweep=isinstance(job, Sweep))
-        subject = f"{_kind(job)} {watch.name}"
-        display.say(
-            f"Killing {subject}." if force else f"Stopping {subject}. A Team saves a checkpoint first."
-        )
+        display.say(_describe_stop(job, force=force))
         watch.stop(force=force)
         for jobs in watch.rounds():
             remaining = [each for each in jobs if not each.has_ended]
@@ -292,6 +282,11 @@ def stop_queued(cluster: Cluster, job: Job | Sweep, *, force: bool, timeout_s: f
     if not is_delivered or any(each.statuses for each in remaining):
         return EXIT_ERROR
     return EXIT_CHECK_FAILED if remaining else 0
+
+
+def _describe_stop(job: Job | Sweep, *, force: bool) -> str:
+    subject = f"{_kind(job)} {quote_job(job.full_name)}"
+    return f"Killing {subject}." if force else f"Stopping {subject}. A Team saves a checkpoint first."
 
 
 def _report_delivery(watch: Watch, remaining: list[Job]) -> bool:
@@ -314,13 +309,10 @@ def _report_delivery(watch: Watch, remaining: list[Job]) -> bool:
 
 def stop_job(cluster: Cluster, job: Job, *, force: bool, timeout_s: float) -> int:
     """Stop a job on all its workers, wait until it has ended, and return the command's exit code."""
-    name = quote_job(job.full_name)
     with JobDisplay("stop") as display, ExitStack() as stack:
         session = _attach(cluster, job, display, with_logs=False)
         follower, supervisor = stack.enter_context(closing(session.follower)), session.supervisor
-        display.say(
-            f"Killing job {name}." if force else f"Stopping job {name}. A Team saves a checkpoint first."
-        )
+        display.say(_describe_stop(job, force=force))
         supervisor.request_stop(time.monotonic(), force=force, timeout_s=timeout_s)
         follower.start()
         session.watch()

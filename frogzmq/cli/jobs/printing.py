@@ -44,7 +44,7 @@ class LogPrinter:
             log = self._history.log(job.info, machine)
             copy(lambda offset: (*log.read(offset, limits.LOG_BYTES), log.size))
             absence = job.absent.get(machine, "Its worker has deleted the job.")
-            return str(absence) * job.remembered[machine].awaits_record
+            return str(absence) if job.remembered[machine].awaits_record else ""
 
         def read(offset: int) -> Part:
             reply = read_log(self._cluster, machine, job.id, offset)
@@ -77,4 +77,7 @@ class LogPrinter:
             start, data, size = read(offset)
             show_log(self._display, source, data, max(start - offset, 0))
             offset = self._offsets[key] = max(start + len(data), offset)
-            end = (size if end is None else end) if data else offset
+            if not data:
+                return
+            if end is None:
+                end = size

@@ -25,7 +25,7 @@ from frogzmq.remote.launcher.history import History, RunRecord, launch_id
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import list_jobs
 from frogzmq.remote.launcher.machines import Machine
-from frogzmq.remote.launcher.placement import Demand, QueuePlacement, place_in_queue
+from frogzmq.remote.launcher.placement import QueuePlacement, place_in_queue
 from frogzmq.remote.launcher.provenance import record_outputs
 from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.shipping import add_contents
@@ -69,16 +69,8 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
         spec = draft_spec(command, contents, options, is_elastic)
         spec = spec.model_copy(update={"min_nodes": nnodes[0], "max_nodes": nnodes[1]})
         check_spec(spec)
-        for each in plan.specs(spec) if plan else [spec]:
-            _check_size(cluster, each)
-        demand = Demand(
-            is_elastic,
-            not options.is_all,
-            nnodes,
-            contents.largest_bytes,
-            options.gpus,
-            options.gpu_memory_bytes,
-        )
+        _check_sizes(cluster, plan.specs(spec) if plan else [spec])
+        demand = options.demand(contents, is_elastic)
         history = History(state_dir(cluster.calls.directory))
         earlier = list_jobs(answers, history.runs()) if contents.output_files else []
         if contents.output_files.get(contents.output):
@@ -87,7 +79,8 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
         placement = place_in_queue(answers, demand, cluster.calls.me.name, len(plan.lines) if plan else 1)
         warn_about_unfetched(cluster, answers, contents, awaited_id, display)
         shipment = add_contents(store, contents, stack, display.progress)
-        peers = {"workers": [each.peer for each in placement.addressed], "keeper": placement.keeper.peer}
+        workers = [machine.peer for machine in placement.addressed]
+        peers = {"workers": workers, "keeper": placement.keeper.peer}
         backup = placement.backup.peer if placement.backup and options.retries else None
         fields = {"id": plan.id if plan else spec.id, "backup": backup}
         spec = with_content(cluster, spec, shipment).model_copy(update=fields | peers)
@@ -114,11 +107,12 @@ def _warn_about_resuming(
         )
 
 
-def _check_size(cluster: Cluster, spec: JobSpec) -> None:
-    try:
-        seal_order(cluster.keys, [], spec)
-    except ConfigError as error:
-        raise ConfigError(f"Line {spec.sweep.line}: {error}" if spec.sweep else str(error)) from None
+def _check_sizes(cluster: Cluster, specs: list[JobSpec]) -> None:
+    for spec in specs:
+        try:
+            seal_order(cluster.keys, [], spec)
+        except ConfigError as error:
+            raise ConfigError(f"Line {spec.sweep.line}: {error}" if spec.sweep else str(error)) from None
 
 
 def _survey(cluster: Cluster, machines: list[Machine]) -> Answers:
@@ -135,22 +129,19 @@ def _info(cluster: Cluster, spec: JobSpec) -> JobStatus:
 
 def _describe(specs: Sequence[JobSpec], size: int) -> str:
     spec = specs[0]
-    count = f"{len(specs):,} line{'s' * (len(specs) > 1)}"
+    count = plural(len(specs), "line")
     subject = f"{count} of sweep {spec.sweep.full_name}" if spec.sweep else f"job {spec.full_name}"
-    machines = (
-        f"{spec.min_nodes} to {spec.max_nodes}" if spec.max_nodes > spec.min_nodes else str(spec.min_nodes)
-    )
+    workers = plural(spec.max_nodes, "free worker")
+    if spec.min_nodes < spec.max_nodes:
+        workers = f"{spec.min_nodes} to {workers}"
     if spec.retries:
         kind = f"is retried up to {plural(spec.retries, 'time')} after a failure or an interruption"
     elif spec.elastic:
         kind = "is elastic, and continues after a pause"
     else:
         kind = "fails if its worker is paused or restarted, unless you pass --retries"
-    return (
-        f"Queueing {subject}, with {format_bytes(size)} of files. "
-        f"{'Each job' if spec.sweep else 'It'} runs on {machines} free worker{'s' * (spec.max_nodes > 1)}. "
-        f"It {kind}."
-    )
+    job = "Each job" if spec.sweep else "It"
+    return f"Queueing {subject}, with {format_bytes(size)} of files. {job} runs on {workers}. It {kind}."
 
 
 def _submit(
@@ -177,7 +168,7 @@ def _submit(
         if detach and not watch.is_stopping:
             print((infos[0].sweep or infos[0]).full_name, flush=True)
             display.line("  See what runs and what waits: frogzmq jobs")
-            fetch = " and fetch its results" * bool(specs[0].output)
+            fetch = " and fetch its results" if specs[0].output else ""
             display.line(f"  Follow it{fetch}: frogzmq logs -f {watch.name}")
             display.line(f"  Stop it: frogzmq stop {watch.name}")
             return 0 if is_stored else EXIT_ERROR
@@ -197,7 +188,7 @@ def _send(watch: Watch, keeper: Machine, orders: list[SealedOrder], infos: list[
         failed = {"state": JobState.FAILED, "detail": f"{keeper.name} did not confirm it."}
         with watch.recorder.history.edit(launch_id(infos[0])) as launch:
             launch.runs |= {info.id: RunRecord(info=info.model_copy(update=failed)) for info in infos[sent:]}
-        partly = f" It has the first {sent:,} lines. To queue the others, add --rerun failed." * bool(sent)
+        partly = f" It has the first {sent:,} lines. To queue the others, add --rerun failed." if sent else ""
         raise ConfigError(f"Cannot queue on {keeper.name}: {error}{partly}") from None
 
 

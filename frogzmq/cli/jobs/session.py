@@ -89,10 +89,8 @@ class JobSession:
         show_log(self._display, name, report.data, report.skipped_bytes)
         if report.is_complete:
             self._display.end_output(name)
-        is_working = status.state in (JobState.PREPARING, JobState.STOPPING)
-        self._display.activity(
-            name, status.detail if is_working else "", status.done_bytes, status.total_bytes
-        )
+        activity = status.detail if status.state in (JobState.PREPARING, JobState.STOPPING) else ""
+        self._display.activity(name, activity, status.done_bytes, status.total_bytes)
         # The final state is shown after the output, which may take many more reports.
         if report.is_complete or not status.state.is_final:
             self.supervisor.on_status(report.machine, status, is_complete=report.is_complete)
@@ -128,10 +126,7 @@ class JobSession:
             ]
             silent += [machine for machine in unseen if supervisor.is_unreachable(machine)]
             is_delivered = fetch.results(destinations.results, silent)
-            if destinations.other_files is None:
-                fetch.list_other_files()
-            else:
-                is_delivered &= fetch.other_files(destinations.other_files)
+            is_delivered &= fetch.other_files(destinations.other_files)
             explain_omissions(self._cluster, job, self._display)
         if statuses:
             Recorder(self._cluster, self._display.say).record_all([job])
@@ -156,11 +151,10 @@ def release(cluster: Cluster, job_id: str) -> None:
 
 
 def explain_omissions(cluster: Cluster, job: Job, display: JobDisplay, prefix: str = "") -> None:
-    """If this machine has launched a job that failed on something that was left out, say why it was."""
+    """Say why a file was not shipped, if a job that this machine has launched failed for lack of it."""
     failed = [machine for machine, status in job.statuses.items() if status.state is JobState.FAILED]
     project = Records(state_dir(cluster.calls.directory)).project(launch_id(job.info)) if failed else None
     if project is not None:
-        for text in explain_failure(
-            project, "\n".join(display.recent_output(prefix + each.name) for each in failed)
-        ):
+        output = "\n".join(display.recent_output(prefix + machine.name) for machine in failed)
+        for text in explain_failure(project, output):
             display.say(text)

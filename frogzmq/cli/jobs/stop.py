@@ -32,6 +32,7 @@ from frogzmq.remote.launcher.listing import (
     require_same_protocol,
     silent_machines,
 )
+from frogzmq.text import list_some
 from frogzmq.types import PeerId
 from frogzmq.wire.launch import JobState
 from frogzmq.wire.messages.stopping import MemberLeftNotice, StoppingMember
@@ -42,7 +43,6 @@ DISCOVERY_S = 8.0
 WORKER_SURVEY_S = 1.0  # Slower workers are awaited only if no team has the name.
 RESEND_INTERVAL_S = 0.25
 DEPARTURE_GRACE_S = 1.0  # how long a member's departure notice may lag behind its job record
-MAX_LISTED = 20  # jobs or members named in one message
 
 MemberKey = tuple[PeerId, int]  # (machine, participant id)
 
@@ -107,7 +107,7 @@ def stop(
 
 
 def _find_on_workers(name: str, me: str, history: list[Run], answers: Answers) -> Job | Sweep | None:
-    """Of the history, only queued jobs count. Any other one can be stopped only where it runs."""
+    """Find a job. In the history, only queued jobs count, as others can be stopped only where they run."""
     queued = [run for run in history if run.info.keeper]
     return find_job(list_jobs(answers, queued), name, me, must_be_unique=True) if name else None
 
@@ -134,11 +134,8 @@ def _explain_not_found(name: str, answers: Answers, team_error: ConfigError, *, 
 
 def _find_team(client: Client, name: str, find_on_workers: Callable[[], Job | Sweep | None]) -> str:
     """Return the full job name of a team. A peer that has just started gets time to find the job."""
-    names = [
-        name,
-        name[:64],
-        Path(name).name,
-    ]  # `frogzmq run` shortens a name, and drops a script's directory
+    # `frogzmq run` shortens a name, and drops a script's directory.
+    names = [name, name[:64], Path(name).name]
     team_names = [name, *(derive_job_name("team", variant) for variant in names)]
     while True:
         job = find_on_workers()
@@ -164,7 +161,7 @@ def _find_team(client: Client, name: str, find_on_workers: Callable[[], Job | Sw
             "stop on request. To end another job, press Ctrl-C where it was started."
         )
     known = [*map(repr, sorted(teams)), *(f"{job!r} (not a Team)" for job in sorted(others))]
-    text = f"Running jobs: {_join(known)}." if known else "No job is running on any reachable machine."
+    text = f"Running jobs: {list_some(known)}." if known else "No job is running on any reachable machine."
     if not any(row["state"] in ("up", "slow") for row in snapshot["peers"]):
         text += " This machine is not connected to any other. Check `frogzmq peers`."
     raise _TeamNotFound(f"No job named {name!r} was found. {text}")
@@ -242,8 +239,11 @@ class TeamStopper:
         for key, member in list(self._remaining.items()):
             notice = self._notices.get(key)
             if notice is not None:
-                outcome = ("has left" if notice.clean else "failed") + f": {notice.text}" * bool(notice.text)
-                self._num_unconfirmed += not notice.clean
+                outcome = "has left" if notice.clean else "failed"
+                if notice.text:
+                    outcome += f": {notice.text}"
+                if not notice.clean:
+                    self._num_unconfirmed += 1
             elif self._replied_at - self._listed_at[key] <= DEPARTURE_GRACE_S:
                 continue
             elif key in self._delisted:  # it left before the request reached its machine
@@ -267,11 +267,8 @@ class TeamStopper:
 
 def _describe(members: Iterable[StoppingMember]) -> str:
     notes = {True: "", False: ", not connected"}
-    return _join(sorted(f"{member.name} (pid {member.pid}{notes[member.reachable]})" for member in members))
-
-
-def _join(items: list[str]) -> str:
-    return ", ".join(items[:MAX_LISTED]) + (", ..." if len(items) > MAX_LISTED else "")
+    names = [f"{member.name} (pid {member.pid}{notes[member.reachable]})" for member in members]
+    return list_some(sorted(names))
 
 
 def _print(text: str) -> None:

@@ -60,7 +60,7 @@ class SweepPlan:
         variables = read_variables(command, environment())
         lines = sweeps.expand(self._text, command.arguments, command.output or "", variables)
         self.lines = {
-            number: line._replace(output=line.output and output_directory(self._root, line.output))
+            number: line._replace(output=output_directory(self._root, line.output)) if line.output else line
             for number, line in lines.items()
         }
         self._all_outputs = [line.output for line in self.lines.values() if line.output]
@@ -104,11 +104,10 @@ class SweepPlan:
         line = self.lines[number]
         is_rerun = job.info.sweep is not None and job.info.sweep.id == self.id
         # A rerun may change what all lines have in common, for example to add the script's --resume.
-        is_same = (
-            self._text[number] == self._before.get(number)
-            if is_rerun
-            else job.info.arguments == line.arguments
-        )
+        if is_rerun:
+            is_same = self._text[number] == self._before.get(number)
+        else:
+            is_same = job.info.arguments == line.arguments
         if job.has_ended and job.results is Results.UNFETCHED:
             _fetch_first(cluster, job, display, is_wanted=is_same or not is_rerun)
         is_awaited = job.results is Results.UNFETCHED and not is_rerun
@@ -117,8 +116,8 @@ class SweepPlan:
 
     def _select_reruns(self, choice: str, jobs: list[Job], history: History, display: JobDisplay) -> bool:
         origin = os.fspath(self._root), os.path.abspath(self._file)
-        launch = next((each for each in history.launches() if (each.root, each.sweep_file) == origin), None)
-        sweep = next((each for each in list_sweeps(jobs) if launch and each.id == launch.id), None)
+        launch = next((past for past in history.launches() if (past.root, past.sweep_file) == origin), None)
+        sweep = next((sweep for sweep in list_sweeps(jobs) if launch and sweep.id == launch.id), None)
         if launch is None or sweep is None:
             raise ConfigError(
                 f"--rerun: This machine's history has no sweep of {self._file} from this directory. To run "
@@ -134,7 +133,7 @@ class SweepPlan:
         self.id, self._name, self._before = sweep.id, sweep.place.name, launch.lines
         self.lines = {number: self.lines[number] for number in numbers}
         if finished := [
-            job.info.sweep.line for job in earlier if job.label == JobState.FINISHED and job.info.sweep
+            n for n, job in sweep.lines.items() if n in numbers and job.label == JobState.FINISHED
         ]:
             self._warnings.append(
                 f"These lines have already finished: {list_some(finished)}. Their new runs replace them in "

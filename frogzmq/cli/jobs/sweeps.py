@@ -94,7 +94,7 @@ class SweepSession:
             self._unfetched.add(number)
 
     def _fetch(self, number: int, job: Job, *, follow: bool) -> bool:
-        results, others = (path and _directory_for(path, number) for path in self._destinations)
+        results, others = (_directory_for(path, number) if path else None for path in self._destinations)
         is_own = job.info.launcher == self._watch.cluster.calls.me.peer
         fetch = Fetch(self._watch.cluster, job, self._display)
         is_complete = True
@@ -139,7 +139,8 @@ class SweepSession:
         if unfetched := [number for number, job in sweep.lines.items() if job.results is Results.UNFETCHED]:
             elsewhere = f"`frogzmq logs {name} --output {quote(f'DIR/{NUMBER}')}`"
             command = f"`frogzmq logs -f {name}`" if is_own and not follow else elsewhere
-            when = " once their workers answer" * any(not sweep.lines[n].statuses for n in unfetched)
+            are_reachable = all(sweep.lines[number].statuses for number in unfetched)
+            when = "" if are_reachable else " once their workers answer"
             line(
                 f"  Lines with unfetched results: {list_some(unfetched)}. To fetch them{when}, run {command}."
             )
@@ -156,6 +157,6 @@ def _explain_delay(jobs: list[Job]) -> str:
 
 
 def _directory_for(pattern: Path, number: int) -> Path:
-    """Without ``{n}``, each line gets a subdirectory."""
+    """Return a line's destination. Without ``{n}``, each line gets a subdirectory."""
     text = str(pattern)
     return Path(text.replace(NUMBER, str(number))) if NUMBER in text else pattern / str(number)

@@ -62,7 +62,8 @@ def print_jobs(launches: list[Job | Sweep], *, everything: bool) -> None:
     _print_table(job_columns(notes), rows, overflowing="arguments")
     lines = [*(f"Note {number}: {text}" for number, text in enumerate(notes, 1)), *summaries]
     if older := len(launches) - len(shown):
-        lines.append(f"To list {older:,} older launch{'es' * (older > 1)} too, run `frogzmq jobs --all`.")
+        noun = "launch" if older == 1 else "launches"
+        lines.append(f"To list {older:,} older {noun} too, run `frogzmq jobs --all`.")
     if lines:
         print("", *map(printable, lines), sep="\n", flush=True)
     note_unfetched(launches)
@@ -113,14 +114,17 @@ def _print_table(columns: Columns, rows: list[Row], overflowing: str = "") -> No
     """Leave out empty columns. On a narrow terminal, the last column, ``overflowing``, gets its own lines."""
     cells = {title: [title, *(printable(cell(row)) for row in rows)] for title, cell in columns.items()}
     cells = {title: column for title, column in cells.items() if set(column[1:]) - {EMPTY}}
+    if not cells:
+        return
     widths = {title: max(map(len, column)) for title, column in cells.items()}
     limit = width_limit()
     below = [EMPTY] * (len(rows) + 1)
     for title in (overflowing, *OPTIONAL_COLUMNS):
         if title in cells and sum(widths[each] + len(GAP) for each in cells) - len(GAP) > limit:
             removed = cells.pop(title)
-            below[1:] = removed[1:] if title == overflowing else below[1:]
-    for index, extra in enumerate(below if cells else ()):
+            if title == overflowing:
+                below[1:] = removed[1:]
+    for index, extra in enumerate(below):
         print(GAP.join(column[index].ljust(widths[title]) for title, column in cells.items()).rstrip())
         if extra != EMPTY:
             print(f"    {extra}")
@@ -182,10 +186,10 @@ def format_metric(value: float | str | None) -> str:
 
 
 def _machine_cell(machine: Row, implied_state: str) -> str:
-    details = [machine["state"]] * (machine["state"] != implied_state)
+    details = [machine["state"]] if machine["state"] != implied_state else []
     if machine["state"] == JobState.FAILED and machine["exit_code"]:
         details.append(f"exit code {machine['exit_code']}")
-    return str(machine["name"]) + f" ({', '.join(details)})" * bool(details)
+    return f"{machine['name']} ({', '.join(details)})" if details else str(machine["name"])
 
 
 def print_workers(machines: list[Row], *, has_table: bool) -> None:
@@ -194,8 +198,8 @@ def print_workers(machines: list[Row], *, has_table: bool) -> None:
         "worker": lambda row: row["name"],
         "state": _use,
         "devices": describe_devices,
-        "RAM": lambda row: _size(row["memory_bytes"]),
-        "free disk": lambda row: _size(row["free_disk_bytes"]),
+        "RAM": lambda row: format_bytes(row["memory_bytes"]),
+        "free disk": lambda row: format_bytes(row["free_disk_bytes"]),
         "version": lambda row: row["version"] or EMPTY,
     }
     if has_table:
@@ -221,12 +225,8 @@ def _use(row: Row) -> str:
 def describe_devices(row: Row) -> str:
     if row["devices"] is None:
         return "counting" if row["version"] else EMPTY
-    kinds = Counter(
-        each["name"] + f" ({_size(each['memory_bytes'])})" * bool(each["memory_bytes"])
-        for each in row["devices"]
-    )
-    return ", ".join(f"{count} x " * (count > 1) + kind for kind, count in kinds.items()) or "CPU"
-
-
-def _size(count: int | None) -> str:
-    return EMPTY if count is None else format_bytes(count)
+    kinds: Counter[str] = Counter()
+    for device in row["devices"]:
+        memory = f" ({format_bytes(device['memory_bytes'])})" if device["memory_bytes"] else ""
+        kinds[device["name"] + memory] += 1
+    return ", ".join(f"{count} x {kind}" if count > 1 else kind for kind, count in kinds.items()) or "CPU"

@@ -100,7 +100,10 @@ class OutputMerger:
             is_ready = now >= line.due_at or self._is_complete(line.sources)
             if not line.is_bar:
                 is_ready = is_overtaken = is_ready or is_overtaken
-            (ready if is_ready else waiting).append(line)
+            if is_ready:
+                ready.append(line)
+            else:
+                waiting.append(line)
         lines = self._displaced + ready[::-1]
         self._displaced, self._held = [], waiting[::-1]
         return [self._label(line.sources) + line.text for line in lines]
@@ -110,7 +113,8 @@ class OutputMerger:
         kinds: dict[tuple[str, int], dict[Source, str]] = {}
         counts: Counter[tuple[Source, str]] = Counter()  # tells nested bars without a description apart
         for machine in sorted(bars.keys() & self.expected):
-            for source, text in (_parse(machine, each) for each in bars[machine]):
+            for bar in bars[machine]:
+                source, text = _parse(machine, bar)
                 description = _PROGRESS.sub("", text)
                 counts[source, description] += 1
                 kinds.setdefault((description, counts[source, description]), {})[source] = text
@@ -141,11 +145,8 @@ class OutputMerger:
 
     def _label(self, sources: list[Source]) -> str:
         machines = {source.machine for source in sources}
-        label = (
-            "[all] "
-            if len(machines) > 1 and machines == self._machines
-            else f"[{', '.join(sorted(machines))}] "
-        )
+        is_all = len(machines) > 1 and machines == self._machines
+        label = "[all] " if is_all else f"[{', '.join(sorted(machines))}] "
         if not sources[0].rank or (len(sources) > 1 and self._has_all_ranks(sources)):
             return label
         return f"{label}[{', '.join(sorted({source.rank for source in sources}, key=int))}] "

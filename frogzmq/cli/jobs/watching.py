@@ -23,9 +23,7 @@ from frogzmq.remote.names import quote_job
 from frogzmq.wire.launch import JobStatus
 
 MIN_INTERVAL_S = 0.5
-IDLE_FACTOR = (
-    4  # The pause after a poll is this many times as long as the poll, which a long sweep makes slow.
-)
+IDLE_FACTOR = 4  # The pause after a poll is this many times as long as the poll, which can be slow.
 TICK_S = 0.1
 
 
@@ -34,7 +32,7 @@ class Watch:
 
     Attributes:
         jobs: As of the latest poll, newest first.
-        is_stopping: Whether the jobs are ordered to stop in each round, until they have ended.
+        is_stopping: Whether the jobs are told to stop after each poll, until they have ended.
         withdrawn: The jobs that were stopped while their keepers were offline.
     """
 

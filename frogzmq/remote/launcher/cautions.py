@@ -125,20 +125,17 @@ def _path_problem(value: str, shipped: Shipped) -> str:
         advice = f"Add --share {quote(value)} and pass {quote(path.name)} instead"
         return f"is a path on this machine. {advice}, unless workers have it."
     if os.path.isabs(value) and (not exists or shipped.covers(relative)):
-        is_result = bool(shipped.output_with(relative))
-        extra = f", and add --output {quote(relative)} if the script writes there" * (
-            not exists and not is_result
-        )
-        return (
-            f"is a path on this machine, and the job runs elsewhere. Pass {quote(relative)} instead{extra}."
-        )
+        advice = f"Pass {quote(relative)} instead"
+        if not exists and not shipped.output_with(relative):
+            advice += f", and add --output {quote(relative)} if the script writes there"
+        return f"is a path on this machine, and the job runs elsewhere. {advice}."
     if shipped.covers(relative):
         return ""
-    return (
-        f"names a path that is not shipped. If the script reads it, add --share {quote(relative)}. If it "
-        "writes there, add --output "
-        f"{quote(relative)}.{f' Pass {quote(relative)} instead.' * os.path.isabs(value)}"
-    )
+    name = quote(relative)
+    advice = f"If the script reads it, add --share {name}. If it writes there, add --output {name}."
+    if os.path.isabs(value):
+        advice += f" Pass {name} instead."
+    return f"names a path that is not shipped. {advice}"
 
 
 def describe_ignored(paths: Iterable[str], shipped: Shipped) -> str:
@@ -146,7 +143,7 @@ def describe_ignored(paths: Iterable[str], shipped: Shipped) -> str:
     candidates = (path for path in paths if not _CLUTTER.fullmatch(path.rpartition("/")[2]))
     ordered = sorted(candidates, key=lambda path: path.count("/"))
     names = [
-        path + "/" * (shipped.root / path).is_dir()
+        f"{path}/" if (shipped.root / path).is_dir() else path
         for path in ordered[:MAX_IGNORED]
         if not is_environment(shipped.root / path)
     ]
@@ -183,7 +180,8 @@ def about_credentials(
         names = list_some(paths)
         remedy = "add them to .gitignore"
         affected = [output for output in outputs if any(is_within(path, output) for path in paths)]
-        remedy += f", or move them out of {list_some(affected)}" * bool(affected)
+        if affected:
+            remedy += f", or move them out of {list_some(affected)}"
     report(
         f"warning: These files usually hold credentials, and are about to be sent to the workers: {names}. "
         f"To leave them out, {remedy}. If the job needs one, name it with --share, which silences this "
@@ -206,7 +204,7 @@ def _is_credential(root: str, path: str) -> bool:
 
 
 def about_earlier_results(directories: Iterable[str], report: Report) -> None:
-    """The many directories of a sweep get one warning for their parent."""
+    """Warn about shipped results of other jobs. A sweep's directories get one warning for their parent."""
     found = list(directories)
     counts = Counter(map(posixpath.dirname, found))
     parents = {parent for parent, count in counts.items() if parent and count >= MIN_SWEEP_DIRECTORIES}
@@ -233,7 +231,7 @@ def largest_entries(found: Scan, *, by_count: bool = False) -> str:
 
 
 def about_size(project: Scan, files: Sequence[str], report: Report) -> None:
-    """``files`` are those outside the output directory, which is large for a reason."""
+    """Warn about a large project. ``files`` exclude the output directory, which is large for a reason."""
     names = set(files)
     own = Scan(project.scope, project.info, [each for each in project.sources if each.entry.path in names])
     size = sum(source.entry.size for source in own.sources)

@@ -125,23 +125,19 @@ class Cluster:
         All launchers proceed in the same order and wait for each other, so one of them gets all its workers.
         """
         reserved: list[Machine] = []
+        request = ReserveRequest(id=job_id, gpus=gpus, gpu_memory_bytes=gpu_memory_bytes)
         for machine in sorted(machines, key=lambda machine: machine.peer):
             try:
-                self.request(
-                    machine, ReserveRequest(id=job_id, gpus=gpus, gpu_memory_bytes=gpu_memory_bytes), Done
-                )
+                self.request(machine, request, Done)
                 reserved.append(machine)
             except ConfigError as error:
-                self._cancel_reservations(reserved, job_id)
+                for other in reserved:
+                    with suppress(FrogError):  # a reservation expires by itself
+                        self.request(other, ReserveRequest(id=job_id, cancel=True), Done)
                 return {machine: Absence.of(error)}
             except FrogError:  # it is reported when it does not accept the order
                 continue
         return {}
-
-    def _cancel_reservations(self, machines: Iterable[Machine], job_id: str) -> None:
-        for machine in machines:
-            with suppress(FrogError):  # a reservation expires by itself
-                self.request(machine, ReserveRequest(id=job_id, cancel=True), Done)
 
     def require_peer(self, advice: str = "Run the command again.") -> None:
         """Raise ``PeerUnreachable`` if this machine's peer has stopped."""
@@ -159,7 +155,7 @@ class Survey:
     def __init__(self, cluster: Cluster, machines: Iterable[Machine], only: str | None = None) -> None:
         self._cluster = cluster
         self._only = only
-        self._futures: dict[Machine, Future[WorkerStatus | Absence]] = {each: Future() for each in machines}
+        self._futures = {machine: Future[WorkerStatus | Absence]() for machine in machines}
         for machine in self._futures:
             threading.Thread(target=self._ask, args=[machine], name="frogzmq-survey", daemon=True).start()
 

@@ -16,9 +16,10 @@ from frogzmq.remote.dependencies.commands import check_command, own_modules
 from frogzmq.remote.dependencies.local_indexes import report_local_indexes
 from frogzmq.remote.launcher import cautions
 from frogzmq.remote.launcher.cautions import Report
-from frogzmq.remote.launcher.elasticity import find_elastic_api, module_files
+from frogzmq.remote.launcher.elasticity import find_elastic_api
 from frogzmq.remote.launcher.fixed_names import refuse_fixed_names
 from frogzmq.remote.launcher.paths import Shipped, is_within, overlap, relative_to
+from frogzmq.remote.launcher.sources import module_files
 from frogzmq.remote.names import join_names, quote
 from frogzmq.store.disk import Store
 from frogzmq.store.listing import path_problem
@@ -108,7 +109,8 @@ def check_contents(
     root, env = here.root.resolve(), here.env
     variables = read_variables(request, env)
     output = "" if request.output is None else output_directory(root, request.output)
-    outputs = sweep or SweepOutputs(*[[output] * bool(output)] * 2)
+    own_outputs = [output] if output else []
+    outputs = sweep or SweepOutputs(all=own_outputs, shipped=own_outputs)
     texts = list(dict.fromkeys(request.shares))
     if len(texts) > limits.SHARES:
         raise ConfigError(f"--share can be given {limits.SHARES} times. Share a common directory instead.")
@@ -124,7 +126,8 @@ def check_contents(
     lister = _Lister(here.store, outputs.shipped, {share.name for share in named}, report)
     found, links, output_files = lister.project(shipped, selection)
     search_path = [str(PurePosixPath(script_file).parent), ".", "src"]
-    search_path += [path for each in (local.editables if local else ()) for path in each.paths]
+    if local:
+        search_path += [path for editable in local.editables for path in editable.paths]
     if not sweep:  # its command is checked before its lines are
         cautions.about_options(request.arguments, report)
     cautions.about_arguments(request.arguments, shipped, report)
@@ -234,11 +237,13 @@ class _Lister:
         ]
         paths += selection.files
         links, output_files = dict(selection.links), {}
-        for output in (each for each in self._outputs if (root / each).is_dir()):
+        for output in self._outputs:
+            if not (root / output).is_dir():
+                continue
             results = self._results(output, os.path.realpath(root / output))
             paths += [output, *(f"{output}/{source.entry.path}" for source in results.sources)]
             links |= {f"{output}/{path}": target for path, target in results.links.items()}
-            names = [each.entry.path for each in results.sources if not each.entry.is_directory]
+            names = [entry.path for entry, _, _ in results.sources if not entry.is_directory]
             output_files[output] = [*names, *results.links]
         found = self._scan(Scope(os.fspath(root), paths))
         if found.size > store.max_bytes:
@@ -258,7 +263,8 @@ class _Lister:
             if project.is_left_out(entry):
                 return True
             is_outer = entry.is_symlink() and inner_target(directory, path) is None
-            outer.extend([f"{output}/{path}"] * is_outer)
+            if is_outer:
+                outer.append(f"{output}/{path}")
             return is_outer
 
         found = self._scan(Scope(directory, excludes=excludes, keeps_links=True))
@@ -279,9 +285,10 @@ class _Lister:
         return self._shared(name, self._scan(Scope(os.path.realpath(root), files)))
 
     def _shared(self, name: str, found: Scan) -> SharedPath:
-        is_kept = self._kept_sources + len(found.sources) <= MAX_KEPT_SOURCES
-        self._kept_sources += len(found.sources) * is_kept
-        return SharedPath(name, found.scope, found.size, found if is_kept else None)
+        if self._kept_sources + len(found.sources) > MAX_KEPT_SOURCES:
+            return SharedPath(name, found.scope, found.size, None)
+        self._kept_sources += len(found.sources)
+        return SharedPath(name, found.scope, found.size, found)
 
 
 def _variable(text: str, env: Mapping[str, str]) -> tuple[str, str]:
@@ -349,11 +356,9 @@ def _shares(root: Path, texts: list[str], outputs: Sequence[str], report: Report
 
 
 def _includes(outer: _Share, inner: _Share) -> bool:
-    return (
-        outer != inner
-        and is_within(inner.name, outer.name)
-        and outer.path / inner.name[len(outer.name) + 1 :] == inner.path
-    )
+    if outer == inner or not is_within(inner.name, outer.name):
+        return False
+    return outer.path / inner.name.removeprefix(outer.name).lstrip("/") == inner.path
 
 
 def _check_share_names(shares: list[_Share], files: list[str]) -> None:

@@ -12,16 +12,11 @@ from pathlib import Path
 
 from frogzmq.platform import files
 from frogzmq.remote.launcher.differences import Comparison, Staged
-from frogzmq.remote.launcher.merging import (
-    Choice,
-    LocalFile,
-    Merge,
-    Version,
-    checkpoint_directories,
-)
+from frogzmq.remote.launcher.merging import Choice, LocalFile, Merge, Version, checkpoint_directories
 from frogzmq.remote.launcher.records import LINK_PREFIX, Fingerprint, fingerprint
-from frogzmq.remote.names import count_files, is_chunk, join_names
+from frogzmq.remote.names import is_chunk, join_names
 from frogzmq.remote.project import OTHER_VERSIONS, is_left_out, is_never_shipped
+from frogzmq.text import plural
 
 _JOB_PREFIX = "job="  # of the other versions that are never deleted; no machine's directory has it
 
@@ -73,11 +68,7 @@ class Destination:
                 yield prefix + entry.name
 
     def apply(
-        self,
-        merge: Merge,
-        staged: Staged,
-        directories: Mapping[str, tuple[int, int]],
-        empty: Iterable[str],
+        self, merge: Merge, staged: Staged, directories: Mapping[str, tuple[int, int]], empty: Iterable[str]
     ) -> str:
         """Write and delete files, and return a summary. What cannot be written becomes a conflict.
 
@@ -111,8 +102,8 @@ class Destination:
         merge.conflicts += conflicts
         written = _count_results(choice.path for choice in {*ordered} - {*conflicts})
         deleted = _count_results(deletions)
-        removed = f", and removed {count_files(deleted)} that the job had deleted" if deleted else ""
-        return f"{count_files(written)} new or changed{removed}"
+        removed = f", and removed {plural(deleted, 'file')} that the job had deleted" if deleted else ""
+        return f"{plural(written, 'file')} new or changed{removed}"
 
     def _parents(self, choices: Iterable[Choice]) -> set[Path]:
         parents = {(self._directory / choice.path).parent for choice in choices}
@@ -181,12 +172,11 @@ class Destination:
 
     def keep_displaced(self, merge: Merge, base: Mapping[str, Fingerprint], job: str) -> None:
         """Keep the results of ``job``, if the merge would replace some that are not in its ``base``."""
-        unseen = [
-            path
-            for path, file in self.delivered.items()
-            if path not in base or base[path].digest != file.digest
-        ]
-        unseen = [path for path in unseen if not any(map(is_never_shipped, path.split("/")))]
+        unseen = []
+        for path, file in self.delivered.items():
+            is_in_base = path in base and base[path].digest == file.digest
+            if not is_in_base and not any(map(is_never_shipped, path.split("/"))):
+                unseen.append(path)
         if {*merge.deletions, *(choice.path for choice in merge.writes)}.isdisjoint(unseen):
             return
         root = self._make_other_versions() / _job_directory(job)
@@ -223,8 +213,10 @@ class Destination:
     def delete_other_versions(self) -> None:
         """Delete the versions that the previous results have set aside, except those that are kept by job."""
         root = self._directory / OTHER_VERSIONS
-        temporary = [path for path in root.glob("*/") if not path.name.startswith(_JOB_PREFIX)]
-        for path in temporary if any(root.glob(f"{_JOB_PREFIX}*")) else [root]:
+        temporary = [root]
+        if any(root.glob(f"{_JOB_PREFIX}*")):
+            temporary = [path for path in root.glob("*/") if not path.name.startswith(_JOB_PREFIX)]
+        for path in temporary:
             if path.is_dir():
                 files.remove_tree(path, check=True)
 

@@ -45,22 +45,16 @@ class Comparison:
 
     def describe_agreement(self) -> str:
         """Return a sentence if several machines have saved weights, and all of those are identical."""
-        saved = {
-            version.machine: weights
-            for version in self._complete
-            if (
-                weights := {
-                    path: digest for path, digest in version.files.items() if self._is_weights(path, digest)
-                }
-            )
-        }
-        first, *others = saved.values() or [{}]
-        if self._disagreeing or not others or any(each != first for each in others):
+        saved = {}
+        for machine, _, files in self._complete:
+            if weights := {path: digest for path, digest in files.items() if self._is_weights(path, digest)}:
+                saved[machine] = frozenset(weights.items())
+        if self._disagreeing or len(saved) < 2 or len(set(saved.values())) > 1:
             return ""
         return f"The weights are identical on {join_names(sorted(saved))}."
 
     def describe_differences(self, where: str) -> list[str]:
-        """``where`` says where the versions are that were not stored in place."""
+        """Name the versions that were not stored in place, and say ``where`` they are."""
         messages = []
         if self._disagreeing:
             paths, machines = _names(self._disagreeing)

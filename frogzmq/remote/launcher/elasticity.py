@@ -6,9 +6,7 @@ import ast
 from collections.abc import Container
 from pathlib import Path
 
-from frogzmq.remote.launcher.sources import module_files, walk_sources
-
-__all__ = ["find_elastic_api", "module_files"]
+from frogzmq.remote.launcher.sources import walk_sources
 
 ELASTIC_APIS = ("frogzmq.Team", "frogzmq.team", "frogzmq.integrations")
 # These need no team, so a DDP script may import them.

@@ -198,16 +198,13 @@ class Follower:
                 continue
             with self._lock:
                 new = [machine for machine in known if machine not in self._machines]
-                machines = [*self._machines, *new][: limits.JOB_WORKERS]
-                if self._spec is None or machines == self._machines:
+                new = new[: limits.JOB_WORKERS - len(self._machines)]
+                if self._spec is None or not new:
                     continue
-                added = [machine.peer for machine in machines[len(self._machines) :]]
-                update = {
-                    "workers": [*self._spec.workers, *added],
-                    "unwilling": [*self._spec.unwilling, *added],
-                }
-                self._spec = self._spec.model_copy(update=update)
-                self._order = self._seal(self._spec, machines)
-                for machine in machines[len(self._machines) :]:
+                spec, peers = self._spec, [machine.peer for machine in new]
+                update = {"workers": [*spec.workers, *peers], "unwilling": [*spec.unwilling, *peers]}
+                self._spec = spec.model_copy(update=update)
+                self._machines = [*self._machines, *new]
+                self._order = self._seal(self._spec, self._machines)
+                for machine in new:
                     self._watch_in_background(machine)
-                self._machines = machines

@@ -76,7 +76,7 @@ class Launch(BaseModel):
 
 
 class History:
-    """A launch whose file is damaged or has another format counts as missing."""
+    """Reads and writes the launches. One whose file is damaged or has another format counts as missing."""
 
     def __init__(self, state_dir: Path) -> None:
         self._directory = state_dir / "history"

@@ -173,11 +173,9 @@ class Job:
             return text
         if keeper:
             name = keeper[0].name
-            remedy = (
-                "repeat the launch with `--rerun queued`"
-                if self.info.sweep
-                else "stop it and launch it again"
-            )
+            remedy = "stop it and launch it again"
+            if self.info.sweep:
+                remedy = "repeat the launch with `--rerun queued`"
             return (
                 f"Its keeper {name} {keeper[1].clause}. The job waits, unless {name} has started it. To move "
                 f"it, {remedy}."

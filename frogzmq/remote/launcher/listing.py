@@ -119,7 +119,7 @@ def _order(info: JobStatus) -> tuple[float, int, str]:
 
 
 def _without_results(status: JobStatus) -> JobStatus:
-    """A worker that has deleted a job has nothing more to fetch."""
+    """Return the status of a job that its worker has deleted, so that there is nothing more to fetch."""
     results = Results.NONE if status.results.must_be_kept else status.results
     return status.model_copy(update={"results": results, "other_files": ""})
 

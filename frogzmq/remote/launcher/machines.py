@@ -69,7 +69,7 @@ class Absence(NamedTuple):
         }.get(self.cause, "is offline")
 
     def __str__(self) -> str:
-        """A sentence to follow the machine's name and a colon."""
+        """Return a sentence to follow the machine's name and a colon."""
         return {
             Cause.OFFLINE: "It is offline or does not answer.",
             Cause.NO_WORKER: "No worker is running there.",

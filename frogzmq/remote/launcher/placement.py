@@ -88,12 +88,12 @@ def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own
     may_join = [
         machine for machine in reasons if demand.is_elastic and _may_join_later(answers[machine], demand)
     ]
-    if demand.is_named and (unable := [machine for machine in reasons if machine not in may_join]):
-        raise ConfigError("The job was not started." + _lines({each: reasons[each] for each in unable}))
+    unable = {machine: reason for machine, reason in reasons.items() if machine not in may_join}
+    if demand.is_named and unable:
+        raise ConfigError(f"The job was not started.{_lines(unable)}")
     if not available and not (demand.is_elastic and paused):
-        hint = "\nTo add a machine, pair it with `frogzmq invite`." * (
-            len(answers) == 1 and not demand.is_named
-        )
+        is_alone = len(answers) == 1 and not demand.is_named
+        hint = "\nTo add a machine, pair it with `frogzmq invite`." if is_alone else ""
         raise ConfigError(f"No worker can run the job.{_lines(reasons)}{hint}")
     notes = [
         _note(machine, answers[machine], "can join later" if machine in may_join else "", reason)
@@ -110,11 +110,11 @@ def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own
         accepting = [machine for machine in addressed if _accepts_elastic_job(answers[machine], demand)]
         unwilling = [machine for machine in addressed if machine in reasons and machine not in may_join]
         return Placement(addressed, accepting, low, high, notes, unwilling)
-    count = demand.nnodes[0] if demand.nnodes else min(len(available), limits.JOB_WORKERS)
-    if count > min(len(available), limits.JOB_WORKERS):
+    most = min(len(available), limits.JOB_WORKERS)
+    count = demand.nnodes[0] if demand.nnodes else most
+    if count > most:
         raise ConfigError(
-            f"--nnodes asks for {count} machines, but only {min(len(available), limits.JOB_WORKERS)} can run "
-            f"the job now.{_lines(reasons)}"
+            f"--nnodes asks for {count} machines, but only {most} can run the job now.{_lines(reasons)}"
         )
     notes += [f"{machine} does not take part: The job needs only {count}." for machine in available[count:]]
     return Placement(available[:count], available[:count], count, count, notes)
@@ -140,11 +140,7 @@ def place_in_queue(
     if (count := min(len(answers) - len(unable), limits.JOB_WORKERS)) < needed:
         problem = f"--nnodes asks for {needed} machines, but only {count}" if count else "No worker"
         raise ConfigError(f"{problem} can run the job.{_lines(unable)}")
-    full = {
-        machine: text
-        for machine, each in workers.items()
-        if (text := each.no_space or _queue_full(each, jobs))
-    }
+    full = {machine: text for machine, status in workers.items() if (text := _lacks_space(status, jobs))}
     keepers = [machine for machine in workers if machine not in full and machine not in too_small]
     if not keepers:
         raise ConfigError(f"A queue needs a worker that stores it, but none can.{_lines(reasons | full)}")
@@ -156,26 +152,19 @@ def place_in_queue(
         _note(machine, answers[machine], "can take jobs later" if machine in offline else "", reason)
         for machine, reason in reasons.items()
     ]
-    notes += [
-        f"{machine} may take jobs too. If it will go offline, pause its worker first."
-        for machine, status in workers.items()
-        if machine.is_local
-        and machine != keeper
-        and machine not in too_small
-        and not (status.unavailable or status.draining)
-    ]
-    return QueuePlacement(
-        keeper,
-        [each for each in addressed if each not in too_small][: limits.JOB_WORKERS],
-        notes,
-        next(iter(backups), None),
-    )
+    for machine, status in workers.items():
+        takes_jobs = machine not in too_small and not status.unavailable and not status.draining
+        if machine.is_local and machine != keeper and takes_jobs:
+            notes.append(f"{machine} may take jobs too. If it will go offline, pause its worker first.")
+    suitable = [machine for machine in addressed if machine not in too_small]
+    return QueuePlacement(keeper, suitable[: limits.JOB_WORKERS], notes, next(iter(backups), None))
 
 
-def _queue_full(keeper: WorkerStatus, jobs: int) -> str:
+def _lacks_space(keeper: WorkerStatus, jobs: int) -> str:
     waiting = sum(entry.state is JobState.QUEUED for entry in keeper.queue)
-    is_full = waiting + jobs > limits.QUEUED_JOBS
-    return f"Its queue has {waiting:,} jobs, and the limit is {limits.QUEUED_JOBS:,}." * is_full
+    if not keeper.no_space and waiting + jobs > limits.QUEUED_JOBS:
+        return f"Its queue has {waiting:,} jobs, and the limit is {limits.QUEUED_JOBS:,}."
+    return keeper.no_space
 
 
 def _accepts_elastic_job(answer: WorkerStatus | Absence, demand: Demand) -> bool:

@@ -47,7 +47,7 @@ class Recorder:
         self._failed: set[Machine] = set()
 
     def record_all(self, jobs: list[Job]) -> None:
-        """Like ``record``, but copy all logs of the jobs that have ended."""
+        """Store the statuses, and copy all logs of the jobs that have ended."""
         self._failed.clear()
         while not self._record_slice(jobs):
             pass
@@ -70,11 +70,9 @@ class Recorder:
                 with suppress(DeadlineExceeded):
                     self._record_launch(launch, its_jobs)
         except (ConfigError, OSError) as error:
-            cause = (
-                f"{describe_os_error(error, self._cluster.calls.directory)}."
-                if isinstance(error, OSError)
-                else error
-            )
+            cause = str(error)
+            if isinstance(error, OSError):
+                cause = f"{describe_os_error(error, self._cluster.calls.directory)}."
             if not self._warning:
                 self._warning = f"warning: This machine's history of jobs is not up to date. {cause}"
                 self._report(self._warning)
@@ -157,9 +155,9 @@ class Recorder:
                     break
                 if time.monotonic() >= self._deadline:
                     return False
-            request = MetricsRequest(id=status.id)
-            has_metrics = status.step is not None
-            metrics = has_metrics and cluster.request(machine, request, JobMetrics)
+            metrics = None
+            if status.step is not None:
+                metrics = cluster.request(machine, MetricsRequest(id=status.id), JobMetrics)
         except FrogError:
             self._failed.add(machine)
             return False

@@ -154,14 +154,9 @@ class Records:
         except OSError as error:
             raise ConfigError(f"Cannot read {error.filename}: {describe_os_error(error, root)}.") from None
         record = LaunchRecord(
-            root=os.fspath(root),
-            directory=os.fspath(directory),
-            shipped=shipped,
-            code=code,
-            stale_code=stale_code,
+            root=str(root), directory=str(directory), shipped=shipped, code=code, stale_code=stale_code
         )
         self._write(f"job-{job_id}", record)
-        self._prune("job")
 
     def code(self, code_id: str) -> CodeRecord | None:
         return self._read(f"code-{code_id}", CodeRecord)
@@ -170,7 +165,6 @@ class Records:
         """Store the record and return its id, which is the same for equal code."""
         code_id = blake3(record.model_dump_json().encode()).hexdigest(16)
         self._write(f"code-{code_id}", record)
-        self._prune("code")
         return code_id
 
     def project(self, job_id: str) -> ProjectRecord | None:
@@ -179,14 +173,12 @@ class Records:
 
     def save_project(self, job_id: str, record: ProjectRecord) -> None:
         self._write(f"project-{job_id}", record)
-        self._prune("project")
 
     def awaited(self, directory: Path) -> AwaitedRecord | None:
         return self._read(_name_for("awaited", directory), AwaitedRecord)
 
     def save_awaited(self, directory: Path, record: AwaitedRecord) -> None:
         self._write(_name_for("awaited", directory), record)
-        self._prune("awaited")
 
     def settle(self, job_id: str) -> None:
         """Stop awaiting a job's results."""
@@ -200,7 +192,6 @@ class Records:
 
     def save_delivery(self, directory: Path, record: DeliveryRecord, kind: DeliveryKind = "output") -> None:
         self._write(_name_for(kind, directory), record)
-        self._prune(kind)
 
     def result_directories(self) -> Callable[[Path], bool]:
         """Return a test for whether a directory, given without links, has received results."""
@@ -246,9 +237,9 @@ class Records:
 
     def _write(self, name: str, record: _Record) -> None:
         _create(self._directory)
-        write_atomic(
-            self._directory / f"{name}.json", record.model_dump_json(), "launch record", private=True
-        )
+        path = self._directory / f"{name}.json"
+        write_atomic(path, record.model_dump_json(), "launch record", private=True)
+        self._prune(kind=name.partition("-")[0])
 
     def _prune(self, kind: str) -> None:
         if kind in self._pruned:  # a sweep writes many records

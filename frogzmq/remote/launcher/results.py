@@ -125,9 +125,8 @@ class Delivery:
                 f"are not stored there. {self._advice('OTHER_DIRECTORY')}"
             )
             return not again and self._job.results is not Results.UNFETCHED
-        is_gone = bool(previous.files) and not any(
-            os.path.lexists(self._directory / p) for p in previous.files
-        )
+        paths = [self._directory / path for path in previous.files]
+        is_gone = bool(paths) and not any(map(os.path.lexists, paths))
         if is_same_job and outputs.keys() <= set(previous.digests) and not again and not is_gone:
             self._report(f"The {self._what} were already stored in {self._name}.")
             self.received = {machine: True for machines in outputs.values() for machine in machines}
@@ -157,9 +156,8 @@ class Delivery:
         for key in sorted(wanted, key=lambda key: not sources[key].is_finished):
             source = sources[key]
             try:
-                digests, skipped = incoming.add(
-                    Snapshot(key[:_DIGEST_CHARS], key[_DIGEST_CHARS:]), wanted[key]
-                )
+                snapshot = Snapshot(key[:_DIGEST_CHARS], key[_DIGEST_CHARS:])
+                digests, skipped = incoming.add(snapshot, wanted[key])
             except FrogError as error:
                 problem = f"Cannot fetch the {self._what} of {source.name}: {error}"
                 if any(each.key == source.key for each in received_before.values()):
@@ -214,10 +212,8 @@ class Delivery:
                 self._report(message)
             if is_output:
                 destination.delete_other_versions()
-            is_temporary = is_output and self._is_requested
-            destination.set_aside(
-                merge, incoming.staged, comparison, "" if is_temporary else self._job.full_name
-            )
+            lasting_for = "" if is_output and self._is_requested else self._job.full_name
+            destination.set_aside(merge, incoming.staged, comparison, lasting_for)
             record.digests = [key for key in versions if key not in self._incomplete]
         finally:  # after an interruption, the files that were written must not count as the user's
             record.files = destination.delivered
@@ -281,7 +277,8 @@ class _Incoming:
             info = os.stat(parent)
             newest = self.directories.setdefault(prefix[:-1], (info.st_mtime_ns, stat.S_IMODE(info.st_mode)))
             self.directories[prefix[:-1]] = max(newest[0], info.st_mtime_ns), newest[1]
-            self.empty_directories.update([prefix[:-1]] * (not directories and not names))
+            if not directories and not names:
+                self.empty_directories.add(prefix[:-1])
             for name in (*names, *(name for name in directories if os.path.islink(Path(parent, name)))):
                 path = Path(parent, name)
                 digests[prefix + name] = fingerprint(path).digest

@@ -109,10 +109,10 @@ class Supervisor:
     ) -> None:
         is_new = launched_at > -math.inf
         self._launched_at = launched_at
-        self._all = {
-            each: Participant(each, each in expected, is_new and each in expected, may_have_run=not is_new)
-            for each in machines
-        }
+        self._all = {machine: Participant(machine, may_have_run=not is_new) for machine in machines}
+        for machine in self._all.keys() & expected:
+            self._all[machine].is_expected = True
+            self._all[machine].is_offered = is_new
         self._is_elastic = is_elastic
         self._effects: list[Effect] = []
         self._decided_at = math.inf  # when the job finished or, if it is fixed, ended on one machine
@@ -120,9 +120,8 @@ class Supervisor:
         self._remind_at = 0.0
         self._absence_deadline = math.inf
         self._has_reconnected = False  # to any machine, since the last tick
-        self._reconnected_at = (
-            -math.inf
-        )  # The outage may have been this machine's, so others get time to follow.
+        # The outage may have been this machine's, so others get time to follow.
+        self._reconnected_at = -math.inf
         self.was_stop_requested = False
         self.is_done = False
 
@@ -140,14 +139,13 @@ class Supervisor:
     def is_independent(self) -> bool:
         """Whether the job is alive, and no reachable worker still needs this machine's files."""
         present = [each for each in self.participants if each.absence is None]
-        if not all(each.status is not None and (each.status.has_files or each.has_ended) for each in present):
+        if not all(each.status and (each.status.has_files or each.has_ended) for each in present):
             return False
         # If a machine of a fixed job fails to prepare, only this supervisor can stop the others.
         if not self._is_elastic and any(each.state is not JobState.RUNNING for each in self.participants):
             return False
-        return not self.was_stop_requested and any(
-            not each.has_ended and not each.was_stopped for each in present
-        )
+        is_alive = any(not each.has_ended and not each.was_stopped for each in present)
+        return is_alive and not self.was_stop_requested
 
     def is_unreachable(self, machine: Machine) -> bool:
         """Return whether a machine has neither reported the job, nor said that it does not have it."""
@@ -158,9 +156,8 @@ class Supervisor:
     def on_status(self, machine: Machine, status: JobStatus, *, is_complete: bool) -> None:
         each = self._all.setdefault(machine, Participant(machine))
         previous = each.status
-        self._has_reconnected |= (
-            each.may_have_run and each.absence is not None and each.absence.is_unreachable
-        )
+        if each.may_have_run and each.absence is not None and each.absence.is_unreachable:
+            self._has_reconnected = True
         if previous is not None and each.absence is not None:
             self._notice(f"{machine.name} is reachable again.")
         elif previous is None and not each.is_expected and not status.state.is_final:
@@ -194,7 +191,7 @@ class Supervisor:
                 )
             elif each.status is not None:
                 can_rejoin = self._is_elastic and absence.cause is Cause.NO_WORKER and not each.has_ended
-                remedy = " To let it rejoin, run `frogzmq worker` there." * can_rejoin
+                remedy = " To let it rejoin, run `frogzmq worker` there." if can_rejoin else ""
                 self._notice(f"Lost contact with {machine.name}: {absence}{remedy}")
             elif each.is_offered:
                 self._notice(f"{machine.name} has not accepted the job: {absence}")
@@ -217,7 +214,10 @@ class Supervisor:
         if self._has_reconnected:
             self._has_reconnected, self._reconnected_at = False, now
         if not self.was_stop_requested:
-            (self._supervise_elastic if self._is_elastic else self._supervise_fixed)(now)
+            if self._is_elastic:
+                self._supervise_elastic(now)
+            else:
+                self._supervise_fixed(now)
         self._check_end(now)
         effects, self._effects = self._effects, []
         return effects
@@ -226,10 +226,9 @@ class Supervisor:
         remaining = [each for each in self.participants if not each.has_ended]
         if self._any(JobState.FINISHED):
             self._decided_at = min(self._decided_at, now)
-            idle = [
-                JobState.PAUSED,
-                *([JobState.PREPARING] if now >= self._launched_at + LAUNCH_WINDOW_S else []),
-            ]
+            idle = [JobState.PAUSED]
+            if now >= self._launched_at + LAUNCH_WINDOW_S:
+                idle.append(JobState.PREPARING)
             self._stop([each for each in remaining if each.state in idle], "the job has finished", now)
             if now >= self._decided_at + FINISH_GRACE_S:
                 self._stop(remaining, f"the job finished elsewhere {FINISH_GRACE_S / 60:g} minutes ago", now)
@@ -250,10 +249,9 @@ class Supervisor:
         is_overdue = not has_started or now >= self._decided_at + FAILURE_GRACE_S
         # A machine that has not confirmed the order may have received it anyway.
         others = [each for each in self.participants if each.state is None or not each.state.is_final]
-        waiting = [
-            each for each in others if is_overdue or each.state in (JobState.PREPARING, JobState.PAUSED)
-        ]
-        self._stop(waiting, f"the job cannot run without {cause.machine.name}", now)
+        if not is_overdue:
+            others = [each for each in others if each.state in (JobState.PREPARING, JobState.PAUSED)]
+        self._stop(others, f"the job cannot run without {cause.machine.name}", now)
 
     def _stop(self, participants: list[Participant], reason: str, now: float) -> None:
         new = [each for each in participants if not each.was_stopped]
@@ -292,9 +290,8 @@ class Supervisor:
             self._absence_deadline = math.inf
 
     def _wait_for_absent(self, absent: list[Participant], names: str, now: float) -> None:
-        may_return = any(
-            each.absence and each.absence.cause in (Cause.OFFLINE, Cause.NO_WORKER) for each in absent
-        )
+        causes = {each.absence.cause for each in absent if each.absence}
+        may_return = Cause.OFFLINE in causes or Cause.NO_WORKER in causes
         # Once the job was stopped from another terminal, an absent machine would stop too when it returns.
         may_continue = self.accepts_machines and not self._any(JobState.STOPPED)
         timeout_s = ABSENCE_TIMEOUT_S if may_return and may_continue else ABSENCE_GRACE_S
@@ -323,10 +320,9 @@ class Supervisor:
             return Outcome.FAILED
         if not participants or not all(each.has_ended for each in participants):
             return Outcome.UNKNOWN
-        was_stopped = any(each.state is JobState.STOPPED and not each.was_stopped for each in participants)
-        return (
-            Outcome.STOPPED if self.was_stop_requested or was_stopped or not has_failure else Outcome.FAILED
-        )
+        if any(each.state is JobState.STOPPED and not each.was_stopped for each in participants):
+            return Outcome.STOPPED
+        return Outcome.FAILED if has_failure and not self.was_stop_requested else Outcome.STOPPED
 
     @property
     def exit_code(self) -> int:

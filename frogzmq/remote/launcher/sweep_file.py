@@ -145,7 +145,9 @@ def _check_word(word: str) -> None:
             f"{shown} has the typographic character {typographic[1]}, as word processors insert it. Retype "
             """it as -, --, ' or ". If the script should receive it, put the argument in straight quotes."""
         )
-    for char in "" if unquoted.isascii() else unquoted:
+    if unquoted.isascii():
+        return
+    for char in unquoted:
         if unicodedata.category(char) == "Cf":
             raise ValueError(
                 f"{shown!r} has the invisible character U+{ord(char):04X}. Retype the argument. If the "

@@ -78,7 +78,7 @@ def select_reruns(choice: str, sweep: Sweep, lines: Collection[int]) -> list[int
 
 
 def require_in_place(numbers: Collection[int], lines: Lines, before: Lines, file: str) -> None:
-    """Lines may have been corrected or appended. If they have moved, they would use each other's results."""
+    """Refuse lines that have moved, as they would use each other's results. Edits and additions are fine."""
     advice = "Keep each line at its place, because its number identifies it, and add new lines at the end."
     places = {tuple(arguments): number for number, arguments in before.items()}
     for number, arguments in lines.items():
@@ -98,7 +98,7 @@ def refuse_other_runs(conflicts: Mapping[int, Job]) -> None:
                 "which had other arguments. The script could resume that run. Move the directory away, or"
             )
         others = list_some([each for each in conflicts if each != number])
-        also = f" The same applies to these lines: {others}." * bool(others)
+        also = f" The same applies to these lines: {others}." if others else ""
         raise ConfigError(
             f"Line {number} would write to {job.info.output}, which is for the results of job "
             f"{job.full_name}, {problem} choose another --output.{also} Nothing was queued."

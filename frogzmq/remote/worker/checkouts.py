@@ -30,7 +30,7 @@ _ATTRIBUTES = "attributes"  # a file with the digest of those that the checkout 
 
 
 def remove_if_incomplete(store: Store, digest: str) -> None:
-    """Call this after deleting files that the store refers to, so that the peer stops offering them."""
+    """Remove content whose files were deleted from the store, so that the peer stops offering it."""
     with suppress(FrogError):
         entry = store.entry(digest)
         if entry is not None and not entry.pinned and not store.check(digest):
@@ -42,8 +42,8 @@ class CheckoutCache:
 
     An entry is a directory ``KEY-RANDOM``, whose modification time is its last use. ``KEY`` is the start of
     the digest, or all of it if an earlier release has created the entry. A modified checkout is replaced by a
-    new entry, because the store still reads the unchanged files from the old one. While a job has borrowed a
-    checkout (see ``loans``), the entry has a link to it instead, and another job gets its own entry.
+    new entry, because the store still reads the unchanged files from the old one. While a job is using a
+    checkout (see ``shared_data``), the entry has a link to it instead, and another job gets its own entry.
     """
 
     def __init__(self, directory: Path, store: Store) -> None:
@@ -69,21 +69,25 @@ class CheckoutCache:
     def lock(self, digest: str, on_wait: Callable[[], None] = lambda: None) -> Iterator[None]:
         """Keep other jobs from creating, copying or moving the checkouts of ``digest``.
 
-        Do not download lent data inside this block, because a job that has ended needs the lock to return it.
+        Do not download ``--share`` data in this block, because an ended job needs the lock to return it.
         """
         with self._key_locks.hold(_key(digest), on_wait):
             yield
 
     def get(self, digest: str, name: str, downloader: Downloader, *, read_only: bool = True) -> Path:
         """Return an intact checkout that jobs can share, fetching it if necessary. Call it in ``reserve``."""
-        write = partial(downloader.fetch_and_checkout, digest, name, writable=not read_only)
+
+        def write(dest: Path, make_space: Callable[[int], None]) -> None:
+            checkout = partial(downloader.checkout, digest, name, dest, writable=not read_only)
+            downloader.use([digest], name, partial(checkout, make_space=make_space))
+
         with self.lock(digest, lambda: downloader.wait_for_other_job(name)):
             return self.find_or_create(digest, write, read_only=read_only)
 
     def find_or_create(
         self, digest: str, write: Callable[..., None], *, read_only: bool, entries: Sequence[FileEntry] = ()
     ) -> Path:
-        """Return an intact checkout that is not borrowed. Call this inside ``reserve`` and ``lock``.
+        """Return an intact checkout that no job is using. Call this inside ``reserve`` and ``lock``.
 
         If there is none, ``write(path, make_space=...)`` creates it.
         """

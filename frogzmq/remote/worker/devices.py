@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import TypeVar
+from typing import Any
 
 from frogzmq.errors import ConfigError
 from frogzmq.platform.gpus import GpuReader
 from frogzmq.remote import accelerators
 from frogzmq.remote.accelerators import Inventory, Kind
+from frogzmq.remote.locks import in_background
 from frogzmq.wire import limits
 from frogzmq.wire.launch import Device
-
-T = TypeVar("T")
 
 RETRY_INTERVAL_S = 300.0
 READING_INTERVAL_S = 1.0
@@ -69,20 +68,19 @@ class DeviceCache:
         selection = frozenset(item for item in env.items() if accelerators.selects_devices(item[0]))
         with self._lock:
             if selection not in self._counts or _has_failed(self._counts[selection]):
-                self._counts[selection] = _in_background(
-                    lambda: accelerators.count({**self._env, **dict(selection)})
-                )
+                job_env = {**self._env, **dict(selection)}
+                self._counts[selection] = in_background(lambda: accelerators.count(job_env))
             return self._counts[selection]
 
     def inventory(self) -> Future[Inventory]:
         """Count and describe the worker's accelerators. A failed count is repeated."""
         with self._lock:
             if self._inventory is None or _has_failed(self._inventory):
-                self._inventory = _in_background(self._take_inventory)
+                self._inventory = in_background(self._take_inventory)
             return self._inventory
 
     def devices(self) -> list[Device] | None:
-        """Return None until the first count has ended, and an empty list until a count has succeeded."""
+        """Return the accelerators: None until the first count has ended, and none until one has succeeded."""
         with self._lock:
             future = self._inventory
             if future is None or (self._retry_at is not None and time.monotonic() >= self._retry_at):
@@ -115,19 +113,5 @@ class DeviceCache:
         )
 
 
-def _has_failed(future: Future[T]) -> bool:
+def _has_failed(future: Future[Any]) -> bool:
     return future.done() and future.exception() is not None
-
-
-def _in_background(work: Callable[[], T]) -> Future[T]:
-    """Use a daemon thread, because the threads of an executor would delay the worker's exit."""
-    future: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(work())
-        except Exception as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, name="frogzmq-devices", daemon=True).start()
-    return future

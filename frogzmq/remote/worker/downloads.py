@@ -92,16 +92,6 @@ class Downloader:
                     cancel=self.cancel,
                 )
 
-    def fetch_and_checkout(
-        self, digest: str, name: str, dest: Path, *, writable: bool, make_space: Callable[[int], None]
-    ) -> None:
-        """Like ``checkout``, but fetch the content if necessary."""
-        self.use(
-            [digest],
-            name,
-            lambda: self.checkout(digest, name, dest, writable=writable, make_space=make_space),
-        )
-
     def checkout(
         self, digest: str, name: str, dest: Path, *, writable: bool, make_space: Callable[[int], None]
     ) -> None:

@@ -1,4 +1,4 @@
-"""The thread that asks other workers for orders, so that jobs need no central machine."""
+"""The thread that polls the other workers for jobs, so that jobs need no central machine."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from frogzmq.remote.worker.orders import ASK_INTERVAL_S, MAX_ASKED, AskSchedule
 from frogzmq.remote.worker.rounds import Rounds
 from frogzmq.remote.worker.service import Worker
 from frogzmq.types import PeerId
-from frogzmq.wire.launch import OrdersReply, OrdersRequest
+from frogzmq.wire.launch import OrdersReply
 
 logger = logging.getLogger(__name__)
 
@@ -29,7 +29,7 @@ class Machine(NamedTuple):
 
 
 class OrderExchange:
-    """Asks for orders until ``close`` is called, and at once when ``wakeup`` is set.
+    """Polls regularly until ``close`` is called, and at once when ``wakeup`` is set.
 
     Attributes:
         channel: None while the worker is not connected to its peer.
@@ -59,10 +59,10 @@ class OrderExchange:
                 if (channel := self.channel) is not None:
                     self._round(channel)
             except FrogError as error:
-                logger.debug("Cannot ask for orders: %s", error)
+                logger.debug("Cannot poll the other workers: %s", error)
             except Exception:
                 if not self._closed:
-                    logger.exception("An internal error occurred while asking other workers for orders.")
+                    logger.exception("An internal error occurred while polling the other workers.")
             self._wakeup.wait(ASK_INTERVAL_S)
 
     def _round(self, channel: WorkerChannel) -> None:
@@ -74,9 +74,7 @@ class OrderExchange:
             while self._worker.askers:
                 self._schedule.on_request(self._worker.askers.pop())
         peers = list(needed.intersection(connected).union(self._schedule.due(connected, asked_at)))
-        results = self._pool.map(
-            lambda peer: self._ask(channel, machines[peer].key, self._rounds.request(peer)), peers
-        )
+        results = self._pool.map(lambda peer: self._ask(channel, peer, machines[peer].key), peers)
         replies: dict[PeerId, OrdersReply] = {}
         for peer, result in zip(peers, results, strict=True):
             has_worker = isinstance(result, OrdersReply)
@@ -88,9 +86,8 @@ class OrderExchange:
                 replies[peer] = OrdersReply(jobs=[])
         self._rounds.end(replies, asked_at)
 
-    @staticmethod
-    def _ask(channel: WorkerChannel, key: str, request: OrdersRequest) -> OrdersReply | FrogError:
+    def _ask(self, channel: WorkerChannel, peer: PeerId, key: str) -> OrdersReply | FrogError:
         try:
-            return channel.request(key, request, OrdersReply, REQUEST_TIMEOUT_S)
+            return channel.request(key, self._rounds.request(peer), OrdersReply, REQUEST_TIMEOUT_S)
         except FrogError as error:
             return error

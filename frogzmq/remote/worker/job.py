@@ -55,7 +55,7 @@ class JobContext:
         changed: The worker's lock, which is notified when a status or a log changes.
         call_soon: Runs a function in the main thread, with the lock held.
         announce: Prints an event, and adds it to the event log.
-        ask_workers: Starts a round of requests to the other workers.
+        ask_workers: Polls the other workers at once.
         spawn: Runs a function that blocks in a new thread.
         evict: Frees some disk space, or returns False. The worker's ``Storage`` sets it.
     """
@@ -150,22 +150,23 @@ class Job:
     def status(self, viewer: PeerId | None = None) -> JobStatus:
         """Describe the job to the machine ``viewer``."""
         record = self.record
-        machine = self.machine
-        detail, done, total = self._progress
-        if machine.phase is not Phase.PREPARING:
-            detail, done, total = _DETAILS.get(machine.phase, ""), 0, 0
-        if machine.phase is Phase.HELD:
-            detail = machine.unavailable
-        elif machine.outcome is not None:
-            detail = machine.outcome.reason
+        detail, done, total = _DETAILS.get(self.machine.phase, ""), 0, 0
+        if self.machine.phase is Phase.PREPARING:
+            detail, done, total = self._progress
+        elif self.machine.phase is Phase.HELD:
+            detail = self.machine.unavailable
+        elif self.machine.outcome is not None:
+            detail = self.machine.outcome.reason
         metrics = record.metrics if self.has_ended else read_metrics(self.directory)
-        started_at = record.started_at
+        duration_s = None
+        if record.started_at is not None:
+            duration_s = max((record.ended_at or time.time()) - record.started_at, 0.0)
         return record.spec.status(
             peer_id_of(record.order.sender),
             record.launcher_name,
-            machine.state,
+            self.machine.state,
             detail=limits.clip(detail.encode(errors="replace").decode()),
-            exit_code=machine.exit_code,
+            exit_code=self.machine.exit_code,
             ended_ago_s=None if record.ended_at is None else max(time.time() - record.ended_at, 0.0),
             has_files=self.workspace.has_files,
             done_bytes=done,
@@ -174,7 +175,7 @@ class Job:
             other_files=record.other_files,
             devices=record.devices,
             arguments=visible_arguments(record.spec, record.order, viewer),
-            duration_s=started_at and max((record.ended_at or time.time()) - started_at, 0.0),
+            duration_s=duration_s,
             step=metrics.step,
             metrics=metrics.latest,
             best=metrics.best,
@@ -254,22 +255,21 @@ class Job:
         self.log.note("The worker was restarted.")
 
     def _on_transition(self) -> None:
-        machine = self.machine
         record = self.record
-        if machine.phase is Phase.LEAVING:
-            self.log.note(f"Leaving the team. {machine.unavailable}")
-        elif machine.phase is Phase.HELD:
-            self._context.announce("paused", f"Job {self.name} is paused. {machine.unavailable}")
-        if machine.outcome is None:
+        if self.machine.phase is Phase.LEAVING:
+            self.log.note(f"Leaving the team. {self.machine.unavailable}")
+        elif self.machine.phase is Phase.HELD:
+            self._context.announce("paused", f"Job {self.name} is paused. {self.machine.unavailable}")
+        if self.machine.outcome is None:
             return
-        if machine.has_timed_out and not record.has_timed_out:
-            self.log.note(f"Stopping the job. {machine.outcome.reason}")
-        if record.outcome is None and machine.exit_code:  # the script has failed by itself
+        if self.machine.has_timed_out and not record.has_timed_out:
+            self.log.note(f"Stopping the job. {self.machine.outcome.reason}")
+        if record.outcome is None and self.machine.exit_code:  # the script has failed by itself
             record.error = failure_cause.find_cause(self._log_tail())
-        record.outcome, record.reason = machine.outcome
-        record.exit_code = machine.exit_code
-        record.is_interrupted |= machine.is_interrupted
-        record.has_timed_out |= machine.has_timed_out
+        record.outcome, record.reason = self.machine.outcome
+        record.exit_code = self.machine.exit_code
+        record.is_interrupted |= self.machine.is_interrupted
+        record.has_timed_out |= self.machine.has_timed_out
         record.forget_variables()
         if self.has_ended:
             record.ended_at = time.time()
@@ -327,14 +327,14 @@ class Job:
             self.post(lifecycle.NoTeam())
 
     def _prepare(self) -> None:
-        launcher = peer_id_of(self.record.order.sender)
-        prepare = partial(
-            self.workspace.prepare,
-            launcher,
-            has_run=self.record.starts > 0,
-            devices=self.record.devices,
-            resumes=self.record.resumes,
-        )
+        record = self.record
+
+        def prepare() -> Installation:
+            launcher, has_run = peer_id_of(record.order.sender), record.starts > 0
+            return self.workspace.prepare(
+                launcher, has_run=has_run, devices=record.devices, resumes=record.resumes
+            )
+
         self._installation = space.retry(self.directory, prepare, self._context.evict)
 
     def _collect(self) -> None:

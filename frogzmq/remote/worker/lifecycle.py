@@ -132,7 +132,7 @@ class Lifecycle:
         outcome: How the job ends. It is set from ``Phase.STOPPING`` on.
         exit_code: That of the processes, unless they exited because of a pause or a shortage.
         shortage: Why the job cannot reach its minimum size; empty if it can.
-        stop_requester: The name of the machine that has ordered the team to stop, if any.
+        stop_requester: The name of the machine that has asked the team to stop, if any.
         is_interrupted: Whether it fails because of a pause or a restart of the worker.
         has_timed_out: Whether its time limit has stopped it.
         run_s: How long its processes have run since the worker started.
@@ -162,7 +162,7 @@ class Lifecycle:
 
     @classmethod
     def ended(cls, outcome: Outcome, exit_code: int | None) -> Lifecycle:
-        """Return the machine of a job that ended before the worker started."""
+        """Return the lifecycle of a job that ended before the worker started."""
         machine = cls(Origin.RESTART, elastic=False, now=0.0)
         machine.phase = Phase.ENDED
         machine.outcome = outcome
@@ -281,7 +281,7 @@ class Lifecycle:
         return [Effect.TERMINATE] if was_waiting else []
 
     def _on_reports(self, event: Reports, now: float) -> list[Effect]:
-        """A report can keep the job from starting, but it never stops processes: it is not authorized."""
+        """Decide whether the job may start. Reports never stop processes, because they are not authorized."""
         if not self._elastic or self.phase not in (Phase.PREPARING, Phase.HELD, Phase.CHECKING):
             return []
         if self.phase is Phase.PREPARING and now < self._launch_window_end:
@@ -294,7 +294,7 @@ class Lifecycle:
         return []
 
     def _on_too_few_machines(self, event: TooFewMachines, now: float) -> list[Effect]:
-        """A script that has left its training loop may be saving the model, so it keeps running."""
+        """End the job, unless its script has left the training loop and may be saving the model."""
         if self.outcome is not None:
             return []
         self.shortage = event.reason
@@ -330,9 +330,9 @@ class Lifecycle:
             return []
         self.outcome = outcome
         self._enter(Phase.STOPPING)
-        return {Phase.PREPARING: [Effect.CANCEL_PREPARATION], Phase.RUNNING: [Effect.TERMINATE]}.get(
-            phase, []
-        )
+        if phase is Phase.PREPARING:
+            return [Effect.CANCEL_PREPARATION]
+        return [Effect.TERMINATE] if phase is Phase.RUNNING else []
 
     def _collect(self, outcome: Outcome) -> list[Effect]:
         self.outcome = outcome

@@ -1,8 +1,8 @@
-"""Lends cached data to a job, so that it is an ordinary directory there and is still not copied.
+"""Moves cached ``--share`` data into a job, so that it is an ordinary directory there without a copy.
 
 The checkout is renamed into the job's working directory, and back when the job has ended. What the job has
 written there stays with the job. Every step can be repeated after a crash. A job that needs the data while
-it is lent gets a copy, which also returns to the cache.
+another one has it gets a copy, which also returns to the cache.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from frogzmq.remote.names import join_names
 from frogzmq.remote.snapshots import Snapshot, Tree
 from frogzmq.remote.worker.checkouts import CONTENT, CheckoutCache
 from frogzmq.remote.worker.downloads import Downloader
+from frogzmq.remote.worker.outputs import move_into
 from frogzmq.remote.worker.processes import working_dir
-from frogzmq.remote.worker.trees import move_into
 from frogzmq.remote.worker.validation import resolve_inside
 from frogzmq.store.checkout import restamp
 from frogzmq.store.disk import Store
@@ -57,7 +57,7 @@ class Loan:
             if not content.exists():
                 return content
             if content.is_symlink() and os.path.realpath(content) == os.path.realpath(self._path):
-                return content  # any other link is that of a job that has borrowed it since
+                return content  # any other link is that of a job that has taken it since
         return None
 
     def take(self, downloader: Downloader, note: Callable[[str], None], *, has_run: bool) -> None:
@@ -103,7 +103,10 @@ class Loan:
             note(
                 f"Copying {self._name}, because it cannot be moved out of {content.parent}: {error.strerror}."
             )
-            (partial(shutil.copytree, symlinks=True) if content.is_dir() else shutil.copy2)(content, path)
+            if content.is_dir():
+                shutil.copytree(content, path, symlinks=True)
+            else:
+                shutil.copy2(content, path)
             return
         self._ctime_ns = path.stat().st_ctime_ns
         self._link(content)

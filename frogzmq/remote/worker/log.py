@@ -54,7 +54,8 @@ class JobLog:
 
     def note(self, text: str) -> None:
         """Add a message from the worker."""
-        self.append(b"\n" * self._is_in_line + f"frogzmq: {printable_lines(text)}\n".encode())
+        line_break = "\n" if self._is_in_line else ""
+        self.append(f"{line_break}frogzmq: {printable_lines(text)}\n".encode())
 
     def copy(self, offset: int, data: bytes) -> None:
         """Add the part of another log that starts at ``offset``. Raises ``OSError`` if it is not written."""

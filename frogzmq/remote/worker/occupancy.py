@@ -99,15 +99,13 @@ class Occupancy:
             return None
         excluded = unusable_devices(self._resources.devices() or [], spec.gpu_memory_bytes).union(set_aside)
         devices = self.allot(spec.gpus, self.active, excluded)
-        if devices and spec.attempt:
-            failed = self._devices_that_failed(spec.job_id)
-            return self.allot(spec.gpus, self.active, excluded | failed) or devices
-        return devices
-
-    def _devices_that_failed(self, job_id: str) -> set[int]:
-        records = [job.record for job in self._jobs.values() if job.record.spec.job_id == job_id]
-        failed = [each for each in records if each.outcome is JobState.FAILED and not each.is_interrupted]
-        return {index for record in failed for index in record.devices}
+        if not devices or spec.attempt is None:
+            return devices
+        for job in self._jobs.values():
+            has_failed = job.record.outcome is JobState.FAILED and not job.record.is_interrupted
+            if has_failed and job.record.spec.job_id == spec.job_id:
+                excluded.update(job.record.devices)
+        return self.allot(spec.gpus, self.active, excluded) or devices
 
 
 def _slots_of(job: Job) -> list[int]:

@@ -60,7 +60,7 @@ def verify(
 
 
 def can_be_joined(spec: JobSpec) -> bool:
-    """A queued job of one size runs only on the workers that its keeper has chosen."""
+    """Return whether workers can join a job. A queued job of one size runs only where it was assigned."""
     return spec.elastic and (spec.keeper is None or spec.max_nodes > spec.min_nodes)
 
 
@@ -71,17 +71,15 @@ def joinable_jobs(
     found = []
     for peer, jobs in replies.items():
         for job in jobs.values():
-            spec = (
-                verify(keys, allows, job.id, job.launch, JobSpec) if job.state is JobState.RUNNING else None
-            )
-            if spec is None or job.launch is None or not can_be_joined(spec):
+            if job.state is not JobState.RUNNING or job.launch is None:
+                continue
+            spec = verify(keys, allows, job.id, job.launch, JobSpec)
+            if spec is None or not can_be_joined(spec):
                 continue
             states = states_of(spec, replies).values()
-            is_full = (
-                sum(state in (JobState.RUNNING, JobState.PREPARING) for state in states) >= spec.max_nodes
-            )
+            size = sum(state in (JobState.RUNNING, JobState.PREPARING) for state in states)
             is_listed = peer in spec.workers and peer_id_of(keys.public) in spec.workers
-            if is_listed and not is_full and JobState.FINISHED not in states:
+            if is_listed and size < spec.max_nodes and JobState.FINISHED not in states:
                 found.append((spec, job.launch))
     return sorted(found, key=lambda pair: -pair[0].created_at)
 

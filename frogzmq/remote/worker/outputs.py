@@ -13,14 +13,13 @@ from pathlib import Path
 
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.platform import files
-from frogzmq.remote.names import count_files, is_chunk, join_names
+from frogzmq.remote.names import is_chunk, join_names
 from frogzmq.remote.project import is_environment
 from frogzmq.remote.snapshots import Snapshot, Tree, add_snapshot
-from frogzmq.remote.worker.trees import move_into
 from frogzmq.remote.worker.validation import resolve_inside
 from frogzmq.store.disk import Store
 from frogzmq.store.scanning import Scan, Scope, inner_target, scan
-from frogzmq.text import format_bytes
+from frogzmq.text import format_bytes, plural
 from frogzmq.wire import limits
 from frogzmq.wire.launch import FilesReply, JobSpec
 
@@ -59,9 +58,9 @@ class Outputs:
                 return True
             if entry.is_dir(follow_symlinks=False):
                 return is_environment(Path(entry.path))
-            return shipped.is_unchanged(path, entry.path) or (
-                entry.is_symlink() and not inner_target(root, path)
-            )
+            if shipped.is_unchanged(path, entry.path):
+                return True
+            return entry.is_symlink() and not inner_target(root, path)
 
         scope = Scope(root, excludes=excludes, keeps_links=True, tolerant=True)
         return scan(scope, self._store.private_dirs, lambda text: None)
@@ -80,7 +79,9 @@ class Outputs:
             unfinished = staging.with_suffix(".partial")
             files.remove_tree(unfinished)
             try:
-                for entry, _, _ in found.sources if links else ():
+                if not links:
+                    return
+                for entry, _, _ in found.sources:
                     if next((path for path in _prefixes(entry.path) if path in followed), "") in links:
                         _copy_entry(root / entry.path, unfinished / entry.path)
                 if not unfinished.exists():
@@ -98,12 +99,13 @@ class Outputs:
             if not entry.is_directory:
                 top = "".join(entry.path.partition("/")[:2])
                 sizes[top] += entry.size
-                counts[top] += not is_chunk(entry.path)
-        text = join_names(
-            f"{top} ({f'{count_files(counts[top])}, ' * top.endswith('/')}{format_bytes(size)})"
-            for top, size in sizes.most_common()
-        )
-        return limits.clip(text, SUMMARY_CHARS)
+                if not is_chunk(entry.path):
+                    counts[top] += 1
+        parts = []
+        for top, size in sizes.most_common():
+            count = f"{plural(counts[top], 'file')}, " if top.endswith("/") else ""
+            parts.append(f"{top} ({count}{format_bytes(size)})")
+        return limits.clip(join_names(parts), SUMMARY_CHARS)
 
     def export(self, progress: Callable[[int, int], None], *, other_files: bool) -> FilesReply:
         """Add the results or the other files to the store, which refers to them in place."""
@@ -145,12 +147,14 @@ class Outputs:
         passed = {_identity(step) for step in _routes(needed)}
         pending = [self._root]
         while pending:
+            directory = pending.pop()
             with suppress(OSError):
-                if _identity(directory := pending.pop()) not in targets and files.is_real_directory(
-                    directory
-                ):
+                if _identity(directory) not in targets and files.is_real_directory(directory):
                     for path in list(directory.iterdir()):
-                        (pending.append if _identity(path) in passed else files.remove_tree)(path)
+                        if _identity(path) in passed:
+                            pending.append(path)
+                        else:
+                            files.remove_tree(path)
 
 
 def _identity(path: Path) -> tuple[int, int] | None:
@@ -187,3 +191,15 @@ def _copy_entry(source: Path, target: Path) -> None:
         target.mkdir(source.stat().st_mode | 0o700, exist_ok=True)
     else:
         shutil.copy2(source, target)
+
+
+def move_into(source: Path, target: Path) -> None:
+    """Merge ``source`` into ``target``, and replace the links in its way. Repeat this after a crash."""
+    if files.is_real_directory(source) and files.is_real_directory(target):
+        for path in list(source.iterdir()):
+            move_into(path, target / path.name)
+        source.rmdir()
+        return
+    if files.is_real_directory(source) and target.is_symlink():
+        files.remove(target)
+    files.replace(source, target)

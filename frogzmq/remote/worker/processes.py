@@ -54,25 +54,28 @@ def launcher_arguments(spec: JobSpec, nproc: int) -> list[str]:
         "nproc": nproc,
         "node_rank": -1,
         "timeout_s": max(spec.timeout_s, 1),
+        "nnodes": spec.min_nodes,
+        "max_nodes": spec.max_nodes if spec.elastic else None,
+        "max_restarts": spec.max_restarts,
     }
-    fields |= {"nnodes": spec.min_nodes, "max_nodes": spec.max_nodes if spec.elastic else None}
-    fields |= {"max_restarts": spec.max_restarts}
     if spec.hooks:
         hooks = Hooks.decode(spec.hooks)
         fields["hooks"] = hooks._replace(checkpoint=hooks.checkpoint or spec.output).encode()
     script = f"./{spec.script}" if spec.script.startswith("-") else spec.script
-    return [json.dumps(fields), *["-m"] * spec.module, script, *spec.arguments]
+    program = ["-m", script] if spec.module else [script]
+    return [json.dumps(fields), *program, *spec.arguments]
 
 
 def _queue_variables(directory: Path, spec: JobSpec) -> dict[str, str]:
     """Return the variables with which a queued job stays out of other jobs' teams and checkpoints."""
-    output = os.path.realpath(working_dir(directory) / spec.output)
-    values = {
-        QUEUED_JOB_VARIABLE: spec.keeper and spec.rendezvous_name,
-        SWEEP_LINE_VARIABLE: spec.sweep and f"{spec.sweep.full_name}:{spec.sweep.line}",
-        JOB_OUTPUT_VARIABLE: spec.sweep and spec.output and output,
-    }
-    return {name: value for name, value in values.items() if isinstance(value, str) and value}
+    variables = {}
+    if spec.keeper:
+        variables[QUEUED_JOB_VARIABLE] = spec.rendezvous_name
+    if spec.sweep:
+        variables[SWEEP_LINE_VARIABLE] = f"{spec.sweep.full_name}:{spec.sweep.line}"
+        if spec.output:
+            variables[JOB_OUTPUT_VARIABLE] = os.path.realpath(working_dir(directory) / spec.output)
+    return variables
 
 
 def kill_job_processes(directory: Path, spared: Collection[int] = ()) -> bool:

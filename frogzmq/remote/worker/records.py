@@ -107,8 +107,8 @@ class JobRecord(BaseModel):
 
 def _paths(directory: Path) -> dict[JobState | None, Path]:
     """Return the record's path, and the path that stands for each outcome. The first that exists counts."""
-    outcomes = [None, *(state for state in JobState if state.is_final)]
-    return {each: directory / ("job.json" if each is None else f"job-{each}.json") for each in outcomes}
+    renamed = [(state, directory / f"job-{state}.json") for state in JobState if state.is_final]
+    return dict([(None, directory / "job.json"), *renamed])
 
 
 class _PastJobsFile(BaseModel):

@@ -33,7 +33,10 @@ from frogzmq.wire.launch import (
 
 
 class Rounds:
-    """One thread calls ``begin``, sends each machine its ``request``, and passes the replies to ``end``."""
+    """Builds the requests of each poll, and acts on the replies.
+
+    One thread calls ``begin``, sends each machine its ``request``, and passes the replies to ``end``.
+    """
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
@@ -60,7 +63,8 @@ class Rounds:
             )
             self._claims.begin_round(self._fits, time.monotonic())
             self._keeper_requests = self._requests_to_keepers()
-            specs += filter(None, [self._joining])
+            if self._joining:
+                specs.append(self._joining)
             return {*self._keeper_requests, *(peer for spec in specs for peer in spec.workers)}
 
     def request(self, peer: PeerId) -> OrdersRequest:
@@ -133,9 +137,8 @@ class Rounds:
                 self._learn(peer, reply)
             own = worker.list_orders(worker.peer, self.request(worker.peer))  # it may be a keeper too
         answers = {**replies, worker.peer: own}
-        if any(row.launch for reply in answers.values() for row in reply.assignments) or any(
-            row.launch for reply in replies.values() for row in reply.jobs
-        ):
+        has_assignment = any(row.launch for reply in answers.values() for row in reply.assignments)
+        if has_assignment or any(row.launch for reply in replies.values() for row in reply.jobs):
             self._no_space = self._storage.no_space(worker.name)
         reports = {peer: {row.id: row for row in reply.jobs} for peer, reply in replies.items()}
         with worker.context.changed:
@@ -238,7 +241,8 @@ class Rounds:
         if row.attempt and job_id in self._storage.past:
             return Receipt.STOPPED
         spec = self._verify(job_id, row.launch, JobSpec)
-        spec = spec and assigned_spec(spec, keeper, row, worker.peer)
+        if spec is not None:
+            spec = assigned_spec(spec, keeper, row, worker.peer)
         if not spec or not row.launch or not self._is_new(row.id) or not self._could_run(spec):
             return Receipt.DROPPED
         if worker.fits(spec.gpus):

@@ -56,7 +56,7 @@ class Worker:
         is_exiting: Makes the worker unavailable, like a pause.
         is_outdated: Whether another build of frogzmq has been installed, which makes the worker drain.
         names: The names of the other machines.
-        askers: The machines that have asked for orders since the last round. Hold the lock to use it.
+        askers: The machines that have polled this one since its own last poll. Use it with the lock.
     """
 
     def __init__(self, directory: Path, keys: KeyPair, policy: Policy, context: JobContext) -> None:
@@ -182,12 +182,7 @@ class Worker:
             entries = self._queue.entries.items()
             specs = {job_id: entry.spec for job_id, entry in entries if not entry.progress.is_recorded}
             specs |= {job_id: job.record.spec for job_id, job in self._jobs.items()}
-            keys = [
-                (spec.created_at, spec.id)
-                for spec in specs.values()
-                if request.only is None
-                or request.only in (spec.id, spec.job_id, spec.sweep and spec.sweep.id)
-            ]
+            keys = [(spec.created_at, spec.id) for spec in specs.values() if _is_selected(spec, request.only)]
             ids = [key[1] for key in sorted(keys, reverse=True) if not request.before or key < request.before]
             describe = self._queue.describer(viewer, self._name_of_peer)
             rows = _fit(
@@ -267,10 +262,8 @@ class Worker:
             if gpus and self.context.resources.devices() is None:
                 return False
             if self.occupancy.allot(gpus, self.active) is None:
-                return (
-                    self.occupancy.allot(gpus, (job for job in self.active if job.machine.outcome is None))
-                    is None
-                )
+                continuing = [job for job in self.active if job.machine.outcome is None]
+                return self.occupancy.allot(gpus, continuing) is None
             return not self._reservation.rival_of(job_id)
 
         self._changed.wait_for(lambda: job_id in self._jobs or is_decided(), PREVIOUS_JOB_WAIT_S)
@@ -394,7 +387,7 @@ class Worker:
         return job.export(request.wait_s, other_files=request.other_files)
 
     def _mark_fetched(self, sender: str, request: launch.FetchedRequest) -> None:
-        """A queued job's results stay for its launcher, which may be offline while others look at them."""
+        """Record a fetch. A queued job's results stay until its launcher, which may be offline, has them."""
         job = self._find(request.id)
         if job.record.spec.keeper is not None and sender != job.record.order.sender:
             return
@@ -418,9 +411,9 @@ class Worker:
         entries = filter(None, map(self._queue.entries.get, request.ids))
         self._queue.on_recorded({entry.spec.id for entry in entries if entry.order.sender == sender})
 
-    def _enqueue(self, sealed: list[SealedOrder], no_space: str) -> None:
+    def _enqueue(self, launches: list[SealedOrder], no_space: str) -> None:
         new = []
-        for order in sealed:
+        for order in launches:
             self._require_allowed(order.sender, "launch")
             spec = open_order(self.keys, order, JobSpec)
             if self.peer not in spec.keepers:
@@ -475,7 +468,7 @@ class Worker:
         if order.id in self._jobs:
             self._stop_job(self._jobs[order.id], order, sealed)
             return
-        for job in self.active:
+        for job in self.active:  # attempts have their own ids
             if job.record.spec.job_id == order.id:
                 self._stop_job(job, order, sealed)
         self._past.add(order.id)
@@ -507,9 +500,8 @@ class Worker:
         """Describe the jobs that list ``peer``. Their orders are encrypted for their recipients."""
         known = [job_id for job_id in request.known if job_id in self._jobs]
         others = (job_id for job_id in reversed(self._jobs) if job_id not in known)
-        listing = (
-            job for each in chain(known, others) if peer in (job := self._jobs[each]).record.spec.workers
-        )
+        jobs = (self._jobs[job_id] for job_id in chain(known, others))
+        listing = (job for job in jobs if peer in job.record.spec.workers)
         rows = []
         for job in islice(listing, len(known) + RECENT_JOBS):
             record, job_id = job.record, job.record.spec.id
@@ -531,6 +523,10 @@ class Worker:
             turns=self._queue.turns.times,
             working=self.occupancy.working(),
         )
+
+
+def _is_selected(spec: JobSpec, only: str | None) -> bool:
+    return only in (None, spec.id, spec.job_id) or (spec.sweep is not None and only == spec.sweep.id)
 
 
 def _fit(rows: Iterable[ModelT]) -> list[ModelT]:

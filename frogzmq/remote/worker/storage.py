@@ -39,7 +39,9 @@ USAGE_LIFETIME_S = 30.0  # measuring can take seconds, and launchers repeat thei
 
 
 class Storage:
-    """Hold the worker's lock to use the attributes, but not to call the methods, which block.
+    """Loads a worker's jobs, and deletes old ones.
+
+    Hold the worker's lock to use the attributes, but not to call the methods, which block.
 
     Attributes:
         jobs: By id, oldest first.
@@ -264,12 +266,9 @@ def find_ended_jobs(directory: Path, names: Sequence[str] | None) -> list[str]:
         return [spec.id for spec in specs]
     ids = []
     for name in names:
-        is_id = len(name) >= SHOWN_ID_CHARS
-        matches = [
-            spec
-            for spec in specs
-            if name == spec.full_name or (is_id and name in (spec.id[: len(name)], spec.job_id[: len(name)]))
-        ]
+        matches = [spec for spec in specs if spec.full_name == name]
+        if len(name) >= SHOWN_ID_CHARS:
+            matches += [spec for spec in specs if spec.id.startswith(name) or spec.job_id.startswith(name)]
         if len({spec.job_id for spec in matches}) != 1:  # the attempts of a job have the same name
             raise ConfigError(
                 f"{name!r} is not the full name of a job that has ended here. `frogzmq worker status` lists "
@@ -282,7 +281,7 @@ def find_ended_jobs(directory: Path, names: Sequence[str] | None) -> list[str]:
 def clean_while_stopped(
     directory: Path, runtime_dir: Path, env: Mapping[str, str], discard: Collection[str]
 ) -> None:
-    """Like ``Storage.clean``, for a worker that is not running. No job is resumed."""
+    """Free the disk space of a worker that is not running. No job is resumed."""
     resources = Resources(directory, runtime_dir, env)
     context = JobContext(
         resources,

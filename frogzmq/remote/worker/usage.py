@@ -59,8 +59,9 @@ class Usage(NamedTuple):
     def parts(self) -> dict[str, int]:
         """Return the sizes by a description of each part."""
         largest = sorted(self.unfetched, key=lambda name: -self.unfetched[name])
+        unfetched = f"unfetched results ({join_names(largest)})" if largest else "unfetched results"
         return {
-            "unfetched results" + f" ({join_names(largest)})" * bool(largest): sum(self.unfetched.values()),
+            unfetched: sum(self.unfetched.values()),
             "other files and logs of jobs": self.jobs,
             "cached data and models": self.shared,
             "Python environments": self.environments,
@@ -70,7 +71,8 @@ class Usage(NamedTuple):
     def __str__(self) -> str:
         parts = sorted(self.parts().items(), key=lambda part: -part[1])
         listed = ", ".join(f"{format_bytes(size)} for {name}" for name, size in parts if size)
-        return f"The worker uses {format_bytes(self.total)}{': ' * bool(listed)}{listed}."
+        total = f"The worker uses {format_bytes(self.total)}"
+        return f"{total}: {listed}." if listed else f"{total}."
 
 
 def _unfetched_results(directories: Iterable[Path]) -> dict[str, int]:

@@ -199,9 +199,7 @@ class Workspace:
             raise ConfigError("The job's working directory is a file.")
         for loan in self._loans:
             loan.take(downloader, self._note, has_run=has_run)
-        return {
-            each.name: cache.get(each.digest, each.name, downloader, read_only=True) for each in spec.models
-        }
+        return {model.name: cache.get(model.digest, model.name, downloader) for model in spec.models}
 
     def _write_project(self, snapshot: Snapshot, downloader: Downloader, resumes: str) -> None:
         downloader.require(snapshot.content)

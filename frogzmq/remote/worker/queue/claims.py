@@ -95,11 +95,8 @@ class Claims:
         self._answers[keeper] = answer
         if not (answer.offers or answer.receipts or answer.has_assignment):
             del self._answers[keeper]
-        if (
-            self._held
-            and self._held.keeper == keeper
-            and (self._sent is None or self._held not in answer.offers)
-        ):
+        is_claim_over = self._sent is None or self._held not in answer.offers
+        if self._held and self._held.keeper == keeper and is_claim_over:
             self._held = None
 
 
@@ -107,12 +104,8 @@ def assigned_spec(spec: JobSpec, keeper: PeerId, assignment: Assignment, me: Pee
     """Return a job as ``keeper`` has assigned it, or None if its order forbids that."""
     workers, attempt = assignment.workers, assignment.attempt
     is_complete = spec.min_nodes <= len({*workers}) <= spec.max_nodes
-    if (
-        keeper not in spec.keepers
-        or me not in workers
-        or not {*workers} <= {*spec.workers}
-        or not is_complete
-    ):
+    has_valid_workers = me in workers and set(workers) <= set(spec.workers)
+    if keeper not in spec.keepers or not has_valid_workers or not is_complete:
         return None
     if attempt is not None:
         is_allowed = spec.retries and attempt.number <= spec.retries + 1 and attempt.keeper in spec.keepers

@@ -52,7 +52,8 @@ class JobQueue:
         self._context = context
         self._past = past
         self.can_write = True
-        self._problem = ("", -math.inf)  # the latest error in writing, and until when it applies
+        self._problem = ""  # the latest error in writing
+        self._retry_at = -math.inf  # until when it applies
         self._stock = Stock(context, self._fail)
         self._keeper = Keeper(self._load(), self._stock, time.monotonic())
         self.turns = self._keeper.turns
@@ -76,8 +77,8 @@ class JobQueue:
         done = [entry for entry in self.entries.values() if entry.progress.is_recorded and entry.is_settled]
         with suppress(ConfigError):
             self._forget([entry for entry in done if not self.replication.is_pending(entry.spec.id)])
-        if self._problem[0] and time.monotonic() >= self._problem[1]:
-            self._problem = "", -math.inf
+        if self._problem and time.monotonic() >= self._retry_at:
+            self._problem = ""
             self._restock()
 
     @property
@@ -128,7 +129,7 @@ class JobQueue:
 
     def end_waiting(self, outcome: JobState, reason_for: Callable[[Entry], str]) -> bool:
         """End the waiting jobs for which there is a reason. Return False if the disk prevents that."""
-        if self._problem[0]:
+        if self._problem:
             return False
         ended, dropped = [], []
         for entry in self.entries.values():
@@ -140,7 +141,7 @@ class JobQueue:
         with suppress(ConfigError):
             self._commit(ended)
             self._delete(dropped)
-        return not self._problem[0]
+        return not self._problem
 
     def _fail(self, content: Content, error: str) -> None:
         reason = limits.clip(f"Its keeper cannot store its files. {error}")
@@ -184,13 +185,12 @@ class JobQueue:
             self._commit(self._keeper.on_poll(peer, request, now))
             if request.claim is not None:
                 self._commit(self._keeper.on_claim(peer, request.claim, now))
-        offers = [] if self._problem[0] else self._keeper.offers(peer, now)
+        offers = [] if self._problem else self._keeper.offers(peer, now)
         return offers, self._keeper.assignments(peer, request.known, now)
 
     def describer(self, viewer: PeerId, name_of: Callable[[PeerId], str]) -> Callable[[str], JobStatus]:
         """Return a function that describes a job to the machine ``viewer``."""
         reasons = Reasons(self._keeper, name_of, time.monotonic())
-        problem = self._problem[0]
 
         def describe(job_id: str) -> JobStatus:
             entry = self.entries[job_id]
@@ -205,7 +205,7 @@ class JobQueue:
                 entry.state(reasons.losses),
                 workers=record.workers if record and not is_waiting else [],
                 attempt=record.attempt if record else None,
-                detail=limits.clip(problem if problem and is_waiting else detail),
+                detail=limits.clip(self._problem if self._problem and is_waiting else detail),
                 advice=limits.clip(reasons.advice(entry.needs)) if is_waiting else "",
                 has_files=has_files,
                 done_bytes=done,
@@ -250,9 +250,10 @@ class JobQueue:
             files.sync_directory(self._directory)
         except (OSError, ConfigError) as error:
             cause = f"{describe_os_error(error, path)}." if isinstance(error, OSError) else error
-            self._problem = f"Its keeper cannot update {self._directory}: {cause}", time.monotonic() + RETRY_S
+            self._problem = f"Its keeper cannot update {self._directory}: {cause}"
+            self._retry_at = time.monotonic() + RETRY_S
             self.can_write = False
-            raise ConfigError(self._problem[0]) from None
+            raise ConfigError(self._problem) from None
         self.can_write = True
 
     def _restock(self) -> None:

@@ -84,17 +84,13 @@ class Entry(BaseModel):
     def assigned_to(self, workers: list[PeerId], keeper: PeerId) -> Entry:
         attempt = None
         if self.spec.retries:
-            resumable = [
-                self.id_of(record)
-                for record in self.progress.assignments
-                if self._can_resume(record, workers)
-            ]
+            resumable = [record for record in self.progress.assignments if self._can_resume(record, workers)]
             attempt = Attempt(
                 job=self.spec.id,
                 number=self.attempt_count + 1,
                 keeper=keeper,
                 follows_failure=bool(self.needs.failed_on),
-                resumes=resumable[-1] if resumable else None,
+                resumes=self.id_of(resumable[-1]) if resumable else None,
             )
         return self.merged(QueueProgress(assignments=[AssignmentRecord(attempt=attempt, workers=workers)]))
 
@@ -105,11 +101,9 @@ class Entry(BaseModel):
         return record.workers == workers and _is_interrupted(record)
 
     def confirmed(self, record: AssignmentRecord, worker: PeerId, receipt: Receipt) -> Entry:
-        is_stopped = receipt is Receipt.STOPPED and record.attempt is not None
+        outcome = JobState.STOPPED if record.attempt and receipt is Receipt.STOPPED else None
         record = record.model_copy(update={"receipts": {worker: receipt}})
-        return self.merged(
-            QueueProgress(assignments=[record], outcome=JobState.STOPPED if is_stopped else None)
-        )
+        return self.merged(QueueProgress(assignments=[record], outcome=outcome))
 
     # ---------------------------------------------------------------------------------------- facts
     @cached_property
@@ -151,10 +145,10 @@ class Entry(BaseModel):
     @cached_property
     def is_being_delivered(self) -> bool:
         """Whether a worker of its latest attempt may still lack the order or the files."""
+        if self.progress.is_recorded:
+            return False
         latest = filter(self.is_latest, self.progress.assignments)
-        return not self.progress.is_recorded and any(
-            len(record.receipts) < len(record.workers) for record in latest
-        )
+        return any(len(record.receipts) < len(record.workers) for record in latest)
 
     def is_latest(self, record: AssignmentRecord) -> bool:
         return _number(record) == self.attempt_count

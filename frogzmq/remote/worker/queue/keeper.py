@@ -65,9 +65,8 @@ class Keeper:
         self._claims.pop(peer, None)
         if request.capacity is not None:
             has_returned = self.roster.on_poll(peer, request.capacity, now, can_keep=request.can_keep)
-            if has_returned and any(
-                job.spec.retries and job.can_be_assigned for job in self.entries.values()
-            ):
+            with_retries = (entry for entry in self.entries.values() if entry.spec.retries)
+            if has_returned and any(entry.can_be_assigned for entry in with_retries):
                 self._caught_up_at = now + CATCH_UP_S
         changes: dict[str, Entry] = {}
         for entry, record in self._unconfirmed(peer):

@@ -45,7 +45,7 @@ class Reasons:
         return f"Waiting for {_workers(entry.needs)}."
 
     def _count_jobs_ahead(self) -> dict[str, int]:
-        """Play the owners' turns. Jobs that lack workers or replace lost results delay no other job."""
+        """Return each job's position. Jobs that lack workers or replace lost results delay no other job."""
         counts: Counter[PeerId] = Counter()
         positions = {}
         for job_id, entry in self._keeper.entries.items():

@@ -1,4 +1,4 @@
-"""The order of waiting jobs, in which their owners take turns. There is no I/O here.
+"""Fair-share scheduling: the owners of waiting jobs take turns. There is no I/O here.
 
 Workers gossip when each owner last had a turn, in logical time. All of them therefore arrive at one total
 order, also for the jobs of different keepers, and no two jobs wait for each other's workers.
