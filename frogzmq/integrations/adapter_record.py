@@ -122,9 +122,8 @@ def _write_record(model: Any, directory: Path) -> None:
         generation_config = _shared_fields(model.generation_config.to_diff_dict())
     config = _shared_fields(model.config.to_dict())
     try:
-        text = json.dumps(
-            asdict(AdapterRecord(type(model).__name__, config, generation_config, digest)), indent=2
-        )
+        record = AdapterRecord(type(model).__name__, config, generation_config, digest)
+        text = json.dumps(asdict(record), indent=2)
     except TypeError as error:
         logger.warning("The adapter in %s was saved without its model's configuration: %s.", directory, error)
         return

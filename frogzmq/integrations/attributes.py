@@ -1,21 +1,24 @@
-"""Changes attributes of a framework's objects for the duration of a block."""
+"""Changes attributes of a framework's objects, or environment variables, for the duration of a block."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, MutableMapping
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 
-@contextmanager
-def replaced(instance: object, **values: Any) -> Iterator[None]:
+def replaced(instance: object, **values: Any) -> AbstractContextManager[None]:
     """Set attributes or methods of one object, and afterward restore or remove them."""
-    attributes = vars(instance)
-    before = {name: attributes[name] for name in values if name in attributes}
-    attributes.update(values)
+    return replaced_items(vars(instance), values)
+
+
+@contextmanager
+def replaced_items(items: MutableMapping[str, Any], values: dict[str, Any]) -> Iterator[None]:
+    before = {name: items[name] for name in values if name in items}
+    items.update(values)
     try:
         yield
     finally:
-        attributes.update(before)
+        items.update(before)
         for name in values.keys() - before.keys():
-            del attributes[name]
+            del items[name]

@@ -1,9 +1,12 @@
-"""Divides a team's batches into epochs, for frameworks that iterate over a loader once per epoch."""
+"""Maps a team's steps to a framework's epochs and schedules. With DiLoCo, `team.step` skips numbers."""
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator
 from typing import Any
+
+from torch.optim.lr_scheduler import OneCycleLR
 
 from frogzmq.team.team import Team
 
@@ -52,9 +55,22 @@ class Epochs:
         If the framework stopped early, this stops the run on all members. Steps that the team still takes are
         skipped by this member.
         """
-        is_stopping = False
+        if self.upcoming() is not None:
+            self._team.stop()
         while self.upcoming() is not None:
-            if not is_stopping:
-                is_stopping = True
-                self._team.stop()
             self._pending = _NOTHING
+
+
+def advance_scheduler(scheduler: Any, step: int) -> None:
+    """Step a per-step scheduler until it has the learning rate for ``step``. It never moves backward."""
+    if isinstance(scheduler, OneCycleLR):
+        step = min(step, scheduler.total_steps - 1)
+    with warnings.catch_warnings():  # a joining member has not run its optimizer yet, which torch warns of
+        warnings.filterwarnings("ignore", message=r".*`lr_scheduler\.step\(\)`")
+        for _ in range(step - scheduler.last_epoch):
+            scheduler.step()
+
+
+def passed_multiple(previous: int, current: int, interval: int) -> bool:
+    """Return whether a multiple of ``interval`` lies after ``previous`` and at or before ``current``."""
+    return interval > 0 and current // interval > previous // interval

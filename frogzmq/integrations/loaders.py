@@ -95,7 +95,11 @@ def take_apart(loader: Any, caller: str, max_batches: float = math.inf) -> Loade
         )
     dataset = loader.dataset
     is_stream = isinstance(dataset, IterableDataset)
-    options = _loading_options(loader, is_stream)
+    options = {} if loader.collate_fn is default_collate else {"collate_fn": loader.collate_fn}
+    if loader.pin_memory and not is_stream:
+        options["pin_memory"] = True
+    if loader.num_workers and not is_stream:
+        options |= {name: getattr(loader, name) for name in _WORKER_OPTIONS}
     if type(batch_sampler) is not BatchSampler:
         batches = batch_sampler if max_batches == math.inf else FirstItems(batch_sampler, int(max_batches))
         return LoaderParts(dataset, None, options | {"batch_sampler": batches})
@@ -122,15 +126,6 @@ def take_apart(loader: Any, caller: str, max_batches: float = math.inf) -> Loade
             caller,
         )
     return LoaderParts(dataset, batch_size, options | _order_options(items, len(dataset)))
-
-
-def _loading_options(loader: Any, is_stream: bool) -> dict[str, Any]:
-    options = {} if loader.collate_fn is default_collate else {"collate_fn": loader.collate_fn}
-    if loader.pin_memory and not is_stream:
-        options["pin_memory"] = True
-    if loader.num_workers and not is_stream:
-        options |= {name: getattr(loader, name) for name in _WORKER_OPTIONS}
-    return options
 
 
 def _order_options(sampler: Any, length: int) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from frogzmq.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.loaders import LoaderParts
 from frogzmq.integrations.run_directory import ProgramRun
+from frogzmq.team.data.batching import has_batch_norm
 from frogzmq.team.division import Division
 from frogzmq.team.team import OuterExchange, Team
 
@@ -64,6 +65,21 @@ class TeamOptions:
             size,
             accumulation,
         )
+
+    def sync_batch_norm_reason(self, model: nn.Module, has_sync_option: bool = False) -> str | None:
+        """Return the reason for whole batches if the script asks for statistics that cover a whole batch."""
+        if has_sync_option and has_batch_norm(model):
+            reason = "the Trainer has sync_batchnorm=True"
+        elif any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
+            reason = "the model has SyncBatchNorm layers"
+        else:
+            return None
+        if self.whole_batches is False:
+            logger.warning(
+                f"{self._caller}: With whole_batches=False, batch normalization sees only this member's part "
+                f"of a batch, although {reason}. Pass whole_batches=True."
+            )
+        return reason
 
     def division(self, data: LoaderParts, accumulation: str, reason: str | None = None) -> Division:
         """Decide how the steps are divided.

@@ -1,4 +1,4 @@
-"""Page-aligned host memory for direct reads. It is outside the heap, where freed buffers would accumulate."""
+"""Keeps freed memory from accumulating in the heap. Direct reads get page-aligned buffers outside it."""
 
 from __future__ import annotations
 
@@ -7,8 +7,12 @@ import weakref
 
 import numpy as np
 
+from frogzmq.platform.memory import resident_memory
+from frogzmq.platform.processes import trim_heap
 from frogzmq.platform.shared_memory import map_private
 from frogzmq.tensors.conversion import Bytes
+
+ALLOWED_GROWTH_BYTES = 32 << 20
 
 
 def new_buffer(size: int) -> Bytes:
@@ -39,3 +43,24 @@ class BufferPool:
         buffer: Bytes = np.frombuffer(memory, np.uint8)
         self._mappings[memory] = weakref.ref(buffer)
         return buffer
+
+
+class HeapTrimmer:
+    """Returns free pages to the system only when the process grows, because using them again takes time.
+
+    glibc often cannot reuse a freed tensor's memory for another of the same size, and keeps its pages. With
+    DoRA or 4-bit weights on a CPU, that adds up to more than the whole model.
+    """
+
+    def __init__(self) -> None:
+        self._limit = 0
+        self._has_trimmed = False
+
+    def check(self) -> None:
+        """Call this between two blocks."""
+        resident = resident_memory()
+        if self._has_trimmed:  # one block has run since then, so this is what the computation needs
+            self._limit = max(self._limit, resident + ALLOWED_GROWTH_BYTES)
+        self._has_trimmed = resident > self._limit
+        if self._has_trimmed:
+            trim_heap()

@@ -7,6 +7,7 @@ import tempfile
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 import torch
@@ -22,6 +23,7 @@ from frogzmq.tensors.digests import tensor_digest
 
 Version = tuple[int, int, int]  # a file's size, and the times of its last modification and status change
 Allocator = Callable[[int], Bytes]
+_OTHER_FOLDER = "To use another disk, pass offload_folder= or set HF_HOME."
 
 
 def _round_up(size: int) -> int:
@@ -88,13 +90,13 @@ class WeightFile:
             filled += count
 
 
+@dataclass(eq=False)
 class Region:
     """The place of one tensor in a file. ``version`` is the file's when it had the tensor's ``digest``."""
 
-    def __init__(self, file: WeightFile, offset: int, version: Version | None) -> None:
-        self.file = file
-        self.offset = offset
-        self.version = version  # None if no other process can change the file
+    file: WeightFile
+    offset: int
+    version: Version | None  # None if no other process can change the file
 
     def read(self, shape: Sequence[int], dtype: torch.dtype, digest: str, allocate: Allocator) -> Tensor:
         """Read the tensor. It is hashed only if the file shows signs of a change.
@@ -111,14 +113,10 @@ class Region:
 
 
 class OffloadFile:
-    """Holds the weights that the loader has converted. The system deletes it when the process ends.
+    """Holds the weights that the loader has converted. The system deletes it when the process ends."""
 
-    ``remedy`` is a sentence that tells the user how to choose another directory.
-    """
-
-    def __init__(self, directory: Path, remedy: str) -> None:
+    def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self._remedy = remedy
         self.size = 0
         self._file: WeightFile | None = None
 
@@ -148,7 +146,7 @@ class OffloadFile:
         if is_memory_backed(self.directory):
             raise ConfigError(
                 f"The converted weights that exceed the budget cannot be kept in {self.directory}, because "
-                f"that directory is itself in RAM. {self._remedy}"
+                f"that directory is itself in RAM. {_OTHER_FOLDER}"
             )
         with tempfile.TemporaryFile(dir=self.directory, prefix="frogzmq-weights-") as file:
             return WeightFile(os.dup(file.fileno()), f"of converted weights in {self.directory}")
@@ -161,5 +159,5 @@ class OffloadFile:
             kind = StoreFull if error.errno in DISK_FULL_ERRNOS else ConfigError
             raise kind(
                 f"Cannot write the converted weights to {self.directory}: "
-                f"{describe_os_error(error, self.directory)}. {self._remedy}"
+                f"{describe_os_error(error, self.directory)}. {_OTHER_FOLDER}"
             ) from None

@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from frogzmq.backend.errors import untraced
 from frogzmq.errors import DeadlineExceeded
 from frogzmq.platform import forks
+from frogzmq.streaming.buffers import HeapTrimmer
 from frogzmq.streaming.files import Region
-from frogzmq.streaming.heap import HeapTrimmer
 from frogzmq.streaming.prefetch import Block, Prefetcher, Values, Weight
 from frogzmq.streaming.waits import WaitMeter
 from frogzmq.tensors.accelerator import accelerator_of
@@ -175,7 +175,7 @@ class WeightStream:
         deadline = monotonic() + READ_TIMEOUT_S
         if self._prefetcher.uploads and not future.done():
             computing = accelerator_of(self.device).record_event()
-            while computing and not (future.done() or computing.query()) and monotonic() < deadline:
+            while not (future.done() or computing.query()) and monotonic() < deadline:
                 wait([future], DEVICE_POLL_INTERVAL_S)
         idle_since = perf_counter()
         if not wait([future], max(deadline - monotonic(), 0)).done:

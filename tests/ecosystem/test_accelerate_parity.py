@@ -232,7 +232,7 @@ def check_settings():
     with logged_messages() as count:
         handlers = [utils.DistributedDataParallelKwargs(find_unused_parameters=True)]
         train(TeamAccelerator(whole_batches=False, kwargs_handlers=handlers), CASES["SyncBatchNorm"])
-    assert (count("SyncBatchNorm sees only"), count("has no effect")) == (1, 0)
+    assert (count("batch normalization sees only"), count("has no effect")) == (1, 0)
 
     def changing_accumulation():
         model, dataset, compute_loss = classifier()

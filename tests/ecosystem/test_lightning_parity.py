@@ -236,7 +236,7 @@ def check_settings():
 
     for text, (case, options) in {
         "although the Trainer has sync_batchnorm=True": (CASES["sync_batchnorm"], {}),
-        "although the module has SyncBatchNorm": (Case(norm=nn.SyncBatchNorm), {}),
+        "although the model has SyncBatchNorm": (Case(norm=nn.SyncBatchNorm), {}),
         "LightningEnvironment has no effect": (
             Case(),
             {"plugins": LightningEnvironment()},

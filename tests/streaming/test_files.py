@@ -66,7 +66,7 @@ def test_reads_that_return_a_page_at_a_time_are_completed(path, monkeypatch):
     ids=["unchanged", "split", "cast", "modified in place", "transposed"],
 )
 def test_only_converted_weights_are_copied(path, tmp_path, convert, is_copied):
-    offload = OffloadFile(tmp_path / "offload", "Pass offload_folder=.")
+    offload = OffloadFile(tmp_path / "offload")
     model = load_streamed(path, [Tier.DISK, Tier.RAM], convert=convert, offload=offload)
     for name, expected in make_model().state_dict().items():
         assert torch.equal(model.get_parameter(name), convert(expected))
@@ -166,9 +166,9 @@ def test_full_disk_names_the_remedies(path):
 
 
 def test_offload_folder_in_ram_is_refused(path, tmp_path):
-    with pytest.raises(ConfigError, match="itself in RAM. Pass offload_folder="):
+    with pytest.raises(ConfigError, match="itself in RAM. To use another disk, pass offload_folder="):
         load_streamed(
             path,
             convert=torch.Tensor.double,
-            offload=OffloadFile(tmp_path / "tmpfs", "Pass offload_folder=."),
+            offload=OffloadFile(tmp_path / "tmpfs"),
         )

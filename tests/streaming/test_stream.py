@@ -17,7 +17,7 @@ from support.waiting import wait_until
 
 from frogzmq.errors import DeadlineExceeded
 from frogzmq.platform import files
-from frogzmq.streaming import heap
+from frogzmq.streaming import buffers
 from frogzmq.streaming import stream as stream_module
 from frogzmq.streaming.buffers import BufferPool
 from frogzmq.streaming.placement import Tier
@@ -87,9 +87,9 @@ def test_buffer_is_reused_only_when_nothing_refers_to_it():
 def test_heap_is_trimmed_only_if_the_process_keeps_growing(monkeypatch, reused, leaked, trims):
     """Each block needs ``reused`` MiB of temporary tensors, and wastes ``leaked`` MiB of the heap."""
     waste, trimmed = 0, []
-    monkeypatch.setattr(heap, "resident_memory", lambda: (1000 + reused + waste) << 20)
-    monkeypatch.setattr(heap, "trim_heap", lambda: trimmed.append(waste))
-    trimmer = heap.HeapTrimmer()
+    monkeypatch.setattr(buffers, "resident_memory", lambda: (1000 + reused + waste) << 20)
+    monkeypatch.setattr(buffers, "trim_heap", lambda: trimmed.append(waste))
+    trimmer = buffers.HeapTrimmer()
     for _ in range(100):
         waste, count = waste + leaked, len(trimmed)
         trimmer.check()

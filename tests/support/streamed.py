@@ -67,7 +67,7 @@ def load_streamed(path, tiers=(Tier.DISK,), device="cpu", convert=lambda tensor:
     by_block = {name: tiers[index % len(tiers)] for index, name in enumerate(weights)}
     placement = Placement(ModelSize(0, dict.fromkeys(weights, BLOCK_BYTES)), Budgets(0, 0), by_block)
     files = SafetensorsCheckpoint([str(path)])
-    offload = offload or OffloadFile(path.parent / "offload", "Pass offload_folder=.")
+    offload = offload or OffloadFile(path.parent / "offload")
     collector = Collector(model, weights, placement, torch.device(device), files, offload)
     with collector.collecting():
         for name, old in list(model.named_parameters()):

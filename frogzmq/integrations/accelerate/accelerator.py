@@ -20,7 +20,6 @@ from torch import Tensor
 
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.accelerate import checks, tracking
-from frogzmq.integrations.accelerate.batches import first_batch
 from frogzmq.integrations.accelerate.parts import Parts, Prepared
 from frogzmq.integrations.accelerate.run import Phase, Run
 from frogzmq.integrations.accelerate.steps import Steps
@@ -208,7 +207,7 @@ class TeamAccelerator(Accelerator):
         assert self._parts is not None
         uses_diloco = self._team_options.uses_diloco
         data = take_apart(loader, "TeamAccelerator")
-        reason = checks.sync_batch_norm_reason(self._parts.model, self._team_options)
+        reason = self._team_options.sync_batch_norm_reason(self._parts.model)
         division = self._team_options.division(data, "gradient_accumulation_steps", reason)
         # A stopped run continues only if a limit is raised. Passing one for the first time must do that.
         unlimited_epochs = sys.maxsize if self._max_steps else sys.maxsize - 1
@@ -222,8 +221,7 @@ class TeamAccelerator(Accelerator):
         steps = Steps(team, self._parts, self.gradient_accumulation_steps, uses_diloco)
         # The functions of `atexit` run too late, because they cannot start the checkpoint's threads.
         threading._register_atexit(partial(self._end_at_exit, os.getpid()))  # type: ignore[attr-defined]
-        epochs = Epochs(team, batches, uses_diloco)
-        return Run(team, self._parts, steps, epochs, partial(first_batch, loader), max_steps=self._max_steps)
+        return Run(steps, Epochs(team, batches, uses_diloco), loader, self._max_steps)
 
     def _start_epoch(self) -> Iterator[Any] | None:
         """Return the next epoch's batches, or None if the script is not going to train on them."""
@@ -382,9 +380,7 @@ class TeamAccelerator(Accelerator):
         if run is None or not (self._has_run_id or run.is_skipping):
             self._early_logs.append((values, step, log_kwargs))
         elif self._has_run_id and not (run.is_skipping and run.phase != Phase.ENDED):
-            assert self._parts is not None
-            values = tracking.global_values(run, values, self._parts.epoch_loss.mean)
-            self._write_log(values, tracking.global_step(run, step), log_kwargs)
+            self._write_log(tracking.global_values(run, values), tracking.global_step(run, step), log_kwargs)
 
     def _write_log(self, values: dict[str, Any], step: int | None, log_kwargs: Any) -> None:
         self._poll_trackers()

@@ -9,7 +9,6 @@ from typing import Any
 from torch import nn
 
 from frogzmq.errors import ConfigError
-from frogzmq.integrations.options import TeamOptions
 from frogzmq.streaming.tensor import streams_of
 
 logger = logging.getLogger(__name__)
@@ -68,15 +67,3 @@ def warn_about_settings(accelerator: Any) -> None:
         warn("InitProcessGroupKwargs", advice)
     if set(accelerator.rng_types) - {"generator"}:
         warn("rng_types", "The team seeds the global generators itself, with other numbers for each batch.")
-
-
-def sync_batch_norm_reason(model: nn.Module, options: TeamOptions) -> str | None:
-    """Return the reason for whole batches if the model asks for statistics that cover a whole batch."""
-    if not any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
-        return None
-    if options.whole_batches is False:
-        logger.warning(
-            "TeamAccelerator: With whole_batches=False, SyncBatchNorm sees only this member's part of a "
-            "batch. Pass whole_batches=True."
-        )
-    return "the model has SyncBatchNorm layers"

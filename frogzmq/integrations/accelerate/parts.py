@@ -169,7 +169,7 @@ def _reject_unprepared_schedulers(prepared: Prepared) -> None:
         is_unknown = issubclass(type(candidate), LRScheduler) and id(candidate) not in known
         if is_unknown and _unwrapped(getattr(candidate, "optimizer", None)) is prepared.optimizer:
             raise ConfigError(
-                f"TeamAccelerator: The optimizer's {type(candidate).__name__} was not prepared, so a member that "
-                "joins late would have the wrong learning rate. Add "
+                f"TeamAccelerator: The optimizer's {type(candidate).__name__} was not prepared, so a member "
+                "that joins late would have the wrong learning rate. Add "
                 "`scheduler = accelerator.prepare(scheduler)`."
             )

@@ -15,11 +15,10 @@ from itertools import chain
 from typing import Any
 
 from frogzmq.errors import ConfigError
-from frogzmq.integrations.accelerate.parts import Parts
+from frogzmq.integrations.accelerate.batches import first_batch
 from frogzmq.integrations.accelerate.steps import Batch, Steps
 from frogzmq.integrations.epochs import Epochs
 from frogzmq.team.progress_bars import above_progress_bars
-from frogzmq.team.team import Team
 
 logger = logging.getLogger(__name__)
 
@@ -49,20 +48,11 @@ class Run:
         is_triggered: Whether this member has set the accelerator's trigger and seen it.
     """
 
-    def __init__(
-        self,
-        team: Team,
-        parts: Parts,
-        steps: Steps,
-        epochs: Epochs,
-        placeholder: Callable[[], Any],
-        *,
-        max_steps: int | None,
-    ) -> None:
-        self._team = team
-        self._parts = parts
+    def __init__(self, steps: Steps, epochs: Epochs, loader: Any, max_steps: int | None) -> None:
+        self._team = steps.team
+        self._parts = steps.parts
         self._epochs = epochs
-        self._placeholder = placeholder
+        self._loader = loader
         self._max_steps = max_steps
         self._unused: Iterator[Batch] | None = None  # an epoch of which the script only looked at a batch
         self._restore: Callable[[], None] | None = None
@@ -167,7 +157,7 @@ class Run:
             )
 
     def _upcoming(self) -> int | None:
-        self.steps.leave_step()
+        self.steps.has_result = False
         upcoming = self._epochs.upcoming()
         if self._team.is_paused:  # the rest of the script would treat the model as finished
             self.phase = Phase.ENDED
@@ -196,7 +186,7 @@ class Run:
     def _placeholder_batch(self) -> Iterator[Batch]:
         restore = self._parts.protect()
         try:
-            yield Batch(self._placeholder())
+            yield Batch(first_batch(self._loader))
         finally:
             restore()
 
@@ -241,7 +231,7 @@ class Run:
     def _finish(self) -> None:
         self._unused = None
         self._set_outdated(False)
-        self.steps.leave_step()
+        self.steps.has_result = False
         if self.epoch >= 0:
             self._team.stop()
             self._epochs.finish()

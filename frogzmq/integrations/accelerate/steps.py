@@ -11,7 +11,7 @@ from torch import Tensor
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.accelerate.batches import LossWeights
 from frogzmq.integrations.accelerate.parts import Parts
-from frogzmq.integrations.schedules import advance_scheduler
+from frogzmq.integrations.epochs import advance_scheduler
 from frogzmq.team.batches import MicroBatches
 from frogzmq.team.team import Team
 
@@ -49,17 +49,18 @@ class Steps:
     Attributes:
         batch: The batch that the script is working on, or None outside the loop over the training loader.
         loss: The global loss of the latest step that this member took part in.
+        has_result: Whether the current step has had its backward pass. Clear it before the team moves on.
         own_steps: How many steps the script has seen.
         own_batches: How many batches it has trained on, including placeholders.
         followers: With DiLoCo, the schedulers that are stepped in the loop, and so follow the team's step.
     """
 
     def __init__(self, team: Team, parts: Parts, accumulation_steps: int, uses_diloco: bool) -> None:
-        self._team = team
-        self._parts = parts
+        self.team = team
+        self.parts = parts
         self.uses_diloco = uses_diloco
         self._weights = LossWeights(parts.model, accumulation_steps)
-        self.has_result = False  # the step that `team.step` counts next has had its backward pass
+        self.has_result = False
         self._step = 0
         self.accumulation_steps = accumulation_steps
         self.batch: Batch | None = None
@@ -72,11 +73,7 @@ class Steps:
     @property
     def completed(self) -> int:
         """The number of steps that the team has completed. A step counts from its last backward pass."""
-        return self._step + 1 if self.has_result else self._team.step
-
-    def leave_step(self) -> None:
-        """Forget the step's result. Call this before the team moves on."""
-        self.has_result = False
+        return self._step + 1 if self.has_result else self.team.step
 
     def advance_followers(self) -> None:
         for scheduler in self.followers:
@@ -88,7 +85,7 @@ class Steps:
         The team's iterator is not exhausted. If the script skips the last batch, it does not run the
         optimizer either, so this member must skip the whole step.
         """
-        self.leave_step()
+        self.has_result = False
         self.advance_followers()
         count = len(micro_batches)
         iterator = iter(micro_batches)
@@ -100,7 +97,7 @@ class Steps:
         self._check_step(batches)
 
     def _check_step(self, batches: list[Batch]) -> None:
-        model = self._parts.model
+        model = self.parts.model
         if not model.training and not any(batch.had_backward for batch in batches):
             raise ConfigError(
                 "TeamAccelerator: The script iterated over the training loader in evaluation mode, without "
@@ -132,24 +129,24 @@ class Steps:
         self.own_batches += 1
         if batch.step is None:
             return
-        self._step = self._team.step
+        self._step = self.team.step
         is_weighted = weight is not None
         if not is_weighted:
             weight = self._weights.weigh(scaled, batch.step, batch.data, batch.samples)
-        self._team.backward(scaled, weight)
+        self.team.backward(scaled, weight)
         if batch.ends_step:
             loss.detach().fill_(self._end_step(batch.step))
-            if self._team.is_epoch_end and not (is_weighted or self.uses_diloco):
+            if self.team.is_epoch_end and not (is_weighted or self.uses_diloco):
                 self._weights.end_epoch(batch.step)
 
     def _end_step(self, step: MicroBatches) -> float:
         """Record the step's result, and return its global loss."""
-        team = self._team
+        team = self.team
         self.has_result = True
         self.own_steps += 1
         self.loss = team.metrics.get("loss", team.loss) if self.uses_diloco else team.loss
         batches = step.total if self.uses_diloco else step.count_consumed()
-        self._parts.epoch_loss.add(team.epoch, self.loss, batches if step.is_whole else 1)
+        self.parts.epoch_loss.add(team.epoch, self.loss, batches if step.is_whole else 1)
         return self.loss
 
     def _before_optimizer_step(self, *_: object) -> None:

@@ -13,11 +13,11 @@ from frogzmq.integrations.trackers import TrackerGuard, WandbGuard
 TRAINING_LOSS_NAMES = frozenset({"train_loss", "train/loss", "training_loss"})
 
 
-def global_values(run: Run, values: dict[str, Any], epoch_loss: float) -> dict[str, Any]:
+def global_values(run: Run, values: dict[str, Any]) -> dict[str, Any]:
     """Replace the training loss, which the script has summed over this member's batches only."""
     if run.steps.loss is None:
         return values
-    loss = epoch_loss if run.steps.batch is None else run.steps.loss
+    loss = run.steps.parts.epoch_loss.mean if run.steps.batch is None else run.steps.loss
     return values | dict.fromkeys(values.keys() & TRAINING_LOSS_NAMES, loss)
 
 

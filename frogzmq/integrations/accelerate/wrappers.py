@@ -41,10 +41,9 @@ class TeamScheduler(AcceleratedScheduler):
 
     def step(self, *args: Any, **kwargs: Any) -> None:
         run = self._get_run()
-        batch = run.steps.batch if run else None
         if run is None:
             super().step(*args, **kwargs)
-        elif batch is None:
+        elif (batch := run.steps.batch) is None:
             if run.steps.uses_diloco or not run.is_outdated:
                 super().step(*args, **kwargs)
         elif run.steps.uses_diloco and not (args or kwargs):

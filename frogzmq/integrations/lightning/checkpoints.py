@@ -15,10 +15,10 @@ import torch
 from frogzmq.client.progress import progress as monitored
 from frogzmq.errors import ConfigError
 from frogzmq.files import write_atomic
+from frogzmq.integrations.epochs import passed_multiple
 from frogzmq.integrations.lightning.packages import lookup
 from frogzmq.integrations.lightning.progress import Progress
 from frogzmq.integrations.lightning.validation import callback_values
-from frogzmq.integrations.schedules import passed_multiple
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint.stops import lift_stop
 

@@ -13,8 +13,6 @@ from torch.optim.lr_scheduler import LRScheduler
 from frogzmq.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.lightning.packages import lookup, require
-from frogzmq.integrations.options import TeamOptions
-from frogzmq.team.data.batching import has_batch_norm
 
 logger = logging.getLogger(__name__)
 
@@ -104,24 +102,6 @@ def warn_about_data_module(trainer: Any) -> None:
             "during training, keep it in a callback's state_dict().",
             type(trainer.datamodule).__name__,
         )
-
-
-def sync_batch_norm_reason(trainer: Any, options: TeamOptions) -> str | None:
-    """Return the reason for whole batches if the script asks for statistics that cover a whole batch."""
-    module = trainer.lightning_module
-    if trainer._accelerator_connector._layer_sync is not None and has_batch_norm(module):
-        reason = "the Trainer has sync_batchnorm=True"
-    elif any(isinstance(layer, torch.nn.SyncBatchNorm) for layer in module.modules()):
-        reason = "the module has SyncBatchNorm layers"
-    else:
-        return None
-    if options.whole_batches is False:
-        logger.warning(
-            "TeamStrategy: With whole_batches=False, batch normalization sees only this member's part of a "
-            "batch, although %s. Pass whole_batches=True.",
-            reason,
-        )
-    return reason
 
 
 def check_module(module: Any) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from contextlib import AbstractContextManager
 
+from frogzmq.integrations.epochs import advance_scheduler, passed_multiple
 from frogzmq.integrations.lightning.loop import FitLoop
 from frogzmq.integrations.lightning.packages import overridden
 from frogzmq.integrations.lightning.progress import set_epoch
-from frogzmq.integrations.schedules import advance_scheduler, passed_multiple
 
 
 class DiLoCoFitLoop(FitLoop):

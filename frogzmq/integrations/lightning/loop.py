@@ -8,22 +8,27 @@ from __future__ import annotations
 
 import logging
 import math
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import deepcopy
 from typing import Any
 
+from torch.utils.data import DataLoader
+
+from frogzmq.advice import option
+from frogzmq.config import environment
+from frogzmq.integrations.epochs import passed_multiple
 from frogzmq.integrations.lightning.checkpoints import ModelFiles, continue_if_time_was_raised
+from frogzmq.integrations.lightning.checks import unsupported
 from frogzmq.integrations.lightning.cli import ConfigFiles
-from frogzmq.integrations.lightning.loaders import batches_arguments
 from frogzmq.integrations.lightning.loggers import LeaderLogger
-from frogzmq.integrations.lightning.metrics import TrainingMetrics
 from frogzmq.integrations.lightning.packages import lookup
 from frogzmq.integrations.lightning.progress import Progress, SharedProgress, set_counters, set_epoch
 from frogzmq.integrations.lightning.step import StepDiscarded, StepRunner
 from frogzmq.integrations.lightning.validation import restore_metrics, validate
+from frogzmq.integrations.loaders import take_apart
 from frogzmq.integrations.options import TeamOptions
-from frogzmq.integrations.schedules import passed_multiple
 
 logger = logging.getLogger(__name__)
 
@@ -58,8 +63,7 @@ class FitLoop:
             trainer=self._shared,
             **{f"scheduler{index or ''}": scheduler for index, scheduler in enumerate(schedulers)},
         )
-        metrics = TrainingMetrics(trainer, team, self._progress)
-        self.runner = StepRunner(trainer, team, metrics, self._on_result, options.uses_diloco)
+        self.runner = StepRunner(trainer, team, self._progress, self._ends_epoch, options.uses_diloco)
         self._epoch_loop = trainer.fit_loop.epoch_loop
         self._open_epoch: int | None = None  # the epoch that this member's hooks have seen start but not end
         self._step = 0  # the number of steps before the current one
@@ -85,7 +89,7 @@ class FitLoop:
         trainer = self._trainer
         if (checkpoint := self.team._options.checkpoint) is not None:
             continue_if_time_was_raised(trainer, checkpoint.folder)
-        steps = self.team.batches(**batches_arguments(trainer, self._options))
+        steps = self.team.batches(**_batches_arguments(trainer, self._options))
         trainer.fit_loop._data_fetcher.teardown()  # ends the workers of the script's own loader
         trainer.fit_loop._data_fetcher = None
         trainer.fit_loop.reset()
@@ -165,9 +169,6 @@ class FitLoop:
 
     def _after_optimizer(self) -> None:
         """Do the periodic work that Lightning has missed. It misses none if steps are consecutive."""
-
-    def _on_result(self) -> None:
-        self._epoch_loop.batch_progress.is_last_batch = self._ends_epoch()
 
     def _prepare_next_step(self, epoch: int) -> None:
         trainer = self._trainer
@@ -267,3 +268,30 @@ class FitLoop:
     def _validate(self) -> None:
         self._progress.validation = validate(self._trainer, self.team)
         self._progress.validated_step = self._trainer.global_step
+
+
+def _batches_arguments(trainer: Any, options: TeamOptions) -> dict[str, Any]:
+    """Return the arguments for which a team trains as ``trainer`` would in a single process."""
+    loader = trainer.train_dataloader
+    if isinstance(loader, list | tuple) and len(loader) == 1:
+        loader = loader[0]
+    if not isinstance(loader, DataLoader) or type(loader).__iter__ is not DataLoader.__iter__:
+        raise unsupported(
+            f"a {type(loader).__name__} as the training data",
+            "Pass one plain torch.utils.data.DataLoader. The team divides its batches among the members.",
+        )
+    batches = trainer.num_training_batches
+    if batches == math.inf and isinstance(trainer.limit_train_batches, int):
+        batches = trainer.limit_train_batches
+    steps = None if trainer.max_steps == -1 else trainer.max_steps
+    unlimited_epochs = None if steps else sys.maxsize
+    data = take_apart(loader, option("TeamStrategy"), batches)
+    options.announce_batch(data, "accumulate_grad_batches", trainer.accumulate_grad_batches)
+    has_sync_option = trainer._accelerator_connector._layer_sync is not None
+    reason = options.sync_batch_norm_reason(trainer.lightning_module, has_sync_option)
+    division = options.division(data, "accumulate_grad_batches", reason)
+    return data.batches_arguments(trainer.accumulate_grad_batches, division) | {
+        "epochs": unlimited_epochs if trainer.max_epochs == -1 else trainer.max_epochs,
+        "steps": steps,
+        "seed": int(environment().get("PL_GLOBAL_SEED", "0")),  # set by seed_everything()
+    }

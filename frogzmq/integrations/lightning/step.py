@@ -14,8 +14,9 @@ from frogzmq.advice import option
 from frogzmq.integrations.lightning.checks import unsupported
 from frogzmq.integrations.lightning.metrics import TrainingMetrics
 from frogzmq.integrations.lightning.packages import overridden
+from frogzmq.integrations.lightning.progress import Progress
+from frogzmq.integrations.loss_weights import is_split_and_short, scale_short_step
 from frogzmq.team.batches import MicroBatches
-from frogzmq.team.schedule import count
 from frogzmq.team.team import Team
 
 logger = logging.getLogger(__name__)
@@ -48,22 +49,17 @@ class _Fetcher:
 class StepRunner:
     """Presents each micro-batch to Lightning as a batch, and accumulates until the member's last one.
 
-    ``on_result`` is called when the team's gradient has arrived, before Lightning runs the optimizer.
+    ``ends_epoch`` is called when the team's gradient has arrived, before Lightning runs the optimizer.
     """
 
     def __init__(
-        self,
-        trainer: Any,
-        team: Team,
-        metrics: TrainingMetrics,
-        on_result: Callable[[], None],
-        uses_diloco: bool,
+        self, trainer: Any, team: Team, progress: Progress, ends_epoch: Callable[[], bool], uses_diloco: bool
     ) -> None:
         self._trainer = trainer
         self._loop = trainer.fit_loop.epoch_loop
         self._team = team
-        self._metrics = metrics
-        self._on_result = on_result
+        self._metrics = TrainingMetrics(trainer, team, progress)
+        self._ends_epoch = ends_epoch
         self._batches: Iterator[Any] = iter(())
         self._remaining = 0  # the micro-batches after the current one
         self._loss: Tensor | None = None
@@ -142,8 +138,11 @@ class StepRunner:
             if not (self._team.global_indices or self._team.skipped_indices):
                 raise StepDiscarded
             self._metrics.receive()
-            self._on_result()
-            self._log_difference()
+            self._loop.batch_progress.is_last_batch = self._ends_epoch()
+            may_warn = self._may_differ and not self._is_weighted and self._team.is_epoch_end
+            if may_warn and is_split_and_short(self._step):
+                self._may_differ = False
+                logger.warning(_MEAN_OF_MEANS)
         detached: Tensor = plugin.post_backward(scaled, module)
         return detached
 
@@ -154,14 +153,5 @@ class StepRunner:
                 return
             # A skipped batch adds no gradient, but still counts in the divisor.
             loss = torch.zeros((), device=self._trainer.strategy.root_device, requires_grad=True)
-        if (fraction := self._step.total / self._accumulation) < 1:
-            loss.register_hook(lambda gradient: gradient * fraction)  # type: ignore[no-untyped-call]
+        scale_short_step(loss, self._step, self._accumulation)
         self._team.backward(loss, 1.0)
-
-    def _log_difference(self) -> None:
-        step = self._step
-        if not self._may_differ or step.is_whole or self._is_weighted or not self._team.is_epoch_end:
-            return
-        if 0 < sum(map(count, step.loop.counted.values())) < step.loop.feed.batcher.batch_size:
-            self._may_differ = False
-            logger.warning(_MEAN_OF_MEANS)

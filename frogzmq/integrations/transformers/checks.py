@@ -40,7 +40,7 @@ _PRIVATE_MEMBERS = (
     "_train_batch_size",
 )
 # The Trainer creates these when training begins, and the team sets them.
-_TRAINING_ATTRIBUTES = (
+TRAINING_ATTRIBUTES = (
     "_tr_loss",
     "_total_loss_scalar",
     "_globalstep_last_logged",
@@ -57,7 +57,15 @@ def check_trainer(trainer: Any, uses_diloco: bool) -> None:
     """Raise ``ConfigError`` unless a team can run this trainer."""
     if not isinstance(trainer, Trainer):
         raise ConfigError(f"{CALLER} needs a transformers.Trainer, but got a {type(trainer).__name__}.")
-    _check_releases(trainer)
+    require_attributes(CALLER, "transformers", trainer, _PRIVATE_MEMBERS)
+    require_attributes(CALLER, "transformers", trainer.args, ["_n_gpu"])
+    require_attributes(CALLER, "transformers", trainer.control, ["_new_step"])
+    require_attributes(CALLER, "accelerate", trainer.accelerator, ["backward", "sync_gradients"])
+    warn_if_untested("accelerate")
+    if trl_classes(trainer):
+        warn_if_untested("trl")
+    if set(trl_classes(trainer)).intersection(_TRL_TRAINERS):
+        require_attributes(CALLER, "trl", trainer, _TRL_ATTRIBUTES)
     reject_process_group(CALLER, "frogzmq.integrations.transformers")
     if problem := _class_problem(trainer) or _argument_problem(trainer) or _device_problem(trainer):
         raise ConfigError(f"{CALLER}: {problem}")
@@ -72,23 +80,6 @@ def check_trainer(trainer: Any, uses_diloco: bool) -> None:
 def divides_prompts(trainer: Any, uses_diloco: bool) -> bool:
     """Return whether this is an online trainer whose prompts a team can divide among its members."""
     return is_online(trainer) and not online_problem(trainer, uses_diloco)
-
-
-def check_training_attributes(trainer: Any) -> None:
-    """Raise ``ConfigError`` if the trainer, which has begun to train, lacks something that the team sets."""
-    require_attributes(CALLER, "transformers", trainer, _TRAINING_ATTRIBUTES)
-
-
-def _check_releases(trainer: Any) -> None:
-    require_attributes(CALLER, "transformers", trainer, _PRIVATE_MEMBERS)
-    require_attributes(CALLER, "transformers", trainer.args, ["_n_gpu"])
-    require_attributes(CALLER, "transformers", trainer.control, ["_new_step"])
-    require_attributes(CALLER, "accelerate", trainer.accelerator, ["backward", "sync_gradients"])
-    warn_if_untested("accelerate")
-    if trl_classes(trainer):
-        warn_if_untested("trl")
-    if set(trl_classes(trainer)).intersection(_TRL_TRAINERS):
-        require_attributes(CALLER, "trl", trainer, _TRL_ATTRIBUTES)
 
 
 def _has_own_loop(trainer: Any, name: str) -> bool:

@@ -27,11 +27,9 @@ class SharedEvaluation:
     as may a subclass's own loop, so with those the fastest member evaluates the whole dataset.
     """
 
-    def __init__(
-        self, trainer: Any, team: Team, loader: Any, evaluate: Callable[[Any], EvalLoopOutput]
-    ) -> None:
+    def __init__(self, trainer: Any, loader: Any, evaluate: Callable[[Any], EvalLoopOutput]) -> None:
         self._trainer = trainer
-        self._team = team
+        self._team: Team = trainer.team
         self._loader = loader
         self._evaluate = evaluate
         self._trl = trl_metrics(trainer, "eval")

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from frogzmq.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.attributes import replaced
-from frogzmq.integrations.labels import count_labels, has_loss_per_sample
+from frogzmq.integrations.loss_weights import count_labels, has_loss_per_sample
 from frogzmq.integrations.transformers.losses import Loss, is_overridden, shifts_labels
 from frogzmq.integrations.transformers.metrics import StepMetrics
 from frogzmq.team.batches import MicroBatches

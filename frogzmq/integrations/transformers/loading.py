@@ -23,6 +23,7 @@ from transformers import PreTrainedModel
 from frogzmq.algorithms.quantized_layers import stop_repacking
 from frogzmq.config import MAX_MEMORY_VARIABLE, mutable_environment
 from frogzmq.errors import ConfigError
+from frogzmq.integrations.attributes import replaced_items
 from frogzmq.integrations.launchers import local_process_count, selected_device
 from frogzmq.integrations.transformers.sizes import measure, streamable_weights
 from frogzmq.integrations.versions import require_attributes
@@ -41,7 +42,6 @@ logger = logging.getLogger(__name__)
 CALLER = "load_model()"
 _AUTOMATIC_DEVICE_MAPS = ("auto", "balanced", "balanced_low_0", "sequential")
 _SERIAL_LOADING_VARIABLE = "HF_DEACTIVATE_ASYNC_LOAD"  # the loader's threads would read all weights at once
-_OTHER_FOLDER = "To use another disk, pass offload_folder= or set HF_HOME."
 
 _lock = threading.RLock()  # held while the method is replaced
 
@@ -129,7 +129,7 @@ class Loader:
         self._name = name
         self._has_run = False
         folder = kwargs.pop("offload_folder", None) or default_offload_folder()
-        self._offload = OffloadFile(Path(folder).expanduser(), _OTHER_FOLDER)
+        self._offload = OffloadFile(Path(folder).expanduser())
         with replacing_weight_loader(self._load_weights), torch.inference_mode(False):
             result = model_class.from_pretrained(name, *args, device_map={"": self.device}, **kwargs)
         if not self._has_run:
@@ -165,7 +165,7 @@ class Loader:
         # The stock loader reserves device memory for these keys.
         resident = sorted(model.state_dict().keys() - collector.names)
         load_config = self._keep_on_host(model, collector.names, load_config)
-        with _loading_serially(), collector.collecting():
+        with replaced_items(mutable_environment(), {_SERIAL_LOADING_VARIABLE: "1"}), collector.collecting():
             return stock(model, checkpoint.tensors or state_dict, paths, load_config, resident)
 
     def _keep_on_host(self, model: Any, names: list[str], load_config: Any) -> Any:
@@ -195,19 +195,6 @@ def _avoid_alignment_check() -> None:
         return not (isinstance(weight, StreamedTensor) and weight.is_cpu) and stock(tokens, weight, *args)
 
     moe._can_use_grouped_mm = can_use_grouped_mm
-
-
-@contextmanager
-def _loading_serially() -> Iterator[None]:
-    env = mutable_environment()
-    previous, env[_SERIAL_LOADING_VARIABLE] = env.get(_SERIAL_LOADING_VARIABLE), "1"
-    try:
-        yield
-    finally:
-        if previous is None:
-            del env[_SERIAL_LOADING_VARIABLE]
-        else:
-            env[_SERIAL_LOADING_VARIABLE] = previous
 
 
 def load_model(model_class: Any, name: Any, *args: Any, **kwargs: Any) -> Any:

@@ -15,9 +15,7 @@ from transformers.optimization import GreedyLR
 from frogzmq.client.progress import progress as monitored
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.attributes import replaced
-from frogzmq.integrations.epochs import Epochs
-from frogzmq.integrations.options import TeamOptions
-from frogzmq.integrations.schedules import advance_scheduler, passed_multiple
+from frogzmq.integrations.epochs import Epochs, advance_scheduler, passed_multiple
 from frogzmq.integrations.transformers.metrics import StepMetrics
 from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.integrations.transformers.workload import Workload
@@ -32,15 +30,13 @@ Report = Callable[[Any, float | None], None]
 class TrainerLoop:
     """One call of ``train()``. Creating it joins the team, which may load a state into the trainer."""
 
-    def __init__(
-        self, trainer: Any, team: Team, progress: TrainerProgress, workload: Workload, options: TeamOptions
-    ) -> None:
+    def __init__(self, trainer: Any, team: Team, progress: TrainerProgress, workload: Workload) -> None:
         args, data = trainer.args, workload.data
         division = replace(workload.division(), allows_idle=True, announces_idle=True)
         self._trainer = trainer
         self._team = team
         self._progress = progress
-        self._uses_diloco = options.uses_diloco
+        self._uses_diloco: bool = trainer.team_options.uses_diloco
         self._workload = workload
         self._has_batch_sampler = data.batch_size is None
         self._micro_batch_size = data.batch_size or 1  # a batch sampler's epoch is counted in batches

@@ -13,6 +13,7 @@ from typing import Any
 
 from torch import nn
 
+from frogzmq.integrations.loss_weights import GENERATIVE_HEADS
 from frogzmq.team.data.batching import has_batch_norm
 
 _LIBRARIES = ("transformers.", "trl.")
@@ -27,9 +28,8 @@ LOSS_METHODS = (
     "_get_num_items_in_batch",
     "_inner_training_loop",
 )
-_GENERATIVE_HEADS = ("ForCausalLM", "LMHeadModel", "ForConditionalGeneration")
 _MEAN_HEADS = (
-    *_GENERATIVE_HEADS,
+    *GENERATIVE_HEADS,
     "ForMaskedLM",
     "ForSequenceClassification",
     "ForTokenClassification",
@@ -77,7 +77,7 @@ def describe_loss(trainer: Any, collate: Any) -> Loss:
 
 def shifts_labels(trainer: Any) -> bool:
     """Return whether the loss shifts the labels, unless the model is an encoder-decoder."""
-    is_generative = _head_name(_unwrap(trainer.model)).endswith(_GENERATIVE_HEADS)
+    is_generative = _head_name(_unwrap(trainer.model)).endswith(GENERATIVE_HEADS)
     return getattr(trainer, "_loss_shifts_labels", is_generative)  # Transformers 5.6 lacks the attribute
 
 

@@ -17,10 +17,13 @@ _NESTED_BLOCK_SIZE = 256  # bitsandbytes' scales per second-level scale
 _SCALE_BYTES = 4
 
 
+def tied_names(model: Any) -> set[str]:
+    return {*model.all_tied_weights_keys, *model.all_tied_weights_keys.values()}
+
+
 def streamable_weights(model: Any) -> dict[str, list[str]]:
     """Return the weights of each block, except tied ones. The loader ties those only at the end."""
-    tied = model.all_tied_weights_keys
-    return find_blocks(model, {*tied, *tied.values()})
+    return find_blocks(model, tied_names(model))
 
 
 def loaded_dtype(name: str, parameter: Tensor, load_config: Any) -> torch.dtype:

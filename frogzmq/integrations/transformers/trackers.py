@@ -6,6 +6,7 @@ import os
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from copy import copy
 from functools import partial
 from typing import Any
 
@@ -73,14 +74,6 @@ class LeaderCallbackHandler(CallbackHandler):
                 self._call(tracker, "on_log", args, state, control, logs=logs)
 
     def _call(self, callback: Any, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-        names = (
-            "model",
-            "processing_class",
-            "optimizer",
-            "lr_scheduler",
-            "train_dataloader",
-            "eval_dataloader",
-        )
-        objects = {name: getattr(self, name) for name in names}
-        result = getattr(callback, event)(args, state, control, **objects, **kwargs)
-        return control if result is None else result
+        handler = copy(self)
+        handler.callbacks = [callback]
+        return CallbackHandler.call_event(handler, event, args, state, control, **kwargs)

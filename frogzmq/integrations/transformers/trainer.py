@@ -18,21 +18,17 @@ from frogzmq.errors import ConfigError
 from frogzmq.integrations.adapter_record import record_with_adapters
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.run_directory import TrainerCheckpoint
-from frogzmq.integrations.transformers.checks import CALLER, check_training_attributes
+from frogzmq.integrations.transformers import hub
+from frogzmq.integrations.transformers.checks import CALLER, TRAINING_ATTRIBUTES
 from frogzmq.integrations.transformers.devices import disable_data_parallel
 from frogzmq.integrations.transformers.evaluation import SharedEvaluation
-from frogzmq.integrations.transformers.hub import (
-    log_skipped_upload,
-    may_queue_upload,
-    uploading_copies,
-    warn_of_failed_upload,
-)
 from frogzmq.integrations.transformers.loop import TrainerLoop
 from frogzmq.integrations.transformers.metrics import evaluation_scores, report_best_model
 from frogzmq.integrations.transformers.output import OutputDirectory
 from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.integrations.transformers.trackers import LeaderCallbackHandler
 from frogzmq.integrations.transformers.workload import Workload
+from frogzmq.integrations.versions import require_attributes
 from frogzmq.team.team import Team
 
 logger = logging.getLogger(__name__)
@@ -148,7 +144,7 @@ class TeamTrainer(Trainer):
         return self._imported is None
 
     def _join_team(self, loader: Any) -> None:
-        check_training_attributes(self)
+        require_attributes(CALLER, "transformers", self, TRAINING_ATTRIBUTES)
         options = self.team_options
         workload = self._workload_class(self, loader, options)
         workload.announce()
@@ -166,7 +162,7 @@ class TeamTrainer(Trainer):
         )
         if self._imported is not None:
             self._import_checkpoint(self._imported, team, loader, workload)
-        self._team_loop = TrainerLoop(self, team, progress, workload, options)
+        self._team_loop = TrainerLoop(self, team, progress, workload)
         if team.step and team.step != self._imported_step:
             self.args.eval_on_start = False
 
@@ -222,7 +218,7 @@ class TeamTrainer(Trainer):
             report_best_model(self)
         pushes_checkpoints = self.args.push_to_hub and self.args.hub_strategy != "end"
         if pushes_checkpoints and self.args.save_strategy != "no" and not self._is_uploader:
-            log_skipped_upload(self.args.output_dir)
+            hub.log_skipped_upload(self.args.output_dir)
         with self._team_output.locked():
             return super()._finalize_training(*args, **kwargs)
 
@@ -235,7 +231,7 @@ class TeamTrainer(Trainer):
             output = super().evaluation_loop(dataloader, description, *args, **kwargs)
         else:
             unit = self._team_progress.counters.evaluation_unit
-            output = SharedEvaluation(self, self.team, dataloader, evaluate).run(unit)
+            output = SharedEvaluation(self, dataloader, evaluate).run(unit)
         record_evaluation(self.state.global_step, evaluation_scores(output.metrics or {}))
         return output
 
@@ -271,12 +267,12 @@ class TeamTrainer(Trainer):
         return self.team is None or self.team.is_leader
 
     def _push_from_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        if self._is_uploader and may_queue_upload(self.push_in_progress):
+        if self._is_uploader and hub.may_queue_upload(self.push_in_progress):
             try:
-                with uploading_copies(self._team_output):
+                with hub.uploading_copies(self._team_output):
                     super()._push_from_checkpoint(*args, **kwargs)
             except Exception as error:  # it would end each new leader in turn
-                warn_of_failed_upload(error)
+                hub.warn_of_failed_upload(error)
 
     def _finish_current_push(self) -> None:
         with self._unlocked():
@@ -284,10 +280,10 @@ class TeamTrainer(Trainer):
 
     def push_to_hub(self, *args: Any, **kwargs: Any) -> Any:
         if self._is_uploader:
-            with self._unlocked(), uploading_copies(self._team_output):
+            with self._unlocked(), hub.uploading_copies(self._team_output):
                 return super().push_to_hub(*args, **kwargs)
         self.save_model(_internal_call=True)
-        log_skipped_upload(self.args.output_dir)
+        hub.log_skipped_upload(self.args.output_dir)
         return None
 
 

@@ -117,7 +117,7 @@ def _warn_about_differences(adapter: Adapter, base: Base, *, is_quantized_again:
 
 
 def _merge(adapter: Adapter, base: Base, directory: Path, output: Path, options: dict[str, Any]) -> None:
-    tokenizers = Tokenizers.read(adapter.directory, base.directory, base.config, options["trust_remote_code"])
+    tokenizers = Tokenizers(adapter.directory, base.directory, base.config, options["trust_remote_code"])
     steps = remove_quantization(base.model, base.config)
     adopt_tokens(base.model, adapter, tokenizers)
     apply_adapter(base.model, adapter, steps)

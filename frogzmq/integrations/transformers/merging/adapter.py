@@ -24,6 +24,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.integrations.adapter_record import RECORD_FILE, AdapterRecord, read_record
 from frogzmq.integrations.transformers.merging.patterns import ADAPTER_COMPANIONS
 from frogzmq.integrations.transformers.repositories import find_file
+from frogzmq.integrations.transformers.sizes import tied_names
 from frogzmq.streaming.tensor import streams_of
 from frogzmq.text import list_some
 
@@ -93,7 +94,7 @@ def apply_adapter(model: Any, adapter: Adapter, steps: Steps) -> None:
         del layer.merge  # which would keep the layer in a reference cycle
         steps.setdefault(layer.get_base_layer(), []).append(partial(layer.merge, *args, **kwargs))
 
-    ties = {name: model.get_parameter(name) for name in _tied_names(model)}
+    ties = {name: model.get_parameter(name) for name in tied_names(model)}
     adapted = _load_adapter(model, adapter)
     for layer in adapted.modules():
         if not isinstance(layer, BaseTunerLayer):
@@ -109,10 +110,6 @@ def apply_adapter(model: Any, adapter: Adapter, steps: Steps) -> None:
         warnings.filterwarnings("ignore", "Input and output embeddings are no longer tied")
         adapted.merge_and_unload()
     _restore_ties(model, is_tied)
-
-
-def _tied_names(model: Any) -> set[str]:
-    return {*model.all_tied_weights_keys, *model.all_tied_weights_keys.values()}
 
 
 def _restore_ties(model: Any, is_tied: bool) -> None:

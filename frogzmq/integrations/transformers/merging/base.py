@@ -163,7 +163,8 @@ def load_base(
             "or as base=."
         )
     base = Base(model, directory, config, keys, ignored)
-    if stored_quantization(config) and _has_quantized_ignored(base):
+    ignored_tensors = (tensor for path in keys for tensor in base.read_ignored(path).values())
+    if stored_quantization(config) and any(tensor.itemsize == 1 for tensor in ignored_tensors):
         logger.warning(
             "The result lacks %s, because a %s does not load them, and they are quantized. To keep them, "
             "pass the unquantized model with --base.",
@@ -172,10 +173,6 @@ def load_base(
         )
         ignored.clear()
     return base
-
-
-def _has_quantized_ignored(base: Base) -> bool:
-    return any(tensor.itemsize == 1 for path in base.keys for tensor in base.read_ignored(path).values())
 
 
 def _list_tensors(path: str) -> list[str]:

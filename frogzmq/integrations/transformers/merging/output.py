@@ -26,7 +26,7 @@ from frogzmq.errors import ConfigError, StoreFull
 from frogzmq.files import DISK_FULL_ERRNOS, check_parent_dir, describe_os_error, disk_of
 from frogzmq.integrations.transformers.merging.adapter import Steps
 from frogzmq.integrations.transformers.merging.base import Base
-from frogzmq.integrations.transformers.sizes import streamable_weights
+from frogzmq.integrations.transformers.sizes import streamable_weights, tied_names
 from frogzmq.platform import files
 from frogzmq.platform.processes import trim_heap
 from frogzmq.streaming.parameters import make_resident
@@ -102,7 +102,7 @@ def _merged_parts(model: Any, blocks: list[str], steps: Steps) -> Iterator[dict[
     """Yield the state of each block, and then the rest. This leaves the blocks without parameters."""
     rest = model.state_dict()
     # save_pretrained() omits the duplicate of a tied weight only if it gets both together.
-    tied = {*model.all_tied_weights_keys, *model.all_tied_weights_keys.values()}
+    tied = tied_names(model)
     for name in blocks:
         block = model.get_submodule(name)
         make_resident(block)

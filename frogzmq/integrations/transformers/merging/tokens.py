@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import re
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -22,18 +21,13 @@ _WHOLE_MATRIX = r"(\.token_adapter)?(\.base_layer)?\.weight"
 _REPLY = "frogzmq reply"
 
 
-@dataclass(frozen=True)
 class Tokenizers:
     """The tokenizers that were saved with the adapter and with the base. Either may be None."""
 
-    trained: Any
-    base: Any
-
-    @classmethod
-    def read(cls, adapter: Path, base: Path, config: Any, trust_remote_code: bool) -> Tokenizers:
+    def __init__(self, adapter: Path, base: Path, config: Any, trust_remote_code: bool) -> None:
         """Load both as they would load beside ``config``, which can determine their class."""
-        options = {"config": config, "trust_remote_code": trust_remote_code}
-        return cls(_read_tokenizer(adapter, options), _read_tokenizer(base, options))
+        self.trained = _read_tokenizer(adapter, config=config, trust_remote_code=trust_remote_code)
+        self.base = _read_tokenizer(base, config=config, trust_remote_code=trust_remote_code)
 
     @property
     def differ(self) -> bool:
@@ -43,7 +37,7 @@ class Tokenizers:
         return bool(self.trained.get_vocab() != self.base.get_vocab())
 
 
-def _read_tokenizer(directory: Path, options: dict[str, Any]) -> Any:
+def _read_tokenizer(directory: Path, **options: Any) -> Any:
     if not (directory / "tokenizer_config.json").is_file() and not (directory / "tokenizer.json").is_file():
         return None
     try:
