@@ -21,6 +21,7 @@ from frogzmq.config import (
 )
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.files import write_atomic
+from frogzmq.logs import log_routine
 from frogzmq.platform.files import remove, remove_tree
 from frogzmq.store.checkpoint_owner import claim_for_sweep_line
 from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
@@ -138,7 +139,8 @@ class RunDirectory:
             return False
         if not CheckpointFiles(path).has_checkpoints():
             return False
-        logger.warning(
+        log_routine(
+            logger,
             "Continuing the unfinished run of this command. For a new run, stop this one and delete %s.",
             path_for_user(path),
         )

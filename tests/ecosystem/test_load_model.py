@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import gc
-import logging
 import pickle
 import re
 import shutil
@@ -238,10 +237,15 @@ def test_model_is_placed_in_three_tiers_on_an_accelerator(saved, members):
 
 # --------------------------------------------------------------------------------------------- placement
 def test_model_that_fits_has_ordinary_tensors(saved, caplog):
-    with caplog.at_level(logging.WARNING, "frogzmq"):
-        model = load_streamed(saved(), max_memory=None)
+    model = load_streamed(saved(), max_memory=None)
     assert {type(each) for each in model.parameters()} == {torch.nn.Parameter}
     assert f"{saved()}: All 883.3 KiB of weights stay in RAM." in caplog.messages
+
+
+@pytest.mark.parametrize(("budget", "level"), [(None, "INFO"), ("800KB", "INFO"), (0, "WARNING")])
+def test_placement_is_routine_unless_it_overruns_the_budget(saved, caplog, budget, level):
+    load_streamed(saved(), max_memory=budget)
+    assert [record.levelname for record in caplog.records if record.name.startswith("frogzmq")] == [level]
 
 
 def test_free_memory_or_the_variable_decides_what_is_streamed(saved, monkeypatch, caplog):

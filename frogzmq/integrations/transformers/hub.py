@@ -14,6 +14,7 @@ from transformers import trainer as trainer_module
 
 from frogzmq.integrations.attributes import replaced
 from frogzmq.integrations.transformers.output import OutputDirectory
+from frogzmq.logs import log_routine
 
 logger = logging.getLogger(__name__)
 
@@ -60,7 +61,8 @@ def warn_of_failed_upload(error: BaseException) -> None:
 
 
 def log_skipped_upload(output_dir: str) -> None:
-    logger.warning(
+    log_routine(
+        logger,
         "This member has not uploaded the model, because the leader does that. If the leader has failed, "
         "upload it from %s with `hf upload`.",
         output_dir,

@@ -27,6 +27,7 @@ from frogzmq.integrations.attributes import replaced_items
 from frogzmq.integrations.launchers import local_process_count, selected_device
 from frogzmq.integrations.transformers.sizes import measure, streamable_weights
 from frogzmq.integrations.versions import require_attributes
+from frogzmq.logs import log_routine
 from frogzmq.streaming.budgets import choose_budgets
 from frogzmq.streaming.casts import CastWatcher
 from frogzmq.streaming.checkpoint import SafetensorsCheckpoint
@@ -118,11 +119,12 @@ def replacing_weight_loader(replacement: Callable[..., Any]) -> Iterator[None]:
 
 @dataclass
 class Loader:
-    """Loads one model for ``device``, and streams what exceeds ``budgets``. ``log`` gets the placement."""
+    """Loads one model for ``device``, and streams what exceeds ``budgets``."""
 
     device: torch.device
     budgets: Budgets
     log: Callable[[str], None]
+    warn: Callable[[str], None]
 
     def load(self, model_class: Any, name: Any, *args: Any, **kwargs: Any) -> Any:
         """Return the result of ``model_class.from_pretrained``."""
@@ -133,7 +135,7 @@ class Loader:
         with replacing_weight_loader(self._load_weights), torch.inference_mode(False):
             result = model_class.from_pretrained(name, *args, device_map={"": self.device}, **kwargs)
         if not self._has_run:
-            self.log(f"{model_class.__name__} has its own loading code, so no weights are streamed.")
+            self.warn(f"{model_class.__name__} has its own loading code, so no weights are streamed.")
         if size := self._offload.size:
             self.log(f"The converted weights use {format_bytes(size)} in {folder} until this process ends.")
         return result
@@ -143,12 +145,13 @@ class Loader:
         placement = place(measure(model, load_config), self.budgets)
         if problem := find_problem(placement, self.device, load_config.hf_quantizer):
             raise ConfigError(f"{CALLER}: Cannot load {self._name}. {problem}")
-        self.log(placement.describe(str(self.device)))
+        report = self.warn if placement.size.minimum > placement.device_budget else self.log
+        report(placement.describe(str(self.device)))
         if placement.is_streamed:
             stock = partial(self._stream_weights, stock, placement)
         result = stock(model, state_dict, paths, load_config)
         mark_streamable(model)
-        CastWatcher(model, placement, self.log)
+        CastWatcher(model, placement, self.warn)
         # A streamed weight cannot be repacked, and the results must not depend on the budget.
         stop_repacking(model)
         return result
@@ -206,5 +209,6 @@ def load_model(model_class: Any, name: Any, *args: Any, **kwargs: Any) -> Any:
         )
     device = training_device(kwargs.pop("device_map", None))
     budgets = choose_budgets(device, kwargs.pop("max_memory", None), local_process_count())
-    log = partial(logger.warning, "%s: %s", name)
-    return Loader(device, budgets, log).load(model_class, name, *args, **kwargs)
+    log = partial(log_routine, logger, "%s: %s", name)
+    warn = partial(logger.warning, "%s: %s", name)
+    return Loader(device, budgets, log, warn).load(model_class, name, *args, **kwargs)

@@ -29,6 +29,7 @@ from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.integrations.transformers.trackers import LeaderCallbackHandler
 from frogzmq.integrations.transformers.workload import Workload
 from frogzmq.integrations.versions import require_attributes
+from frogzmq.logs import log_routine
 from frogzmq.team.team import Team
 
 logger = logging.getLogger(__name__)
@@ -123,7 +124,8 @@ class TeamTrainer(Trainer):
         if (self.team is None and directory.was_paused()) or directory.continues_command():
             return True
         if directory.continues_slurm_run():
-            logger.warning(
+            log_routine(
+                logger,
                 "Continuing the run that this Slurm job has begun in %s. For a new run, use another "
                 "output_dir.",
                 self.args.output_dir,
@@ -185,7 +187,7 @@ class TeamTrainer(Trainer):
             self._team_progress.counters.tokens = state.num_input_tokens_seen  # TRL counts generations there
         self._imported_step = state.global_step
         team._skip_to(state.global_step, epoch, micro_batches)
-        logger.warning("Loaded the Trainer's checkpoint for step %d from %s.", state.global_step, path)
+        log_routine(logger, "Loaded the Trainer's checkpoint for step %d from %s.", state.global_step, path)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         """Wait for ``_import_checkpoint``. Members compare these objects as the script has created them."""

@@ -34,6 +34,7 @@ from frogzmq.integrations.transformers.repositories import (
     saved_class,
     stored_quantization,
 )
+from frogzmq.logs import log_routine
 
 logger = logging.getLogger(__name__)
 
@@ -109,7 +110,8 @@ def _warn_about_differences(adapter: Adapter, base: Base, *, is_quantized_again:
                 "training. Omit --4bit, or pass the unquantized model with --base."
             )
     elif getattr(base.model, "is_loaded_in_4bit", False):
-        logger.warning(
+        log_routine(
+            logger,
             "The adapter was trained on a 4-bit copy of the base, so it is merged into those values. To use "
             "the original values instead, pass --base %s.",
             base.model.name_or_path,

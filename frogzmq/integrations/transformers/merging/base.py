@@ -146,7 +146,7 @@ def load_base(
     if stored_quantization(config).get("load_in_8bit"):  # these weights cannot be streamed
         budgets = Budgets(sys.maxsize, sys.maxsize)
     options = {key: value for key, value in options.items() if key not in ("device_map", "max_memory")}
-    loader = Loader(torch.device("cpu"), budgets, log=lambda _: None)
+    loader = Loader(torch.device("cpu"), budgets, log=lambda _: None, warn=lambda _: None)
     with replacing_weight_loader(observe):
         model, report = loader.load(model_class, name, **options | {"output_loading_info": True})
     new = {*report["missing_keys"], *(key for key, *_ in report["mismatched_keys"])}
