@@ -423,11 +423,9 @@ class IntranodeOps:
                 is_plain_all_reduce = (
                     descriptor.kind == OpKind.ALL_REDUCE and descriptor.nbytes and not plan.ring_chunks
                 )
-                kernel = (
-                    part_kernel(descriptor.dtype, descriptor.reduce, plan.divide_by)
-                    if is_plain_all_reduce
-                    else None
-                )
+                kernel = None
+                if is_plain_all_reduce:
+                    kernel = part_kernel(descriptor.dtype, descriptor.reduce, plan.divide_by)
                 info = _OpInfo(
                     plan, shared_buffer.tag_of(descriptor), input_sizes, kernel, required_ranks=self._others
                 )

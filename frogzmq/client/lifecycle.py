@@ -241,11 +241,10 @@ def _start(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> 
     disk = space.measure(directory)
     if disk.full:  # the peer could not have written the reason to its log
         raise StoreFull(f"Cannot start a peer in {directory}: {disk}. Free some space on that disk.")
-    failure = (
-        f"exited with code {exit_code}"
-        if exit_code is not None
-        else f"did not open its socket within {START_TIMEOUT_S:g} s"
-    )
+    if exit_code is not None:
+        failure = f"exited with code {exit_code}"
+    else:
+        failure = f"did not open its socket within {START_TIMEOUT_S:g} s"
     raise PeerUnreachable(
         f"This machine's peer failed to start: it {failure}. Its output in {log}:\n"
         f"{_last_lines(log, log_offset)}"

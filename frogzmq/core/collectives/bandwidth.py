@@ -2,7 +2,7 @@
 
 Every machine must make the same plan, so measured bandwidths (*rates*) take effect through a versioned table
 with one rate per machine. The table determines the *shares*, which are the relative shard sizes, and the turn
-size (see `plan.split_spans`). The group's first machine (host 0) coordinates each change:
+size (see `plan.spans`). The group's first machine (host 0) coordinates each change:
 
 1. Every machine sends its measured bandwidth to the coordinator (`BandwidthReport`).
 2. The coordinator proposes a new table if the gain is large enough (`BandwidthProposal`).
@@ -125,9 +125,8 @@ def gains_enough(rates: list[float], shares: list[int] | None, new_shares: list[
     """Return whether `new_shares` speeds up the slowest machine enough compared with `shares`."""
     # The maximum speedup, reached if one link is slow and the other machines can take over its whole share.
     max_speedup = 1 + (len(rates) - 2) / len(rates)
-    return bottleneck_time(rates, shares) > (1 + MIN_GAIN_FRACTION * (max_speedup - 1)) * bottleneck_time(
-        rates, new_shares
-    )
+    min_speedup = 1 + MIN_GAIN_FRACTION * (max_speedup - 1)
+    return bottleneck_time(rates, shares) > min_speedup * bottleneck_time(rates, new_shares)
 
 
 def shares_if_worthwhile(rates: list[float]) -> list[int] | None:
@@ -162,8 +161,7 @@ class GroupPlans:
     def __init__(self, group: GroupState, finder: SiteFinder) -> None:
         self.group = group
         self.sites = GroupSites(group, finder)
-        identities = group.identities
-        self._declared = declared = [_slower(identity.uplink, identity.downlink) for identity in identities]
+        self._declared = declared = [_slower(who.uplink, who.downlink) for who in group.identities]
         # Oldest first. An older table is kept while operations may still use it.
         self.tables = [BandwidthTable(0, 0, declared)]
         self.latest_rates = list(declared)  # On the coordinator, the latest rate of each machine.
@@ -340,9 +338,8 @@ class GroupPlans:
         )
         if site_of:  # A gateway that waits for another site's chunks seems to have spare capacity at first.
             is_clear_cut = all(0 < rate < AMPLE_BPS for rate in measured_rates)
-        if (
-            is_clear_cut and now < self._new_link_at + INITIAL_PERIOD_S
-        ) or now >= self._worthwhile_since + CONFIRMATION_PERIOD_S:
+        is_initial = now < self._new_link_at + INITIAL_PERIOD_S
+        if (is_clear_cut and is_initial) or now >= self._worthwhile_since + CONFIRMATION_PERIOD_S:
             self._propose(rates, site_of, now, out)
         else:
             self.deadline = self._worthwhile_since + CONFIRMATION_PERIOD_S
@@ -384,9 +381,8 @@ class GroupPlans:
             old_rate and not old_rate / WRONG_RATE_FACTOR < rate < old_rate * WRONG_RATE_FACTOR
             for old_rate, rate in pairs
         )
-        if bottleneck_time(rates, current.shares) > MAX_SLOWDOWN_FACTOR * bottleneck_time(
-            rates, shares if has_wrong_rate else None
-        ):
+        reference_time = bottleneck_time(rates, shares if has_wrong_rate else None)
+        if bottleneck_time(rates, current.shares) > MAX_SLOWDOWN_FACTOR * reference_time:
             return True
         return gains_enough(rates, current.shares, shares)
 

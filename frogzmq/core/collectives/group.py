@@ -389,11 +389,9 @@ class Group(GroupState):
         After `MAX_CORRUPT_COPIES` corrupted copies, the operation fails with an error that names the senders.
         """
         if header.role == Role.MESSAGE:
-            text = (
-                ""
-                if self.messages.closed
-                else self.messages.receiver.on_chunk_rejected(peer, header, now, out)
-            )
+            text = ""
+            if not self.messages.closed:
+                text = self.messages.receiver.on_chunk_rejected(peer, header, now, out)
             if text:
                 self._fail_from_next_op("IntegrityError", text, now, out)
             return
@@ -664,7 +662,8 @@ class Group(GroupState):
                 ):
                     in_flight = True
                 else:
-                    self.stats.repairs_answered += op.resend(key, peer, out)
+                    if op.resend(key, peer, out):
+                        self.stats.repairs_answered += 1
             if in_flight:
                 out.append(Send(peer, ChunksInFlight(gid=self.gid_hex, seq=op.seq)))
         late_ranks = self.late_ranks(message.seq)
@@ -980,7 +979,7 @@ class Group(GroupState):
         """Handle a local rank that left or failed."""
         if event.rank not in self.hosts[self.my_host].ranks:
             return  # The rank joined with a conflicting member table and has already received an error.
-        if self.formation is not None and not self.formation.settled:
+        if self.is_forming:
             text = (
                 f"Group {self.name!r} did not form because {self.rank_text(event.rank)} left: {event.reason}"
             )
@@ -1150,6 +1149,10 @@ class Group(GroupState):
     def _broadcast(self, message: GroupFailed | Manifest | RankGone, out: list[Effect]) -> None:
         """Send a message to every other machine of the group."""
         out.extend(Send(host.peer, message) for index, host in enumerate(self.hosts) if index != self.my_host)
+
+    @property
+    def is_forming(self) -> bool:
+        return self.formation is not None and not self.formation.settled
 
     @property
     def finished(self) -> bool:

@@ -171,9 +171,9 @@ class GroupRegistry:
         )
         self.groups[gid] = group
         formation = group.formation = GroupFormation(group, group.plans, join, self.peers, now)
-        for host in group.hosts:
-            if host.peer != self.id:
-                self.add_peer(group.members[host.ranks[0]].who, now, out)
+        for who in group.identities:
+            if who.peer != self.id:
+                self.add_peer(who, now, out)
         for peer, message in self._early_ready.pop(join.gid, (0.0, {}))[1].items():
             if peer in group.host_of:
                 formation.on_ready(group.host_of[peer], message, now, out)
@@ -253,7 +253,7 @@ class GroupRegistry:
             host = group.host_of.get(event.peer)
             if host is None or (identity is not None and identity.instance == group.instance(host)):
                 return  # The machine is not in this group, or the group already uses its restarted peer.
-            if group.formation is not None and not group.formation.settled:
+            if group.is_forming:
                 text = f"Cannot reach {group.machine_text(host)} to form group {group.name!r}: {event.reason}"
                 group.fail(0, "PeerUnreachable", text, now, out)
             else:
@@ -289,7 +289,7 @@ class GroupRegistry:
         if group.stragglers.began_at is not None or snapshot["broken_by"]:
             self.closed_snapshots.append(snapshot)
         if group.broken:
-            if group.formation is not None and not group.formation.settled:
+            if group.is_forming:
                 self._keep_failure(group.failure_message())
             for host in group.failed_hosts:
                 if len(self._undelivered_failures) >= MAX_FAILED_GROUPS:
@@ -338,10 +338,8 @@ class GroupRegistry:
                 self._drop(gid, out)
         for gid_hex in [g for g, (at, _) in self._early_ready.items() if now - at > EARLY_READY_TTL_S]:
             del self._early_ready[gid_hex]
-        deadlines = list(self._lingering.values()) + [
-            at + EARLY_READY_TTL_S + 1.0 for at, _ in self._early_ready.values()
-        ]
-        self._expire_at = min(deadlines, default=float("inf"))
+        expiries = [at + EARLY_READY_TTL_S + 1.0 for at, _ in self._early_ready.values()]
+        self._expire_at = min([*self._lingering.values(), *expiries], default=float("inf"))
 
     # ---------------------------------------------------------------- internal errors
     def _for_each_group(self, action: Callable[[Group], None], now: float, out: list[Effect]) -> None:
@@ -380,11 +378,7 @@ class GroupRegistry:
             f"{group.name!r} is affected. This is a bug in frogzmq. Please report it and include the "
             "traceback from that machine's peer.log."
         )
-        seq = (
-            0
-            if group.formation is not None and not group.formation.settled
-            else min(group.watermark, incomplete_seq)
-        )
+        seq = 0 if group.is_forming else min(group.watermark, incomplete_seq)
         failure = GroupFailed(gid=group.gid_hex, seq=seq, code="InternalError", text=clip(text))
         self._keep_failure(failure)
         alive = set(group.live_ranks)
@@ -393,13 +387,9 @@ class GroupRegistry:
             if index != group.my_host and group.host_watermarks[index] < FINAL_WATERMARK:
                 # Fail all of that machine's incomplete operations with this error. Otherwise they would
                 # fail with a misleading error about missing chunks.
-                remote_failure = failure.model_copy(
-                    update={"seq": min(failure.seq, group.host_watermarks[index])}
-                )
-                out += [
-                    Send(host.peer, remote_failure),
-                    Send(host.peer, OpDone(gid=group.gid_hex, upto=FINAL_WATERMARK)),
-                ]
+                remote_seq = min(seq, group.host_watermarks[index])
+                out.append(Send(host.peer, failure.model_copy(update={"seq": remote_seq})))
+                out.append(Send(host.peer, OpDone(gid=group.gid_hex, upto=FINAL_WATERMARK)))
         try:
             out.extend(CloseOp(gid, seq) for seq, op in group.ops.items() if not op.unconsumed)
             group.messages.fail(out)

@@ -83,7 +83,7 @@ def group_snapshot(group: Group, now: float) -> dict[str, Any]:
     state = "running"
     if group.broken:
         state = "broken"
-    elif group.formation is not None and not group.formation.settled:
+    elif group.is_forming:
         state = "forming"
     # Leave out operations that are open only because closing them is deferred (`LocalPlan.can_defer_close`).
     in_flight = [

@@ -58,11 +58,9 @@ class RateMeter:
         return self._decayed(now) / self.time_constant_s
 
     def _decayed(self, now: float) -> float:
-        return (
-            self._weighted_bytes * math.exp(-max(0.0, now - self._decayed_at) / self.time_constant_s)
-            if self._weighted_bytes
-            else 0.0
-        )
+        if self._weighted_bytes:
+            return self._weighted_bytes * math.exp(-max(0.0, now - self._decayed_at) / self.time_constant_s)
+        return 0.0
 
 
 # Bandwidths are in bits per second.
@@ -304,11 +302,9 @@ class Contact:
         others = {address for address in (*self.who.endpoints, *self.seeds) if address != current_address}
         if self.path_reason or not others:
             return self.path_reason or "its only address"
-        return (
-            "the only address that responds"
-            if others <= self.unresponsive
-            else "the first address that responded"
-        )
+        if others <= self.unresponsive:
+            return "the only address that responds"
+        return "the first address that responded"
 
     def row(self, now: float) -> dict[str, object]:
         """Return this peer's row in the status snapshot.
@@ -446,11 +442,9 @@ DENIED_REMOTELY_TEXT = (
 
 def attempt_timeout_text(connected: bool) -> str:
     """Explain why an attempt timed out. ``frogzmq doctor`` looks for the words "no connection in time"."""
-    return (
-        "connected, but the handshake was not answered (the peer is suspended, or this is another program)"
-        if connected
-        else "no connection in time (packets are being dropped, or the address is not in use)"
-    )
+    if connected:
+        return "connected, but the handshake was not answered (the peer is suspended, or this is another program)"
+    return "no connection in time (packets are being dropped, or the address is not in use)"
 
 
 def other_protocol_text(protocol: int, subject: str = "It") -> str:

@@ -306,11 +306,10 @@ class Dissemination:
         else:
             other_accusers = len(suspicion.accusers) - 1 if suspicion is not None else 0
             reporter_state = self.members.records.get(reporter)
-            name = (
-                reporter_state.who.name
-                if reporter_state is not None and reporter_state.who is not None
-                else reporter
-            )
+            if reporter_state is not None and reporter_state.who is not None:
+                name = reporter_state.who.name
+            else:
+                name = reporter
             reason = f"{cause or 'no response'} (reported by {name}" + (
                 f" and {other_accusers} more)" if other_accusers > 0 else ")"
             )

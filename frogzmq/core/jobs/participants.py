@@ -42,6 +42,11 @@ class LocalParticipant:
     peak_status: tuple[int, str] = (0, "")
     stop_requesters: set[PeerId] = field(default_factory=set)  # machines that have asked this member to stop
 
+    @property
+    def is_undecided(self) -> bool:
+        """Whether it is waiting, and is neither promised to a round nor closed."""
+        return self.state == ParticipantState.WAITING and not self.promised_round and not self.closed
+
     def requests_same_job_size(self, other: Participant) -> bool:
         """Return whether ``other`` requests the same minimum and maximum number of participants."""
         return (self.join.min_size, self.join.max_size) == (other.min_size, other.max_size)

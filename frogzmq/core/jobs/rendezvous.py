@@ -143,9 +143,8 @@ class Round:
                 or (participant and participant.state in ACTIVE_STATES)
             ):
                 continue
-            clean = self.departed[node_rank] = (
-                participant is not None and participant.state == ParticipantState.LEFT
-            )
+            clean = participant is not None and participant.state == ParticipantState.LEFT
+            self.departed[node_rank] = clean
             text = participant.text if participant is not None else reason or "it has left the job"
             notifications.append(ParticipantGone(node_rank=node_rank, clean=clean, text=limits.clip(text)))
         return notifications
@@ -416,10 +415,8 @@ class Jobs:
 
         The ``extra`` participants are listed in this version of the record, but not in later ones.
         """
-        participants = [
-            *(participant.to_record(now) for participant in self._local_participants(job)),
-            *self.departed.get(job, ()),
-        ]
+        participants = [participant.to_record(now) for participant in self._local_participants(job)]
+        participants += self.departed.get(job, ())
         row = self.directory.publish(job, [*participants, *extra], now, in_use=bool(participants))
         self._report_overflow(now, out)
         neighbors = self.peers.reachable()
@@ -511,20 +508,13 @@ class Jobs:
         """Return the participants that could start a round together with a local one, including itself."""
         if self.id in self.directory.excluded(local_participant.join.job):
             return []
-        participants = self.directory.participants(local_participant.join.job)
-        waiting = [
-            (machine.peer, participant)
-            for machine, participant in participants
-            if participant.state == ParticipantState.WAITING
-        ]
-        compatible = [
-            item
-            for item in waiting
-            if local_participant.requests_same_job_size(item[1]) and not item[1].closed
-        ]
-        return drop_rank_conflicts(
-            [item for item in compatible if item[0] == self.id or self.peers.is_up(item[0])]
-        )
+        candidates = []
+        for machine, participant in self.directory.participants(local_participant.join.job):
+            is_waiting = participant.state == ParticipantState.WAITING and not participant.closed
+            is_reachable = machine.peer == self.id or self.peers.is_up(machine.peer)
+            if is_waiting and is_reachable and local_participant.requests_same_job_size(participant):
+                candidates.append((machine.peer, participant))
+        return drop_rank_conflicts(candidates)
 
     def _is_on_standby(self, local_participant: LocalParticipant) -> bool:
         """Return whether a local participant is waiting on standby because the job has no free slot."""
@@ -554,35 +544,24 @@ class Jobs:
         Every participant except ``closed_by`` is notified. The notice's ``spare`` field says whether the
         participant was on standby, that is, waiting for a free slot in a full job.
         """
-        for participant in [
-            participant
-            for participant in self._unclosed_participants(job)
-            if now >= participant.ignore_close_until
-        ]:
+        for participant in self._unclosed_participants(job):
+            if now < participant.ignore_close_until:
+                continue
             participant.closed = True
             on_standby = self._is_on_standby(participant) and not participant.ignore_close_until
             if participant.conn != closed_by:
-                out.append(
-                    SendToProcess(
-                        participant.conn,
-                        JobCloseNotice(job=job, spare=on_standby, text=limits.clip(reason)),
-                    )
-                )
+                notice = JobCloseNotice(job=job, spare=on_standby, text=limits.clip(reason))
+                out.append(SendToProcess(participant.conn, notice))
         self._publish(job, now, out, *extra)
 
     def _reject_late_joiners(self, job: str, now: float, out: list[Effect]) -> None:
         """Reject processes that joined a closed job, if the previous run's processes do not exit in time."""
-        late_joiners = [
-            participant
-            for participant in self._unclosed_participants(job)
-            if participant.state == ParticipantState.WAITING and not participant.promised_round
-        ]
-        closed = [
-            (machine, participant)
+        late_joiners = [local for local in self._local_participants(job) if local.is_undecided]
+        remaining = [
+            f"process {participant.pid} on {machine.name}"
             for machine, participant in self.directory.participants(job)
             if participant.closed and participant.state in ACTIVE_STATES
         ]
-        remaining = [f"process {participant.pid} on {machine.name}" for machine, participant in closed]
         if not late_joiners or not remaining:
             return
         reject_at = max(participant.joined_at for participant in late_joiners) + CLOSE_TIMEOUT_S
@@ -598,11 +577,9 @@ class Jobs:
     def _reject_rank_conflicts(self, job: str, now: float, out: list[Effect]) -> None:
         """Reject the local participants whose requested node rank belongs to another process."""
         participants = self.directory.participants(job)
-        for participant in [
-            participant
-            for participant in self._local_participants(job)
-            if not participant.round and not participant.promised_round
-        ]:
+        for participant in self._local_participants(job):
+            if participant.round or participant.promised_round:
+                continue
             other = participant.conflicting_process(self.id, participants)
             if other:
                 text = (
@@ -732,12 +709,8 @@ class Jobs:
             return f"{self.me.name} is not part of the proposed round"
         for index, participant_id, _ in message.participants:
             peer = message.peers[index]
-            row = rows.get(peer)
-            states = (
-                [participant.state for participant in row.participants if participant.id == participant_id]
-                if row is not None
-                else []
-            )
+            entries = rows[peer].participants if peer in rows else []
+            states = [entry.state for entry in entries if entry.id == participant_id]
             if not states or states[0] != ParticipantState.WAITING:
                 return f"{self.me.name} does not know yet that {self._name(peer)} is waiting"
             if peer != self.id and not self.peers.is_up(peer):
@@ -812,10 +785,9 @@ class Jobs:
                 out.append(SendToProcess(participant.conn, formed))
         self._publish(message.job, now, out)
         for peer in message.peers:
-            reason = (
-                "" if self.directory.get(message.job, peer) else "its machine failed as the round started"
-            )
-            if reason:  # the machine failed after it had voted
+            reason = ""
+            if not self.directory.get(message.job, peer):  # the machine failed after it had voted
+                reason = "its machine failed as the round started"
                 round_.store.peer_down(peer, reason, out)
             self._update_rounds(message.job, peer, now, out, reason)
 
@@ -918,10 +890,10 @@ class Jobs:
                 self._decide(proposal, False, now, out)
             elif now >= proposal.retransmit_at:
                 proposal.retransmit_at = now + RETRANSMIT_INTERVAL_S
-                not_voted = [
-                    p for p in proposal.message.peers if p not in proposal.yes_votes and p != self.id
-                ]
-                out.extend(Send(peer, proposal.message) for peer in not_voted)
+                voted = {self.id, *proposal.yes_votes}
+                out.extend(
+                    Send(peer, proposal.message) for peer in proposal.message.peers if peer not in voted
+                )
         for promise in self.promises.values():
             if now >= promise.retransmit_at and promise.coordinator != self.id:
                 promise.retransmit_at = now + RETRANSMIT_INTERVAL_S
@@ -932,17 +904,7 @@ class Jobs:
             self._maybe_propose(job, now, out)
 
     def _undecided_participants(self) -> list[LocalParticipant]:
-        """Return the local participants that are waiting and are neither promised to a round nor closed."""
-        waiting = [
-            participant
-            for participant in self.participants.values()
-            if participant.state == ParticipantState.WAITING
-        ]
-        return [
-            participant
-            for participant in waiting
-            if not participant.promised_round and not participant.closed
-        ]
+        return [participant for participant in self.participants.values() if participant.is_undecided]
 
     def _tick_waiting(self, participant: LocalParticipant, now: float, out: list[Effect]) -> None:
         """Send a waiting participant a status note, or fail it if its timeout has expired."""

@@ -232,7 +232,8 @@ class GroupMessages:
         new_bytes = message.ready_bytes - max(message.delivered_bytes, 0)
         if message.delivered_bytes < message.size and (message.complete or new_bytes >= DELIVERY_STEP_BYTES):
             message.delivered_bytes = message.ready_bytes
-            self.received += message.complete
+            if message.complete:
+                self.received += 1
             out.append(
                 effects.DeliverMessage(
                     message.key, receive.receive_number, message.ready_bytes, message.size, False

@@ -29,7 +29,6 @@ from frogzmq.core.plan.local import SYNCHRONIZING_KINDS, LocalPlan
 from frogzmq.core.plan.model import COMBINING_KINDS, Machine, Part, Plan, make_hosts
 from frogzmq.core.plan.routes import Router, Sites
 from frogzmq.core.plan.shares import bottleneck_time, min_turn_bytes, owner_shares, rooted_shares
-from frogzmq.core.plan.spans import split_spans
 
 __all__ = [
     "COMBINING_KINDS",
@@ -48,6 +47,5 @@ __all__ = [
     "min_turn_bytes",
     "owner_shares",
     "rooted_shares",
-    "split_spans",
     "uses_sites",
 ]

@@ -251,11 +251,10 @@ class KnownHostsSync:
         """
         me = self.driver.core.me
         if peer_id_of(identity.key) != identity.peer or identity.key == me.key:
-            text = (
-                "the invite token was created on this same machine"
-                if identity.key == me.key
-                else "the joining machine's key does not match its peer id"
-            )
+            if identity.key == me.key:
+                text = "the invite token was created on this same machine"
+            else:
+                text = "the joining machine's key does not match its peer id"
             return Refuse(code="ConfigError", text=text)
         try:
             with self.file.edit() as contents:

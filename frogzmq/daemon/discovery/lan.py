@@ -162,11 +162,9 @@ class LanDiscovery:
     def run(self, now: float) -> None:
         self.deadline = now + ANNOUNCE_CHECK_INTERVAL_S
         allow_list = self.known_hosts.allow_list
-        addresses = (
-            self._watcher.lan_addresses
-            if self.known_hosts.trusted_hosts() or allow_list.open_invite_keys
-            else []
-        )
+        addresses = []
+        if self.known_hosts.trusted_hosts() or allow_list.open_invite_keys:
+            addresses = self._watcher.lan_addresses
         busy = self._thread is not None and self._thread.is_alive()
         if addresses != self._addresses and not busy:
             self._addresses = addresses

@@ -152,11 +152,12 @@ class Publisher:
             self._published_parts = None
         report_topics = topics & {"machine", "event", "curves"}
         if report_topics and now >= self._next_report_at - OPS_POLL_INTERVAL_S:
-            self._next_report_at = (
-                max(self._next_report_at + REPORT_INTERVAL_S, now + STATE_POLL_INTERVAL_S)
-                if self._next_report_at
-                else now + REPORT_INTERVAL_S
-            )
+            if self._next_report_at:
+                self._next_report_at = max(
+                    self._next_report_at + REPORT_INTERVAL_S, now + STATE_POLL_INTERVAL_S
+                )
+            else:
+                self._next_report_at = now + REPORT_INTERVAL_S
             curves = "curves" in topics and now >= self._next_curves_at
             if curves:
                 self._next_curves_at = now + CURVES_INTERVAL_S - STATE_POLL_INTERVAL_S

@@ -562,7 +562,8 @@ class RankServer:
         if self.conns.pop(conn.fd, None) is None:
             return
         self._conns_by_pidfd.pop(conn.pidfd, None)
-        self.connected_ranks -= conn.keeps_peer_running
+        if conn.keeps_peer_running:
+            self.connected_ranks -= 1
         if conn.members and not clean:
             self.on_lost(conn.pid, reason)
         conn.close()
@@ -723,11 +724,9 @@ class RankServer:
             # Copy the read-only datagram, because the reduction may write into the lowest rank's input.
             self.driver.plane.put_input(gid, seq, rank, bytearray(post.payload), leased=False)
         ready = post.ready if post.flags & INLINE else 0
-        digest = (
-            digest_chunk(post.payload)
-            if member.spans_machines and ready <= limits.SINGLE_FRAME_BYTES
-            else None
-        )
+        digest = None
+        if member.spans_machines and ready <= limits.SINGLE_FRAME_BYTES:
+            digest = digest_chunk(post.payload)
         self.driver.feed(events.RankPosted(gid, rank, seq, descriptor, ready, digest))
         if member.buffer is not None:
             self.buffers.collect_inputs(gid, seq)
@@ -736,11 +735,9 @@ class RankServer:
         """Raise ``WireError`` if a ``Post`` is out of order, exceeds the window or has the wrong size."""
         if not member.joined:
             raise WireError(f"Operation {post.seq} was posted before the group had formed.")
-        latest = (
-            member.last_seq
-            if member.buffer is None
-            else max(member.last_seq, member.buffer.last_completed(member.rank))
-        )
+        latest = member.last_seq
+        if member.buffer is not None:
+            latest = max(latest, member.buffer.last_completed(member.rank))
         if not member.last_seq < post.seq <= latest + 1:  # skipped numbers were completed on the fast path
             raise WireError(
                 f"Operation {post.seq} was posted after operation {member.last_seq}, but operations must be "
@@ -820,7 +817,8 @@ class RankServer:
         if member is None or (effect.final and self.buffers.pop_completed(effect.gid, seq, effect.rank)):
             return
         flags = FINAL if effect.final else 0
-        member.in_flight -= effect.final
+        if effect.final:
+            member.in_flight -= 1
         if ready_bytes < 0:
             datagram = local.encode_result(member.handle, seq, NODATA | FINAL, 0, 0, 0, 0)
         else:
@@ -828,7 +826,8 @@ class RankServer:
             total = result.total
             inline = result.inline
             if inline is None:
-                flags |= MAPPED if result.runs else 0
+                if result.runs:
+                    flags |= MAPPED
                 runs = local.encode_extents(result.runs)
                 datagram = local.encode_result(
                     member.handle, seq, flags, result.seg, result.off, ready_bytes, total, runs

@@ -103,12 +103,8 @@ class AesSender:
         else:
             link.address = tcp_endpoint(host, identity.bulk_port)
         old = self._links.get(endpoint)
-        unchanged = old is not None and (old.peer, old.address, old.plaintext) == (
-            link.peer,
-            link.address,
-            link.plaintext,
-        )
-        if not unchanged:  # A repeated handshake on an unchanged link keeps the existing connections.
+        # A repeated handshake on an unchanged link keeps the existing connections.
+        if old is None or (old.peer, old.address, old.plaintext) != (link.peer, link.address, link.plaintext):
             self.drop(endpoint)
             self._links[endpoint] = link
 

@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.plans import itemsize, plans
 
-from frogzmq.core.plan import Machine, make_hosts, make_plan, split_spans
+from frogzmq.core.plan import Machine, make_hosts, make_plan
 from frogzmq.core.plan.build import resolve_mode
-from frogzmq.core.plan.spans import ALIGN, TARGET_TURNS
+from frogzmq.core.plan.spans import ALIGN, TARGET_TURNS, split_spans
 from frogzmq.errors import Mismatch
 from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 
