@@ -10,6 +10,7 @@ import contextlib
 import os
 import sys
 import warnings
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -96,7 +97,8 @@ def register() -> None:
     """Register the `frogzmq` backend with `torch.distributed`.
 
     This normally happens automatically during `import torch` or `import frogzmq`. Call it if autoloading is
-    turned off with `FROGZMQ_AUTOLOAD=0`. It imports torch, and calling it again is harmless.
+    turned off with `FROGZMQ_AUTOLOAD=0`, or if the process receives a launcher's `FROGZMQ_STORE` only after
+    `import torch`. It imports torch, and calling it again is harmless.
 
     Example:
         ```python
@@ -141,7 +143,10 @@ def install(*, as_gloo: bool | None = None) -> None:
     if as_gloo is not None:
         from frogzmq.backend.gloo_alias import install_alias, uninstall_alias
 
-        (install_alias if as_gloo else uninstall_alias)()
+        if as_gloo:
+            install_alias()
+        else:
+            uninstall_alias()
 
 
 def _register_backend() -> None:
@@ -166,7 +171,7 @@ def _autoload() -> None:
         if environ.get("FROGZMQ_AS_GLOO"):
             install()
         else:
-            register()
+            import_module("frogzmq.backend.register").register(is_autoload=True)
     except Exception as error:
         with contextlib.suppress(Exception):  # warnings may be configured to raise
             warnings.warn(f"Could not set up frogzmq: {error}", RuntimeWarning, stacklevel=2)
@@ -176,8 +181,6 @@ def __getattr__(name: str) -> Any:
     """Import a public name on first access, so that ``import frogzmq`` stays lightweight."""
     if name not in (*__all__, "integrations", "store"):
         raise AttributeError(f"module 'frogzmq' has no attribute {name!r}")
-    from importlib import import_module
-
     if name in ("integrations", "store"):
         return import_module(f"frogzmq.{name}")
     module = _LAZY_MODULES.get(name, "frogzmq.errors")

@@ -14,6 +14,7 @@ from frogzmq.backend.process_group import FrogProcessGroup
 from frogzmq.backend.reconfigure import GroupParticipant, unformed_group
 from frogzmq.backend.rendezvous.init_method import departed_job_ranks, on_world_destroyed, on_world_failed
 from frogzmq.backend.rendezvous.new_group import FormedGroup, Liveness, rendezvous_group
+from frogzmq.backend.torch_version import patch_barrier_and_timeout
 from frogzmq.backend.work import completer
 from frogzmq.client.client import Client
 from frogzmq.client.group import GroupHandle
@@ -44,6 +45,7 @@ def create_group(options: Any, pg_options: object, backend_name: str = NAME) -> 
     """
     _reject_mixed_backends()
     warn_unknown_variables()
+    patch_barrier_and_timeout(FrogProcessGroup)
     settings = options_from(pg_options).resolve()
     timeout_s = options.timeout.total_seconds()
     deadline = time.monotonic() + timeout_s

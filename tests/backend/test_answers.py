@@ -239,6 +239,7 @@ def test_group_timeout_can_be_changed(pool: Pool, public: bool):
 
 def call_patched_functions(rank: int, size: int) -> list[str]:
     """Call the torch functions that frogzmq patches on a real Gloo group."""
+    dist.new_group(backend="frogzmq")  # the first frogzmq group installs the patches
     dist.monitored_barrier(timeout=timedelta(seconds=20))
     dist.distributed_c10d._set_pg_timeout(timedelta(seconds=7))
     group: Any = dist.group.WORLD

@@ -121,7 +121,8 @@ frogzmq.register(); frogzmq._autoload()
 def test_destroyed_gloo_group_leaves_no_threads() -> None:
     """If torch keeps a reference to the group, its threads outlive Python and can abort a finished job."""
     code = """
-import os, time, torch, torch.distributed as dist
+import os, time, frogzmq, torch, torch.distributed as dist
+frogzmq.register()
 before = set(os.listdir("/proc/self/task"))
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 started = set(os.listdir("/proc/self/task")) - before  # Not every build of torch names its threads.

@@ -377,6 +377,7 @@ def _reset_interpreter(placeholder: Placeholder) -> None:
         sys.modules["numpy.random"].seed()
     if "torch" in sys.modules:
         sys.modules["torch"].default_generator.seed()
+        sys.modules["frogzmq"]._autoload()  # it looks for a launcher's variables
 
 
 def _run(command: forked.Command, cwd: str) -> None:
