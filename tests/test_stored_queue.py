@@ -68,10 +68,10 @@ def reported_jobs(world):
 def poll(worker, others):
     asked_at = worker.world.clock.now
     with worker.running():
-        worker.rounds.begin({other.id: other.name for other in others})
-    replies = {other.id: other.handle(worker, worker.rounds.request(other.id)) for other in others}
+        worker.poller.begin({other.id: other.name for other in others})
+    replies = {other.id: other.handle(worker, worker.poller.request(other.id)) for other in others}
     with worker.running():
-        worker.rounds.end(replies, asked_at)
+        worker.poller.end(replies, asked_at)
     worker.settle()
 
 

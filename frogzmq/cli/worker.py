@@ -41,7 +41,7 @@ from frogzmq.wire.launch import CleanRequest, Done, JobState, WorkerStatus
 from frogzmq.wire.reports import printable
 
 if TYPE_CHECKING:
-    from frogzmq.remote.worker.exchange import Machine
+    from frogzmq.remote.worker.poll_thread import Machine
     from frogzmq.remote.worker.usage import Usage
 
 STATUS_TIMEOUT_S = 10.0
@@ -337,7 +337,7 @@ def find_allowable(directory: Path, name: str) -> NamedMachine:
 
 
 def _other_machines(directory: Path) -> dict[PeerId, Machine]:
-    from frogzmq.remote.worker.exchange import Machine
+    from frogzmq.remote.worker.poll_thread import Machine
 
     return {
         machine.peer: Machine(machine.key, machine.name, machine.connected)

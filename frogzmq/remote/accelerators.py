@@ -45,11 +45,11 @@ else:
     read = getattr(torch.get_device_module(kind), "get_device_properties", lambda index: None)
     devices = [
         (
-            getattr(each, "name", f"{kind}:{index}"),
-            getattr(each, "total_memory", None),
-            str(getattr(each, "uuid", "")),
+            getattr(device, "name", f"{kind}:{index}"),
+            getattr(device, "total_memory", None),
+            str(getattr(device, "uuid", "")),
         )
-        for index, each in enumerate(map(read, range(torch.accelerator.device_count())))
+        for index, device in enumerate(map(read, range(torch.accelerator.device_count())))
     ]
 kind = "rocm" if kind == "cuda" and torch.version.hip else kind
 print("\\naccelerators=" + json.dumps([kind if kind in ("cuda", "rocm", "xpu", "mps") else "other", devices]))

@@ -27,6 +27,7 @@ from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.files import describe_os_error, read_json, write_atomic
 from frogzmq.local_launcher.scripts import find_command
 from frogzmq.platform import files
+from frogzmq.remote.concurrency import KeyLocks
 from frogzmq.remote.dependencies import installer, reader
 from frogzmq.remote.dependencies.adaptation import adapt, for_this_machine, warnings_about
 from frogzmq.remote.dependencies.commands import how_to_add
@@ -35,7 +36,6 @@ from frogzmq.remote.dependencies.installer import Canceled
 from frogzmq.remote.dependencies.projects import requirement_fields
 from frogzmq.remote.dependencies.requirements import Requirements
 from frogzmq.remote.dependencies.startup import PROJECT_VARIABLE
-from frogzmq.remote.locks import KeyLocks
 from frogzmq.remote.project import select_files
 from frogzmq.wire.launch import LocalEnvironment
 
@@ -187,15 +187,15 @@ def _check_canceled(cancel: threading.Event) -> None:
 def _versions_without_git(local: LocalEnvironment) -> dict[str, str]:
     """Give setuptools-scm the launching machine's versions, because ``.git`` is not shipped."""
     return {
-        f"SETUPTOOLS_SCM_PRETEND_VERSION_FOR_{each.name.upper().replace('-', '_')}": each.version
-        for each in local.editables
+        f"SETUPTOOLS_SCM_PRETEND_VERSION_FOR_{item.name.upper().replace('-', '_')}": item.version
+        for item in local.editables
     }
 
 
 def _build(installation: installer.Installation, wanted: Requirements, sources: _Sources) -> None:
     entry, base = installation.directory, installation.base
     wanted, warnings = adapt(wanted, base)
-    must_resolve = not base.satisfies(wanted, {each.name for each in wanted.editables if each.name})
+    must_resolve = not base.satisfies(wanted, {item.name for item in wanted.editables if item.name})
     has_interpreter = must_resolve or bool(wanted.editables)
     if has_interpreter:
         for package in installation.run(wanted, must_resolve):
@@ -221,7 +221,7 @@ def _cache_key(root: Path, wanted: Requirements, base: Installed) -> str:
             for item in items
         ]
         parts.append(rows)
-    parts += [[each.model_dump(), requirement_fields(root / each.directory)] for each in wanted.editables]
+    parts += [[item.model_dump(), requirement_fields(root / item.directory)] for item in wanted.editables]
     inputs: list[Path] = []
     for path in wanted.local_indexes:
         inputs += [path, *sorted(file for pattern in _INDEX_FILES for file in path.glob(pattern))]

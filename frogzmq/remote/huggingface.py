@@ -21,7 +21,7 @@ from typing import NamedTuple
 from frogzmq.errors import ConfigError
 from frogzmq.files import describe_os_error, expand_path, read_json, write_atomic
 from frogzmq.platform.files import create_link, home_dir, remove
-from frogzmq.remote.locks import in_background
+from frogzmq.remote.concurrency import in_background
 
 PREFIX = "hf:"
 OFFLINE_VARIABLE = "HF_HUB_OFFLINE"

@@ -222,7 +222,7 @@ def _add_links(
     return sorted(selected), skipped
 
 
-def explain_omission(root: Path, path: str, to_share: str = "") -> str:
+def explain_exclusion(root: Path, path: str, to_share: str = "") -> str:
     """Return why ``select`` leaves out the existing ``path`` and how to ship it, or "" if it does not.
 
     The advice is to share ``to_share``, or else the outermost directory that was left out.
@@ -230,7 +230,7 @@ def explain_omission(root: Path, path: str, to_share: str = "") -> str:
     rules, root_prefix = inherited_rules(root)
     prefix = ""
     for name in path.split("/"):
-        present = [each for each in (".git", ".gitignore") if os.path.lexists(root / prefix / each)]
+        present = [marker for marker in (".git", ".gitignore") if os.path.lexists(root / prefix / marker)]
         rules = rules.inside(root / prefix, root_prefix + prefix, present)
         current = prefix + name
         is_link = (root / current).is_symlink()

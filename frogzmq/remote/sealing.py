@@ -20,9 +20,9 @@ from frogzmq.errors import ConfigError, IntegrityError
 from frogzmq.keys.keys import KeyPair, format_key, is_key, peer_id_of
 from frogzmq.wire import limits
 from frogzmq.wire.frames import parse_json
-from frogzmq.wire.launch import JobSpec, SealedOrder, StopOrder
+from frogzmq.wire.launch import JobSpec, SealedInstruction, StopInstruction
 
-OrderT = TypeVar("OrderT", JobSpec, StopOrder)
+InstructionT = TypeVar("InstructionT", JobSpec, StopInstruction)
 
 SALT_BYTES = 24
 _KEY_BYTES = 32
@@ -46,14 +46,16 @@ def unseal(keys: KeyPair, sender: str, context: bytes, sealed: bytes) -> bytes:
         ) from None
 
 
-def seal_order(keys: KeyPair, recipients: Iterable[str], order: JobSpec | StopOrder) -> SealedOrder:
-    """Encrypt an order once, with a grant for each of the public keys in ``recipients``.
+def seal_instruction(
+    keys: KeyPair, recipients: Iterable[str], instruction: JobSpec | StopInstruction
+) -> SealedInstruction:
+    """Encrypt an instruction once, with a grant for each of the public keys in ``recipients``.
 
     Raises:
-        ConfigError: The order is too large.
+        ConfigError: The instruction is too large.
     """
     key = secrets.token_bytes(_KEY_BYTES)
-    ciphertext = ChaCha20Poly1305(key).encrypt(_NONCE, order.model_dump_json().encode(), None)
+    ciphertext = ChaCha20Poly1305(key).encrypt(_NONCE, instruction.model_dump_json().encode(), None)
     if len(ciphertext) > limits.ORDER_BYTES:
         raise ConfigError(
             f"The job's arguments and environment variables take {len(ciphertext)} bytes, but the limit is "
@@ -61,29 +63,29 @@ def seal_order(keys: KeyPair, recipients: Iterable[str], order: JobSpec | StopOr
         )
     grant = key + blake3(ciphertext).digest()
     grants = {peer_id_of(recipient): seal(keys, recipient, b"order", grant) for recipient in recipients}
-    return SealedOrder(sender=keys.public, ciphertext=ciphertext, grants=grants)
+    return SealedInstruction(sender=keys.public, ciphertext=ciphertext, grants=grants)
 
 
-def open_order(keys: KeyPair, sealed: SealedOrder, kind: type[OrderT]) -> OrderT:
-    """Decrypt an order. If this returns, the owner of ``sealed.sender`` wrote the order for this machine.
+def open_instruction(keys: KeyPair, sealed: SealedInstruction, kind: type[InstructionT]) -> InstructionT:
+    """Decrypt an instruction. If this returns, the owner of ``sealed.sender`` wrote it for this machine.
 
     Raises:
-        WireError: The order is not for this machine, is not authentic, or is not of this ``kind``.
+        WireError: The instruction is not for this machine, is not authentic, or is not of this ``kind``.
     """
     sealed_grant = sealed.grants.get(peer_id_of(keys.public))
     if sealed_grant is None:
-        raise IntegrityError("The order is not addressed to this machine.")
+        raise IntegrityError("The instruction is not addressed to this machine.")
     grant = unseal(keys, sealed.sender, b"order", sealed_grant)
-    # Every recipient knows the key, so only the digest shows that no other recipient has changed the order.
+    # Every recipient knows the key, so only the digest shows that none of them has changed the text.
     if grant[_KEY_BYTES:] != blake3(sealed.ciphertext).digest():
-        raise IntegrityError("The order was modified after it was sealed.")
+        raise IntegrityError("The instruction was modified after it was sealed.")
     try:
         plaintext = ChaCha20Poly1305(grant[:_KEY_BYTES]).decrypt(_NONCE, sealed.ciphertext, None)
     except InvalidTag:
-        raise IntegrityError("The order cannot be decrypted.") from None
-    order = parse_json(kind, plaintext)
-    assert isinstance(order, kind)
-    return order
+        raise IntegrityError("The instruction cannot be decrypted.") from None
+    instruction = parse_json(kind, plaintext)
+    assert isinstance(instruction, kind)
+    return instruction
 
 
 def _cipher(keys: KeyPair, other: str, direction: str, salt: bytes) -> ChaCha20Poly1305:

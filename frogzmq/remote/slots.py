@@ -18,7 +18,7 @@ class Obstacle(NamedTuple):
     remedy: str = ""
 
 
-def allot(
+def allocate(
     gpus: int, total: int, held: Collection[Sequence[int]], excluded: Collection[int] = ()
 ) -> list[int] | None:
     """Return the devices for a job that asks for ``gpus`` of the ``total``, or None if it has to wait.

@@ -1,10 +1,10 @@
 """The messages of remote launch. They travel encrypted from process to process (see ``remote.channel``).
 
 A *worker* runs jobs for the machines that its owner has allowed. A *launcher* is the command that starts,
-follows or stops such a job. An *order* is an instruction that a launcher encrypts for all workers of a job,
-so that they can pass it on to each other but cannot forge it. A queued job's *keeper* is the worker that
-stores its order and its files until other workers have *claimed* it. A job with retries also has a *backup*
-keeper, and each of its *attempts* is a job with its own id on the workers.
+follows or stops such a job. It encrypts its *instructions* to start and stop a job for all of the job's
+workers, so that they can pass them on to each other but cannot forge them. A queued job's *keeper* is the
+worker that stores the job and its files until other workers have *claimed* it. A job with retries also has a
+*backup* keeper, and each of its *attempts* is a job with its own id on the workers.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class Attempt(WireModel):
 
 
 class JobSpec(WireModel):
-    """An order to run a job."""
+    """An instruction to run a job."""
 
     type: Literal["job"] = "job"
     id: JobId
@@ -159,8 +159,8 @@ class JobSpec(WireModel):
         return JobStatus(launcher=launcher, launcher_name=launcher_name, state=state, **fields)
 
 
-class StopOrder(WireModel):
-    """An order to stop a job."""
+class StopInstruction(WireModel):
+    """An instruction to stop a job."""
 
     type: Literal["stop"] = "stop"
     id: JobId
@@ -168,17 +168,17 @@ class StopOrder(WireModel):
     reason: Text = ""  #: A clause such as "the job has finished". Empty for ``frogzmq stop``.
 
 
-class SealedOrder(WireModel):
-    """A ``JobSpec`` or ``StopOrder`` that only its recipients can read."""
+class SealedInstruction(WireModel):
+    """A ``JobSpec`` or ``StopInstruction`` that only its recipients can read."""
 
     sender: PublicKey
     ciphertext: Annotated[bytes, Field(max_length=limits.ORDER_BYTES)]
     grants: Annotated[dict[HexId, bytes], Field(max_length=limits.JOB_WORKERS + 1)]
     """For each recipient, the ciphertext's key and digest, encrypted from the sender to that recipient."""
 
-    def emptied(self) -> SealedOrder:
+    def emptied(self) -> SealedInstruction:
         """Return a copy that names the sender and the recipients, but has no content."""
-        return SealedOrder(sender=self.sender, ciphertext=b"", grants=dict.fromkeys(self.grants, b""))
+        return SealedInstruction(sender=self.sender, ciphertext=b"", grants=dict.fromkeys(self.grants, b""))
 
 
 class JobState(StrEnum):
@@ -191,7 +191,7 @@ class JobState(StrEnum):
     STOPPING = "stopping"
     FINISHED = "finished"  #: All processes exited with code 0.
     FAILED = "failed"
-    STOPPED = "stopped"  #: By an order or a revocation, or because the job ended elsewhere.
+    STOPPED = "stopped"  #: By an instruction or a revocation, or because the job ended elsewhere.
 
     @property
     def is_final(self) -> bool:
@@ -309,25 +309,25 @@ class ReserveRequest(WireModel):
 
 
 class LaunchRequest(WireModel):
-    """Starts a job. The reply is its ``JobStatus``. For a known job, it only replaces the stored order."""
+    """Starts a job. The reply is its ``JobStatus``. For a known job, it only replaces the instruction."""
 
     type: Literal["launch"] = "launch"
-    order: SealedOrder
+    order: SealedInstruction
 
 
 class JobStopRequest(WireModel):
     """Stops a job. The reply is its ``JobStatus``."""
 
     type: Literal["stop"] = "stop"
-    order: SealedOrder
+    order: SealedInstruction
 
 
 class QueueRequest(WireModel):
-    """Gives a keeper orders to run jobs, or any worker orders to stop queued jobs. The reply is ``Done``."""
+    """Queues jobs on their keeper, or stops queued jobs on any worker. The reply is ``Done``."""
 
     type: Literal["queue"] = "queue"
-    launches: Annotated[list[SealedOrder], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
-    stops: Annotated[list[SealedOrder], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
+    launches: Annotated[list[SealedInstruction], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
+    stops: Annotated[list[SealedInstruction], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
     forward_to: Annotated[list[HexId], Field(max_length=2)] = Field(default=[])
     """Keepers that are offline. The receiver gives them the ``stops`` when they are back."""
 
@@ -376,7 +376,7 @@ class Capacity(WireModel):
     is_draining: bool = False  #: Whether it takes no new job. Unlike with ``unavailable``, its jobs continue.
 
 
-class Receipt(StrEnum):
+class AssignmentStatus(StrEnum):
     """A worker's answer to an ``Assignment``. A later one in this list replaces an earlier one."""
 
     TAKEN = "taken"  #: It has the job and its files.
@@ -393,7 +393,7 @@ class AssignmentRecord(WireModel):
     attempt: Attempt | None = None  #: None for a job without retries.
     workers: Annotated[list[HexId], Field(max_length=limits.JOB_WORKERS)]
     receipts: Annotated[
-        dict[HexId, Annotated[Receipt, Field(strict=False)]], Field(max_length=limits.JOB_WORKERS)
+        dict[HexId, Annotated[AssignmentStatus, Field(strict=False)]], Field(max_length=limits.JOB_WORKERS)
     ] = Field(default={})
 
 
@@ -404,24 +404,24 @@ class QueueProgress(WireModel):
     outcome: Annotated[JobState, Field(strict=False)] | None = None
     """Set if it was stopped, or if its files could not be stored."""
     reason: Text = ""
-    stop: SealedOrder | None = None
+    stop: SealedInstruction | None = None
     is_recorded: bool = False  #: Whether its launcher has its outcome and its results.
 
 
-class OrdersRequest(WireModel):
-    """Requests an ``OrdersReply``. It is the only request that a machine may send without being allowed."""
+class PollRequest(WireModel):
+    """Requests a ``PollReply``. It is the only request that a machine may send without being allowed."""
 
     type: Literal["orders"] = "orders"
-    known: JobIds = Field(default=[])  #: Jobs whose order to run the sender already has.
+    known: JobIds = Field(default=[])  #: Jobs whose instruction to run the sender already has.
     capacity: Capacity | None = None
     claim: JobId | None = None  #: The queued job that the sender would start now. It replaces its last claim.
     receipts: Annotated[
-        dict[JobId, Annotated[Receipt, Field(strict=False)]], Field(max_length=limits.LISTED_JOBS)
+        dict[JobId, Annotated[AssignmentStatus, Field(strict=False)]], Field(max_length=limits.LISTED_JOBS)
     ] = Field(default={})
     progress: Annotated[dict[JobId, QueueProgress], Field(max_length=limits.LISTED_JOBS)] = Field(default={})
     """Changes to the jobs that both machines keep."""
-    stops: Annotated[list[SealedOrder], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
-    """Orders that the receiver has missed while it was offline."""
+    stops: Annotated[list[SealedInstruction], Field(max_length=limits.LISTED_JOBS)] = Field(default=[])
+    """Instructions that the receiver has missed while it was offline."""
     can_keep: bool = True  #: False while the sender cannot write its queue, so that a backup takes over.
 
 
@@ -463,7 +463,7 @@ WorkerRequest: TypeAlias = (
     | FilesRequest
     | FetchedRequest
     | CleanRequest
-    | OrdersRequest
+    | PollRequest
 )
 
 
@@ -520,8 +520,8 @@ class KnownJob(WireModel):
 
     id: JobId
     state: JobState = Field(strict=False)
-    launch: SealedOrder | None = None  #: None if the receiver has it, or if the job cannot be joined.
-    stop: SealedOrder | None = None
+    launch: SealedInstruction | None = None  #: None if the receiver has it, or if the job cannot be joined.
+    stop: SealedInstruction | None = None
 
 
 class QueueOffer(WireModel):
@@ -529,24 +529,24 @@ class QueueOffer(WireModel):
 
     id: JobId
     queued_at: UnixTime  #: By the keeper's clock.
-    launch: SealedOrder
+    launch: SealedInstruction
     can_resume: bool = False  #: If so, it continues its interrupted turn before any other job.
     has_failed_everywhere: bool = False  #: If so, it comes after its owner's other jobs.
     has_lost_results: bool = False  #: If so, it comes after all other jobs.
 
 
 class Assignment(WireModel):
-    """A keeper's choice of workers. It is repeated until the receiver sends its last ``Receipt``."""
+    """A keeper's choice of workers. It is repeated until the receiver sends its last ``AssignmentStatus``."""
 
     id: JobId  #: That of the ``attempt``, if there is one.
     workers: Annotated[list[HexId], Field(max_length=limits.JOB_WORKERS)]
-    launch: SealedOrder | None = None  #: None if the receiver has it, or if the job was stopped.
-    stop: SealedOrder | None = None
+    launch: SealedInstruction | None = None  #: None if the receiver has it, or if the job was stopped.
+    stop: SealedInstruction | None = None
     attempt: Attempt | None = None
     cancel: Text = ""  #: Why the attempt has to end; empty unless it has to.
 
 
-class OrdersReply(WireModel):
+class PollReply(WireModel):
     """The recent jobs that list the requesting machine among their workers."""
 
     jobs: Annotated[list[KnownJob], Field(max_length=limits.LISTED_JOBS)]

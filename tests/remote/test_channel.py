@@ -1,13 +1,13 @@
-"""Authentication of requests and orders, with a peer that is not trusted."""
+"""Authentication of requests and instructions, with a peer that is not trusted."""
 
 import pytest
 
 from frogzmq.errors import ConfigError, IntegrityError, WireError
 from frogzmq.keys.keys import load_or_create, peer_id_of
 from frogzmq.remote import channel, sealing
-from frogzmq.wire.launch import JobSpec, StatusRequest, StopOrder, WorkerStatus
+from frogzmq.wire.launch import JobSpec, StatusRequest, StopInstruction, WorkerStatus
 
-STOP = StopOrder(id="0" * 32)
+STOP = StopInstruction(id="0" * 32)
 
 
 @pytest.fixture
@@ -84,23 +84,27 @@ def test_a_refusal_reaches_the_sender(keys):
         wire.status()
 
 
-def test_only_recipients_can_open_an_order(keys):
-    order = sealing.seal_order(keys["laptop"], [keys["worker"].public], STOP)
-    assert sealing.open_order(keys["worker"], order, StopOrder) == STOP
+def test_only_recipients_can_open_an_instruction(keys):
+    sealed = sealing.seal_instruction(keys["laptop"], [keys["worker"].public], STOP)
+    assert sealing.open_instruction(keys["worker"], sealed, StopInstruction) == STOP
     with pytest.raises(IntegrityError, match="not addressed"):
-        sealing.open_order(keys["other"], order, StopOrder)
+        sealing.open_instruction(keys["other"], sealed, StopInstruction)
     with pytest.raises(WireError, match="JobSpec"):
-        sealing.open_order(keys["worker"], order, JobSpec)
+        sealing.open_instruction(keys["worker"], sealed, JobSpec)
 
 
-def test_a_recipient_cannot_change_or_forge_an_order(keys):
+def test_a_recipient_cannot_change_or_forge_an_instruction(keys):
     laptop, worker, other = keys.values()
-    order = sealing.seal_order(laptop, [worker.public, other.public], STOP)
-    key = sealing.unseal(other, laptop.public, b"order", order.grants[peer_id_of(other.public)])[:32]
-    changed = StopOrder(id="1" * 32).model_dump_json().encode()
+    sealed = sealing.seal_instruction(laptop, [worker.public, other.public], STOP)
+    key = sealing.unseal(other, laptop.public, b"order", sealed.grants[peer_id_of(other.public)])[:32]
+    changed = StopInstruction(id="1" * 32).model_dump_json().encode()
     ciphertext = sealing.ChaCha20Poly1305(key).encrypt(bytes(12), changed, None)
     with pytest.raises(IntegrityError, match="modified"):
-        sealing.open_order(worker, order.model_copy(update={"ciphertext": ciphertext}), StopOrder)
-    forged = sealing.seal_order(other, [worker.public], STOP).model_copy(update={"sender": laptop.public})
+        sealing.open_instruction(
+            worker, sealed.model_copy(update={"ciphertext": ciphertext}), StopInstruction
+        )
+    forged = sealing.seal_instruction(other, [worker.public], STOP).model_copy(
+        update={"sender": laptop.public}
+    )
     with pytest.raises(IntegrityError, match="could not be authenticated"):
-        sealing.open_order(worker, forged, StopOrder)
+        sealing.open_instruction(worker, forged, StopInstruction)

@@ -9,8 +9,8 @@ import pytest
 
 from frogzmq.errors import ConfigError
 from frogzmq.remote import project
-from frogzmq.remote.launcher import cautions
-from frogzmq.remote.launcher.contents import CommandLine, Surroundings, check_contents
+from frogzmq.remote.launcher import preflight
+from frogzmq.remote.launcher.contents import CommandLine, LocalContext, check_contents
 from frogzmq.remote.launcher.records import DeliveryRecord, Records
 from frogzmq.remote.launcher.shipping import add_contents
 from frogzmq.store import importing, listing
@@ -48,7 +48,7 @@ def check(root, script="train.py", *, shell=None, store_bytes=1 << 30, **fields)
     notes = []
     env = {"HOME": os.fspath(root.parent / "home"), "TOKEN": "secret"} | (shell or {})
     store = Store(root.parent / "store", store_bytes)
-    here = Surroundings(root, env, store, Records(root.parent).result_directories())
+    here = LocalContext(root, env, store, Records(root.parent).result_directories())
     return check_contents(CommandLine(script, **fields), here, notes.append), "\n".join(notes)
 
 
@@ -262,7 +262,7 @@ def test_launch_options_after_the_script_get_a_warning(root):
 
 
 def test_a_large_project_names_its_largest_entries(root, monkeypatch):
-    monkeypatch.setattr(cautions, "LARGE_PROJECT_BYTES", 1000)
+    monkeypatch.setattr(preflight, "LARGE_PROJECT_BYTES", 1000)
     write(root, {"wandb/1": "x" * 1024, "wandb/2": "x" * 1024})
     assert "The largest entries are wandb/ (2.0 KiB), " in check(root)[1]
 

@@ -11,7 +11,7 @@ from support.stores import write_tree
 
 from frogzmq.cli.jobs.drafts import LaunchOptions, draft_spec
 from frogzmq.errors import ConfigError
-from frogzmq.remote.launcher.contents import CommandLine, Surroundings, SweepOutputs, check_contents
+from frogzmq.remote.launcher.contents import CommandLine, LocalContext, SweepOutputs, check_contents
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.provenance import record_outputs
 from frogzmq.remote.launcher.records import DeliveryRecord, Records, fingerprint
@@ -35,7 +35,7 @@ class Project:
     def run(self, outputs=("out",), state=JobState.FINISHED, model=b"weights", script="train.py"):
         """Launch a job into each directory, and store its results. Return the launch's warnings."""
         command = CommandLine(script, ["--config=./named.json"])
-        here = Surroundings(self.root, {}, self.store, self.records.result_directories())
+        here = LocalContext(self.root, {}, self.store, self.records.result_directories())
         contents = check_contents(command, here, print, SweepOutputs(outputs, outputs))
         specs = [
             draft_spec(command, contents, LaunchOptions("all"), True).model_copy(update={"output": output})

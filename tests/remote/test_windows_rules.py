@@ -73,7 +73,7 @@ def test_a_job_with_a_shared_model_survives_a_restart(world, machine, no_symlink
     spec = world.launch(machine, world.spec([machine], **shares(world)))
     for _ in range(2):
         machine.settle()
-        machine.rounds.end({}, world.clock.monotonic())
+        machine.poller.end({}, world.clock.monotonic())
         machine.settle()
         assert machine.status(spec).state is JobState.RUNNING, machine.status(spec).detail
         [model] = machine.job_dir(spec).glob("hf/models--*")
@@ -84,7 +84,7 @@ def test_a_job_with_a_shared_model_survives_a_restart(world, machine, no_symlink
         machine.restart()
     write_tree(root, WRITTEN)
     machine.settle()
-    machine.rounds.end({}, world.clock.monotonic())
+    machine.poller.end({}, world.clock.monotonic())
     machine.settle()
     machine.processes.exit(0)
     machine.settle()

@@ -12,7 +12,7 @@ from support.faulty_disk import FaultyDisk
 from support.nights import Night, gpus
 
 from frogzmq.errors import WireError
-from frogzmq.remote.sealing import open_order
+from frogzmq.remote.sealing import open_instruction
 from frogzmq.remote.worker import health
 from frogzmq.remote.worker.queue import roster
 from frogzmq.wire import launch
@@ -156,10 +156,10 @@ class NightSimulation(Night):
 
     # ------------------------------------------------------------------------------------- the checks
     def on_handled(self, machine, request, reply):
-        if isinstance(reply, launch.Done | launch.OrdersReply):
+        if isinstance(reply, launch.Done | launch.PollReply):
             for sealed in getattr(request, "stops", ()):
                 self._learn_of_stop(machine, sealed)
-                self.seen["forwarded stop"] += isinstance(request, launch.OrdersRequest)
+                self.seen["forwarded stop"] += isinstance(request, launch.PollRequest)
 
     def on_reply(self, machine, reply):
         for row in reply.assignments:
@@ -168,11 +168,13 @@ class NightSimulation(Night):
 
     def _learn_of_stop(self, machine, sealed):
         try:
-            self._known_stops.add((machine, open_order(machine.keys, sealed, launch.StopOrder).id))
+            self._known_stops.add(
+                (machine, open_instruction(machine.keys, sealed, launch.StopInstruction).id)
+            )
         except WireError:
             self.seen["stop that its worker cannot read"] += 1
 
-    def on_poll(self, keeper, asker, request, reply):
+    def on_poll(self, keeper, requester, request, reply):
         for row in reply.assignments:
             spec = self.specs[row.attempt.job if row.attempt else row.id]
             assignments = self._assignments[spec.id]
@@ -226,7 +228,7 @@ class NightSimulation(Night):
         done = set(self.laptop.fetched)
         for machine in survivors:
             jobs = machine.worker.storage.jobs.values() if machine.worker else []
-            done |= {job.record.spec.job_id for job in jobs if job.machine.state == "finished"}
+            done |= {job.record.spec.job_id for job in jobs if job.lifecycle.state == "finished"}
         return [
             spec.full_name for spec in self.specs.values() if self._must_finish(spec) and spec.id not in done
         ]

@@ -80,7 +80,7 @@ class Laptop:
         return [job for job in jobs if job.info.launcher == self.launcher.id]
 
     def fetch(self):
-        """Store the results of the jobs that have ended, like one round of ``frogzmq logs -f``."""
+        """Store the results of the jobs that have ended, like one poll of ``frogzmq logs -f``."""
         jobs = self.jobs()
         for job in jobs:
             for machine, status in job.statuses.items():

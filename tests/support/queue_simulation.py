@@ -26,7 +26,7 @@ FIRST_JOB_S, LAST_JOB_S, LAST_FAULT_S, DEADLINE_S = 3.0, 50.0, 80.0, 1000.0
 RENDEZVOUS_S = 60.0
 START_S = 10.0  # from the moment at which a job's workers are free
 NOTICE_S = 6.0  # for all workers to discover a new job or machine
-MAX_ROUNDS = 40  # of one worker in 10 s
+MAX_POLLS = 40  # of one worker in 10 s
 
 
 @dataclass(eq=False)
@@ -85,9 +85,11 @@ class Observer(QueueWorld):
     def note(self, text: str) -> None:
         self.trace.append(f"{self.clock.now:7.2f} {text}")
 
-    def on_poll(self, keeper: Machine, asker: Machine, request: Any, reply: launch.OrdersReply) -> None:
+    def on_poll(self, keeper: Machine, requester: Machine, request: Any, reply: launch.PollReply) -> None:
         if request.claim:
-            assert asker in self.jobs[request.claim].able, f"{asker.name} claims a job that it cannot run."
+            assert requester in self.jobs[request.claim].able, (
+                f"{requester.name} claims a job that it cannot run."
+            )
         for row in reply.assignments:
             job = self.jobs[row.id]
             if job.assigned is None:
@@ -114,7 +116,7 @@ class Observer(QueueWorld):
     def _is_possible(self, job: Job) -> bool:
         return len({*job.able} - self.offline) >= job.spec.min_nodes
 
-    def on_stock(self, keeper: Machine, content: Sequence[str]) -> None:
+    def on_download(self, keeper: Machine, content: Sequence[str]) -> None:
         if keeper.disk.is_full:
             for job in self.jobs.values():
                 job.is_damaged |= job.spec.project in content and job.assigned is None
@@ -177,8 +179,8 @@ class Observer(QueueWorld):
                         self.jobs[job_id].is_over_on.add(machine)
                 if machine.disk.is_full:
                     self.damage(machine)
-            times = machine.round_times
-            assert len(times) < MAX_ROUNDS or times[-1] - times[-MAX_ROUNDS] > 10, "The rounds spin."
+            times = machine.poll_times
+            assert len(times) < MAX_POLLS or times[-1] - times[-MAX_POLLS] > 10, "The polls spin."
         for job_id in dict.fromkeys(job_id for machine in self.workers for job_id in machine.live):
             self._train(self.jobs[job_id])
         if self.is_calm:
@@ -205,7 +207,7 @@ class Observer(QueueWorld):
     def _check_speed(self) -> None:
         """A job must start once enough workers are free that have no earlier job to wait for."""
         now, taken = self.clock.now, set(self.offline)
-        turns = self.workers[-1].worker.storage.queue.turns.times
+        turns = self.workers[-1].worker.storage.queue.fair_share.times
 
         def rank(job: Job) -> tuple[bool, int, int]:
             return job.assigned is None, turns.get(job.launcher.id, 0), job.number
@@ -380,24 +382,24 @@ class Simulation(Observer):
         job.is_stopped = True
         self.note(f"{job.spec.name} is stopped")
         self.seen[f"stop of {'an assigned' if job.assigned else 'a waiting'} job"] += 1
-        order = launch.StopOrder(id=job.spec.id, force=self.random.random() < 0.3)
-        request = launch.QueueRequest(stops=[self.seal(order, job.launcher)])
+        stop = launch.StopInstruction(id=job.spec.id, force=self.random.random() < 0.3)
+        request = launch.QueueRequest(stops=[self.seal(stop, job.launcher)])
         self._batches[id(request)] = request, [job]
         self._send_until(job.launcher, self.by_id[job.spec.keeper], request, lambda: False)
 
     def on_handled(self, machine: Machine, request: Any, reply: Any) -> None:
-        if isinstance(request, launch.OrdersRequest):
+        if isinstance(request, launch.PollRequest):
             is_racing = request.claim and not self.is_calm and self.clock.now < LAST_FAULT_S
             if is_racing and self.random.random() < 0.02:
                 self.seen["direct launch during a claim"] += 1
                 self._launch_directly(self.random.choice(self.jobs[request.claim].able))
         elif isinstance(request, launch.QueueRequest):
-            self.seen["order for a job that was pruned"] += "has already ended" in str(reply)
+            self.seen["instruction for a job that was pruned"] += "has already ended" in str(reply)
             for job in self._batches[id(request)][1] if isinstance(reply, launch.Done) else ():
                 if request.stops:
                     job.is_withdrawn |= job.assigned is None
                 elif job.number:
-                    self.seen["repeated order"] += 1
+                    self.seen["repeated instruction"] += 1
                 else:
                     job.queued_at = self.clock.now
                     job.number = 1 + max(each.number for each in self.jobs.values())

@@ -1,6 +1,6 @@
 """Real workers that run by themselves in virtual time, on a network that can fail.
 
-The workers' requests, rounds, queues, jobs and records are real. Their processes, workspaces and downloads
+The workers' requests, polls, queues, jobs and records are real. Their processes, workspaces and downloads
 are fake, and nothing is flushed to the disk.
 """
 
@@ -31,11 +31,11 @@ from frogzmq.files import Disk, write_atomic
 from frogzmq.keys.keys import KeyPair
 from frogzmq.remote import sealing
 from frogzmq.remote.snapshots import Snapshot
-from frogzmq.remote.worker import job, orders, service, storage
-from frogzmq.remote.worker.exchange import REQUEST_TIMEOUT_S
-from frogzmq.remote.worker.queue import driver, stock
+from frogzmq.remote.worker import discovery, job, service, storage
+from frogzmq.remote.worker.poll_thread import REQUEST_TIMEOUT_S
+from frogzmq.remote.worker.queue import driver, queued_files
 from frogzmq.wire import launch
-from frogzmq.wire.launch import JobSpec, OrdersReply
+from frogzmq.wire.launch import JobSpec, PollReply
 
 LATENCY_S = 0.02
 THREAD_S = 0.6  # the longest that a download or a preparation takes
@@ -77,24 +77,24 @@ class FakeWorkspace:
 
 
 class Machine(VirtualWorker):
-    """A worker whose threads are events. Its rounds follow ``OrderExchange``, which needs real threads."""
+    """A worker whose threads are events. Its polls follow ``PollThread``, which needs real threads."""
 
     world: QueueWorld
 
     def __init__(self, world: QueueWorld, directory: Path) -> None:
         super().__init__(world, directory)
-        self.round_times: list[float] = []
+        self.poll_times: list[float] = []
         self._life = 0  # changes when the process ends, which cancels its events
-        self._timer = 0  # changes when a round begins, which cancels the wait for it
-        self._is_in_round = self._is_woken = False
-        self._schedule = orders.AskSchedule()
+        self._timer = 0  # changes when a poll begins, which cancels the wait for it
+        self._is_polling = self._is_woken = False
+        self._schedule = discovery.PollSchedule()
 
     def start(self) -> None:
         self.world.current = self
-        self._is_in_round = False
-        self._schedule = orders.AskSchedule()
+        self._is_polling = False
+        self._schedule = discovery.PollSchedule()
         super().start()
-        self.worker.list_orders = partial(self._list_orders, self.worker.list_orders)
+        self.worker.answer_poll = partial(self._answer_poll, self.worker.answer_poll)
         self.ask_workers()
 
     def kill(self) -> None:
@@ -103,7 +103,7 @@ class Machine(VirtualWorker):
         self._life += 1
         super().kill()
 
-    def _list_orders(self, real: Callable, peer: str, request: launch.OrdersRequest) -> OrdersReply:
+    def _answer_poll(self, real: Callable, peer: str, request: launch.PollRequest) -> PollReply:
         reply = real(peer, request)
         self.world.on_poll(self, self.world.by_id[peer], request, reply)
         return reply
@@ -131,24 +131,24 @@ class Machine(VirtualWorker):
 
     def ask_workers(self) -> None:
         self._is_woken = True
-        if not self._is_in_round:
-            self.later(0, partial(self._begin_round, self._timer))
+        if not self._is_polling:
+            self.later(0, partial(self._begin_poll, self._timer))
 
-    def _begin_round(self, timer: int) -> None:
+    def _begin_poll(self, timer: int) -> None:
         if timer != self._timer:
             return
         self._timer += 1
-        self._is_in_round, self._is_woken = True, False
+        self._is_polling, self._is_woken = True, False
         world, asked_at = self.world, self.world.clock.now
-        self.round_times.append(asked_at)
+        self.poll_times.append(asked_at)
         others = {each.id: each.name for each in world.workers if each is not self}
         connected = [peer for peer in others if world.is_connected(self, world.by_id[peer])]
-        needed = self.rounds.begin(others)
-        while self.worker.askers:
-            self._schedule.on_request(self.worker.askers.pop())
+        needed = self.poller.begin(others)
+        while self.worker.new_pollers:
+            self._schedule.on_request(self.worker.new_pollers.pop())
         peers = sorted(needed.intersection(connected).union(self._schedule.due(connected, asked_at)))
         results: dict[str, Any] = {}
-        end = partial(self._run, self._life, partial(self._end_round, results, asked_at))
+        end = partial(self._run, self._life, partial(self._end_poll, results, asked_at))
 
         def on_result(peer: str, result: Any) -> None:
             results[peer] = result
@@ -156,21 +156,21 @@ class Machine(VirtualWorker):
                 end()
 
         for peer in peers:
-            world.send(self, world.by_id[peer], self.rounds.request(peer), partial(on_result, peer))
+            world.send(self, world.by_id[peer], self.poller.request(peer), partial(on_result, peer))
         if not peers:
             world.later(LATENCY_S, end)
 
-    def _end_round(self, results: dict[str, Any], asked_at: float) -> None:
+    def _end_poll(self, results: dict[str, Any], asked_at: float) -> None:
         replies = {}
         for peer, result in results.items():
-            self._schedule.record(peer, asked_at, has_worker=isinstance(result, OrdersReply))
-            if isinstance(result, OrdersReply | ServiceUnavailable):
-                replies[peer] = result if isinstance(result, OrdersReply) else OrdersReply(jobs=[])
-        self.rounds.end(replies, asked_at)
+            self._schedule.record(peer, asked_at, has_worker=isinstance(result, PollReply))
+            if isinstance(result, PollReply | ServiceUnavailable):
+                replies[peer] = result if isinstance(result, PollReply) else PollReply(jobs=[])
+        self.poller.end(replies, asked_at)
         for reply in replies.values():
             self.world.on_reply(self, reply)
-        self._is_in_round = False
-        self.later(0 if self._is_woken else orders.ASK_INTERVAL_S, partial(self._begin_round, self._timer))
+        self._is_polling = False
+        self.later(0 if self._is_woken else discovery.POLL_INTERVAL_S, partial(self._begin_poll, self._timer))
 
 
 class QueueWorld(World):
@@ -209,9 +209,13 @@ class QueueWorld(World):
             (storage, "Usage", SimpleNamespace(measure=lambda *_: "")),
             (storage, "KEPT_JOBS", 1),
             (storage.Storage, "max_content_bytes", lambda _: None),
-            (stock.Stock, "_fetch", lambda _, needs, *__, **___: self.on_stock(self.current, needs.content)),
+            (
+                queued_files.QueuedFiles,
+                "_fetch",
+                lambda _, needs, *__, **___: self.on_download(self.current, needs.content),
+            ),
             (driver, "write_atomic", self._write_queue),
-            (orders, "open_order", self._open_order),
+            (discovery, "open_instruction", self._open_instruction),
             (service, "PREVIOUS_JOB_WAIT_S", 0.0),  # waiting would stop all machines
             (service, "total_memory", lambda: 1 << 30),
         ]
@@ -226,9 +230,9 @@ class QueueWorld(World):
         self.seen["failed write of the queue"] += self.current.disk.is_full
         write_atomic(*arguments, **options)
 
-    def _open_order(self, keys: KeyPair, sealed: launch.SealedOrder, kind: type) -> Any:
+    def _open_instruction(self, keys: KeyPair, sealed: launch.SealedInstruction, kind: type) -> Any:
         if (key := (keys.public, sealed.ciphertext)) not in self._opened:
-            self._opened[key] = sealing.open_order(keys, sealed, kind)
+            self._opened[key] = sealing.open_instruction(keys, sealed, kind)
         return self._opened[key]
 
     # ---------------------------------------------------------------------------------------- the time
@@ -304,16 +308,16 @@ class QueueWorld(World):
         return reply
 
     # ----------------------------------------------------------------------------------- the observers
-    def on_poll(self, keeper: Machine, asker: Machine, request: Any, reply: OrdersReply) -> None:
+    def on_poll(self, keeper: Machine, requester: Machine, request: Any, reply: PollReply) -> None:
         """Called with every reply to a worker, even one that is lost or that it sends to itself."""
 
-    def on_reply(self, machine: Machine, reply: OrdersReply) -> None:
+    def on_reply(self, machine: Machine, reply: PollReply) -> None:
         """Called with every reply from another worker on which a worker has acted."""
 
     def on_handled(self, machine: Machine, request: Any, reply: Any) -> None:
         """Called with every request that arrives, and its reply or error."""
 
-    def on_stock(self, keeper: Machine, content: Sequence[str]) -> None:
+    def on_download(self, keeper: Machine, content: Sequence[str]) -> None:
         """Called when a keeper downloads the files of queued jobs."""
 
     def on_prepare(self, machine: Machine, spec: JobSpec, devices: Sequence[int]) -> None:

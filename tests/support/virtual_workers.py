@@ -29,9 +29,9 @@ from frogzmq.errors import PeerUnreachable
 from frogzmq.keys.keys import load_or_create, peer_id_of
 from frogzmq.platform.files import remove_tree
 from frogzmq.remote import environments
-from frogzmq.remote.sealing import seal_order
+from frogzmq.remote.sealing import seal_instruction
 from frogzmq.remote.snapshots import Snapshot, Tree, add_snapshot
-from frogzmq.remote.worker import admission, downloads, exports, job, occupancy, rounds, service, storage
+from frogzmq.remote.worker import admission, downloads, exports, job, occupancy, polling, service, storage
 from frogzmq.remote.worker.processes import working_dir
 from frogzmq.remote.worker.queue import driver
 from frogzmq.remote.worker.records import NAME_CHARS
@@ -175,7 +175,7 @@ class VirtualWorker(Launcher):
         self._threads.append(task)
 
     def ask_workers(self) -> None:
-        """Do nothing, because the test starts the rounds."""
+        """Do nothing, because the test starts the polls."""
 
     def start(self) -> None:
         self.lock = Lock(self)
@@ -194,14 +194,14 @@ class VirtualWorker(Launcher):
             policy = Policy(self.state, self.keys.public)
             self.worker = service.Worker(self.directory, self.keys, policy, context)
             self.worker.name = self.name
-            self.rounds = rounds.Rounds(self.worker)
+            self.poller = polling.Poller(self.worker)
 
     def kill(self) -> None:
         """End the worker's process at once, and with it the job's."""
         for each in self.worker.storage.jobs.values() if self.worker else ():
             each.workspace._inputs.close()  # as the system releases its locks
         if self.worker is not None:
-            self.worker.storage.queue._stock.keep({}, self.id)
+            self.worker.storage.queue._files.keep({}, self.id)
         self.worker = self.disk.crash_after = None
         self.live.clear()
         self._main.clear()
@@ -284,7 +284,7 @@ class World(ExitStack):
         return [
             *(
                 (module, "time", self.clock)
-                for module in (admission, driver, exports, job, occupancy, rounds, service, storage)
+                for module in (admission, driver, exports, job, occupancy, polling, service, storage)
             ),
             *((module, "time", never_sleeps) for module in (checkout, importing)),
             (job, "JobProcesses", self._start_processes),
@@ -343,9 +343,11 @@ class World(ExitStack):
         }
         return JobSpec(**(defaults | fields))
 
-    def seal(self, order: JobSpec | launch.StopOrder, sender: Launcher | None = None) -> launch.SealedOrder:
+    def seal(
+        self, instruction: JobSpec | launch.StopInstruction, sender: Launcher | None = None
+    ) -> launch.SealedInstruction:
         recipients = [machine.keys.public for machine in self.workers]
-        return seal_order((sender or self.launchers[0]).keys, recipients, order)
+        return seal_instruction((sender or self.launchers[0]).keys, recipients, instruction)
 
     def launch(self, machine: VirtualWorker, spec: JobSpec) -> JobSpec:
         machine.handle(self.launchers[0], launch.LaunchRequest(order=self.seal(spec)))

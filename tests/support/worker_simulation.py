@@ -108,7 +108,7 @@ class Simulation:
         self.model = Model()
         self.seen: Counter[str] = Counter()
         self.trace: list[str] = []
-        self._orders: list[tuple[JobSpec, Launcher, launch.LaunchRequest]] = []
+        self._launches: list[tuple[JobSpec, Launcher, launch.LaunchRequest]] = []
         self._offline: set[VirtualWorker] = set()
         self._delayed: dict[VirtualWorker, list[Callable[[], object]]] = {}
         self._crash_sites: dict[VirtualWorker, str] = {}
@@ -170,7 +170,7 @@ class Simulation:
             for job_id, job in each.worker.storage.jobs.items() if each.worker else ():
                 run = self.model.run(each, job_id)
                 self.seen["end on a full disk"] += job.has_ended and not run.has_ended and each.disk.is_full
-                self.model.on_state(each, job_id, job.machine.state)
+                self.model.on_state(each, job_id, job.lifecycle.state)
             if each.disk.changes != count:  # otherwise no file has changed
                 self.model.check_results(each)
 
@@ -243,14 +243,14 @@ class Simulation:
 
     def _exchange(self, machine: VirtualWorker) -> None:
         others = [each for each in self.world.workers if each is not machine]
-        asked_at, worker, rounds = self.world.clock.now, machine.worker, machine.rounds
-        rounds.begin({each.id: each.name for each in others})
-        answers = {each.id: self._send(each, machine, rounds.request(each.id)) for each in others}
+        asked_at, worker, poller = self.world.clock.now, machine.worker, machine.poller
+        poller.begin({each.id: each.name for each in others})
+        answers = {each.id: self._send(each, machine, poller.request(each.id)) for each in others}
         replies = {peer: reply for peer, reply in answers.items() if reply}
         count = len(worker.storage.jobs)
         with machine.running():
-            rounds.end(replies, asked_at)
-        self.seen["order passed on"] += len(worker.storage.jobs) > count
+            poller.end(replies, asked_at)
+        self.seen["instruction passed on"] += len(worker.storage.jobs) > count
 
     # ----------------------------------------------------------------------------------- the launchers
     def _launch(self, machine: VirtualWorker) -> None:
@@ -267,7 +267,7 @@ class Simulation:
         )
         sender = self.random.choice(self.world.launchers)
         request = launch.LaunchRequest(order=self.world.seal(spec, sender))
-        self._orders.append((spec, sender, request))
+        self._launches.append((spec, sender, request))
         for each in workers:
             if each is machine or not is_elastic or self.random.random() < 0.5:
                 if self.random.random() < 0.3:
@@ -275,22 +275,24 @@ class Simulation:
                 self._send(each, sender, request)
 
     def _replay(self, machine: VirtualWorker) -> None:
-        if self._orders:
-            _, sender, request = self.random.choice(self._orders[-self.random.choice([2, 8, 100]) :])
+        if self._launches:
+            _, sender, request = self.random.choice(self._launches[-self.random.choice([2, 8, 100]) :])
             self._send(machine, sender, request)
 
     def _stop(self, machine: VirtualWorker) -> None:
-        if self._orders:
-            spec, sender, _ = self.random.choice(self._orders[-3:])
-            order = self.world.seal(launch.StopOrder(id=spec.id, force=self.random.random() < 0.3), sender)
+        if self._launches:
+            spec, sender, _ = self.random.choice(self._launches[-3:])
+            sealed = self.world.seal(
+                launch.StopInstruction(id=spec.id, force=self.random.random() < 0.3), sender
+            )
             for each in self.world.workers:
                 if each is machine or self.random.random() < 0.5:
-                    self.seen["stop"] += bool(self._send(each, sender, launch.JobStopRequest(order=order)))
+                    self.seen["stop"] += bool(self._send(each, sender, launch.JobStopRequest(order=sealed)))
 
     def _list(self, machine: VirtualWorker) -> None:
-        known = [spec.id for spec, _, _ in self._orders[-4:]]
+        known = [spec.id for spec, _, _ in self._launches[-4:]]
         other = self.random.choice([each for each in self.world.workers if each is not machine])
-        self._send(machine, other, launch.OrdersRequest(known=known))
+        self._send(machine, other, launch.PollRequest(known=known))
 
     def _fetch(self, machine: VirtualWorker) -> None:
         sender = self.random.choice(self.world.launchers)
@@ -426,7 +428,7 @@ class Simulation:
     def _check_end(self, machine: VirtualWorker) -> None:
         self.model.check_results(machine)
         sender = self.world.launchers[0]
-        specs = {spec.id: spec for spec, _, _ in self._orders}
+        specs = {spec.id: spec for spec, _, _ in self._launches}
         listed = {job.id: job for job in self._deliver(machine, sender, launch.StatusRequest()).jobs}
         for job_id, run in self.model.unfetched(machine).items():
             assert listed[job_id].results.must_be_kept
@@ -438,7 +440,7 @@ class Simulation:
         }
         machine.restart()
         machine.settle()
-        for spec, sender, request in self._orders:
+        for spec, sender, request in self._launches:
             if self.model.run(machine, spec.id).has_ended:
                 self._deliver(machine, sender, request)
                 assert not machine.worker.active, f"Job {spec.id} has ended, but it was accepted again."

@@ -31,7 +31,7 @@ from frogzmq.errors import PeerUnreachable
 from frogzmq.keys.keys import load_or_create, peer_id_of
 from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.remote.channel import WorkerChannel
-from frogzmq.remote.sealing import seal_order
+from frogzmq.remote.sealing import seal_instruction
 from frogzmq.remote.worker.records import NAME_CHARS
 from frogzmq.store.disk import Store
 from frogzmq.store.importing import add_path
@@ -172,11 +172,13 @@ class Machine:
         }
         return JobSpec(**(defaults | fields))
 
-    def seal(self, order: JobSpec | launch.StopOrder, recipients: Sequence[Machine]) -> launch.SealedOrder:
-        return seal_order(self.keys, [machine.keys.public for machine in recipients], order)
+    def seal(
+        self, instruction: JobSpec | launch.StopInstruction, recipients: Sequence[Machine]
+    ) -> launch.SealedInstruction:
+        return seal_instruction(self.keys, [machine.keys.public for machine in recipients], instruction)
 
     def launch(self, spec: JobSpec, workers: Sequence[Machine], later: Sequence[Machine] = ()) -> JobSpec:
-        """Send a job to ``workers``. The machines in ``later`` can get the order from them."""
+        """Send a job to ``workers``. The machines in ``later`` can get the instruction from them."""
         request = launch.LaunchRequest(order=self.seal(spec, [*workers, *later]))
         for worker in workers:
             self.request(worker, request, JobStatus)
@@ -185,9 +187,9 @@ class Machine:
     def stop(
         self, spec: JobSpec, workers: Sequence[Machine], later: Sequence[Machine] = (), *, force: bool = False
     ) -> None:
-        order = self.seal(launch.StopOrder(id=spec.id, force=force), [*workers, *later])
+        instruction = self.seal(launch.StopInstruction(id=spec.id, force=force), [*workers, *later])
         for worker in workers:
-            self.request(worker, launch.JobStopRequest(order=order), JobStatus)
+            self.request(worker, launch.JobStopRequest(order=instruction), JobStatus)
 
     def status(self, worker: Machine) -> launch.WorkerStatus:
         return self.request(worker, launch.StatusRequest(), launch.WorkerStatus)

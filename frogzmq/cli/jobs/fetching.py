@@ -125,7 +125,8 @@ class Fetch:
             if not replies:
                 return {}, False
             offers = [
-                Offer(each, Snapshot(reply.content, reply.attributes)) for each, reply in replies.items()
+                Offer(machine, Snapshot(reply.content, reply.attributes))
+                for machine, reply in replies.items()
             ]
             with Store.of_peer(runtime) as store, StoreClient(runtime) as client:
                 is_stored = delivery.run(store, offers, partial(self._fetch, client, store), again=again)
@@ -133,7 +134,9 @@ class Fetch:
             with suppress(OSError):
                 self._display.say(f"Interrupted. To fetch the files later, run `{command}`.")
             raise
-        received = {each: whole and not replies[each].omitted for each, whole in delivery.received.items()}
+        received = {
+            machine: whole and not replies[machine].omitted for machine, whole in delivery.received.items()
+        }
         return received, is_stored and len(replies) == len(machines)
 
     def _request(

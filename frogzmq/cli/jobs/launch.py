@@ -18,7 +18,7 @@ from frogzmq.config import environment, locate_runtime_dir, state_dir
 from frogzmq.errors import ConfigError
 from frogzmq.programs.hooks import Hooks
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
-from frogzmq.remote.launcher.contents import CommandLine, Contents, Surroundings, check_contents
+from frogzmq.remote.launcher.contents import CommandLine, Contents, LocalContext, check_contents
 from frogzmq.remote.launcher.follower import Follower
 from frogzmq.remote.launcher.history import History
 from frogzmq.remote.launcher.listing import NAME_CHARS, launch_name, list_jobs
@@ -30,7 +30,7 @@ from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.shipping import add_contents
 from frogzmq.remote.launcher.supervisor import Supervisor
 from frogzmq.remote.names import quote_job
-from frogzmq.remote.sealing import seal_order
+from frogzmq.remote.sealing import seal_instruction
 from frogzmq.store.disk import Store
 from frogzmq.text import format_bytes, plural
 from frogzmq.wire.launch import JobSpec
@@ -92,14 +92,14 @@ def _launch(command: CommandLine, options: LaunchOptions, records: Records) -> i
         ExitStack() as holds,
     ):
         awaited_id = catch_up(command, options, records, display)
-        here = Surroundings(Path.cwd(), environment(), store, records.result_directories())
+        here = LocalContext(Path.cwd(), environment(), store, records.result_directories())
         contents = check_contents(command, here, display.say)
         is_elastic = ":" in (options.nnodes or "") if has_size else bool(contents.elastic_api)
         is_elastic = options.is_elastic(by_default=is_elastic)
         demand = options.demand(contents, is_elastic)
         spec = draft_spec(command, contents, options, is_elastic)
         with open_cluster(options.runtime, persistent=True) as cluster:
-            seal_order(cluster.keys, [], spec)  # fails if it is too large
+            seal_instruction(cluster.keys, [], spec)  # fails if it is too large
             machines = find_machines(cluster, options.on) if demand.is_named else cluster.machines
             answers = _survey(cluster, machines, demand)
             _place(cluster, answers, demand)  # fails before the files are read
@@ -161,7 +161,7 @@ def _reserve(cluster: Cluster, job_id: str, answers: Answers, demand: Demand) ->
 
 
 def _place(cluster: Cluster, answers: Answers, demand: Demand) -> Placement:
-    return place(answers, demand, next(each.name for each in cluster.machines if each.is_local))
+    return place(answers, demand, next(machine.name for machine in cluster.machines if machine.is_local))
 
 
 def _record(spec: JobSpec, contents: Contents, placement: Placement, records: Records) -> JobSpec:
@@ -212,7 +212,7 @@ def _run(
             display.say(f"To see its output, run `frogzmq logs {name}`.")
         return code
     Recorder(cluster, display.say).record([session.job])
-    runs_here = any(each.machine.is_local for each in supervisor.participants)
+    runs_here = any(worker.machine.is_local for worker in supervisor.participants)
     display.say(f"The workers have all files{'' if runs_here else ', so this machine can go offline'}.")
     display.line(f"  Follow it{' and fetch its results' if spec.output else ''}: frogzmq logs -f {name}")
     display.line(f"  Stop it: frogzmq stop {name}")

@@ -12,7 +12,7 @@ from frogzmq.cli.jobs.connect import open_cluster
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.cli.jobs.fetching import Fetch
 from frogzmq.cli.jobs.printing import LogPrinter
-from frogzmq.cli.jobs.session import Destinations, JobSession, explain_omissions, release
+from frogzmq.cli.jobs.session import Destinations, JobSession, explain_missing_files, release
 from frogzmq.cli.jobs.sweeps import SweepSession
 from frogzmq.cli.jobs.watching import Watch
 from frogzmq.commands import EXIT_CHECK_FAILED, EXIT_ERROR, EXIT_INTERRUPTED
@@ -121,7 +121,7 @@ def _conclude(
         when = "" if machine in job.known else "When last seen: "
         display.line(f"  {machine.name}: {when}{describe(status)}")
     is_complete = _fetch(cluster, job, destinations, display, follow=follow)
-    explain_omissions(cluster, job, display)
+    explain_missing_files(cluster, job, display)
     Recorder(cluster, display.say).record_all([job])
     lacks_files = not is_complete or (destinations.results and job.results is Results.UNFETCHED)
     require_same_protocol("Some output or results may be missing.", [job], [job] if lacks_files else [])
@@ -161,7 +161,7 @@ def _exit_code(job: Job) -> int:
 def follow_queued(watch: Watch, destinations: Destinations) -> int:
     """Wait until a worker has a queued job, and then follow it like any other."""
     cluster, display = watch.cluster, watch.display
-    for [job] in watch.rounds():
+    for [job] in watch.polls():
         if job.info.retries:
             return _follow_attempts(watch, destinations)
         if job.statuses or job.has_ended:
@@ -182,7 +182,7 @@ def _follow_attempts(watch: Watch, destinations: Destinations) -> int:
     """Print the output of a job with retries, wherever it runs, and fetch the attempt that counts."""
     cluster, display = watch.cluster, watch.display
     printer = LogPrinter(cluster, display)
-    for [job] in watch.rounds():
+    for [job] in watch.polls():
         printer.report_attempts(job)
         watch.explain(job.reason or _describe_attempt(job))
         display.expect(machine.name for machine in job.statuses)
@@ -266,20 +266,20 @@ def stop_queued(cluster: Cluster, job: Job | Sweep, *, force: bool, timeout_s: f
         watch = Watch(cluster, job.info, display, is_sweep=isinstance(job, Sweep))
         display.say(_describe_stop(job, force=force))
         watch.stop(force=force)
-        for jobs in watch.rounds():
-            remaining = [each for each in jobs if not each.has_ended]
+        for jobs in watch.polls():
+            remaining = [queued for queued in jobs if not queued.has_ended]
             if not remaining or time.monotonic() >= deadline:
                 break
         watch.recorder.record(jobs)
         display.say(
             str(list_sweeps(jobs)[0]) if isinstance(job, Sweep) else f"Job {watch.name}: {jobs[0].label}."
         )
-        for reason in dict.fromkeys(each.reason or "It has not stopped in time." for each in remaining):
+        for reason in dict.fromkeys(queued.reason or "It has not stopped in time." for queued in remaining):
             display.say(reason)
         is_delivered = _report_delivery(watch, remaining)
-        if any(each.results is Results.UNFETCHED for each in jobs):
+        if any(queued.results is Results.UNFETCHED for queued in jobs):
             display.say(f"To fetch its results, run `{_fetch_command(job, cluster.calls.me.peer)}`.")
-    if not is_delivered or any(each.statuses for each in remaining):
+    if not is_delivered or any(queued.statuses for queued in remaining):
         return EXIT_ERROR
     return EXIT_CHECK_FAILED if remaining else 0
 
@@ -317,19 +317,21 @@ def stop_job(cluster: Cluster, job: Job, *, force: bool, timeout_s: float) -> in
         follower.start()
         session.watch()
         session.summarize()
-        reached = {each.machine for each in supervisor.participants if each.status is not None}
+        reached = {worker.machine for worker in supervisor.participants if worker.status is not None}
         for machine, absence in silent_machines(job).items():
             if absence.is_unreachable and machine not in reached:
-                later = "It receives the order from the other workers later."
+                later = "It receives the instruction from the other workers later."
                 display.say(f"{machine.name} {absence.clause}. {later}")
-        remaining = [each for each in supervisor.participants if not each.has_ended]
+        remaining = [worker for worker in supervisor.participants if not worker.has_ended]
         if not remaining:
             release(cluster, job.info.id)
         if job.info.output:
             command = _fetch_command(job, cluster.calls.me.peer)
             display.say(f"Unless `frogzmq run` is still attached, fetch the results with `{command}`.")
-    if any(each.absence is None for each in remaining):
+    if any(worker.absence is None for worker in remaining):
         return EXIT_ERROR
     had_ended = {machine for machine, status in job.statuses.items() if status.state.is_final}
-    has_failed = any(each.has_failed and each.machine not in had_ended for each in supervisor.participants)
+    has_failed = any(
+        worker.has_failed and worker.machine not in had_ended for worker in supervisor.participants
+    )
     return EXIT_CHECK_FAILED if remaining or has_failed else 0

@@ -18,9 +18,9 @@ from frogzmq.cli.jobs.watching import Watch
 from frogzmq.commands import EXIT_ERROR
 from frogzmq.config import environment, state_dir
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreachable
-from frogzmq.remote.launcher import cautions
+from frogzmq.remote.launcher import preflight
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
-from frogzmq.remote.launcher.contents import CommandLine, Contents, Surroundings, check_contents
+from frogzmq.remote.launcher.contents import CommandLine, Contents, LocalContext, check_contents
 from frogzmq.remote.launcher.history import History, RunRecord, launch_id
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import list_jobs
@@ -31,13 +31,21 @@ from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.shipping import add_contents
 from frogzmq.remote.launcher.stopping import in_batches
 from frogzmq.remote.launcher.sweeps import NUMBER
-from frogzmq.remote.sealing import seal_order
+from frogzmq.remote.sealing import seal_instruction
 from frogzmq.remote.worker.validation import check_spec
 from frogzmq.store.disk import Store
 from frogzmq.text import format_bytes, plural
-from frogzmq.wire.launch import Done, JobSpec, JobState, JobStatus, QueueRequest, SealedOrder, WorkerStatus
+from frogzmq.wire.launch import (
+    Done,
+    JobSpec,
+    JobState,
+    JobStatus,
+    QueueRequest,
+    SealedInstruction,
+    WorkerStatus,
+)
 
-SEND_ATTEMPTS = 3  # A keeper ignores the orders that it already has.
+SEND_ATTEMPTS = 3  # A keeper ignores the instructions that it already has.
 
 
 def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int:
@@ -60,7 +68,7 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
         answers = _survey(cluster, machines)
         if plan and not plan.prepare(cluster, answers, records, display):
             return 0
-        here = Surroundings(Path.cwd(), environment(), store, records.result_directories())
+        here = LocalContext(Path.cwd(), environment(), store, records.result_directories())
         command = plan.command if plan else command
         contents = check_contents(command, here, display.say, plan.outputs if plan else None)
         is_elastic = options.is_elastic(
@@ -91,7 +99,7 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
         for note in filter(None, [contents.ignored, *placement.notes]):
             display.say(note)
         display.say(_describe(specs, shipment.size))
-        cautions.about_processes(specs[0], answers, display.say)
+        preflight.check_processes(specs[0], answers, display.say)
         watch = Watch(cluster, _info(cluster, specs[0]), display, is_sweep=plan is not None)
         return _submit(watch, specs, placement, plan, detach=options.detach)
 
@@ -110,7 +118,7 @@ def _warn_about_resuming(
 def _check_sizes(cluster: Cluster, specs: list[JobSpec]) -> None:
     for spec in specs:
         try:
-            seal_order(cluster.keys, [], spec)
+            seal_instruction(cluster.keys, [], spec)
         except ConfigError as error:
             raise ConfigError(f"Line {spec.sweep.line}: {error}" if spec.sweep else str(error)) from None
 
@@ -119,7 +127,9 @@ def _survey(cluster: Cluster, machines: list[Machine]) -> Answers:
     """Ask all machines, because the lines of an earlier sweep may be on any of them."""
     survey = Survey(cluster, dict.fromkeys([*machines, *cluster.machines]))
     survey.of_connected()
-    return survey.until(lambda answers: any(isinstance(answers[each], WorkerStatus) for each in machines))
+    return survey.until(
+        lambda answers: any(isinstance(answers[machine], WorkerStatus) for machine in machines)
+    )
 
 
 def _info(cluster: Cluster, spec: JobSpec) -> JobStatus:
@@ -151,18 +161,18 @@ def _submit(
     keys = [machine.key for machine in placement.addressed]
     infos = [_info(cluster, spec) for spec in specs]
     with watch.interrupts.catching():
-        orders = [seal_order(cluster.keys, keys, spec) for spec in specs]
+        launches = [seal_instruction(cluster.keys, keys, spec) for spec in specs]
         if plan:
             plan.stop_replaced(cluster, watch.recorder.history)
         with watch.recorder.history.edit(launch_id(infos[0])) as launch:
             launch.runs |= {info.id: RunRecord(info=info) for info in infos}
             if plan:
                 plan.describe_in(launch)
-        _send(watch, keeper, orders, infos)
+        _send(watch, keeper, launches, infos)
         is_stored = _await_files(watch, keeper, {spec.id for spec in specs})
         if is_stored:
             if specs[0].retries:
-                display.say(_set_up_backup(watch, placement, orders, {spec.id for spec in specs}))
+                display.say(_set_up_backup(watch, placement, launches, {spec.id for spec in specs}))
             offline = "so it must stay online" if keeper.is_local else "so this machine can go offline"
             display.say(f"{keeper} keeps the queue and has all files, {offline}.")
         if detach and not watch.is_stopping:
@@ -177,10 +187,10 @@ def _submit(
         return follow_queued(watch, Destinations())
 
 
-def _send(watch: Watch, keeper: Machine, orders: list[SealedOrder], infos: list[JobStatus]) -> None:
+def _send(watch: Watch, keeper: Machine, launches: list[SealedInstruction], infos: list[JobStatus]) -> None:
     sent = 0
     try:
-        for batch in in_batches(orders):
+        for batch in in_batches(launches):
             _send_batch(watch.cluster, keeper, batch)
             sent += len(batch)
     except FrogError as error:
@@ -192,16 +202,16 @@ def _send(watch: Watch, keeper: Machine, orders: list[SealedOrder], infos: list[
         raise ConfigError(f"Cannot queue on {keeper.name}: {error}{partly}") from None
 
 
-def _send_batch(cluster: Cluster, keeper: Machine, orders: list[SealedOrder]) -> None:
+def _send_batch(cluster: Cluster, keeper: Machine, launches: list[SealedInstruction]) -> None:
     for _ in range(SEND_ATTEMPTS - 1):
         with suppress(PeerUnreachable, DeadlineExceeded):
-            cluster.attempt(keeper, QueueRequest(launches=orders), Done)
+            cluster.attempt(keeper, QueueRequest(launches=launches), Done)
             return
-    cluster.attempt(keeper, QueueRequest(launches=orders), Done)
+    cluster.attempt(keeper, QueueRequest(launches=launches), Done)
 
 
 def _set_up_backup(
-    watch: Watch, placement: QueuePlacement, orders: list[SealedOrder], job_ids: set[str]
+    watch: Watch, placement: QueuePlacement, launches: list[SealedInstruction], job_ids: set[str]
 ) -> str:
     """Give the second keeper the jobs, wait until it has their files, and return a message for the user."""
     backup = placement.backup
@@ -209,9 +219,9 @@ def _set_up_backup(
     if backup is None:
         return f"No other worker can keep a copy, {consequence}"
     try:
-        for batch in in_batches(orders):
+        for batch in in_batches(launches):
             _send_batch(watch.cluster, backup, batch)
-        for jobs in watch.rounds():
+        for jobs in watch.polls():
             entries = [job.entries.get(backup) for job in jobs if job.job_id in job_ids and not job.has_ended]
             lacking = [entry for entry in entries if entry is None or not entry.has_files]
             if not lacking:
@@ -231,7 +241,7 @@ def _set_up_backup(
 def _await_files(watch: Watch, keeper: Machine, job_ids: set[str]) -> bool:
     """Return whether the keeper has the files. Ctrl-C ends the wait."""
     try:
-        for jobs in watch.rounds():
+        for jobs in watch.polls():
             own = [job for job in jobs if job.job_id in job_ids]
             if watch.is_stopping:
                 return False

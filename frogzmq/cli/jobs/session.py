@@ -19,7 +19,7 @@ from frogzmq.remote.launcher.follower import Absent, Follower, Report
 from frogzmq.remote.launcher.history import launch_id
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.machines import Machine
-from frogzmq.remote.launcher.omissions import explain_failure
+from frogzmq.remote.launcher.missing_files import explain_failure
 from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.supervisor import Notice, Outcome, Supervisor
@@ -49,11 +49,13 @@ class JobSession:
         self.supervisor = supervisor
         self._display = display
         self.interrupts = Interrupts(display)
-        display.align(each.machine.name for each in supervisor.participants)
+        display.align(worker.machine.name for worker in supervisor.participants)
 
     @property
     def job(self) -> Job:
-        return Job({each.machine: each.status for each in self.supervisor.participants if each.status})
+        return Job(
+            {worker.machine: worker.status for worker in self.supervisor.participants if worker.status}
+        )
 
     def watch(self, *, until_independent: bool = False) -> None:
         """Follow the job until it has ended, or until it no longer needs this machine."""
@@ -72,7 +74,9 @@ class JobSession:
                 return
             if not supervisor.accepts_machines:
                 self.follower.withdraw()
-            self._display.expect(each.machine.name for each in supervisor.participants if each.can_print)
+            self._display.expect(
+                worker.machine.name for worker in supervisor.participants if worker.can_print
+            )
             self._display.refresh()
             report = self.follower.receive(POLL_INTERVAL_S)
             self._cluster.require_peer(f"The job continues. Follow it with `frogzmq logs -f {self._name}`.")
@@ -122,12 +126,14 @@ class JobSession:
         if any(status.state.is_final for status in statuses.values()):
             fetch = Fetch(self._cluster, job, self._display)
             silent = [
-                each.machine for each in supervisor.participants if not each.status and not each.has_ended
+                worker.machine
+                for worker in supervisor.participants
+                if not worker.status and not worker.has_ended
             ]
             silent += [machine for machine in unseen if supervisor.is_unreachable(machine)]
             is_delivered = fetch.results(destinations.results, silent)
             is_delivered &= fetch.other_files(destinations.other_files)
-            explain_omissions(self._cluster, job, self._display)
+            explain_missing_files(self._cluster, job, self._display)
         if statuses:
             Recorder(self._cluster, self._display.say).record_all([job])
         return supervisor.exit_code or (0 if is_delivered else EXIT_ERROR)
@@ -150,7 +156,7 @@ def release(cluster: Cluster, job_id: str) -> None:
         Records(state_dir(cluster.calls.directory)).unpin(store, job_id)
 
 
-def explain_omissions(cluster: Cluster, job: Job, display: JobDisplay, prefix: str = "") -> None:
+def explain_missing_files(cluster: Cluster, job: Job, display: JobDisplay, prefix: str = "") -> None:
     """Say why a file was not shipped, if a job that this machine has launched failed for lack of it."""
     failed = [machine for machine, status in job.statuses.items() if status.state is JobState.FAILED]
     project = Records(state_dir(cluster.calls.directory)).project(launch_id(job.info)) if failed else None

@@ -15,17 +15,17 @@ from frogzmq.wire.metrics import EVALUATION_LOSSES, LOSS
 def summarize(name: str, job: Job, supervisor: Supervisor) -> list[str]:
     """Return the outcome, followed by a line for each machine about which there is more to say."""
     participants = supervisor.participants
-    as_expected = [each for each in participants if _has_ended_as_expected(each, supervisor)]
+    as_expected = [worker for worker in participants if _has_ended_as_expected(worker, supervisor)]
     headline = f"Job {name} {supervisor.outcome.value}"
     if as_expected:
-        headline += f" on {join_names(sorted(each.machine.name for each in as_expected))}"
+        headline += f" on {join_names(sorted(worker.machine.name for worker in as_expected))}"
     has_progress = job.statuses and supervisor.outcome is not Outcome.UNKNOWN
     headline += _describe_progress(job.furthest) if has_progress else "."
-    reasons = dict.fromkeys(as_sentence(detail_of(each.status)) for each in as_expected if each.status)
+    reasons = dict.fromkeys(as_sentence(detail_of(worker.status)) for worker in as_expected if worker.status)
     headline = " ".join(filter(None, [headline, *reasons]))
-    others = [each for each in participants if each not in as_expected]
-    width = max((len(each.machine.name) for each in others), default=0)
-    return [headline, *(f"  {each.machine.name:<{width}}  {_describe_end(each)}" for each in others)]
+    others = [worker for worker in participants if worker not in as_expected]
+    width = max((len(worker.machine.name) for worker in others), default=0)
+    return [headline, *(f"  {worker.machine.name:<{width}}  {_describe_end(worker)}" for worker in others)]
 
 
 def _has_ended_as_expected(participant: Participant, supervisor: Supervisor) -> bool:

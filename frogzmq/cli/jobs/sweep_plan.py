@@ -11,7 +11,7 @@ from frogzmq.cli.jobs.drafts import LaunchOptions
 from frogzmq.cli.jobs.fetching import Fetch, latest_jobs
 from frogzmq.config import environment
 from frogzmq.errors import ConfigError
-from frogzmq.remote.launcher import cautions, sweeps
+from frogzmq.remote.launcher import preflight, sweeps
 from frogzmq.remote.launcher.cluster import Answers, Cluster
 from frogzmq.remote.launcher.contents import CommandLine, SweepOutputs, output_directory, read_variables
 from frogzmq.remote.launcher.history import History, Launch
@@ -79,12 +79,12 @@ class SweepPlan:
     def command(self) -> CommandLine:
         """The command with the arguments of all lines, so that their paths are checked."""
         own = set(self._all_outputs)
-        arguments = dict.fromkeys(each for line in self.lines.values() for each in line.arguments)
-        return self._command._replace(arguments=[each for each in arguments if each not in own], output=None)
+        arguments = dict.fromkeys(word for line in self.lines.values() for word in line.arguments)
+        return self._command._replace(arguments=[word for word in arguments if word not in own], output=None)
 
     def prepare(self, cluster: Cluster, answers: Answers, records: Records, display: JobDisplay) -> bool:
         """Select the lines, and fetch their earlier results. Return False if there is nothing to run."""
-        cautions.about_options(self._command.arguments, display.say)
+        preflight.check_options(self._command.arguments, display.say)
         recorder = Recorder(cluster, display.say)
         jobs = list_jobs(answers, recorder.history.runs())
         if self._rerun is not None and not self._select_reruns(self._rerun, jobs, recorder.history, display):
@@ -155,7 +155,7 @@ class SweepPlan:
         patterns = [*self._command.arguments, *self._command.env, *self._text[number]]
         if not line.output:
             display.say("The sweep has no --output, so only its logs and metrics come back.")
-        elif not any(sweeps.NUMBER in each or line.output in each for each in patterns):
+        elif not any(sweeps.NUMBER in word or line.output in word for word in patterns):
             display.say(
                 f"warning: No argument has {sweeps.NUMBER}, so the script cannot know that line {number} has "
                 f"to write to {line.output}. Pass the value of --output to the script too."

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from frogzmq.cli.jobs.fetching import Fetch
 from frogzmq.cli.jobs.printing import LogPrinter
-from frogzmq.cli.jobs.session import Destinations, explain_omissions, release
+from frogzmq.cli.jobs.session import Destinations, explain_missing_files, release
 from frogzmq.cli.jobs.watching import Watch
 from frogzmq.commands import EXIT_CHECK_FAILED, EXIT_ERROR, EXIT_INTERRUPTED
 from frogzmq.config import state_dir
@@ -41,7 +41,7 @@ class SweepSession:
 
     def run(self, *, follow: bool) -> int:
         """Return the command's exit code. Without ``follow``, it only shows whether a fetch has failed."""
-        for jobs in self._watch.rounds(PAUSE_PER_LINE_S):
+        for jobs in self._watch.polls(PAUSE_PER_LINE_S):
             [sweep] = list_sweeps(jobs)
             lines = {n: job for n, job in sweep.lines.items() if self._numbers is None or n in self._numbers}
             for number, job in lines.items():
@@ -89,7 +89,7 @@ class SweepSession:
             say(f"Line {number} on {machine.name}: {describe(status)}")
         if not statuses and job.state is JobState.FAILED:
             say(f"Line {number} has failed. {job.reason}")
-        explain_omissions(self._watch.cluster, job, self._display, prefix)
+        explain_missing_files(self._watch.cluster, job, self._display, prefix)
         if not self._fetch(number, job, follow=follow):
             self._unfetched.add(number)
 
@@ -99,7 +99,7 @@ class SweepSession:
         fetch = Fetch(self._watch.cluster, job, self._display)
         is_complete = True
         if results or (follow and is_own):
-            silent = [machine for machine, each in job.remembered.items() if each.results.must_be_kept]
+            silent = [machine for machine, status in job.remembered.items() if status.results.must_be_kept]
             if any(status.results is not Results.NONE for status in job.statuses.values()):
                 is_complete = fetch.results(results, silent)
             is_complete &= job.results is not Results.UNFETCHED and not self._is_lost(number, job, results)

@@ -120,7 +120,7 @@ def _print_table(columns: Columns, rows: list[Row], overflowing: str = "") -> No
     limit = width_limit()
     below = [EMPTY] * (len(rows) + 1)
     for title in (overflowing, *OPTIONAL_COLUMNS):
-        if title in cells and sum(widths[each] + len(GAP) for each in cells) - len(GAP) > limit:
+        if title in cells and sum(widths[name] + len(GAP) for name in cells) - len(GAP) > limit:
             removed = cells.pop(title)
             if title == overflowing:
                 below[1:] = removed[1:]
@@ -151,7 +151,7 @@ def end_detail(row: Row) -> str:
 def job_columns(notes: list[str]) -> Columns:
     def machines(row: Row) -> str:
         implied = row["state"] if len(row["machines"]) == 1 else ""
-        cells = [_machine_cell(each, implied) for each in row["machines"]]
+        cells = [_machine_cell(machine, implied) for machine in row["machines"]]
         text = note_for(row)
         if text in notes:
             cells.append(f"see note {notes.index(text) + 1}")

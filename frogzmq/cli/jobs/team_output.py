@@ -84,7 +84,7 @@ class OutputMerger:
             if self._can_join(source, index):
                 line = held[index]
                 # What only this process has printed in the meantime came before this line.
-                held[index:] = sorted(held[index:], key=lambda each: each.sources != [source])
+                held[index:] = sorted(held[index:], key=lambda other: other.sources != [source])
                 line.sources.append(source)
                 return
         held.append(_Line(text, key, [source], now + HOLD_S))
@@ -141,7 +141,9 @@ class OutputMerger:
 
     def _has_all_ranks(self, sources: list[Source]) -> bool:
         machines = {source.machine for source in sources}
-        return not sources[0].rank or all(each in sources for each in self._ranks if each.machine in machines)
+        return not sources[0].rank or all(
+            other in sources for other in self._ranks if other.machine in machines
+        )
 
     def _label(self, sources: list[Source]) -> str:
         machines = {source.machine for source in sources}

@@ -53,7 +53,7 @@ class Watch:
         self._due_at = -math.inf
         self._shown_reason = ""
 
-    def rounds(self, pause_per_job_s: float = 0.0) -> Iterator[list[Job]]:
+    def polls(self, pause_per_job_s: float = 0.0) -> Iterator[list[Job]]:
         """Yield the jobs after each poll. This ends if no machine has reported an active one for too long."""
         last_seen_at = time.monotonic()
         while True:
@@ -109,7 +109,9 @@ class Watch:
 
 def _may_return(job: Job) -> bool:
     peers = {*job.info.keepers, *job.workers}
-    return any(each.peer in peers and why.cause is not Cause.REFUSED for each, why in job.absent.items())
+    return any(
+        machine.peer in peers and why.cause is not Cause.REFUSED for machine, why in job.absent.items()
+    )
 
 
 def _is_out_of_reach(job: Job) -> bool:

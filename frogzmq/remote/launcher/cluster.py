@@ -135,7 +135,7 @@ class Cluster:
                     with suppress(FrogError):  # a reservation expires by itself
                         self.request(other, ReserveRequest(id=job_id, cancel=True), Done)
                 return {machine: Absence.of(error)}
-            except FrogError:  # it is reported when it does not accept the order
+            except FrogError:  # it is reported when it does not accept the instruction
                 continue
         return {}
 

@@ -14,11 +14,11 @@ from frogzmq.remote import huggingface, project
 from frogzmq.remote.dependencies.checking import Needs, check_dependencies
 from frogzmq.remote.dependencies.commands import check_command, own_modules
 from frogzmq.remote.dependencies.local_indexes import report_local_indexes
-from frogzmq.remote.launcher import cautions
-from frogzmq.remote.launcher.cautions import Report
+from frogzmq.remote.launcher import preflight
 from frogzmq.remote.launcher.elasticity import find_elastic_api
 from frogzmq.remote.launcher.fixed_names import refuse_fixed_names
 from frogzmq.remote.launcher.paths import Shipped, is_within, overlap, relative_to
+from frogzmq.remote.launcher.preflight import Report
 from frogzmq.remote.launcher.sources import module_files
 from frogzmq.remote.names import join_names, quote
 from frogzmq.store.disk import Store
@@ -86,10 +86,10 @@ class Contents:
     @property
     def largest_bytes(self) -> int:
         """The size of the largest part, which a worker's store must be able to hold."""
-        return max([self.project.size, *(each.size for each in (*self.shares, *self.models))])
+        return max([self.project.size, *(part.size for part in (*self.shares, *self.models))])
 
 
-class Surroundings(NamedTuple):
+class LocalContext(NamedTuple):
     """What the checks need to know about this machine."""
 
     root: Path  #: The working directory.
@@ -99,7 +99,7 @@ class Surroundings(NamedTuple):
 
 
 def check_contents(
-    request: CommandLine, here: Surroundings, report: Report, sweep: SweepOutputs | None = None
+    request: CommandLine, here: LocalContext, report: Report, sweep: SweepOutputs | None = None
 ) -> Contents:
     """Return what to ship. ``report`` receives notes and warnings.
 
@@ -118,7 +118,7 @@ def check_contents(
     named = _shares(root, [text for text in texts if text not in model_names], outputs.all, report)
     shares = [share for share in named if not any(_includes(other, share) for other in named)]
     excluded = [root / share.name for share in shares if root / share.name == share.path]
-    selection = project.select(root, [*excluded, *(root / each for each in outputs.all)], env)
+    selection = project.select(root, [*excluded, *(root / path for path in outputs.all)], env)
     _check_share_names(shares, [*selection.files, *selection.links])
     shipped = Shipped(root, selection, dict(shares), outputs.all)
     entry_points, script_file, (wanted, local) = _check_program(request, shipped, report)
@@ -129,13 +129,13 @@ def check_contents(
     if local:
         search_path += [path for editable in local.editables for path in editable.paths]
     if not sweep:  # its command is checked before its lines are
-        cautions.about_options(request.arguments, report)
-    cautions.about_arguments(request.arguments, shipped, report)
-    cautions.about_variables(variables, env, shipped, report)
-    cautions.about_links(selection.skipped_links, report)
-    cautions.about_size(found, selection.files, report)
+        preflight.check_options(request.arguments, report)
+    preflight.check_arguments(request.arguments, shipped, report)
+    preflight.check_variables(variables, env, shipped, report)
+    preflight.check_links(selection.skipped_links, report)
+    preflight.check_size(found, selection.files, report)
     earlier_results = list(_earlier_results(root, selection, here.has_received_results))
-    cautions.about_earlier_results(earlier_results, report)
+    preflight.check_earlier_results(earlier_results, report)
     if sweep:
         refuse_fixed_names(root, shipped, entry_points, search_path)
     listed = [lister.share(share) for share in shares]
@@ -152,7 +152,7 @@ def check_contents(
         output=output,
         output_files=output_files,
         env=variables,
-        ignored=cautions.describe_ignored(selection.ignored, shipped),
+        ignored=preflight.describe_ignored(selection.ignored, shipped),
         elastic_api=find_elastic_api(root, shipped, entry_points, search_path),
         local_environment=local,
     )
@@ -233,7 +233,7 @@ class _Lister:
         """Return the working directory's scan and links, and the files and links in each output directory."""
         root, store = shipped.root, self._store
         paths = [
-            each for each in selection.directories if not any(is_within(each, n) for n in shipped.shares)
+            path for path in selection.directories if not any(is_within(path, n) for n in shipped.shares)
         ]
         paths += selection.files
         links, output_files = dict(selection.links), {}
@@ -250,10 +250,10 @@ class _Lister:
             raise ConfigError(
                 f"The working directory has {format_bytes(found.size)}, but the limit of this machine's "
                 f"store is {format_bytes(store.max_bytes)}. The largest entries are "
-                f"{cautions.largest_entries(found)}. Add what the job does not need to .gitignore, or raise "
+                f"{preflight.largest_entries(found)}. Add what the job does not need to .gitignore, or raise "
                 "the peer's `store_bytes` setting."
             )
-        cautions.about_credentials(found, "", list(output_files), self._named, self._report)
+        preflight.check_credentials(found, "", list(output_files), self._named, self._report)
         return found, links, output_files
 
     def _results(self, output: str, directory: str) -> Scan:
@@ -277,8 +277,10 @@ class _Lister:
 
     def share(self, share: _Share) -> SharedPath:
         root = os.path.realpath(share.path)
-        found = self._scan(Scope(root, excludes=lambda _, each: project.is_left_out(each), keeps_links=True))
-        cautions.about_credentials(found, share.name, (), self._named, self._report)
+        found = self._scan(
+            Scope(root, excludes=lambda _, entry: project.is_left_out(entry), keeps_links=True)
+        )
+        preflight.check_credentials(found, share.name, (), self._named, self._report)
         return self._shared(share.name, found)
 
     def model(self, name: str, root: Path, files: list[str] | None) -> SharedPath:
@@ -344,7 +346,7 @@ def _shares(root: Path, texts: list[str], outputs: Sequence[str], report: Report
             )
         if problem := path_problem(name):
             raise ConfigError(f"--share {text}: This path cannot be shared, because {problem}.")
-        if output := next((each for each in outputs if overlap(name, each)), ""):
+        if output := next((other for other in outputs if overlap(name, other)), ""):
             raise ConfigError(
                 f"--share {text} overlaps --output {output}. The output directory is shipped anyway. Keep "
                 "the inputs and the results in separate directories."

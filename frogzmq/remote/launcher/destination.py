@@ -61,7 +61,7 @@ class Destination:
         """Yield the directories that a launch at ``time_s`` has shipped as they are now, innermost first."""
         entries = []
         with suppress(OSError), os.scandir(self._directory / prefix) as scan:
-            entries = [each for each in scan if each.is_dir(follow_symlinks=False) and not is_left_out(each)]
+            entries = [item for item in scan if item.is_dir(follow_symlinks=False) and not is_left_out(item)]
         for entry in entries:
             yield from self.directories_before(time_s, f"{prefix}{entry.name}/")
             if entry.stat().st_mtime <= time_s:

@@ -85,9 +85,9 @@ def _frogzmq_name(function: ast.expr, imports: dict[str, str]) -> str:
 def _objects_with_reader(nodes: list[ast.AST]) -> set[ast.expr]:
     """Return the expressions whose ``reader`` is used. All lines may read their initial weights from one."""
     objects = {node.value for node in nodes if isinstance(node, ast.Attribute) and node.attr == "reader"}
-    names = {each.id for each in objects if isinstance(each, ast.Name)}
+    names = {node.id for node in objects if isinstance(node, ast.Name)}
     assignments = [node for node in nodes if isinstance(node, ast.Assign)]
-    return objects | {each.value for each in assignments if getattr(each.targets[0], "id", "") in names}
+    return objects | {node.value for node in assignments if getattr(node.targets[0], "id", "") in names}
 
 
 def _is_shared(directory: object) -> bool:

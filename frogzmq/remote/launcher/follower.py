@@ -1,4 +1,4 @@
-"""Keeps one thread per machine that delivers a job's orders and reports its status and output."""
+"""Keeps one thread per machine that delivers a job's instructions and reports its status and output."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeAlias
 from frogzmq.errors import FrogError
 from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
-from frogzmq.remote.sealing import seal_order
+from frogzmq.remote.sealing import seal_instruction
 from frogzmq.wire import limits
 from frogzmq.wire.launch import (
     JobSpec,
@@ -21,8 +21,8 @@ from frogzmq.wire.launch import (
     LaunchRequest,
     LogReply,
     LogRequest,
-    SealedOrder,
-    StopOrder,
+    SealedInstruction,
+    StopInstruction,
 )
 
 LONG_POLL_S = 10.0
@@ -30,7 +30,7 @@ BATCH_INTERVAL_S = 0.05  # limits the requests for a script that prints many sho
 RETRY_INTERVAL_S = 2.0
 MAX_REFUSAL_INTERVAL_S = 120.0  # Refusals appear in the worker's event log, so they are retried less often.
 DISCOVERY_INTERVAL_S = 5.0  # between checks for newly paired machines
-STOP_DELIVERY_S = 1.0  # how long closing waits for stop orders that are in flight
+STOP_DELIVERY_S = 1.0  # how long closing waits for stop instructions that are in flight
 MAX_QUEUED_REPORTS = 64
 
 
@@ -74,19 +74,19 @@ class Follower:
         self._closed = threading.Event()
         self._lock = threading.Lock()
         self._spec: JobSpec | None = None  # None if the job is not, or no longer, offered to workers
-        self._order: SealedOrder | None = None
-        self._stops: dict[Machine, SealedOrder] = {}  # not yet confirmed
+        self._launch: SealedInstruction | None = None
+        self._stops: dict[Machine, SealedInstruction] = {}  # not yet confirmed
         self._stop_threads: list[threading.Thread] = []
 
     def offer(self, spec: JobSpec) -> None:
-        """Send the order to every machine that is or becomes reachable. Call this before ``start``."""
-        self._order = self._seal(spec, self._machines)
+        """Send the instruction to every machine that is or becomes reachable. Call this before ``start``."""
+        self._launch = self._seal(spec, self._machines)
         self._spec = spec
 
     def withdraw(self) -> None:
-        """Do not send the order to any more machines."""
+        """Do not send the instruction to any more machines."""
         with self._lock:
-            self._spec = self._order = None
+            self._spec = self._launch = None
 
     def start(self, *, add_new_machines: bool = False) -> None:
         for machine in self._machines:
@@ -95,11 +95,11 @@ class Follower:
             threading.Thread(target=self._add_new_machines, name="frogzmq-discovery", daemon=True).start()
 
     def stop(self, machines: Iterable[Machine], reason: str, *, force: bool) -> None:
-        """Send a stop order, now or when a machine returns. Only these machines can read it or pass it on."""
+        """Send a stop instruction, now or when a machine returns. Only these machines can read it."""
         machines = list(machines)
-        order = self._seal(StopOrder(id=self.job_id, force=force, reason=reason), machines)
+        sealed = self._seal(StopInstruction(id=self.job_id, force=force, reason=reason), machines)
         with self._lock:
-            self._stops |= dict.fromkeys(machines, order)
+            self._stops |= dict.fromkeys(machines, sealed)
         for machine in machines:  # their own threads are blocked in a long poll
             thread = threading.Thread(
                 target=self._send_stop, args=[machine], name="frogzmq-stop", daemon=True
@@ -119,8 +119,8 @@ class Follower:
         for thread in self._stop_threads:
             thread.join(max(0.0, deadline - time.monotonic()))
 
-    def _seal(self, order: JobSpec | StopOrder, machines: list[Machine]) -> SealedOrder:
-        return seal_order(self._cluster.keys, [machine.key for machine in machines], order)
+    def _seal(self, instruction: JobSpec | StopInstruction, machines: list[Machine]) -> SealedInstruction:
+        return seal_instruction(self._cluster.keys, [machine.key for machine in machines], instruction)
 
     def _report(self, report: Report) -> None:
         while not self._closed.is_set():
@@ -132,18 +132,18 @@ class Follower:
         threading.Thread(target=self._watch, args=[machine], name="frogzmq-follower", daemon=True).start()
 
     def _watch(self, machine: Machine) -> None:
-        accepted: SealedOrder | None = None
+        accepted: SealedInstruction | None = None
         offset = 0
         is_present = False
         interval_s = RETRY_INTERVAL_S
         while not self._closed.is_set():
             try:
-                order = self._order
-                if order is not None and order is not accepted:
-                    request = LaunchRequest(order=order)
+                sealed = self._launch
+                if sealed is not None and sealed is not accepted:
+                    request = LaunchRequest(order=sealed)
                     status = self._cluster.attempt(machine, request, JobStatus)
                     self._report(Update(machine, status))
-                    accepted = order
+                    accepted = sealed
                 elif not is_present and (absence := self._check_presence(machine)):
                     interval_s = self._wait_after(Absent(machine, absence), interval_s)
                     continue
@@ -181,13 +181,13 @@ class Follower:
         return None if any(job.id == self.job_id for job in answer.jobs) else Absence(Cause.NO_JOB)
 
     def _send_stop(self, machine: Machine) -> None:
-        order = self._stops.get(machine)
-        if order is None:
+        sealed = self._stops.get(machine)
+        if sealed is None:
             return
         with suppress(FrogError):  # the machine's own thread tries again, and reports its absence
-            self._cluster.attempt(machine, JobStopRequest(order=order), JobStatus)
+            self._cluster.attempt(machine, JobStopRequest(order=sealed), JobStatus)
             with self._lock:
-                if self._stops.get(machine) is order:
+                if self._stops.get(machine) is sealed:
                     del self._stops[machine]
 
     def _add_new_machines(self) -> None:
@@ -205,6 +205,6 @@ class Follower:
                 update = {"workers": [*spec.workers, *peers], "unwilling": [*spec.unwilling, *peers]}
                 self._spec = spec.model_copy(update=update)
                 self._machines = [*self._machines, *new]
-                self._order = self._seal(self._spec, self._machines)
+                self._launch = self._seal(self._spec, self._machines)
                 for machine in new:
                     self._watch_in_background(machine)

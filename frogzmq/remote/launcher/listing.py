@@ -145,7 +145,7 @@ def list_sweeps(jobs: Iterable[Job]) -> list[Sweep]:
 def list_launches(jobs: list[Job]) -> list[Job | Sweep]:
     """Return the sweeps and the other jobs, newest first."""
     launches: list[Job | Sweep] = [*list_sweeps(jobs), *(job for job in jobs if not job.info.sweep)]
-    return sorted(launches, key=lambda each: -each.info.created_at)
+    return sorted(launches, key=lambda item: -item.info.created_at)
 
 
 def find_job(jobs: list[Job], text: str, me: str, *, must_be_unique: bool = False) -> Job | Sweep | None:
@@ -158,17 +158,17 @@ def find_job(jobs: list[Job], text: str, me: str, *, must_be_unique: bool = Fals
     """
     names = {launch_name(text), launch_name(PurePath(text).name)}
     choices = [*list_launches(jobs), *(job for job in jobs if job.info.sweep and text)]
-    matches = [each for each in choices if each.full_name in job_names(text)]
-    matches = matches or [each for each in choices if not text or each.is_named(names)]
-    candidates = [each for each in matches if each.is_active]
-    candidates = [each for each in candidates if each.info.launcher == me] or candidates
+    matches = [item for item in choices if item.full_name in job_names(text)]
+    matches = matches or [item for item in choices if not text or item.is_named(names)]
+    candidates = [item for item in matches if item.is_active]
+    candidates = [item for item in candidates if item.info.launcher == me] or candidates
     if not matches and len(text) >= MIN_ID_PREFIX:
         attempts = [part for job in jobs for part in job.parts if part.id.startswith(text.lower())]
-        matches = [each for each in choices if each.job_id.startswith(text.lower())] or [*attempts]
+        matches = [item for item in choices if item.job_id.startswith(text.lower())] or [*attempts]
         candidates = matches
         must_be_unique = True
     if must_be_unique and len(candidates) > 1:
-        listed = list_some([each.full_name for each in candidates])
+        listed = list_some([item.full_name for item in candidates])
         raise ConfigError(f"{text!r} matches several jobs: {listed}. Use one of these names instead.")
     return next(iter(candidates or matches), None)
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.remote.names import quote, quote_job
-from frogzmq.remote.slots import allot, count_gpus
+from frogzmq.remote.slots import allocate, count_gpus
 from frogzmq.text import format_bytes
 from frogzmq.wire import limits
 from frogzmq.wire.launch import JobState, JobStatus, WorkerStatus
@@ -27,7 +27,7 @@ class Demand(NamedTuple):
 
 class Placement(NamedTuple):
     addressed: list[Machine]  #: The machines that may run the job.
-    accepting: list[Machine]  #: Those whose workers can take the order now, including paused ones.
+    accepting: list[Machine]  #: Those whose workers can take the instruction now, including paused ones.
     min_nodes: int
     max_nodes: int
     notes: list[str]
@@ -43,7 +43,9 @@ class QueuePlacement(NamedTuple):
 
 def is_available(answer: WorkerStatus | Absence, demand: Demand) -> bool:
     answer = _check_refusal(answer, demand)
-    return isinstance(answer, WorkerStatus) and not answer.unavailable and _rival(answer, demand) is None
+    return (
+        isinstance(answer, WorkerStatus) and not answer.unavailable and _blocking_job(answer, demand) is None
+    )
 
 
 def _check_refusal(answer: WorkerStatus | Absence, demand: Demand) -> WorkerStatus | Absence:
@@ -130,8 +132,8 @@ def place_in_queue(
     """
     workers = {machine: answer for machine, answer in answers.items() if isinstance(answer, WorkerStatus)}
     absent = {machine: answer for machine, answer in answers.items() if isinstance(answer, Absence)}
-    too_small = {machine: text for machine, each in workers.items() if (text := _too_small(each, demand))}
-    reasons = {machine: _reason(each, demand, own_name) for machine, each in absent.items()} | too_small
+    too_small = {machine: text for machine, answer in workers.items() if (text := _too_small(answer, demand))}
+    reasons = {machine: _reason(answer, demand, own_name) for machine, answer in absent.items()} | too_small
     offline = [machine for machine, absence in absent.items() if absence.is_unreachable]
     unable = {machine: text for machine, text in reasons.items() if machine not in offline}
     needed = demand.nnodes[0] if demand.nnodes else 1
@@ -168,14 +170,14 @@ def _lacks_space(keeper: WorkerStatus, jobs: int) -> str:
 
 
 def _accepts_elastic_job(answer: WorkerStatus | Absence, demand: Demand) -> bool:
-    return isinstance(answer, WorkerStatus) and _rival(answer, demand) is None
+    return isinstance(answer, WorkerStatus) and _blocking_job(answer, demand) is None
 
 
-def _rival(status: WorkerStatus, demand: Demand) -> JobStatus | None:
+def _blocking_job(status: WorkerStatus, demand: Demand) -> JobStatus | None:
     """Return a job that leaves no room for the new one. A worker waits briefly for one that is stopping."""
     active = [job for job in status.jobs if not job.state.is_final and job.state is not JobState.STOPPING]
     total = limits.DEVICES if status.devices is None else len(status.devices)
-    is_free = allot(demand.gpus, total, [job.devices for job in active]) is not None
+    is_free = allocate(demand.gpus, total, [job.devices for job in active]) is not None
     return None if is_free else next(iter(active), None)
 
 
@@ -192,7 +194,7 @@ def _note(machine: Machine, answer: WorkerStatus | Absence, prospect: str, reaso
 
 def _reason(answer: WorkerStatus | Absence, demand: Demand, own_name: str) -> str:
     if isinstance(answer, WorkerStatus):
-        job = _rival(answer, demand)
+        job = _blocking_job(answer, demand)
         if job is None:
             return as_sentence(answer.unavailable)
         return (

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 
-from frogzmq.remote.launcher.cautions import Report
 from frogzmq.remote.launcher.contents import Contents
 from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.preflight import Report
 from frogzmq.remote.launcher.records import CodeRecord, Fingerprint, LaunchRecord, Records, fingerprint
 from frogzmq.remote.names import join_names
 from frogzmq.wire.launch import JobSpec, JobState

@@ -99,7 +99,7 @@ class Recorder:
             withdrawn = {job_id for job_id, run in launch.runs.items() if run.is_withdrawn}
         self._release(released, are_superseded=False)
         self._release(superseded, are_superseded=True)
-        # If these are active, their keeper is back, and no worker has passed the order on.
+        # If these are active, their keeper is back, and no worker has passed the instruction on.
         missed = [job for job in jobs if job.job_id in withdrawn and job.is_active]
         Stopper(self._cluster).send([job for job in missed if job.state is not JobState.STOPPING])
 

@@ -135,9 +135,11 @@ class Delivery:
         # A machine that is absent now still takes part in the merge, or worse results could replace its own.
         present = {machine.key for machines in outputs.values() for machine in machines}
         earlier = previous.sources if is_same_job else {}
-        earlier = {key: each for key, each in earlier.items() if each.key not in present}
-        sources |= {key: each for key, each in earlier.items() if each.is_finished or key not in outputs}
-        wanted = {key: [Machine(each.key, each.name)] for key, each in earlier.items()} | outputs
+        earlier = {key: source for key, source in earlier.items() if source.key not in present}
+        sources |= {
+            key: source for key, source in earlier.items() if source.is_finished or key not in outputs
+        }
+        wanted = {key: [Machine(source.key, source.name)] for key, source in earlier.items()} | outputs
         versions = self._download(wanted, sources, incoming, previous.sources if is_same_job else {})
         if versions:
             self._merge(versions, sources, incoming, previous)
@@ -160,7 +162,7 @@ class Delivery:
                 digests, skipped = incoming.add(snapshot, wanted[key])
             except FrogError as error:
                 problem = f"Cannot fetch the {self._what} of {source.name}: {error}"
-                if any(each.key == source.key for each in received_before.values()):
+                if any(earlier.key == source.key for earlier in received_before.values()):
                     self._report(
                         f"{problem} {self._name} has received them before, so the other machines' "
                         f"{self._what} are not stored there. {self._advice('OTHER_DIRECTORY')}"
@@ -283,7 +285,7 @@ class _Incoming:
                 path = Path(parent, name)
                 digests[prefix + name] = fingerprint(path).digest
                 if self.staged.setdefault((prefix + name, digests[prefix + name]), path) != path:
-                    directories[:] = [each for each in directories if each != name]
+                    directories[:] = [other for other in directories if other != name]
                     files.remove(path)
         return digests, skipped
 

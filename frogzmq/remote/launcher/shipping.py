@@ -59,5 +59,5 @@ def add_contents(store: Store, contents: Contents, holds: ExitStack, progress: P
             store, listing(model), commit, progress=partial(progress, f"Reading {model.name}")
         )
         models.append(Share(name=model.name, digest=hold(Snapshot(manifest.digest)).content))
-    size = contents.project.size + sum(each.size for each in (*contents.shares, *contents.models))
+    size = contents.project.size + sum(part.size for part in (*contents.shares, *contents.models))
     return Shipment(project, shares, models, size)

@@ -1,4 +1,4 @@
-"""Stops queued jobs. If a keeper is offline, all workers get the order and pass it on to that keeper."""
+"""Stops queued jobs. If a keeper is offline, the other workers pass the instruction on to it."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from frogzmq.remote.channel import BODY_BYTES
 from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.machines import Machine
-from frogzmq.remote.sealing import seal_order
+from frogzmq.remote.sealing import seal_instruction
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.launch import Done, JobState, QueueRequest, SealedOrder, StopOrder
+from frogzmq.wire.launch import Done, JobState, QueueRequest, SealedInstruction, StopInstruction
 
 
-def in_batches(orders: Iterable[SealedOrder]) -> Iterator[list[SealedOrder]]:
-    """Divide orders into lists that fit into a request."""
-    batch: list[SealedOrder] = []
+def in_batches(instructions: Iterable[SealedInstruction]) -> Iterator[list[SealedInstruction]]:
+    """Divide instructions into lists that fit into a request."""
+    batch: list[SealedInstruction] = []
     size = 0
-    for order in orders:
-        length = len(order.model_dump_json()) + 1
+    for sealed in instructions:
+        length = len(sealed.model_dump_json()) + 1
         if batch and (size + length > BODY_BYTES or len(batch) == limits.LISTED_JOBS):
             yield batch
             batch, size = [], 0
-        batch.append(order)
+        batch.append(sealed)
         size += length
     if batch:
         yield batch
@@ -38,10 +38,10 @@ def needs_stop(job: Job) -> bool:
 
 
 class Stopper:
-    """Sends orders to stop. Call ``send`` again to repeat those that have not arrived.
+    """Sends instructions to stop. Call ``send`` again to repeat those that have not arrived.
 
     Attributes:
-        accepted: The ids of the jobs whose order some worker has.
+        accepted: The ids of the jobs whose instruction some worker has.
     """
 
     def __init__(self, cluster: Cluster, *, force: bool = False, reason: str = "") -> None:
@@ -53,7 +53,7 @@ class Stopper:
 
     def send(self, jobs: Sequence[Job]) -> None:
         requests: defaultdict[tuple[Machine, tuple[PeerId, ...]], list[Job]] = defaultdict(list)
-        orders = {}
+        stops = {}
         for job in jobs:
             absent_keepers = tuple(machine.peer for machine in job.absent if machine.peer in job.info.keepers)
             readers = self._readers(job, everyone=bool(absent_keepers))
@@ -63,8 +63,10 @@ class Stopper:
                 if machine not in job.absent and _delivery(job, machine) not in self._delivered
             ]
             if receivers:
-                order = StopOrder(id=job.job_id, force=self._force, reason=self._reason)
-                orders[job.id] = seal_order(self._cluster.keys, [machine.key for machine in readers], order)
+                stop = StopInstruction(id=job.job_id, force=self._force, reason=self._reason)
+                stops[job.id] = seal_instruction(
+                    self._cluster.keys, [machine.key for machine in readers], stop
+                )
             for machine in receivers:
                 requests[machine, absent_keepers].append(job)
         # The keepers come first, or a worker whose job has stopped would start the next one.
@@ -72,7 +74,7 @@ class Stopper:
         for machine, absent_keepers in sorted(requests, key=lambda pair: pair[0].peer not in keepers):
             stopped = requests[machine, absent_keepers]
             with suppress(FrogError):
-                for batch in in_batches(orders[job.id] for job in stopped):
+                for batch in in_batches(stops[job.id] for job in stopped):
                     request = QueueRequest(stops=batch, forward_to=list(absent_keepers))
                     self._cluster.request(machine, request, Done)
                 self._delivered |= {_delivery(job, machine) for job in stopped}
@@ -85,5 +87,5 @@ class Stopper:
 
 
 def _delivery(job: Job, receiver: Machine) -> tuple[str, Machine, frozenset[str]]:
-    """Identify an order. A job that was assigned meanwhile needs a new one that its workers can read."""
+    """Identify a stop. A job that was assigned meanwhile needs a new one that its workers can read."""
     return job.id, receiver, frozenset(job.workers)

@@ -56,7 +56,7 @@ class Participant:
 
     machine: Machine
     is_expected: bool = False  #: Its worker should have the job.
-    is_offered: bool = False  #: This command sends it the order.
+    is_offered: bool = False  #: This command sends it the instruction.
     status: JobStatus | None = None
     is_complete: bool = False  #: The status is final, and the whole log has been received.
     absence: Absence | None = None
@@ -75,7 +75,7 @@ class Participant:
 
     @property
     def has_declined(self) -> bool:
-        """Whether the machine should have accepted the order, but did not."""
+        """Whether the machine should have accepted the instruction, but did not."""
         return self.is_offered and self.status is None and self.absence is not None
 
     @property
@@ -128,75 +128,75 @@ class Supervisor:
     @property
     def participants(self) -> list[Participant]:
         """The machines that have or should have the job."""
-        return [each for each in self._all.values() if each.takes_part]
+        return [worker for worker in self._all.values() if worker.takes_part]
 
     @property
     def accepts_machines(self) -> bool:
-        """Whether a machine that does not have the order yet should still receive it."""
+        """Whether a machine that does not have the instruction yet should still receive it."""
         return self._decided_at == math.inf and not self.was_stop_requested
 
     @property
     def is_independent(self) -> bool:
         """Whether the job is alive, and no reachable worker still needs this machine's files."""
-        present = [each for each in self.participants if each.absence is None]
-        if not all(each.status and (each.status.has_files or each.has_ended) for each in present):
+        present = [worker for worker in self.participants if worker.absence is None]
+        if not all(worker.status and (worker.status.has_files or worker.has_ended) for worker in present):
             return False
         # If a machine of a fixed job fails to prepare, only this supervisor can stop the others.
-        if not self._is_elastic and any(each.state is not JobState.RUNNING for each in self.participants):
+        if not self._is_elastic and any(worker.state is not JobState.RUNNING for worker in self.participants):
             return False
-        is_alive = any(not each.has_ended and not each.was_stopped for each in present)
+        is_alive = any(not worker.has_ended and not worker.was_stopped for worker in present)
         return is_alive and not self.was_stop_requested
 
     def is_unreachable(self, machine: Machine) -> bool:
         """Return whether a machine has neither reported the job, nor said that it does not have it."""
-        each = self._all.get(machine, Participant(machine))
-        return each.status is None and (each.absence is None or each.absence.is_unreachable)
+        worker = self._all.get(machine, Participant(machine))
+        return worker.status is None and (worker.absence is None or worker.absence.is_unreachable)
 
     # ------------------------------------------------------------------------ reports
     def on_status(self, machine: Machine, status: JobStatus, *, is_complete: bool) -> None:
-        each = self._all.setdefault(machine, Participant(machine))
-        previous = each.status
-        if each.may_have_run and each.absence is not None and each.absence.is_unreachable:
+        worker = self._all.setdefault(machine, Participant(machine))
+        previous = worker.status
+        if worker.may_have_run and worker.absence is not None and worker.absence.is_unreachable:
             self._has_reconnected = True
-        if previous is not None and each.absence is not None:
+        if previous is not None and worker.absence is not None:
             self._notice(f"{machine.name} is reachable again.")
-        elif previous is None and not each.is_expected and not status.state.is_final:
+        elif previous is None and not worker.is_expected and not status.state.is_final:
             self._notice(f"{machine.name} has joined the job.")
-        known = JobState.PREPARING if each.is_offered and previous is None else each.state
-        if status.state is not known and self._is_worth_a_notice(each, status.state):
+        known = JobState.PREPARING if worker.is_offered and previous is None else worker.state
+        if status.state is not known and self._is_worth_a_notice(worker, status.state):
             self._notice(f"{machine.name}: {describe(status)}")
-        each.status = status
-        each.is_complete = is_complete
-        each.absence = None
-        each.absent_since = math.inf
-        each.may_have_run |= status.state in (JobState.RUNNING, JobState.STOPPING)
+        worker.status = status
+        worker.is_complete = is_complete
+        worker.absence = None
+        worker.absent_since = math.inf
+        worker.may_have_run |= status.state in (JobState.RUNNING, JobState.STOPPING)
 
-    def _is_worth_a_notice(self, each: Participant, state: JobState) -> bool:
+    def _is_worth_a_notice(self, worker: Participant, state: JobState) -> bool:
         """Return whether the user should learn of a machine's new state before the job's summary."""
         if state is JobState.RUNNING:
-            return not each.is_offered or each.state not in (None, JobState.PREPARING)
+            return not worker.is_offered or worker.state not in (None, JobState.PREPARING)
         if state.is_final:
-            others = [other for other in self.participants if other is not each and not other.has_ended]
+            others = [other for other in self.participants if other is not worker and not other.has_ended]
             others_continue = any(other.state is not JobState.STOPPING for other in others)
-            return others_continue and state is not JobState.FINISHED and not each.was_stopped
+            return others_continue and state is not JobState.FINISHED and not worker.was_stopped
         return state is not JobState.STOPPING  # every job stops briefly to store its output
 
     def on_absence(self, machine: Machine, absence: Absence, now: float) -> None:
-        each = self._all.setdefault(machine, Participant(machine))
-        if each.absence is None or each.absence.cause is not absence.cause:
-            if each.status is not None and absence.cause is Cause.REFUSED:
+        worker = self._all.setdefault(machine, Participant(machine))
+        if worker.absence is None or worker.absence.cause is not absence.cause:
+            if worker.status is not None and absence.cause is Cause.REFUSED:
                 self._notice(
                     f"{machine.name} has withdrawn this machine's permission. That stops the jobs that this "
                     f"machine has launched there, and their results remain on {machine.name}."
                 )
-            elif each.status is not None:
-                can_rejoin = self._is_elastic and absence.cause is Cause.NO_WORKER and not each.has_ended
+            elif worker.status is not None:
+                can_rejoin = self._is_elastic and absence.cause is Cause.NO_WORKER and not worker.has_ended
                 remedy = " To let it rejoin, run `frogzmq worker` there." if can_rejoin else ""
                 self._notice(f"Lost contact with {machine.name}: {absence}{remedy}")
-            elif each.is_offered:
+            elif worker.is_offered:
                 self._notice(f"{machine.name} has not accepted the job: {absence}")
-        each.absence = absence
-        each.absent_since = min(each.absent_since, now)
+        worker.absence = absence
+        worker.absent_since = min(worker.absent_since, now)
 
     def request_stop(
         self, now: float, *, force: bool, reason: str = "", timeout_s: float = STOP_TIMEOUT_S
@@ -204,8 +204,8 @@ class Supervisor:
         """Stop the job everywhere, including on the machines that are absent now."""
         self.was_stop_requested = True
         self._stop_deadline = min(self._stop_deadline, now + timeout_s)
-        for each in self._all.values():
-            each.was_stopped |= not each.has_ended
+        for worker in self._all.values():
+            worker.was_stopped |= not worker.has_ended
         self._effects.append(Stop(tuple(self._all), reason, force))
 
     # ---------------------------------------------------------------------- decisions
@@ -223,54 +223,58 @@ class Supervisor:
         return effects
 
     def _supervise_elastic(self, now: float) -> None:
-        remaining = [each for each in self.participants if not each.has_ended]
+        remaining = [worker for worker in self.participants if not worker.has_ended]
         if self._any(JobState.FINISHED):
             self._decided_at = min(self._decided_at, now)
             idle = [JobState.PAUSED]
             if now >= self._launched_at + LAUNCH_WINDOW_S:
                 idle.append(JobState.PREPARING)
-            self._stop([each for each in remaining if each.state in idle], "the job has finished", now)
+            self._stop([worker for worker in remaining if worker.state in idle], "the job has finished", now)
             if now >= self._decided_at + FINISH_GRACE_S:
                 self._stop(remaining, f"the job finished elsewhere {FINISH_GRACE_S / 60:g} minutes ago", now)
         elif self._any(JobState.FAILED) and all(
-            each.state is JobState.PAUSED and not each.may_have_run for each in remaining
+            worker.state is JobState.PAUSED and not worker.may_have_run for worker in remaining
         ):
             self._decided_at = min(self._decided_at, now)
             self._stop(remaining, "the job has failed on every machine that started it", now)
 
     def _supervise_fixed(self, now: float) -> None:
-        ended = [each for each in self.participants if each.has_ended]
+        ended = [worker for worker in self.participants if worker.has_ended]
         if ended:
             self._decided_at = min(self._decided_at, now)
-        cause = next((each for each in ended if each.state is not JobState.FINISHED), None)
+        cause = next((worker for worker in ended if worker.state is not JobState.FINISHED), None)
         if cause is None:
             return
         has_started = cause.status is not None and cause.status.exit_code is not None
         is_overdue = not has_started or now >= self._decided_at + FAILURE_GRACE_S
-        # A machine that has not confirmed the order may have received it anyway.
-        others = [each for each in self.participants if each.state is None or not each.state.is_final]
+        # A machine that has not confirmed the instruction may have received it anyway.
+        others = [worker for worker in self.participants if worker.state is None or not worker.state.is_final]
         if not is_overdue:
-            others = [each for each in others if each.state in (JobState.PREPARING, JobState.PAUSED)]
+            others = [worker for worker in others if worker.state in (JobState.PREPARING, JobState.PAUSED)]
         self._stop(others, f"the job cannot run without {cause.machine.name}", now)
 
     def _stop(self, participants: list[Participant], reason: str, now: float) -> None:
-        new = [each for each in participants if not each.was_stopped]
+        new = [worker for worker in participants if not worker.was_stopped]
         if not new:
             return
-        for each in new:
-            each.was_stopped = True
-        if names := ", ".join(each.machine.name for each in new if not each.has_declined):
+        for worker in new:
+            worker.was_stopped = True
+        if names := ", ".join(worker.machine.name for worker in new if not worker.has_declined):
             self._notice(f"Stopping {names}, because {reason}.")
-        self._effects.append(Stop(tuple(each.machine for each in new), reason))
+        self._effects.append(Stop(tuple(worker.machine for worker in new), reason))
         self._stop_deadline = now + FINISH_GRACE_S + STOP_TIMEOUT_S
 
     def _check_end(self, now: float) -> None:
-        waiting = [each for each in self.participants if not each.is_complete and not each.has_declined]
+        waiting = [
+            worker for worker in self.participants if not worker.is_complete and not worker.has_declined
+        ]
         if now < self._reconnected_at + ABSENCE_GRACE_S:  # a machine may have joined during the outage
-            unseen = (each for each in self._all.values() if not each.takes_part)
-            waiting += [each for each in unseen if each.absence and each.absence.cause is Cause.OFFLINE]
-        names = ", ".join(each.machine.name for each in waiting)
-        present = [each for each in waiting if each.absence is None]
+            unseen = (worker for worker in self._all.values() if not worker.takes_part)
+            waiting += [
+                worker for worker in unseen if worker.absence and worker.absence.cause is Cause.OFFLINE
+            ]
+        names = ", ".join(worker.machine.name for worker in waiting)
+        present = [worker for worker in waiting if worker.absence is None]
         if not waiting:
             self.is_done = True
         elif now >= self._stop_deadline:
@@ -278,11 +282,11 @@ class Supervisor:
             self.is_done = True
         elif not present:
             self._wait_for_absent(waiting, names, now)
-        elif any(each.state is not JobState.PAUSED or each.was_stopped for each in present):
+        elif any(worker.state is not JobState.PAUSED or worker.was_stopped for worker in present):
             self._remind_at = 0.0
         elif now >= self._remind_at:
             self._remind_at = now + REMINDER_INTERVAL_S
-            paused = ", ".join(each.machine.name for each in present)
+            paused = ", ".join(worker.machine.name for worker in present)
             self._notice(
                 f"The job is not running anywhere. It continues when a paused worker resumes: {paused}."
             )
@@ -290,12 +294,12 @@ class Supervisor:
             self._absence_deadline = math.inf
 
     def _wait_for_absent(self, absent: list[Participant], names: str, now: float) -> None:
-        causes = {each.absence.cause for each in absent if each.absence}
+        causes = {worker.absence.cause for worker in absent if worker.absence}
         may_return = Cause.OFFLINE in causes or Cause.NO_WORKER in causes
         # Once the job was stopped from another terminal, an absent machine would stop too when it returns.
         may_continue = self.accepts_machines and not self._any(JobState.STOPPED)
         timeout_s = ABSENCE_TIMEOUT_S if may_return and may_continue else ABSENCE_GRACE_S
-        deadline = max(self._reconnected_at, *(each.absent_since for each in absent)) + timeout_s
+        deadline = max(self._reconnected_at, *(worker.absent_since for worker in absent)) + timeout_s
         if now >= deadline:
             self.is_done = True
         elif deadline != self._absence_deadline:
@@ -303,7 +307,7 @@ class Supervisor:
             self._notice(f"Waiting up to {math.ceil(deadline - now)} s for {names} to be reachable again.")
 
     def _any(self, state: JobState) -> bool:
-        return any(each.state is state for each in self._all.values())
+        return any(worker.state is state for worker in self._all.values())
 
     def _notice(self, text: str) -> None:
         self._effects.append(Notice(text))
@@ -312,15 +316,15 @@ class Supervisor:
     @property
     def outcome(self) -> Outcome:
         participants = self.participants
-        finished = [each.state is JobState.FINISHED for each in participants]
+        finished = [worker.state is JobState.FINISHED for worker in participants]
         if any(finished) and (self._is_elastic or all(finished)):
             return Outcome.FINISHED
-        has_failure = any(each.has_failed for each in participants)
+        has_failure = any(worker.has_failed for worker in participants)
         if has_failure and not self._is_elastic and not self.was_stop_requested:
             return Outcome.FAILED
-        if not participants or not all(each.has_ended for each in participants):
+        if not participants or not all(worker.has_ended for worker in participants):
             return Outcome.UNKNOWN
-        if any(each.state is JobState.STOPPED and not each.was_stopped for each in participants):
+        if any(worker.state is JobState.STOPPED and not worker.was_stopped for worker in participants):
             return Outcome.STOPPED
         return Outcome.FAILED if has_failure and not self.was_stop_requested else Outcome.STOPPED
 
@@ -328,7 +332,7 @@ class Supervisor:
     def exit_code(self) -> int:
         outcome = self.outcome
         if outcome is Outcome.FAILED:
-            failures = [each.status for each in self.participants if each.status and each.has_failed]
+            failures = [worker.status for worker in self.participants if worker.status and worker.has_failed]
             codes = [exit_status(status.exit_code) for status in failures if status.exit_code]
             # The machines that only noticed another one's failure exit with 1.
             return next((code for code in codes if code != EXIT_CHECK_FAILED), EXIT_CHECK_FAILED)

@@ -134,7 +134,7 @@ def _check_word(word: str) -> None:
             f"A trailing backslash neither continues a line nor escapes a space: {shown} Write all arguments "
             "of a job on one line, and quote an argument that has spaces or ends with a backslash."
         )
-    ends_early = any(each[0][-2] == "\\" and each.end() < len(word) for each in _QUOTED.finditer(word))
+    ends_early = any(match[0][-2] == "\\" and match.end() < len(word) for match in _QUOTED.finditer(word))
     if ends_early or _ESCAPED_QUOTE.search(unquoted):
         raise ValueError(
             f"A backslash does not escape a quote, in {shown}. Put the whole argument in quotes of the other "

@@ -41,7 +41,7 @@ def expand(lines: Lines, common: Sequence[str], output: str, env: Mapping[str, s
 
     def line(number: int) -> Line:
         text = str(number)
-        arguments = [each.replace(NUMBER, text) for each in (*common, *lines[number])]
+        arguments = [word.replace(NUMBER, text) for word in (*common, *lines[number])]
         variables = {name: value.replace(NUMBER, text) for name, value in env.items()}
         return Line(arguments, output.replace(NUMBER, text), variables)
 
@@ -97,7 +97,7 @@ def refuse_other_runs(conflicts: Mapping[int, Job]) -> None:
             problem = (
                 "which had other arguments. The script could resume that run. Move the directory away, or"
             )
-        others = list_some([each for each in conflicts if each != number])
+        others = list_some([other for other in conflicts if other != number])
         also = f" The same applies to these lines: {others}." if others else ""
         raise ConfigError(
             f"Line {number} would write to {job.info.output}, which is for the results of job "

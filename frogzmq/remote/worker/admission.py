@@ -29,7 +29,7 @@ class Reservation:
     def is_for(self, job_id: str) -> bool:
         return job_id == self._job_id and time.monotonic() < self._expires_at
 
-    def rival_of(self, job_id: str) -> str:
+    def other_holder(self, job_id: str) -> str:
         """Return the name of the machine that has reserved the worker for another job, if any."""
         return self._launcher_name if job_id != self._job_id and time.monotonic() < self._expires_at else ""
 
@@ -43,7 +43,7 @@ class RefusalLimiter:
     def should_log(self, key: str, subject: str) -> bool:
         now = time.monotonic()
         self._logged_at = {
-            each: at for each, at in self._logged_at.items() if now - at < REFUSAL_LOG_INTERVAL_S
+            refusal: at for refusal, at in self._logged_at.items() if now - at < REFUSAL_LOG_INTERVAL_S
         }
         if (key, subject) in self._logged_at or len(self._logged_at) >= MAX_LOGGED_REFUSALS:
             return False

@@ -14,7 +14,7 @@ from pathlib import Path
 from frogzmq.errors import FrogError
 from frogzmq.files import disk_of
 from frogzmq.platform import files
-from frogzmq.remote.locks import KeyLocks
+from frogzmq.remote.concurrency import KeyLocks
 from frogzmq.remote.snapshots import Snapshot, Tree
 from frogzmq.remote.worker.downloads import Downloader
 from frogzmq.remote.worker.usage import size_on_disk
@@ -102,8 +102,8 @@ class CheckoutCache:
         os.utime(entry)
         with self._lock:
             if not read_only or self._users[_key(digest)] <= 1:  # other jobs read a model where it is
-                for each in outdated:
-                    files.remove_tree(each)
+                for stale in outdated:
+                    files.remove_tree(stale)
         return entry / CONTENT
 
     def _create(self, digest: str, write: Callable[..., None]) -> Path:

@@ -13,7 +13,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.platform.gpus import GpuReader
 from frogzmq.remote import accelerators
 from frogzmq.remote.accelerators import Inventory, Kind
-from frogzmq.remote.locks import in_background
+from frogzmq.remote.concurrency import in_background
 from frogzmq.wire import limits
 from frogzmq.wire.launch import Device
 

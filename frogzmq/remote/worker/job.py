@@ -15,10 +15,10 @@ from frogzmq.errors import FrogError
 from frogzmq.files import Disk, describe_os_error, disk_of
 from frogzmq.keys.keys import peer_id_of
 from frogzmq.remote.worker import failure_cause, lifecycle, spare_space
+from frogzmq.remote.worker.discovery import SizeMonitor
 from frogzmq.remote.worker.exports import Export
 from frogzmq.remote.worker.lifecycle import Effect, Lifecycle, Origin, Outcome, Phase
 from frogzmq.remote.worker.log import JobLog
-from frogzmq.remote.worker.orders import Attendance
 from frogzmq.remote.worker.processes import (
     Installation,
     JobProcesses,
@@ -107,14 +107,14 @@ class Job:
         self._is_saved = True
         self._is_disk_full = False
         self._exports: dict[bool, Export] = {}  # by whether it is of the other files
-        self.attendance = Attendance()
+        self.size_monitor = SizeMonitor()
         self._origin = origin
-        self.machine = Lifecycle(
+        self.lifecycle = Lifecycle(
             origin, elastic=record.spec.elastic, now=time.monotonic(), time_limit_s=record.spec.time_limit_s
         )
-        self.machine.exit_code = record.exit_code
+        self.lifecycle.exit_code = record.exit_code
         if record.outcome is not None and record.ended_at is not None:
-            self.machine = Lifecycle.ended(Outcome(record.outcome, record.reason), record.exit_code)
+            self.lifecycle = Lifecycle.ended(Outcome(record.outcome, record.reason), record.exit_code)
 
     def begin(self) -> None:
         """Prepare the job, or finish ending it if its outcome was decided before a restart."""
@@ -127,7 +127,7 @@ class Job:
             self._context.call_soon(self._recover)
         record = self.record
         outcome = None if record.outcome is None else Outcome(record.outcome, record.reason)
-        self._schedule(self.machine.begin(outcome))
+        self._schedule(self.lifecycle.begin(outcome))
 
     @property
     def name(self) -> str:
@@ -135,7 +135,7 @@ class Job:
 
     @property
     def has_ended(self) -> bool:
-        return self.machine.phase is Phase.ENDED
+        return self.lifecycle.phase is Phase.ENDED
 
     @property
     def results(self) -> Results:
@@ -145,18 +145,18 @@ class Job:
     @property
     def activity(self) -> object:
         """A value that changes whenever a launcher that follows the job has something new to show."""
-        return self.machine.phase, self.machine.unavailable, self._progress, self.workspace.has_files
+        return self.lifecycle.phase, self.lifecycle.unavailable, self._progress, self.workspace.has_files
 
     def status(self, viewer: PeerId | None = None) -> JobStatus:
         """Describe the job to the machine ``viewer``."""
         record = self.record
-        detail, done, total = _DETAILS.get(self.machine.phase, ""), 0, 0
-        if self.machine.phase is Phase.PREPARING:
+        detail, done, total = _DETAILS.get(self.lifecycle.phase, ""), 0, 0
+        if self.lifecycle.phase is Phase.PREPARING:
             detail, done, total = self._progress
-        elif self.machine.phase is Phase.HELD:
-            detail = self.machine.unavailable
-        elif self.machine.outcome is not None:
-            detail = self.machine.outcome.reason
+        elif self.lifecycle.phase is Phase.HELD:
+            detail = self.lifecycle.unavailable
+        elif self.lifecycle.outcome is not None:
+            detail = self.lifecycle.outcome.reason
         metrics = record.metrics if self.has_ended else read_metrics(self.directory)
         duration_s = None
         if record.started_at is not None:
@@ -164,9 +164,9 @@ class Job:
         return record.spec.status(
             peer_id_of(record.order.sender),
             record.launcher_name,
-            self.machine.state,
+            self.lifecycle.state,
             detail=limits.clip(detail.encode(errors="replace").decode()),
-            exit_code=self.machine.exit_code,
+            exit_code=self.lifecycle.exit_code,
             ended_ago_s=None if record.ended_at is None else max(time.time() - record.ended_at, 0.0),
             has_files=self.workspace.has_files,
             done_bytes=done,
@@ -192,9 +192,9 @@ class Job:
                 self._context.changed.notify_all()
             if self._is_suspended:
                 return
-            previous = self.machine.phase
-            self._schedule(self.machine.handle(event, time.monotonic()))
-            if self.machine.phase is not previous:
+            previous = self.lifecycle.phase
+            self._schedule(self.lifecycle.handle(event, time.monotonic()))
+            if self.lifecycle.phase is not previous:
                 self._on_transition()
                 self._context.changed.notify_all()
 
@@ -256,20 +256,20 @@ class Job:
 
     def _on_transition(self) -> None:
         record = self.record
-        if self.machine.phase is Phase.LEAVING:
-            self.log.note(f"Leaving the team. {self.machine.unavailable}")
-        elif self.machine.phase is Phase.HELD:
-            self._context.announce("paused", f"Job {self.name} is paused. {self.machine.unavailable}")
-        if self.machine.outcome is None:
+        if self.lifecycle.phase is Phase.LEAVING:
+            self.log.note(f"Leaving the team. {self.lifecycle.unavailable}")
+        elif self.lifecycle.phase is Phase.HELD:
+            self._context.announce("paused", f"Job {self.name} is paused. {self.lifecycle.unavailable}")
+        if self.lifecycle.outcome is None:
             return
-        if self.machine.has_timed_out and not record.has_timed_out:
-            self.log.note(f"Stopping the job. {self.machine.outcome.reason}")
-        if record.outcome is None and self.machine.exit_code:  # the script has failed by itself
+        if self.lifecycle.has_timed_out and not record.has_timed_out:
+            self.log.note(f"Stopping the job. {self.lifecycle.outcome.reason}")
+        if record.outcome is None and self.lifecycle.exit_code:  # the script has failed by itself
             record.error = failure_cause.find_cause(self._log_tail())
-        record.outcome, record.reason = self.machine.outcome
-        record.exit_code = self.machine.exit_code
-        record.is_interrupted |= self.machine.is_interrupted
-        record.has_timed_out |= self.machine.has_timed_out
+        record.outcome, record.reason = self.lifecycle.outcome
+        record.exit_code = self.lifecycle.exit_code
+        record.is_interrupted |= self.lifecycle.is_interrupted
+        record.has_timed_out |= self.lifecycle.has_timed_out
         record.forget_variables()
         if self.has_ended:
             record.ended_at = time.time()
@@ -320,10 +320,10 @@ class Job:
 
     def _find_team(self) -> None:
         if is_in_team(self._context.resources.runtime_dir, self.directory):
-            self.post(lifecycle.TooFewMachines(self.machine.shortage, is_waiting=True))
+            self.post(lifecycle.TooFewMachines(self.lifecycle.shortage, is_waiting=True))
 
     def _stop_team(self) -> None:
-        if not stop_team(self._context.resources.runtime_dir, self.directory, self.machine.stop_requester):
+        if not stop_team(self._context.resources.runtime_dir, self.directory, self.lifecycle.stop_requester):
             self.post(lifecycle.NoTeam())
 
     def _prepare(self) -> None:
@@ -342,7 +342,7 @@ class Job:
 
     def _start(self) -> None:
         assert self._installation is not None
-        if self.machine.outcome is not None:  # it was stopped after this start had been scheduled
+        if self.lifecycle.outcome is not None:  # it was stopped after this start had been scheduled
             self.post(lifecycle.Exited(None))
             return
         record = self.record

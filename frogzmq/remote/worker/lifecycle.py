@@ -163,11 +163,11 @@ class Lifecycle:
     @classmethod
     def ended(cls, outcome: Outcome, exit_code: int | None) -> Lifecycle:
         """Return the lifecycle of a job that ended before the worker started."""
-        machine = cls(Origin.RESTART, elastic=False, now=0.0)
-        machine.phase = Phase.ENDED
-        machine.outcome = outcome
-        machine.exit_code = exit_code
-        return machine
+        lifecycle = cls(Origin.RESTART, elastic=False, now=0.0)
+        lifecycle.phase = Phase.ENDED
+        lifecycle.outcome = outcome
+        lifecycle.exit_code = exit_code
+        return lifecycle
 
     def begin(self, outcome: Outcome | None = None) -> list[Effect]:
         """Return the first effects. ``outcome`` is what was decided before the worker was restarted."""

@@ -21,9 +21,9 @@ from frogzmq.platform import signals
 from frogzmq.remote.channel import SERVICE, WorkerChannel, WorkerEndpoint
 from frogzmq.remote.worker import lifecycle
 from frogzmq.remote.worker.build import Build
-from frogzmq.remote.worker.exchange import Machine, OrderExchange
 from frogzmq.remote.worker.job import JobContext
 from frogzmq.remote.worker.lifecycle import Phase
+from frogzmq.remote.worker.poll_thread import Machine, PollThread
 from frogzmq.remote.worker.service import Worker
 from frogzmq.remote.worker.settings import Policy, WorkerSettings, describe_allowed, worker_dir
 from frogzmq.remote.worker.workspace import Resources
@@ -79,7 +79,7 @@ class WorkerProcess:
             self._resources, self._changed, self._tasks.put, self._announce, self._ask_now.set
         )
         self._worker = Worker(directory, keys, self._policy, context)
-        self._exchange = OrderExchange(
+        self._poll_thread = PollThread(
             self._worker, self._ask_now, lambda: list_machines(self._calls.directory)
         )
 
@@ -110,7 +110,7 @@ class WorkerProcess:
             self._exit()
         finally:
             self._exiting.set()
-            self._exchange.close()
+            self._poll_thread.close()
             self._calls.close()
 
     def _on_signal(self, *_: object) -> None:
@@ -142,9 +142,9 @@ class WorkerProcess:
             self._step()
             with self._changed:
                 for job in self._worker.active:
-                    if job.machine.phase is Phase.PREPARING:
+                    if job.lifecycle.phase is Phase.PREPARING:
                         job.suspend_preparation()
-                if all(job.machine.phase in (Phase.HELD, Phase.PREPARING) for job in self._worker.active):
+                if all(job.lifecycle.phase in (Phase.HELD, Phase.PREPARING) for job in self._worker.active):
                     return
 
     def _announce(self, kind: str, text: str) -> None:
@@ -175,13 +175,13 @@ class WorkerProcess:
         self._resources.runtime_dir = calls.directory
         calls.serve(SERVICE, WorkerEndpoint(worker.keys, worker.handle))
         self._calls = calls
-        self._exchange.channel = WorkerChannel(calls, worker.keys)
+        self._poll_thread.channel = WorkerChannel(calls, worker.keys)
         self._ask_now.set()
 
     def _stay_connected(self) -> None:
         while not self._exiting.wait(TICK_S):
             if self._calls.lost is not None and not self._signal_count:
-                self._exchange.channel = None
+                self._poll_thread.channel = None
                 self._announce("warning", f"{self._calls.lost} The worker is reconnecting.")
                 self._calls.close()
                 self._reconnect()

@@ -7,7 +7,7 @@ import time
 from collections.abc import Collection, Iterable, Mapping
 
 from frogzmq.remote.names import join_names
-from frogzmq.remote.slots import allot, unusable_devices
+from frogzmq.remote.slots import allocate, unusable_devices
 from frogzmq.remote.worker.health import MACHINE, Health, Run, program_of
 from frogzmq.remote.worker.job import Job
 from frogzmq.remote.worker.workspace import Resources
@@ -41,7 +41,7 @@ class Occupancy:
             self._active.remove(job)
             self._released_at |= dict.fromkeys(_slots_of(job), time.monotonic())
             if job.record.spec.keeper and not job.record.is_interrupted:
-                self.health.on_end(_as_run(job), job.machine.state, time.monotonic())
+                self.health.on_end(_as_run(job), job.lifecycle.state, time.monotonic())
         return list(self._active)
 
     def _runs(self) -> list[Run]:
@@ -83,29 +83,29 @@ class Occupancy:
             devices.append(device.model_copy(update=changes))
         return devices
 
-    def allot(self, gpus: int, jobs: Iterable[Job], excluded: Collection[int] = ()) -> list[int] | None:
+    def allocate(self, gpus: int, jobs: Iterable[Job], excluded: Collection[int] = ()) -> list[int] | None:
         total = len(self._resources.devices() or ()) if gpus else 0
-        return allot(gpus, total, [job.record.devices for job in jobs], excluded)
+        return allocate(gpus, total, [job.record.devices for job in jobs], excluded)
 
     def is_busy(self) -> bool:
         """Return whether the active jobs leave no usable device."""
         unusable = unusable_devices(self.devices() or [], None)
-        return bool(self.active) and self.allot(1, self.active, unusable) is None
+        return bool(self.active) and self.allocate(1, self.active, unusable) is None
 
     def best_devices(self, spec: JobSpec) -> list[int] | None:
-        """Allot usable devices, preferably those on which this job has not failed."""
+        """Allocate usable devices, preferably those on which this job has not failed."""
         set_aside = self.set_aside() if spec.keeper else {}
         if MACHINE in set_aside:
             return None
         excluded = unusable_devices(self._resources.devices() or [], spec.gpu_memory_bytes).union(set_aside)
-        devices = self.allot(spec.gpus, self.active, excluded)
+        devices = self.allocate(spec.gpus, self.active, excluded)
         if not devices or spec.attempt is None:
             return devices
         for job in self._jobs.values():
             has_failed = job.record.outcome is JobState.FAILED and not job.record.is_interrupted
             if has_failed and job.record.spec.job_id == spec.job_id:
                 excluded.update(job.record.devices)
-        return self.allot(spec.gpus, self.active, excluded) or devices
+        return self.allocate(spec.gpus, self.active, excluded) or devices
 
 
 def _slots_of(job: Job) -> list[int]:
@@ -115,4 +115,4 @@ def _slots_of(job: Job) -> list[int]:
 def _as_run(job: Job) -> Run:
     spec = job.record.spec
     follows_failure = spec.attempt is not None and spec.attempt.follows_failure
-    return Run(spec.job_id, program_of(spec), _slots_of(job), job.machine.run_s, follows_failure)
+    return Run(spec.job_id, program_of(spec), _slots_of(job), job.lifecycle.run_s, follows_failure)

@@ -31,7 +31,7 @@ from frogzmq.wire.launch import JobSpec
 from frogzmq.wire.messages.stopping import TeamStopReply, WorkerStopRequest
 
 DRAIN_TIMEOUT_S = 5.0  # a process that has escaped can keep the output pipe open
-KILL_ROUNDS = 5  # a process can start another while it is being killed
+KILL_PASSES = 5  # a process can start another while it is being killed
 _READ_BYTES = 1 << 16
 
 
@@ -87,7 +87,7 @@ def kill_job_processes(directory: Path, spared: Collection[int] = ()) -> bool:
     """
     # On Windows, the direct parent is a virtual environment's python.exe, which reports this one's exit code.
     own = {os.getpid(), os.getppid(), children.parent_pid(), *spared}
-    for _ in range(KILL_ROUNDS):
+    for _ in range(KILL_PASSES):
         marked = processes.with_variable(WORKER_JOB_VARIABLE, os.fspath(directory))
         found = {pid for root in marked for pid in (root, *processes.descendants_of(root))}
         victims = [

@@ -13,7 +13,7 @@ from frogzmq.files import write_atomic
 from frogzmq.keys.keys import peer_id_of
 from frogzmq.platform import files
 from frogzmq.types import PeerId
-from frogzmq.wire.launch import JobMetrics, JobSpec, JobState, Results, SealedOrder
+from frogzmq.wire.launch import JobMetrics, JobSpec, JobState, Results, SealedInstruction
 
 MAX_PAST_JOBS = 8192
 NAME_CHARS = 12  # of a job's id, in the name of its directory
@@ -28,9 +28,9 @@ def new_job_dir(jobs_dir: Path, job_id: str) -> Path:
     return jobs_dir / job_id if JobRecord.exists(short) else short
 
 
-def visible_arguments(spec: JobSpec, order: SealedOrder, viewer: PeerId | None) -> list[str] | None:
-    """Return a job's arguments, if the machine ``viewer`` has launched it or can read its order."""
-    return spec.arguments if viewer in order.grants or viewer == peer_id_of(order.sender) else None
+def visible_arguments(spec: JobSpec, sealed: SealedInstruction, viewer: PeerId | None) -> list[str] | None:
+    """Return a job's arguments, if the machine ``viewer`` has launched it or can read its instruction."""
+    return spec.arguments if viewer in sealed.grants or viewer == peer_id_of(sealed.sender) else None
 
 
 class JobRecord(BaseModel):
@@ -38,8 +38,8 @@ class JobRecord(BaseModel):
 
     format: Literal[1] = 1
     spec: JobSpec
-    order: SealedOrder
-    stop: SealedOrder | None = None
+    order: SealedInstruction
+    stop: SealedInstruction | None = None
     launcher_name: str
     accepted_at: float  # Unix time
     starts: int = 0  # how often the processes have been started
@@ -63,7 +63,7 @@ class JobRecord(BaseModel):
     is_superseded: bool = False  # by another attempt, whose results its launcher has
 
     def forget_variables(self) -> None:
-        """Remove the values of ``--env``, also from the order, which this machine could decrypt."""
+        """Remove the values of ``--env``, also from the instruction, which this machine could decrypt."""
         self.spec = self.spec.model_copy(update={"env": {}})
         self.order = self.order.emptied()
 
@@ -117,7 +117,7 @@ class _PastJobsFile(BaseModel):
 
 
 class PastJobs:
-    """The ids of jobs that were pruned, or stopped before they arrived. Their orders cannot be replayed."""
+    """The ids of jobs that were pruned, or stopped before they arrived. They can never start again."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "past-jobs.json"

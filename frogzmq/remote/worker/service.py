@@ -19,16 +19,16 @@ from frogzmq.platform import files
 from frogzmq.platform.memory import total_memory
 from frogzmq.remote.channel import BODY_BYTES
 from frogzmq.remote.names import join_names, quote_job
-from frogzmq.remote.sealing import open_order
+from frogzmq.remote.sealing import open_instruction
 from frogzmq.remote.slots import count_gpus, lacks_memory
 from frogzmq.remote.worker import lifecycle
 from frogzmq.remote.worker.admission import RefusalLimiter, Reservation
+from frogzmq.remote.worker.discovery import can_be_joined
 from frogzmq.remote.worker.health import MACHINE
 from frogzmq.remote.worker.job import Job, JobContext
 from frogzmq.remote.worker.lifecycle import Origin
 from frogzmq.remote.worker.lock import is_upgrading
 from frogzmq.remote.worker.occupancy import Occupancy
-from frogzmq.remote.worker.orders import can_be_joined
 from frogzmq.remote.worker.queue.entries import Entry
 from frogzmq.remote.worker.records import JobRecord, new_job_dir
 from frogzmq.remote.worker.settings import DRAINING_TEXT, Policy
@@ -37,7 +37,15 @@ from frogzmq.remote.worker.validation import check_spec
 from frogzmq.runtime.upgrade import upgrade_command
 from frogzmq.types import PeerId
 from frogzmq.wire import launch, limits
-from frogzmq.wire.launch import JobSpec, JobState, JobStatus, KnownJob, Results, SealedOrder, StopOrder
+from frogzmq.wire.launch import (
+    JobSpec,
+    JobState,
+    JobStatus,
+    KnownJob,
+    Results,
+    SealedInstruction,
+    StopInstruction,
+)
 from frogzmq.wire.messages.base import WireModel
 
 ModelT = TypeVar("ModelT", bound=WireModel)
@@ -56,7 +64,7 @@ class Worker:
         is_exiting: Makes the worker unavailable, like a pause.
         is_outdated: Whether another build of frogzmq has been installed, which makes the worker drain.
         names: The names of the other machines.
-        askers: The machines that have polled this one since its own last poll. Use it with the lock.
+        new_pollers: The machines that have polled it since its own last poll. Use it with the lock.
     """
 
     def __init__(self, directory: Path, keys: KeyPair, policy: Policy, context: JobContext) -> None:
@@ -67,7 +75,7 @@ class Worker:
         self.policy = policy
         self.context = context
         self.names: Mapping[PeerId, str] = {}
-        self.askers: set[PeerId] = set()
+        self.new_pollers: set[PeerId] = set()
         self._changed = context.changed
         self._directory = directory
         self.storage = Storage(directory, context)
@@ -135,9 +143,9 @@ class Worker:
         """Answer an authenticated request from the owner of the public key ``sender``."""
         with self._changed:
             self.tick()  # a command that has just changed the settings expects them to be in effect
-            if isinstance(request, launch.OrdersRequest):
-                self.askers.add(peer_id_of(sender))
-                return self.list_orders(peer_id_of(sender), request)
+            if isinstance(request, launch.PollRequest):
+                self.new_pollers.add(peer_id_of(sender))
+                return self.answer_poll(peer_id_of(sender), request)
             self._require_allowed(sender, request.type)
         if isinstance(request, launch.CleanRequest):
             if sender != self.keys.public:
@@ -158,9 +166,9 @@ class Worker:
                 case launch.LaunchRequest():
                     return self._launch(request.order, no_space)
                 case launch.JobStopRequest():
-                    order, sealed = self._open_stop(request.order)
-                    self.stop(order, sealed)
-                    return self._find(order.id).status()
+                    stop, sealed = self._open_stop(request.order)
+                    self.stop(stop, sealed)
+                    return self._find(stop.id).status()
                 case launch.QueueRequest():
                     self._stop_queued(list(map(self._open_stop, request.stops)), request.forward_to)
                     self._enqueue(request.launches, no_space)
@@ -186,7 +194,8 @@ class Worker:
             ids = [key[1] for key in sorted(keys, reverse=True) if not request.before or key < request.before]
             describe = self._queue.describer(viewer, self._name_of_peer)
             rows = _fit(
-                self._jobs[each].status(viewer) if each in self._jobs else describe(each) for each in ids
+                self._jobs[job_id].status(viewer) if job_id in self._jobs else describe(job_id)
+                for job_id in ids
             )
             return launch.WorkerStatus(
                 name=self.name,
@@ -239,8 +248,8 @@ class Worker:
 
     def fits(self, gpus: int) -> bool:
         """Return whether a job that no launcher has announced could start now. Hold the lock to call this."""
-        is_free = self.occupancy.allot(gpus, self.active) is not None
-        return is_free and not self.is_exiting and not self._reservation.rival_of("")
+        is_free = self.occupancy.allocate(gpus, self.active) is not None
+        return is_free and not self.is_exiting and not self._reservation.other_holder("")
 
     def memory_shortage(self, gpus: int, min_bytes: int | None) -> str:
         """Return why the free GPUs lack memory for a job with --gpus or --gpu-memory, or an empty string."""
@@ -248,7 +257,7 @@ class Worker:
             return ""
         devices = self.occupancy.devices() or []
         filled = [index for index, device in enumerate(devices) if lacks_memory(device, min_bytes)]
-        if devices and self.occupancy.allot(gpus, self.active, filled) is not None:
+        if devices and self.occupancy.allocate(gpus, self.active, filled) is not None:
             return ""
         return (
             f"{self.name} has too few GPUs with enough free memory; see `frogzmq jobs`. To wait for them, "
@@ -261,10 +270,10 @@ class Worker:
         def is_decided() -> bool:
             if gpus and self.context.resources.devices() is None:
                 return False
-            if self.occupancy.allot(gpus, self.active) is None:
-                continuing = [job for job in self.active if job.machine.outcome is None]
-                return self.occupancy.allot(gpus, continuing) is None
-            return not self._reservation.rival_of(job_id)
+            if self.occupancy.allocate(gpus, self.active) is None:
+                continuing = [job for job in self.active if job.lifecycle.outcome is None]
+                return self.occupancy.allocate(gpus, continuing) is None
+            return not self._reservation.other_holder(job_id)
 
         self._changed.wait_for(lambda: job_id in self._jobs or is_decided(), PREVIOUS_JOB_WAIT_S)
 
@@ -285,32 +294,32 @@ class Worker:
                 raise ConfigError(shortage)
             self._reservation.take(request.id, self._name_of(sender))
 
-    def _launch(self, order: SealedOrder, no_space: str) -> JobStatus:
-        self._require_allowed(order.sender, "launch")
-        spec = open_order(self.keys, order, JobSpec)
+    def _launch(self, sealed: SealedInstruction, no_space: str) -> JobStatus:
+        self._require_allowed(sealed.sender, "launch")
+        spec = open_instruction(self.keys, sealed, JobSpec)
         if spec.keeper is not None:
             raise ConfigError(f"Job {spec.full_name} is queued, so only its keeper can start it.")
         self._wait_for_turn(spec.id, spec.gpus)
-        self._require_allowed(order.sender, "launch")
+        self._require_allowed(sealed.sender, "launch")
         job = self._jobs.get(spec.id)
         if job is None:
             self._refuse_if_draining(spec.id)
-            return self.accept(spec, order, Origin.LAUNCHER, no_space).status(peer_id_of(order.sender))
+            return self.accept(spec, sealed, Origin.LAUNCHER, no_space).status(peer_id_of(sealed.sender))
         record = job.record
-        if order.sender != record.order.sender:
+        if sealed.sender != record.order.sender:
             raise ConfigError(
                 f"Only {record.launcher_name} can change job {job.name}, because it launched it."
             )
-        record.order = order.emptied() if record.outcome else order
+        record.order = sealed.emptied() if record.outcome else sealed
         record.spec = record.spec.model_copy(update={"workers": spec.workers, "unwilling": spec.unwilling})
         job.save()
-        return job.status(peer_id_of(order.sender))
+        return job.status(peer_id_of(sealed.sender))
 
-    def accept(self, spec: JobSpec, order: SealedOrder, origin: Origin, no_space: str) -> Job:
+    def accept(self, spec: JobSpec, sealed: SealedInstruction, origin: Origin, no_space: str) -> Job:
         """Start a job from an allowed launcher, or raise ``ConfigError``. Hold the lock to call this."""
-        name = self._name_of(order.sender)
+        name = self._name_of(sealed.sender)
         directory = new_job_dir(self.storage.jobs_dir, spec.id)
-        record = JobRecord(spec=spec, order=order, launcher_name=name, accepted_at=time.time())
+        record = JobRecord(spec=spec, order=sealed, launcher_name=name, accepted_at=time.time())
         earlier = self._jobs.get(spec.attempt.resumes or "") if spec.attempt else None
         if earlier is not None and earlier.record.spec.job_id == spec.job_id and earlier.has_ended:
             record.resumes = earlier.directory.name if earlier.record.starts else earlier.record.resumes
@@ -326,7 +335,7 @@ class Worker:
                 ) from None
             record.save(directory)
         except FrogError as error:
-            self._log_refusal(order.sender, spec.id, f"Refused job {spec.full_name} from {name}. {error}")
+            self._log_refusal(sealed.sender, spec.id, f"Refused job {spec.full_name} from {name}. {error}")
             raise
         job = self._jobs[spec.id] = Job(directory, record, origin, self.context)
         self.occupancy.add(job)
@@ -336,7 +345,7 @@ class Worker:
         route = " Another worker passed it on." if origin is Origin.OTHER_WORKER else ""
         self.context.announce(
             "launch",
-            f"Job {spec.full_name} from {name} ({peer_id_of(order.sender)}) runs {spec.script}.{route}",
+            f"Job {spec.full_name} from {name} ({peer_id_of(sealed.sender)}) runs {spec.script}.{route}",
         )
         job.post(lifecycle.Tick(self.unavailable()))
         return job
@@ -367,14 +376,15 @@ class Worker:
             raise ConfigError(f"{self.name} is still counting its GPUs. Try again, or pass --queue.")
         if gpus > len(present):
             raise ConfigError(f"{self.name} has {count_gpus(len(present))}, but --gpus asks for {gpus}.")
-        devices = self.occupancy.allot(gpus, self.active)
+        devices = self.occupancy.allocate(gpus, self.active)
         if devices is None:
             job = self.active[0]
             raise ConfigError(
-                f"{self.name} is busy: job {job.name} from {job.record.launcher_name} is {job.machine.state} "
-                f"there. To wait for it, pass --queue. To end it, run `frogzmq stop {quote_job(job.name)}`."
+                f"{self.name} is busy: job {job.name} from {job.record.launcher_name} is "
+                f"{job.lifecycle.state} there. To wait for it, pass --queue. To end it, run "
+                f"`frogzmq stop {quote_job(job.name)}`."
             )
-        if launcher := self._reservation.rival_of(job_id):
+        if launcher := self._reservation.other_holder(job_id):
             raise ConfigError(f"{launcher} is launching a job on {self.name}. To wait for it, pass --queue.")
         if self.is_exiting:
             raise ConfigError(f"The worker on {self.name} is exiting.")
@@ -411,16 +421,16 @@ class Worker:
         entries = filter(None, map(self._queue.entries.get, request.ids))
         self._queue.on_recorded({entry.spec.id for entry in entries if entry.order.sender == sender})
 
-    def _enqueue(self, launches: list[SealedOrder], no_space: str) -> None:
+    def _enqueue(self, launches: list[SealedInstruction], no_space: str) -> None:
         new = []
-        for order in launches:
-            self._require_allowed(order.sender, "launch")
-            spec = open_order(self.keys, order, JobSpec)
+        for sealed in launches:
+            self._require_allowed(sealed.sender, "launch")
+            spec = open_instruction(self.keys, sealed, JobSpec)
             if self.peer not in spec.keepers:
                 raise ConfigError(f"{self.name} is not the keeper of job {spec.full_name}.")
             if spec.id not in self._queue.entries and spec.id not in self._jobs:
                 self._check_new(spec)
-                new.append((spec, order))
+                new.append((spec, sealed))
         if not new:
             return
         if no_space:
@@ -430,20 +440,22 @@ class Worker:
         self.context.announce("queued", f"{self._name_of(new[0][1].sender)} has queued {names} here.")
         self.context.ask_workers()
 
-    def _open_stop(self, sealed: SealedOrder) -> tuple[StopOrder, SealedOrder]:
+    def _open_stop(self, sealed: SealedInstruction) -> tuple[StopInstruction, SealedInstruction]:
         self._require_allowed(sealed.sender, "stop")
-        return open_order(self.keys, sealed, StopOrder), sealed
+        return open_instruction(self.keys, sealed, StopInstruction), sealed
 
-    def _stop_queued(self, stops: list[tuple[StopOrder, SealedOrder]], forward_to: list[PeerId]) -> None:
+    def _stop_queued(
+        self, stops: list[tuple[StopInstruction, SealedInstruction]], forward_to: list[PeerId]
+    ) -> None:
         """Stop jobs that this worker keeps or runs, and keep them from starting here later."""
-        self._past.add(*(order.id for order, _ in stops if order.id not in self._jobs))  # in one write
-        for order, sealed in stops:
-            self.stop(order, sealed)
-        self._queue.stop({order.id: (self._stop_reason(order, sealed), sealed) for order, sealed in stops})
+        self._past.add(*(stop.id for stop, _ in stops if stop.id not in self._jobs))  # in one write
+        for stop, sealed in stops:
+            self.stop(stop, sealed)
+        self._queue.stop({stop.id: (self._stop_reason(stop, sealed), sealed) for stop, sealed in stops})
         for keeper in forward_to:
-            self._queue.forwarded_stops.add(keeper, {order.id: sealed for order, sealed in stops})
+            self._queue.forwarded_stops.add(keeper, {stop.id: sealed for stop, sealed in stops})
 
-    def _store_updates(self, peer: PeerId, request: launch.OrdersRequest) -> bool:
+    def _store_updates(self, peer: PeerId, request: launch.PollRequest) -> bool:
         """Apply what a poll passes on to this keeper. Return whether there was any, and it is stored."""
         stops = []
         for sealed in request.stops:
@@ -457,28 +469,28 @@ class Worker:
             return False
         return bool(request.stops or request.progress)
 
-    def _stop_reason(self, order: StopOrder, sealed: SealedOrder) -> str:
+    def _stop_reason(self, stop: StopInstruction, sealed: SealedInstruction) -> str:
         name = self._name_of(sealed.sender)
-        if order.reason:
-            return f"{name} ended it, because {order.reason}."
+        if stop.reason:
+            return f"{name} ended it, because {stop.reason}."
         return f"`frogzmq stop` was run on {name}."
 
-    def stop(self, order: StopOrder, sealed: SealedOrder) -> None:
-        """Execute an order from an allowed machine. Hold the lock to call this."""
-        if order.id in self._jobs:
-            self._stop_job(self._jobs[order.id], order, sealed)
+    def stop(self, stop: StopInstruction, sealed: SealedInstruction) -> None:
+        """Execute an instruction from an allowed machine. Hold the lock to call this."""
+        if stop.id in self._jobs:
+            self._stop_job(self._jobs[stop.id], stop, sealed)
             return
         for job in self.active:  # attempts have their own ids
-            if job.record.spec.job_id == order.id:
-                self._stop_job(job, order, sealed)
-        self._past.add(order.id)
+            if job.record.spec.job_id == stop.id:
+                self._stop_job(job, stop, sealed)
+        self._past.add(stop.id)
 
-    def _stop_job(self, job: Job, order: StopOrder, sealed: SealedOrder) -> None:
-        if job.record.stop is None or (order.force and job.record.stop != sealed and not job.has_ended):
+    def _stop_job(self, job: Job, stop: StopInstruction, sealed: SealedInstruction) -> None:
+        if job.record.stop is None or (stop.force and job.record.stop != sealed and not job.has_ended):
             job.record.stop = sealed
             job.save()
-        grace_s = 0.0 if order.force else lifecycle.STOP_GRACE_S
-        job.post(lifecycle.Stop(self._stop_reason(order, sealed), grace_s, self._name_of(sealed.sender)))
+        grace_s = 0.0 if stop.force else lifecycle.STOP_GRACE_S
+        job.post(lifecycle.Stop(self._stop_reason(stop, sealed), grace_s, self._name_of(sealed.sender)))
 
     def _read_log(self, sender: str, request: launch.LogRequest) -> launch.LogReply:
         job = self._find(request.id)
@@ -496,8 +508,8 @@ class Worker:
             data = data[: limits.LOG_BYTES // 2]
         return launch.LogReply(offset=offset, data=data, size=job.log.size, status=status)
 
-    def list_orders(self, peer: PeerId, request: launch.OrdersRequest) -> launch.OrdersReply:
-        """Describe the jobs that list ``peer``. Their orders are encrypted for their recipients."""
+    def answer_poll(self, peer: PeerId, request: launch.PollRequest) -> launch.PollReply:
+        """Describe the jobs that list ``peer``. Their instructions are encrypted for their recipients."""
         known = [job_id for job_id in request.known if job_id in self._jobs]
         others = (job_id for job_id in reversed(self._jobs) if job_id not in known)
         jobs = (self._jobs[job_id] for job_id in chain(known, others))
@@ -505,22 +517,22 @@ class Worker:
         rows = []
         for job in islice(listing, len(known) + RECENT_JOBS):
             record, job_id = job.record, job.record.spec.id
-            is_joinable = can_be_joined(record.spec) and job.machine.outcome is None and job_id not in known
+            is_joinable = can_be_joined(record.spec) and job.lifecycle.outcome is None and job_id not in known
             stop = record.stop if is_joinable or job_id in known else None
-            order = record.order if is_joinable else None
-            rows.append(KnownJob(id=job_id, state=job.machine.state, launch=order, stop=stop))
+            sealed = record.order if is_joinable else None
+            rows.append(KnownJob(id=job_id, state=job.lifecycle.state, launch=sealed, stop=stop))
         past = [job_id for job_id in request.known if job_id in self._past and job_id not in self._jobs]
         if past and self._past.save():  # otherwise the job could still start after a crash
             rows[len(known) : len(known)] = [KnownJob(id=job_id, state=JobState.STOPPED) for job_id in past]
         is_stored = self._store_updates(peer, request)
         offers, assignments = self._queue.answer(peer, request)
         fitted = _fit(chain(islice(assignments, MAX_ASSIGNMENTS), offers[:1], rows, offers[1:]))
-        return launch.OrdersReply(
+        return launch.PollReply(
             jobs=[row for row in fitted if isinstance(row, KnownJob)],
             offers=[row for row in fitted if isinstance(row, launch.QueueOffer)],
             assignments=[row for row in fitted if isinstance(row, launch.Assignment)],
             is_stored=is_stored,
-            turns=self._queue.turns.times,
+            turns=self._queue.fair_share.times,
             working=self.occupancy.working(),
         )
 

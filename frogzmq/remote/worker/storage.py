@@ -68,7 +68,7 @@ class Storage:
                 loaded.append((record, path))
             elif JobRecord.exists(path):  # it is damaged or of another release, and may have results
                 self.past.add(path.name)
-            else:  # now, because its order may arrive again
+            else:  # now, because its instruction may arrive again
                 remove_tree(path)
         for record, path in sorted(loaded, key=lambda pair: pair[0].accepted_at):
             self.jobs[record.spec.id] = Job(path, record, Origin.RESTART, context)

@@ -29,9 +29,9 @@ from frogzmq.remote.worker.build import with_build
 from frogzmq.remote.worker.checkouts import CheckoutCache
 from frogzmq.remote.worker.devices import DeviceCache
 from frogzmq.remote.worker.downloads import Downloader
-from frogzmq.remote.worker.loans import Loan
 from frogzmq.remote.worker.outputs import Outputs
 from frogzmq.remote.worker.processes import Installation, working_dir
+from frogzmq.remote.worker.shared_data import SharedData
 from frogzmq.remote.worker.validation import resolve_inside
 from frogzmq.runtime.directories import is_listening
 from frogzmq.store.disk import Store
@@ -109,8 +109,8 @@ class Workspace:
         self._note = note
         self._report = report
         self._inputs = ExitStack()  # holds them until the job has ended
-        self._loans = [
-            Loan(directory, number, share, resources.checkouts, resources.store)
+        self._shared_data = [
+            SharedData(directory, number, share, resources.checkouts, resources.store)
             for number, share in enumerate(spec.shares)
         ]
         self.outputs = Outputs(self._root, spec, resources.store)
@@ -197,8 +197,8 @@ class Workspace:
             )
         if not self._root.is_dir():
             raise ConfigError("The job's working directory is a file.")
-        for loan in self._loans:
-            loan.take(downloader, self._note, has_run=has_run)
+        for data in self._shared_data:
+            data.take(downloader, self._note, has_run=has_run)
         return {model.name: cache.get(model.digest, model.name, downloader) for model in spec.models}
 
     def _write_project(self, snapshot: Snapshot, downloader: Downloader, resumes: str) -> None:
@@ -242,8 +242,8 @@ class Workspace:
                     f"Warning: The results may be incomplete, because their links were not copied: {cause}"
                 )
             finally:
-                for loan in self._loans:
-                    loan.return_to_cache()
+                for data in self._shared_data:
+                    data.return_to_cache()
             return self.outputs.summarize_others() if has_run and self._root.is_dir() else ""
 
     def delete_other_files(self) -> None:

@@ -5,7 +5,7 @@ from support.virtual_workers import World
 
 from frogzmq.errors import ConfigError
 from frogzmq.remote.worker.admission import RESERVATION_S
-from frogzmq.remote.worker.orders import Attendance
+from frogzmq.remote.worker.discovery import SizeMonitor
 from frogzmq.wire.launch import JobSpec, JobState, ReserveRequest
 
 FAILED, FINISHED, PAUSED, STOPPED = JobState.FAILED, JobState.FINISHED, JobState.PAUSED, JobState.STOPPED
@@ -59,7 +59,7 @@ def test_repeating_a_reservation_extends_it(world, reserved):
 
 
 @pytest.mark.parametrize(
-    ("rounds", "fields", "count"),
+    ("polls", "fields", "count"),
     [
         ([{}], {}, None),
         ([{"b": PAUSED, "c": FAILED}], {}, None),
@@ -75,8 +75,8 @@ def test_repeating_a_reservation_extends_it(world, reserved):
         ([{"b": PAUSED}, {"c": FAILED}], {"unwilling": "ab"}, None),  # both have joined after all
     ],
 )
-def test_a_shortage_counts_only_machines_that_will_never_run_the_job(rounds, fields, count):
+def test_a_shortage_counts_only_machines_that_will_never_run_the_job(polls, fields, count):
     spec = JobSpec.model_construct(**{"elastic": True, "min_nodes": 2, "workers": "abc"} | fields)
-    attendance = Attendance()
-    *_, text = (attendance.shortage(spec, states, "a", {"c": "gpu-box"}) for states in rounds)
+    size_monitor = SizeMonitor()
+    *_, text = (size_monitor.shortage(spec, states, "a", {"c": "gpu-box"}) for states in polls)
     assert (f"only {count} can still run it" in text and "gpu-box" in text) if count else text == ""

@@ -74,11 +74,11 @@ def test_a_pause_kills_after_its_grace_period_and_shortens_that_of_a_stop():
     ("event", "after_s"),
     [(lifecycle.NoTeam(), 1), (PAUSE, 1), (Stop("revoked", 8), 1), (AVAILABLE, lifecycle.TEAM_STOP_S)],
 )
-def test_a_stop_order_signals_the_processes_only_if_their_team_does_not_stop(elastic, event, after_s):
+def test_a_stop_instruction_signals_the_processes_only_if_their_team_does_not_stop(elastic, event, after_s):
     machine = running(elastic)
-    order = Stop("stop", lifecycle.STOP_GRACE_S, "laptop")
-    assert machine.handle(order, 10) == [Effect.STOP_TEAM]
-    assert machine.handle(order, 10.1) + machine.handle(AVAILABLE, 10.2) == []
+    stop = Stop("stop", lifecycle.STOP_GRACE_S, "laptop")
+    assert machine.handle(stop, 10) == [Effect.STOP_TEAM]
+    assert machine.handle(stop, 10.1) + machine.handle(AVAILABLE, 10.2) == []
     assert machine.handle(event, 10 + after_s) == [Effect.TERMINATE]
     assert machine.handle(event, 11 + after_s) == []
 

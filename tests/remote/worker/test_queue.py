@@ -11,7 +11,7 @@ from frogzmq.remote.worker.queue import driver
 from frogzmq.remote.worker.queue.keeper import CATCH_UP_S
 from frogzmq.remote.worker.settings import SettingsFile
 from frogzmq.wire import launch, limits
-from frogzmq.wire.launch import Assignment, Attempt, JobState, OrdersReply, QueueOffer, Share
+from frogzmq.wire.launch import Assignment, Attempt, JobState, PollReply, QueueOffer, Share
 
 
 @pytest.fixture
@@ -28,16 +28,16 @@ def enqueue(world, keeper, workers=None, *, sender=None, **fields):
     return spec
 
 
-def poll(machine, *others, rounds=1, forged=None):
+def poll(machine, *others, times=1, forged=None):
     """Let a worker ask the ``others``. ``forged`` has further replies, by machine."""
-    for _ in range(rounds):
+    for _ in range(times):
         asked_at = machine.world.clock.now
         with machine.running():
             machine.worker.tick()
-            machine.rounds.begin({each.id: each.name for each in others})
-        replies = {each.id: each.handle(machine, machine.rounds.request(each.id)) for each in others}
+            machine.poller.begin({each.id: each.name for each in others})
+        replies = {each.id: each.handle(machine, machine.poller.request(each.id)) for each in others}
         with machine.running():
-            machine.rounds.end(replies | {each.id: reply for each, reply in (forged or {}).items()}, asked_at)
+            machine.poller.end(replies | {each.id: reply for each, reply in (forged or {}).items()}, asked_at)
         machine.settle()
 
 
@@ -56,11 +56,13 @@ def deny(machine, launcher):
 
 
 def stop(world, keeper, spec):
-    keeper.handle(world.launchers[0], launch.QueueRequest(stops=[world.seal(launch.StopOrder(id=spec.id))]))
+    keeper.handle(
+        world.launchers[0], launch.QueueRequest(stops=[world.seal(launch.StopInstruction(id=spec.id))])
+    )
 
 
 def forgeries(world):
-    """Return orders that ``b`` must not accept from ``a``, by what is wrong with them."""
+    """Return instructions that ``b`` must not accept from ``a``, by what is wrong with them."""
     a, b, c = world.workers
     b.devices = [launch.Device(name="GPU")]
     spec = world.spec(world.workers, keeper=a.id, max_nodes=1)
@@ -80,32 +82,32 @@ def forgeries(world):
     }
 
 
-def test_a_machine_cannot_assign_an_order_that_is_not_its_own(world):
+def test_a_machine_cannot_assign_an_instruction_that_is_not_its_own(world):
     a, b, _ = world.workers
-    spec, orders = forgeries(world)
-    for name, order in [*orders.items(), ("genuine", world.seal(spec))]:
-        assignment = Assignment(id=spec.id, workers=[b.id], launch=order)
-        poll(b, forged={a: OrdersReply(jobs=[], assignments=[assignment])})
+    spec, launches = forgeries(world)
+    for name, sealed in [*launches.items(), ("genuine", world.seal(spec))]:
+        assignment = Assignment(id=spec.id, workers=[b.id], launch=sealed)
+        poll(b, forged={a: PollReply(jobs=[], assignments=[assignment])})
         assert bool(b.live) == (name == "genuine"), name
 
 
 @pytest.mark.parametrize("names", ["b", "ac", "abc", "bb", "bx"])
-def test_a_keeper_cannot_choose_other_workers_than_the_order_allows(world, names):
+def test_a_keeper_cannot_choose_other_workers_than_the_launch_allows(world, names):
     a, b, _ = world.workers
     ids = {each.name: each.id for each in world.workers} | {"x": "0" * 16}
     spec = world.spec(world.workers, keeper=a.id, min_nodes=2, max_nodes=2)
     assignment = Assignment(id=spec.id, workers=[ids[name] for name in names], launch=world.seal(spec))
-    poll(b, forged={a: OrdersReply(jobs=[], assignments=[assignment])})
+    poll(b, forged={a: PollReply(jobs=[], assignments=[assignment])})
     assert b.status(spec) is None
 
 
 @pytest.mark.parametrize(("retries", "number", "is_run"), [(0, 1, False), (1, 3, False), (1, 2, True)])
-def test_a_keeper_cannot_assign_more_attempts_than_the_order_allows(world, retries, number, is_run):
+def test_a_keeper_cannot_assign_more_attempts_than_the_launch_allows(world, retries, number, is_run):
     a, b, _ = world.workers
     spec = world.spec(world.workers, keeper=a.id, max_nodes=1, retries=retries)
     attempt = Attempt(job=spec.id, number=number, keeper=a.id)
     assignment = Assignment(id=attempt.id, workers=[b.id], launch=world.seal(spec), attempt=attempt)
-    poll(b, forged={a: OrdersReply(jobs=[], assignments=[assignment])})
+    poll(b, forged={a: PollReply(jobs=[], assignments=[assignment])})
     assert bool(b.live) == is_run
 
 
@@ -113,10 +115,10 @@ def test_a_keeper_cannot_assign_more_attempts_than_the_order_allows(world, retri
 def test_only_a_keeper_can_cancel_and_only_a_job_with_retries(world, retries):
     a, b, c = world.workers
     enqueue(world, a, retries=retries)
-    poll(b, a, rounds=2)
+    poll(b, a, times=2)
     row = Assignment(id=b.processes.spec.id, workers=[b.id], cancel="Another attempt has finished.")
     for sender in c, a:
-        poll(b, forged={sender: OrdersReply(jobs=[], assignments=[row])})
+        poll(b, forged={sender: PollReply(jobs=[], assignments=[row])})
         assert b.processes.is_terminated == (sender is a and retries > 0)
 
 
@@ -124,9 +126,11 @@ def test_a_worker_that_is_not_the_backup_can_neither_end_a_job_nor_write_its_own
     a, b, c = world.workers
     spec = enqueue(world, a, retries=1, backup=b.id)
     progress = {spec.id: launch.QueueProgress(outcome=JobState.STOPPED)}
-    a.handle(c, launch.OrdersRequest(progress=progress, stops=[world.seal(launch.StopOrder(id=spec.id), c)]))
+    a.handle(
+        c, launch.PollRequest(progress=progress, stops=[world.seal(launch.StopInstruction(id=spec.id), c)])
+    )
     assert queue_of(a)[spec.id].state is JobState.QUEUED
-    a.handle(b, launch.OrdersRequest(progress=progress))
+    a.handle(b, launch.PollRequest(progress=progress))
     assert queue_of(a)[spec.id].state is JobState.STOPPED
 
 
@@ -143,7 +147,7 @@ def test_the_next_attempt_finds_the_output_only_of_an_interrupted_one(world, is_
         project=project.content,
         project_attributes=project.attributes,
     )
-    poll(b, rounds=3)
+    poll(b, times=3)
     (b.processes.root / "out/shipped").unlink()
     write_tree(b.processes.root, {"out/checkpoint": b"step 7", "scratch": b""})
     (b.processes.root.parent / "metrics.json").write_text(launch.JobMetrics(step=7).model_dump_json())
@@ -153,7 +157,7 @@ def test_the_next_attempt_finds_the_output_only_of_an_interrupted_one(world, is_
         b.processes.exit(1)
     b.settle()
     world.clock.now += CATCH_UP_S
-    poll(b, a, rounds=4)
+    poll(b, a, times=4)
     output = {"out/checkpoint": b"step 7"} if is_interrupted else {"out/shipped": b"old"}
     assert read_tree(b.processes.root) == {"train.py": b"pass"} | output
     assert b.status(b.processes.spec).step == (7 if is_interrupted else None)
@@ -170,19 +174,19 @@ def test_a_trainer_resumes_from_the_checkpoint_of_the_interrupted_attempt(world,
 
     a, _, _ = world.workers
     enqueue(world, a, [a], retries=1, elastic=False)
-    poll(a, rounds=3)
+    poll(a, times=3)
     assert not run_directory().was_paused()
     run_directory().open_checkpoint(resume=False)
     a.restart()
     world.clock.now += CATCH_UP_S
-    poll(a, rounds=5)
+    poll(a, times=5)
     assert run_directory().was_paused()
 
 
 def test_only_the_launcher_releases_a_queued_jobs_other_files(world):
     a, _, _ = world.workers
     spec = enqueue(world, a)
-    poll(a, rounds=3)
+    poll(a, times=3)
     write_tree(a.processes.root, {"out/model": b"", "lightning_logs/best.ckpt": b""})
     finish(a)
     for sender in reversed(world.launchers):
@@ -193,19 +197,19 @@ def test_only_the_launcher_releases_a_queued_jobs_other_files(world):
 
 def test_bogus_offers_do_not_block_a_worker(world):
     a, b, c = world.workers
-    spec, orders = forgeries(world)
-    for name, order in orders.items():
+    spec, launches = forgeries(world)
+    for name, sealed in launches.items():
         waiting = enqueue(world, c, [b, c])
-        offer = QueueOffer(id=spec.id, queued_at=0.0, launch=order)
-        poll(b, c, rounds=2, forged={a: OrdersReply(jobs=[], offers=[offer])})
+        offer = QueueOffer(id=spec.id, queued_at=0.0, launch=sealed)
+        poll(b, c, times=2, forged={a: PollReply(jobs=[], offers=[offer])})
         assert waiting.id in b.live, name
         finish(b)
 
 
-def test_only_its_keeper_starts_or_stores_a_queued_order(world):
+def test_only_its_keeper_starts_or_stores_a_queued_job(world):
     a, b, _ = world.workers
-    order = world.seal(enqueue(world, a))
-    for request in launch.LaunchRequest(order=order), launch.QueueRequest(launches=[order]):
+    sealed = world.seal(enqueue(world, a))
+    for request in launch.LaunchRequest(order=sealed), launch.QueueRequest(launches=[sealed]):
         with pytest.raises(ConfigError, match="keeper"):
             b.handle(world.launchers[1], request)
     assert (b.worker.active, queue_of(b)) == ([], {})
@@ -215,12 +219,12 @@ def test_a_machine_that_is_not_addressed_can_neither_claim_nor_release_a_job(wor
     a, _, _ = world.workers
     spec, stranger = enqueue(world, a), Launcher(world.directory / "stranger")
     capacity = launch.Capacity(launchers=[world.launchers[0].id], devices=[])
-    request = launch.OrdersRequest(capacity=capacity, claim=spec.id, receipts={spec.id: "dropped"})
-    assert a.handle(stranger, request) == OrdersReply(jobs=[], working=[])
-    order = world.seal(launch.StopOrder(id=spec.id), stranger)
+    request = launch.PollRequest(capacity=capacity, claim=spec.id, receipts={spec.id: "dropped"})
+    assert a.handle(stranger, request) == PollReply(jobs=[], working=[])
+    sealed = world.seal(launch.StopInstruction(id=spec.id), stranger)
     for sender in stranger, world.launchers[0]:
         with pytest.raises(ConfigError, match="not allowed"):
-            a.handle(sender, launch.QueueRequest(stops=[order]))
+            a.handle(sender, launch.QueueRequest(stops=[sealed]))
     assert (queue_of(a)[spec.id].state, queue_of(a)[spec.id].workers) == (JobState.QUEUED, [])
 
 
@@ -229,10 +233,10 @@ def test_a_worker_that_does_not_allow_the_launcher_never_claims(world):
     deny(b, world.launchers[0])
     spec = enqueue(world, a)
     offer = QueueOffer(id=spec.id, queued_at=0.0, launch=world.seal(spec))
-    poll(b, rounds=2, forged={a: OrdersReply(jobs=[], offers=[offer])})
-    assert b.rounds.request(a.id).claim is None
+    poll(b, times=2, forged={a: PollReply(jobs=[], offers=[offer])})
+    assert b.poller.request(a.id).claim is None
     later = enqueue(world, a, sender=world.launchers[1])
-    poll(b, a, rounds=3)
+    poll(b, a, times=3)
     assert list(b.live) == [later.id]
 
 
@@ -246,7 +250,7 @@ def test_denying_a_launcher_on_the_keeper_ends_its_waiting_jobs(world, is_disk_f
     a.disk.free_bytes = None
     world.clock.now += driver.RETRY_S
     a.maintain()
-    poll(b, a, rounds=2)
+    poll(b, a, times=2)
     row = queue_of(a)[denied.id]
     assert (row.state, row.detail) == (JobState.STOPPED, "laptop is no longer allowed to run jobs on a.")
     assert list(b.live) == [other.id]
@@ -264,15 +268,15 @@ def test_a_keeper_that_restarts_on_a_full_disk_offers_its_jobs_later(world):
     world.clock.now += driver.RETRY_S
     a.maintain()
     a.settle()
-    poll(b, a, rounds=2)
+    poll(b, a, times=2)
     assert list(b.live) == [spec.id]
 
 
 def test_an_elastic_job_survives_a_pause_that_follows_the_claim(world):
     a, b, _ = world.workers
     spec = enqueue(world, a, [a, b], min_nodes=2, max_nodes=2)
-    poll(b, a, rounds=2)
-    poll(a, b, rounds=2)
+    poll(b, a, times=2)
+    poll(a, b, times=2)
     b.set_paused(True)
     for _ in range(3):
         poll(b, a)
@@ -284,15 +288,15 @@ def test_an_elastic_job_survives_a_pause_that_follows_the_claim(world):
 def test_an_elastic_job_times_out_if_its_worker_has_taken_another_job(world):
     a, b, _ = world.workers
     spec = enqueue(world, a, [a, b], min_nodes=2, max_nodes=2)
-    poll(b, a, rounds=2)
-    poll(a, b, rounds=2)
+    poll(b, a, times=2)
+    poll(a, b, times=2)
     world.launch(b, world.spec([b]))
     poll(a, b)
     world.clock.now += spec.timeout_s - 1
-    poll(a, b, rounds=10)
+    poll(a, b, times=10)
     assert not a.processes.is_terminated
     world.clock.now += 1
-    poll(a, b, rounds=10)  # the fake processes are in their team only half of the time
+    poll(a, b, times=10)  # the fake processes are in their team only half of the time
     a.processes.exit(143)
     a.settle()
     assert a.status(spec).state is JobState.FAILED
@@ -304,12 +308,12 @@ def test_a_worker_withdraws_its_claim_before_it_joins_an_older_job(world):
     older = world.launch(a, world.spec([a, b]))
     a.settle()
     newer = enqueue(world, c, [b, c], min_nodes=2, max_nodes=2)
-    poll(b, c, rounds=2)
+    poll(b, c, times=2)
     poll(b, a, c)
     assert b.status(older) is None
-    assert b.rounds.begin({}) >= {a.id, c.id}
+    assert b.poller.begin({}) >= {a.id, c.id}
     poll(b, a, c)
-    poll(c, rounds=2)
+    poll(c, times=2)
     assert b.status(older) is not None
     assert c.status(newer) is None
 
@@ -318,10 +322,10 @@ def test_a_worker_withdraws_its_claim_before_it_joins_an_older_job(world):
 def test_cleaning_keeps_the_files_of_queued_jobs_and_unrecorded_logs(world, is_running):
     a, _, _ = world.workers
     ended = enqueue(world, a, output="")
-    poll(a, rounds=3)
+    poll(a, times=3)
     a.processes.print(b"loss 0.1\n")
     finish(a)
-    poll(a, rounds=2)
+    poll(a, times=2)
     project = world.add("other", {"train.py": b"print()"})
     waiting = enqueue(world, a, project=project.content, project_attributes=project.attributes)
     if not is_running:
@@ -348,7 +352,7 @@ def test_a_job_on_the_keeper_cannot_damage_the_data_of_later_jobs(world, was_cac
         enqueue(world, a, shares=shares)
     world._download = lambda *_: pytest.fail("The launcher is offline.")
     for is_last in False, True:
-        poll(a, rounds=4)
+        poll(a, times=4)
         assert read_tree(a.processes.root / "data") == files
         with (a.processes.root / "data/samples").open("r+b") as file:
             file.write(b"changed")
@@ -382,7 +386,7 @@ def test_a_damaged_queue_file_costs_only_its_own_jobs(world, content):
     a.settle()
     assert any(kind == "warning" and damaged.id in text for kind, text in a.events)
     world.clock.now += CATCH_UP_S
-    poll(b, a, rounds=2)
+    poll(b, a, times=2)
     assert list(b.live) == [intact.id]
 
 

@@ -9,8 +9,8 @@ from frogzmq.platform.files import remove_tree
 from frogzmq.remote.worker import occupancy
 from frogzmq.remote.worker.queue.claims import Claims
 from frogzmq.remote.worker.queue.driver import JobQueue
+from frogzmq.remote.worker.queue.fair_share import FairShare
 from frogzmq.remote.worker.queue.roster import Choice, Roster
-from frogzmq.remote.worker.queue.turns import Turns
 from frogzmq.wire.launch import QueueProgress
 
 KINDS = ["whole-machine job", *(f"job with {count} GPUs" for count in (1, 2, 3))]
@@ -28,8 +28,8 @@ SITUATIONS = [
     "restart of a busy worker",
     "stop of a waiting job",
     "stop of an assigned job",
-    "repeated order",
-    "order for a job that was pruned",
+    "repeated instruction",
+    "instruction for a job that was pruned",
     "failed write of the queue",
     "crash between the write and the queue reply",
 ]
@@ -110,12 +110,12 @@ def store_nothing(self, batch, entries):
     pass
 
 
-def share_devices(gpus, total, held, excluded, allot=occupancy.allot):
-    devices = allot(gpus, total, held)
+def share_devices(gpus, total, held, excluded, allocate=occupancy.allocate):
+    devices = allocate(gpus, total, held)
     return devices and list(range(gpus))
 
 
-def rank_the_newest_first(self, owner, offer, rank=Turns.rank):
+def rank_the_newest_first(self, owner, offer, rank=FairShare.rank):
     return rank(self, owner, offer)._replace(queued_at=-offer.queued_at)
 
 
@@ -131,8 +131,8 @@ def ignore_shortages(self, needs, now):
         (JobQueue, "_write", store_no_assignment, 11, "assigned twice"),
         (JobQueue, "_write", store_nothing, 2, "stuck or lost"),
         (Roster, "choose", ignore_shortages, 20, "does not start"),
-        (Turns, "rank", rank_the_newest_first, 0, "overtook|does not start"),
-        (occupancy, "allot", share_devices, 0, "same device"),
+        (FairShare, "rank", rank_the_newest_first, 0, "overtook|does not start"),
+        (occupancy, "allocate", share_devices, 0, "same device"),
     ],
 )
 def test_the_checks_notice_a_broken_rule(tmp_path, monkeypatch, target, name, mutation, first_seed, error):

@@ -5,7 +5,7 @@ from support.nights import Night, gpus
 
 from frogzmq.errors import WireError
 from frogzmq.remote.launcher.listing import find_job
-from frogzmq.remote.sealing import open_order
+from frogzmq.remote.sealing import open_instruction
 from frogzmq.wire.launch import JobSpec, Results
 
 HOUR_S = 3600
@@ -297,7 +297,7 @@ def test_variables_are_deleted_once_a_job_cannot_run_again(night, retries):
         storage = machine.worker.storage
         for stored in (*storage.queue.entries.values(), *(job.record for job in storage.jobs.values())):
             with pytest.raises(WireError):
-                open_order(machine.keys, stored.order, JobSpec)
+                open_instruction(machine.keys, stored.order, JobSpec)
 
 
 def test_a_rebooted_job_resumes_before_a_colleagues_turn(night):

@@ -1,4 +1,4 @@
-"""Passed-on orders, the validation of jobs, the log, the cache and the owner's settings."""
+"""Passed-on instructions, the validation of jobs, the log, the cache and the owner's settings."""
 
 import threading
 import time
@@ -11,8 +11,8 @@ from support.commands import frogzmq
 from frogzmq.errors import ConfigError
 from frogzmq.keys.keys import format_key, load_or_create, peer_id_of
 from frogzmq.keys.known_hosts import KnownHosts
-from frogzmq.remote.sealing import seal_order
-from frogzmq.remote.worker import checkouts, orders, service
+from frogzmq.remote.sealing import seal_instruction
+from frogzmq.remote.worker import checkouts, discovery, service
 from frogzmq.remote.worker.downloads import Downloader
 from frogzmq.remote.worker.log import MAX_SEGMENTS, JobLog
 from frogzmq.remote.worker.settings import Policy, SettingsFile, WorkerSettings
@@ -20,7 +20,7 @@ from frogzmq.remote.worker.validation import check_spec, resolve_inside
 from frogzmq.store.disk import Store
 from frogzmq.store.importing import add_path
 from frogzmq.wire import limits
-from frogzmq.wire.launch import JobSpec, JobState, KnownJob, OrdersReply, Share, StopOrder
+from frogzmq.wire.launch import JobSpec, JobState, KnownJob, PollReply, Share, StopInstruction
 
 JOB = "1" * 32
 
@@ -35,15 +35,15 @@ def share(name):
     return Share(name=name, digest="0" * 64)
 
 
-def test_only_an_authentic_order_for_a_running_job_is_joined(tmp_path):
+def test_only_an_authentic_instruction_for_a_running_job_is_joined(tmp_path):
     me, laptop, other, outsider = (load_or_create(tmp_path / name) for name in "abcd")
     workers = [peer_id_of(me.public), peer_id_of(other.public)]
 
     def joins(author=laptop, claimed=None, via=other, state=JobState.RUNNING, to=me, job=JOB, **fields):
-        sealed = seal_order(author, [to.public], make_spec(**({"workers": workers} | fields)))
+        sealed = seal_instruction(author, [to.public], make_spec(**({"workers": workers} | fields)))
         sealed = sealed.model_copy(update={"sender": (claimed or author).public})
         replies = {peer_id_of(via.public): {job: KnownJob(id=job, state=state, launch=sealed)}}
-        return bool(orders.joinable_jobs(me, laptop.public.__eq__, replies))
+        return bool(discovery.joinable_jobs(me, laptop.public.__eq__, replies))
 
     assert joins()
     assert not joins(author=other)
@@ -55,12 +55,12 @@ def test_only_an_authentic_order_for_a_running_job_is_joined(tmp_path):
     assert not joins(elastic=False)
     assert not joins(max_nodes=1)
     assert not joins(workers=workers[1:])
-    launch_order = seal_order(laptop, [me.public], make_spec())
-    assert orders.verify(me, laptop.public.__eq__, JOB, launch_order, StopOrder) is None
+    sealed_launch = seal_instruction(laptop, [me.public], make_spec())
+    assert discovery.verify(me, laptop.public.__eq__, JOB, sealed_launch, StopInstruction) is None
 
 
 def test_machines_without_a_worker_are_asked_rarely_until_they_reconnect():
-    schedule = orders.AskSchedule()
+    schedule = discovery.PollSchedule()
     asked = {"worker": 0, "plain": 0}
     for now in range(600):
         for peer in schedule.due(asked, now):
@@ -71,12 +71,12 @@ def test_machines_without_a_worker_are_asked_rarely_until_they_reconnect():
     assert schedule.due(["plain"], 600) == ["plain"]
 
 
-def test_a_reply_with_the_largest_orders_fits(tmp_path):
+def test_a_reply_with_the_largest_instructions_fits(tmp_path):
     keys = load_or_create(tmp_path)
-    sealed = seal_order(keys, [keys.public], make_spec(arguments=["x" * (limits.ORDER_BYTES - 1000)]))
+    sealed = seal_instruction(keys, [keys.public], make_spec(arguments=["x" * (limits.ORDER_BYTES - 1000)]))
     rows = service._fit([KnownJob(id=JOB, state=JobState.RUNNING, launch=sealed)] * 100)
     assert rows
-    assert len(OrdersReply(jobs=rows).model_dump_json()) < limits.CALL_BYTES - 1000
+    assert len(PollReply(jobs=rows).model_dump_json()) < limits.CALL_BYTES - 1000
 
 
 @pytest.mark.parametrize("path", ["..", "a/../../b", "/etc", "a//b", ".", "C:x", "a\\b", "a/.. ", "a\0"])

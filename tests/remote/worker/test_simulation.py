@@ -10,7 +10,7 @@ from frogzmq.platform.files import remove_tree
 SITUATIONS = [
     "elastic start",
     "fixed start",
-    "order passed on",
+    "instruction passed on",
     "replay of a deleted job",
     "stop",
     "pause of a running job",

@@ -179,10 +179,10 @@ def test_a_stop_that_could_not_be_saved_is_not_reported_as_the_end(world, machin
     spec, sender = world.spec([machine]), world.launchers[0]
     machine.disk.free_bytes = 0
     with pytest.raises(ConfigError, match="has no job"):
-        machine.handle(sender, launch.JobStopRequest(order=world.seal(launch.StopOrder(id=spec.id))))
-    assert machine.handle(sender, launch.OrdersRequest(known=[spec.id])).jobs == []
+        machine.handle(sender, launch.JobStopRequest(order=world.seal(launch.StopInstruction(id=spec.id))))
+    assert machine.handle(sender, launch.PollRequest(known=[spec.id])).jobs == []
     machine.disk.free_bytes = None
-    assert machine.handle(sender, launch.OrdersRequest(known=[spec.id])).jobs[0].state is JobState.STOPPED
+    assert machine.handle(sender, launch.PollRequest(known=[spec.id])).jobs[0].state is JobState.STOPPED
 
 
 def test_all_jobs_are_listed_in_several_replies(world, machine, monkeypatch):
@@ -192,7 +192,7 @@ def test_all_jobs_are_listed_in_several_replies(world, machine, monkeypatch):
     for spec in specs:  # stopping each during its preparation is faster than running it
         world.launch(machine, spec)
         machine.worker.active[0].workspace.prepare = lambda *_, **__: None
-        machine.handle(machine, launch.JobStopRequest(order=world.seal(launch.StopOrder(id=spec.id))))
+        machine.handle(machine, launch.JobStopRequest(order=world.seal(launch.StopInstruction(id=spec.id))))
         machine.settle()
     page = machine.handle(machine, launch.StatusRequest())
     assert (len(page.jobs), page.has_more) == (limits.LISTED_JOBS, True)

@@ -54,9 +54,9 @@ def cluster(tmp_path):
         yield cluster
 
 
-def wait_for_start(asker, worker, job, count=1):
+def wait_for_start(requester, worker, job, count=1):
     """Return the pids of the latest start of ``LOOP``."""
-    log = asker.wait_for_log(worker, job, "started ", count)
+    log = requester.wait_for_log(worker, job, "started ", count)
     return [int(pid) for pid in re.findall(r"started (\d+) (\d+) (\d+)", log)[-1]]
 
 
@@ -121,8 +121,8 @@ def test_a_paired_machine_that_is_not_allowed_can_do_nothing(cluster):
     job = laptop.launch(laptop.spec({"loop.py": LOOP}, [a, b]), [a])
     pids = wait_for_start(laptop, a, job)
     own = b.spec({"loop.py": LOOP}, [a])
-    laptops_stop = laptop.seal(launch.StopOrder(id=job.id), [a])
-    forged = b.seal(launch.StopOrder(id=job.id), [a]).model_copy(update={"sender": laptop.keys.public})
+    laptops_stop = laptop.seal(launch.StopInstruction(id=job.id), [a])
+    forged = b.seal(launch.StopInstruction(id=job.id), [a]).model_copy(update={"sender": laptop.keys.public})
     for attempt in (
         lambda: b.launch(own, [a]),
         lambda: b.launch(own, [a]),
@@ -136,7 +136,7 @@ def test_a_paired_machine_that_is_not_allowed_can_do_nothing(cluster):
             attempt()
     with pytest.raises(IntegrityError):
         laptop.request(a, launch.JobStopRequest(order=forged), launch.JobStatus)
-    assert laptop.request(a, launch.OrdersRequest(), launch.OrdersReply).jobs == []
+    assert laptop.request(a, launch.PollRequest(), launch.PollReply).jobs == []
     with pytest.raises(ConfigError, match=f"is busy.*--queue.*frogzmq stop {job.full_name}"):
         laptop.launch(laptop.spec({"loop.py": LOOP}, [a]), [a])
     assert [(each.id, each.state) for each in laptop.status(a).jobs] == [(job.id, JobState.RUNNING)]
@@ -193,7 +193,7 @@ def test_a_pause_and_the_hours_free_the_machine_and_the_job_continues_afterward(
         laptop.launch(laptop.spec({"loop.py": LOOP}, [a], elastic=False), [a])
 
 
-def test_a_late_worker_joins_and_a_passed_on_order_stops_it_without_the_launcher(cluster):
+def test_a_late_worker_joins_and_a_passed_on_instruction_stops_it_without_the_launcher(cluster):
     laptop, a, b = cluster.machines
     a.start_worker("--allow", "laptop")
     job = laptop.spec({"loop.py": LOOP}, [a, b], arguments=["stubborn"])

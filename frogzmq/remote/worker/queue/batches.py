@@ -9,7 +9,7 @@ from pydantic import BaseModel, Field, RootModel
 from frogzmq.remote.worker.queue.entries import Entry
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.launch import AssignmentRecord, JobState, QueueProgress, Receipt, SealedOrder
+from frogzmq.wire.launch import AssignmentRecord, AssignmentStatus, JobState, QueueProgress, SealedInstruction
 
 
 class Batch(BaseModel):
@@ -21,10 +21,10 @@ class Batch(BaseModel):
 
 class _Format1Entry(Entry):
     assigned: list[PeerId]
-    receipts: dict[PeerId, Receipt]
+    receipts: dict[PeerId, AssignmentStatus]
     outcome: JobState | None
     reason: str
-    stop: SealedOrder | None
+    stop: SealedInstruction | None
 
     def migrated(self) -> Entry:
         records = [AssignmentRecord(workers=self.assigned, receipts=self.receipts)] if self.assigned else []

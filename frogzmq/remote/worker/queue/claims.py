@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from frogzmq.remote.worker.queue.fair_share import FairShare
 from frogzmq.remote.worker.queue.keeper import CLAIM_S
-from frogzmq.remote.worker.queue.turns import Turns
 from frogzmq.types import PeerId
-from frogzmq.wire.launch import Assignment, JobSpec, QueueOffer, Receipt
+from frogzmq.wire.launch import Assignment, AssignmentStatus, JobSpec, QueueOffer
 
 SILENCE_S = 2 * CLAIM_S  # A keeper that has not answered for this long is forgotten, along with the claim.
 
@@ -31,29 +31,29 @@ class Answer(NamedTuple):
 
     at: float
     offers: list[Candidate]
-    receipts: dict[str, Receipt]
+    statuses: dict[str, AssignmentStatus]
     has_assignment: bool  #: Whether it has assigned a job to this worker that could not start yet.
 
 
 class Claims:
     """One worker's view of the queue. It is rebuilt after a restart from the keepers' replies."""
 
-    def __init__(self, turns: Turns) -> None:
-        self._turns = turns
+    def __init__(self, fair_share: FairShare) -> None:
+        self._fair_share = fair_share
         self._answers: dict[PeerId, Answer] = {}
         self._held: Candidate | None = None  # its keeper may count this worker
         self._sent: Candidate | None = None
 
     @property
     def keepers(self) -> list[PeerId]:
-        """The keepers that have to be asked in every round."""
+        """The keepers that have to be asked in every poll."""
         return list(self._answers)
 
     @property
     def first(self) -> Candidate | None:
         offered = [job for answer in self._answers.values() for job in answer.offers]
         return min(
-            offered, key=lambda job: (self._turns.rank(job.owner, job.offer), job.keeper), default=None
+            offered, key=lambda job: (self._fair_share.rank(job.owner, job.offer), job.keeper), default=None
         )
 
     @property
@@ -65,9 +65,9 @@ class Claims:
         """Whether a keeper may count on this worker."""
         return self._held is not None or self.has_assignment
 
-    def begin_round(self, fits: Callable[[JobSpec], bool], now: float) -> None:
-        """Choose this round's claim. ``fits`` tests whether a job could start now."""
-        self._answers = {peer: each for peer, each in self._answers.items() if now - each.at < SILENCE_S}
+    def begin_poll(self, fits: Callable[[JobSpec], bool], now: float) -> None:
+        """Choose this poll's claim. ``fits`` tests whether a job could start now."""
+        self._answers = {peer: last for peer, last in self._answers.items() if now - last.at < SILENCE_S}
         if self._held and self._held.keeper not in self._answers:
             self._held = None
         self._sent = self._wanted(fits)
@@ -76,11 +76,11 @@ class Claims:
     def claim_for(self, keeper: PeerId) -> str | None:
         return self._sent.spec.id if self._sent and self._sent.keeper == keeper else None
 
-    def receipts_for(self, keeper: PeerId) -> dict[str, Receipt]:
-        return self._answers[keeper].receipts if keeper in self._answers else {}
+    def statuses_for(self, keeper: PeerId) -> dict[str, AssignmentStatus]:
+        return self._answers[keeper].statuses if keeper in self._answers else {}
 
     def has_changed(self, fits: Callable[[JobSpec], bool]) -> bool:
-        """Return whether the next round would make or withdraw a claim."""
+        """Return whether the next poll would make or withdraw a claim."""
         return self._wanted(fits) != self._sent
 
     def _wanted(self, fits: Callable[[JobSpec], bool]) -> Candidate | None:
@@ -91,9 +91,9 @@ class Claims:
         return first if self._held in (None, first) else None  # the previous claim is withdrawn first
 
     def on_answer(self, keeper: PeerId, answer: Answer) -> None:
-        """Handle a reply to this round's request. A keeper counts a claim only for a job that it offers."""
+        """Handle a reply to this poll's request. A keeper counts a claim only for a job that it offers."""
         self._answers[keeper] = answer
-        if not (answer.offers or answer.receipts or answer.has_assignment):
+        if not (answer.offers or answer.statuses or answer.has_assignment):
             del self._answers[keeper]
         is_claim_over = self._sent is None or self._held not in answer.offers
         if self._held and self._held.keeper == keeper and is_claim_over:
@@ -101,7 +101,7 @@ class Claims:
 
 
 def assigned_spec(spec: JobSpec, keeper: PeerId, assignment: Assignment, me: PeerId) -> JobSpec | None:
-    """Return a job as ``keeper`` has assigned it, or None if its order forbids that."""
+    """Return a job as ``keeper`` has assigned it, or None if its instruction forbids that."""
     workers, attempt = assignment.workers, assignment.attempt
     is_complete = spec.min_nodes <= len({*workers}) <= spec.max_nodes
     has_valid_workers = me in workers and set(workers) <= set(spec.workers)

@@ -18,9 +18,9 @@ from frogzmq.remote.worker.queue.batches import Batch, parse_batch
 from frogzmq.remote.worker.queue.entries import Content, Entry
 from frogzmq.remote.worker.queue.forwarding import ForwardedStops
 from frogzmq.remote.worker.queue.keeper import Keeper
+from frogzmq.remote.worker.queue.queued_files import QueuedFiles
 from frogzmq.remote.worker.queue.reasons import Reasons
 from frogzmq.remote.worker.queue.replication import Replication
-from frogzmq.remote.worker.queue.stock import Stock
 from frogzmq.remote.worker.records import PastJobs, visible_arguments
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
@@ -29,10 +29,10 @@ from frogzmq.wire.launch import (
     JobSpec,
     JobState,
     JobStatus,
-    OrdersRequest,
+    PollRequest,
     QueueOffer,
     QueueProgress,
-    SealedOrder,
+    SealedInstruction,
 )
 
 RETRY_S = 30.0  # A keeper that cannot write offers no job for this long, so that it blocks no worker.
@@ -54,9 +54,9 @@ class JobQueue:
         self.can_write = True
         self._problem = ""  # the latest error in writing
         self._retry_at = -math.inf  # until when it applies
-        self._stock = Stock(context, self._fail)
-        self._keeper = Keeper(self._load(), self._stock, time.monotonic())
-        self.turns = self._keeper.turns
+        self._files = QueuedFiles(context, self._fail)
+        self._keeper = Keeper(self._load(), self._files, time.monotonic())
+        self.fair_share = self._keeper.fair_share
         self.replication = Replication(self._keeper)
         self.forwarded_stops = ForwardedStops(directory)
 
@@ -70,7 +70,7 @@ class JobQueue:
     def begin(self, me: PeerId) -> None:
         self._keeper.me = me
         self.replication.on_change(self.entries)
-        self._restock()
+        self._update_files()
 
     def maintain(self) -> None:
         """Forget the jobs that are complete, and download again what a failed write has lost."""
@@ -79,7 +79,7 @@ class JobQueue:
             self._forget([entry for entry in done if not self.replication.is_pending(entry.spec.id)])
         if self._problem and time.monotonic() >= self._retry_at:
             self._problem = ""
-            self._restock()
+            self._update_files()
 
     @property
     def entries(self) -> Mapping[str, Entry]:
@@ -99,9 +99,11 @@ class JobQueue:
         peers = list(roster.present(now))
         return None if roster.is_starting(now) or len(peers) > limits.JOB_WORKERS else peers
 
-    def add(self, orders: Sequence[tuple[JobSpec, SealedOrder]], launcher_name: Callable[[str], str]) -> None:
+    def add(
+        self, launches: Sequence[tuple[JobSpec, SealedInstruction]], launcher_name: Callable[[str], str]
+    ) -> None:
         """Queue the jobs that are new, all or none of them."""
-        new = {spec.id: (spec, order) for spec, order in orders if spec.id not in self.entries}
+        new = {spec.id: (spec, sealed) for spec, sealed in launches if spec.id not in self.entries}
         excess = len(self.entries) + len(new) - limits.QUEUED_JOBS
         if excess > 0:
             settled = [
@@ -114,16 +116,16 @@ class JobQueue:
         times = self._keeper.arrival_times(time.time())
         self._commit(
             Entry(
-                spec=spec, order=order, launcher_name=launcher_name(order.sender), queued_at=at, batch=batch
+                spec=spec, order=sealed, launcher_name=launcher_name(sealed.sender), queued_at=at, batch=batch
             )
-            for (spec, order), at in zip(new.values(), times, strict=False)
+            for (spec, sealed), at in zip(new.values(), times, strict=False)
         )
 
-    def stop(self, stops: Mapping[str, tuple[str, SealedOrder]]) -> None:
-        """Stop jobs, for a reason and by an order that is passed on to their workers."""
+    def stop(self, stops: Mapping[str, tuple[str, SealedInstruction]]) -> None:
+        """Stop jobs, for a reason and by an instruction that is passed on to their workers."""
         self._commit(
-            entry.merged(QueueProgress(outcome=JobState.STOPPED, reason=limits.clip(reason), stop=order))
-            for job_id, (reason, order) in stops.items()
+            entry.merged(QueueProgress(outcome=JobState.STOPPED, reason=limits.clip(reason), stop=sealed))
+            for job_id, (reason, sealed) in stops.items()
             if (entry := self.entries.get(job_id))
         )
 
@@ -154,7 +156,7 @@ class JobQueue:
         self._forget([entry for entry in entries if not entry.spec.retries and entry.is_settled])
 
     def _forget(self, entries: Collection[Entry]) -> None:
-        """Delete entries. Their orders cannot be queued again."""
+        """Delete entries. Their instructions cannot be queued again."""
         self._past.add(*(entry.spec.id for entry in entries))
         if self._past.save():
             self._delete(entries)
@@ -162,11 +164,11 @@ class JobQueue:
     def _delete(self, entries: Collection[Entry]) -> None:
         for batch in {entry.batch for entry in entries}:
             gone = {entry.spec.id for entry in entries if entry.batch == batch}
-            self._write(batch, [each for each in self._batch(batch).values() if each.spec.id not in gone])
+            self._write(batch, [kept for kept in self._batch(batch).values() if kept.spec.id not in gone])
             for job_id in gone:
                 del self._keeper.entries[job_id]
         if entries:
-            self._restock()
+            self._update_files()
 
     def merge(self, peer: PeerId, progress: Mapping[str, QueueProgress]) -> None:
         """Add what the other keeper of these jobs knows."""
@@ -178,10 +180,10 @@ class JobQueue:
         self._store(self.entries[job_id].merged(theirs) for job_id, theirs in received.items())
         self.replication.on_merged(received)
 
-    def answer(self, peer: PeerId, request: OrdersRequest) -> tuple[list[QueueOffer], Iterator[Assignment]]:
+    def answer(self, peer: PeerId, request: PollRequest) -> tuple[list[QueueOffer], Iterator[Assignment]]:
         """Handle a worker's poll."""
         now = time.monotonic()
-        with suppress(ConfigError):  # the worker repeats its claim and its receipts
+        with suppress(ConfigError):  # the worker repeats its claim and its statuses
             self._commit(self._keeper.on_poll(peer, request, now))
             if request.claim is not None:
                 self._commit(self._keeper.on_claim(peer, request.claim, now))
@@ -196,8 +198,8 @@ class JobQueue:
             entry = self.entries[job_id]
             is_waiting = entry.is_waiting(reasons.losses)
             record = entry.best_assignment(reasons.losses)
-            has_files = not entry.can_be_assigned or entry.needs.content in self._stock
-            done, total = (0, 0) if has_files else self._stock.progress(entry.needs.content)
+            has_files = not entry.can_be_assigned or entry.needs.content in self._files
+            done, total = (0, 0) if has_files else self._files.progress(entry.needs.content)
             detail = reasons.detail(entry) if has_files else "Its keeper is downloading the files."
             return entry.spec.status(
                 entry.needs.launcher,
@@ -237,7 +239,7 @@ class JobQueue:
             self._write(name, list((self._batch(name) | changed).values()))
             self._keeper.apply(changed.values(), time.monotonic())
         if batches:
-            self._restock()
+            self._update_files()
 
     def _write(self, batch: str, entries: list[Entry]) -> None:
         path = self._directory / f"{batch}.json"
@@ -256,6 +258,6 @@ class JobQueue:
             raise ConfigError(self._problem) from None
         self.can_write = True
 
-    def _restock(self) -> None:
+    def _update_files(self) -> None:
         wanted = {entry.needs.content: entry.needs for entry in self._needing_files()}
-        self._stock.keep(wanted, self._keeper.me)
+        self._files.keep(wanted, self._keeper.me)

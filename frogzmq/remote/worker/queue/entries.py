@@ -1,4 +1,4 @@
-"""A job on its keeper, and what follows from its assignments and their receipts. There is no I/O here.
+"""A job on its keeper, and what follows from its assignments and their statuses. There is no I/O here.
 
 A job's progress only grows, so its two keepers can merge their copies in any order.
 """
@@ -15,12 +15,12 @@ from frogzmq.keys.keys import peer_id_of
 from frogzmq.types import PeerId
 from frogzmq.wire.launch import (
     AssignmentRecord,
+    AssignmentStatus,
     Attempt,
     JobSpec,
     JobState,
     QueueProgress,
-    Receipt,
-    SealedOrder,
+    SealedInstruction,
 )
 
 Content: TypeAlias = tuple[str, ...]  # the digests of a job's files
@@ -63,7 +63,7 @@ class Entry(BaseModel):
     model_config = ConfigDict(frozen=True)
 
     spec: JobSpec
-    order: SealedOrder
+    order: SealedInstruction
     launcher_name: str
     queued_at: float  # Unix time
     batch: str  # Entries that arrived together are stored together.
@@ -97,12 +97,12 @@ class Entry(BaseModel):
     def _can_resume(self, record: AssignmentRecord, workers: list[PeerId]) -> bool:
         """Return whether ``workers`` can use an attempt's output. Only a team passes on its state."""
         if self.spec.elastic:
-            return any(record.receipts.get(worker) is Receipt.INTERRUPTED for worker in workers)
+            return any(record.receipts.get(worker) is AssignmentStatus.INTERRUPTED for worker in workers)
         return record.workers == workers and _is_interrupted(record)
 
-    def confirmed(self, record: AssignmentRecord, worker: PeerId, receipt: Receipt) -> Entry:
-        outcome = JobState.STOPPED if record.attempt and receipt is Receipt.STOPPED else None
-        record = record.model_copy(update={"receipts": {worker: receipt}})
+    def confirmed(self, record: AssignmentRecord, worker: PeerId, status: AssignmentStatus) -> Entry:
+        outcome = JobState.STOPPED if record.attempt and status is AssignmentStatus.STOPPED else None
+        record = record.model_copy(update={"receipts": {worker: status}})
         return self.merged(QueueProgress(assignments=[record], outcome=outcome))
 
     # ---------------------------------------------------------------------------------------- facts
@@ -112,8 +112,10 @@ class Entry(BaseModel):
         failed_on = tuple(
             worker
             for record in records
-            for worker, receipt in record.receipts.items()
-            if receipt is Receipt.FAILED and not _is_interrupted(record) and not _active_workers(record)
+            for worker, status in record.receipts.items()
+            if status is AssignmentStatus.FAILED
+            and not _is_interrupted(record)
+            and not _active_workers(record)
         )
         interrupted_on = records[-1].workers if records and _is_interrupted(records[-1]) else []
         return Needs(
@@ -144,7 +146,7 @@ class Entry(BaseModel):
 
     @cached_property
     def is_being_delivered(self) -> bool:
-        """Whether a worker of its latest attempt may still lack the order or the files."""
+        """Whether a worker of its latest attempt may still lack the instruction or the files."""
         if self.progress.is_recorded:
             return False
         latest = filter(self.is_latest, self.progress.assignments)
@@ -155,7 +157,7 @@ class Entry(BaseModel):
 
     @cached_property
     def unconfirmed(self) -> dict[PeerId, list[AssignmentRecord]]:
-        """The assignments for which each worker has yet to send its last receipt."""
+        """The assignments for which each worker has yet to send its last status."""
         awaits_end = self.spec.retries or self.progress.stop
         found: dict[PeerId, list[AssignmentRecord]] = {}
         for record in self.progress.assignments:
@@ -171,7 +173,9 @@ class Entry(BaseModel):
 
     # ------------------------------------------------------------------------------------- attempts
     def state_of(self, record: AssignmentRecord, losses: Losses) -> AttemptState:
-        finished = {worker for worker, receipt in record.receipts.items() if receipt is Receipt.FINISHED}
+        finished = {
+            worker for worker, status in record.receipts.items() if status is AssignmentStatus.FINISHED
+        }
         required = 1 if self.spec.elastic else len(record.workers)
         if len(finished - losses.offline) >= required:
             return AttemptState.FINISHED
@@ -214,23 +218,23 @@ class Entry(BaseModel):
                 return outcome or JobState.FAILED
             return JobState.RUNNING if record.receipts else JobState.QUEUED
         if outcome and self.unconfirmed and losses.offline.issuperset(self.unconfirmed):
-            return outcome  # they get the order if they return
+            return outcome  # they get the instruction if they return
         if self.unconfirmed:
             return JobState.STOPPING if outcome else JobState.QUEUED
-        if all(receipt is Receipt.DROPPED for receipt in record.receipts.values()):
+        if all(status is AssignmentStatus.DROPPED for status in record.receipts.values()):
             return outcome or JobState.STOPPED
         return JobState.RUNNING
 
 
 def merge_progress(old: QueueProgress, new: QueueProgress) -> QueueProgress:
-    """Combine two versions. The first outcome stays, and the newer order to stop, which may be forced."""
+    """Combine two versions. The first outcome stays, and the newer stop instruction, which may be forced."""
     records = {_key(record): record for record in old.assignments}
     for record in new.assignments:
         known = records.get(_key(record), record)
-        receipts = dict(known.receipts)
-        for worker, receipt in record.receipts.items():
-            receipts[worker] = max(receipt, receipts.get(worker, receipt), key=list(Receipt).index)
-        records[_key(record)] = known.model_copy(update={"receipts": receipts})
+        statuses = dict(known.receipts)
+        for worker, status in record.receipts.items():
+            statuses[worker] = max(status, statuses.get(worker, status), key=list(AssignmentStatus).index)
+        records[_key(record)] = known.model_copy(update={"receipts": statuses})
     return QueueProgress(
         assignments=[records[key] for key in sorted(records)],
         outcome=old.outcome or new.outcome,
@@ -249,9 +253,11 @@ def _key(record: AssignmentRecord) -> tuple[int, str]:
 
 
 def _active_workers(record: AssignmentRecord) -> list[PeerId]:
-    return [worker for worker in record.workers if record.receipts.get(worker) in (None, Receipt.TAKEN)]
+    return [
+        worker for worker in record.workers if record.receipts.get(worker) in (None, AssignmentStatus.TAKEN)
+    ]
 
 
 def _is_interrupted(record: AssignmentRecord) -> bool:
     """Return whether an attempt has ended by an interruption, which also makes its other workers fail."""
-    return Receipt.INTERRUPTED in record.receipts.values() and not _active_workers(record)
+    return AssignmentStatus.INTERRUPTED in record.receipts.values() and not _active_workers(record)

@@ -1,4 +1,4 @@
-"""Stores orders to stop the jobs of keepers that are offline, so that the launcher can go offline too."""
+"""Stores stop instructions for keepers that are offline, so that the launcher can go offline too."""
 
 from __future__ import annotations
 
@@ -14,38 +14,40 @@ from frogzmq.files import write_atomic
 from frogzmq.remote.worker.queue.replication import first_part
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.launch import SealedOrder
+from frogzmq.wire.launch import SealedInstruction
 
 
 class _StopsFile(BaseModel):
     format: Literal[1] = 1
-    stops: dict[PeerId, dict[str, SealedOrder]] = {}  # by keeper and job
+    stops: dict[PeerId, dict[str, SealedInstruction]] = {}  # by keeper and job
 
 
 class ForwardedStops:
-    """The orders that this worker sends with its polls, until their keepers have stored them."""
+    """The instructions that this worker sends with its polls, until their keepers have stored them."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "forwarded-stops.json"
-        self._stops: dict[PeerId, dict[str, SealedOrder]] = {}
+        self._stops: dict[PeerId, dict[str, SealedInstruction]] = {}
         with suppress(OSError, ValidationError):
             self._stops = _StopsFile.model_validate_json(self._path.read_bytes()).stops
 
-    def add(self, keeper: PeerId, orders: Mapping[str, SealedOrder]) -> None:
-        """Store orders by job id. Raises ``ConfigError`` if they would not survive a restart."""
-        stops = {**self._stops.get(keeper, {}), **orders}
+    def add(self, keeper: PeerId, new: Mapping[str, SealedInstruction]) -> None:
+        """Store instructions by job id. Raises ``ConfigError`` if they would not survive a restart."""
+        stops = {**self._stops.get(keeper, {}), **new}
         self._stops[keeper] = dict(list(stops.items())[-limits.QUEUED_JOBS :])
         self._save()
 
-    def next_parts(self) -> dict[PeerId, list[SealedOrder]]:
+    def next_parts(self) -> dict[PeerId, list[SealedInstruction]]:
         return {keeper: list(first_part(stops.items()).values()) for keeper, stops in self._stops.items()}
 
-    def remove(self, keeper: PeerId, delivered: Collection[SealedOrder]) -> None:
+    def remove(self, keeper: PeerId, delivered: Collection[SealedInstruction]) -> None:
         stops = self._stops.pop(keeper, {})
-        if remaining := {job_id: order for job_id, order in stops.items() if order not in delivered}:
+        if remaining := {job_id: stop for job_id, stop in stops.items() if stop not in delivered}:
             self._stops[keeper] = remaining
-        with suppress(ConfigError):  # a repeated order does no harm
+        with suppress(ConfigError):  # a repeated instruction does no harm
             self._save()
 
     def _save(self) -> None:
-        write_atomic(self._path, _StopsFile(stops=self._stops).model_dump_json(), "stop orders", private=True)
+        write_atomic(
+            self._path, _StopsFile(stops=self._stops).model_dump_json(), "stop instructions", private=True
+        )

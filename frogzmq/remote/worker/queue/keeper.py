@@ -10,10 +10,10 @@ import math
 from collections.abc import Container, Iterable, Iterator
 
 from frogzmq.remote.worker.queue.entries import AttemptState, Content, Entry, Needs
+from frogzmq.remote.worker.queue.fair_share import FairShare
 from frogzmq.remote.worker.queue.roster import Roster
-from frogzmq.remote.worker.queue.turns import Turns
 from frogzmq.types import PeerId
-from frogzmq.wire.launch import Assignment, AssignmentRecord, OrdersRequest, QueueOffer
+from frogzmq.wire.launch import Assignment, AssignmentRecord, PollRequest, QueueOffer
 
 CLAIM_S = 8.0  # A claim that is not repeated expires, well before its worker abandons it.
 CATCH_UP_S = 10.0  # after a restart or a partition, to learn which jobs were stopped or have run meanwhile
@@ -25,19 +25,19 @@ class Keeper:
     """The jobs that one worker keeps, as their keeper or as their backup.
 
     Args:
-        stocked: The content that this machine has completely. Only jobs with such content are offered.
+        downloaded: The content that this machine has completely. Only jobs with such content are offered.
 
     Attributes:
         me: This machine.
         entries: By id, oldest first.
     """
 
-    def __init__(self, entries: Iterable[Entry], stocked: Container[Content], now: float) -> None:
+    def __init__(self, entries: Iterable[Entry], downloaded: Container[Content], now: float) -> None:
         self.me = PeerId("")
         self.entries: dict[str, Entry] = {}
         self.roster = Roster(now)
-        self.turns = Turns()
-        self._stocked = stocked
+        self.fair_share = FairShare()
+        self._downloaded = downloaded
         self._claims: dict[PeerId, tuple[str, float]] = {}  # the job, and when it was last claimed
         self._caught_up_at = -math.inf
         self.apply(sorted(entries, key=lambda entry: entry.queued_at), now)
@@ -60,8 +60,8 @@ class Keeper:
     def is_in_charge(self, needs: Needs, now: float) -> bool:
         return needs.keepers[0] == self.me or not self.roster.is_keeping(needs.keepers[0], now)
 
-    def on_poll(self, peer: PeerId, request: OrdersRequest, now: float) -> list[Entry]:
-        """Note a worker's capacity and receipts. Apply the result before calling ``on_claim``."""
+    def on_poll(self, peer: PeerId, request: PollRequest, now: float) -> list[Entry]:
+        """Note a worker's capacity and statuses. Apply the result before calling ``on_claim``."""
         self._claims.pop(peer, None)
         if request.capacity is not None:
             has_returned = self.roster.on_poll(peer, request.capacity, now, can_keep=request.can_keep)
@@ -70,9 +70,9 @@ class Keeper:
                 self._caught_up_at = now + CATCH_UP_S
         changes: dict[str, Entry] = {}
         for entry, record in self._unconfirmed(peer):
-            receipt = request.receipts.get(entry.id_of(record))
-            if receipt is not None and receipt is not record.receipts.get(peer):
-                changes[entry.spec.id] = changes.get(entry.spec.id, entry).confirmed(record, peer, receipt)
+            status = request.receipts.get(entry.id_of(record))
+            if status is not None and status is not record.receipts.get(peer):
+                changes[entry.spec.id] = changes.get(entry.spec.id, entry).confirmed(record, peer, status)
         return list(changes.values())
 
     def on_claim(self, peer: PeerId, job_id: str, now: float) -> list[Entry]:
@@ -89,7 +89,7 @@ class Keeper:
         ]
         if len(claimants) < entry.spec.min_nodes:
             return []
-        self.turns.take(entry.needs.launcher)
+        self.fair_share.record_turn(entry.needs.launcher)
         return [entry.assigned_to(sorted(claimants)[: entry.spec.max_nodes], self.me)]
 
     def offers(self, peer: PeerId, now: float) -> list[QueueOffer]:
@@ -102,7 +102,7 @@ class Keeper:
         ranked = {}
         for (needs, has_lost_results), entry in self._oldest_of_each_kind(now).items():
             choice = self.roster.choose(needs, now)
-            if peer in choice.workers and needs.content in self._stocked and self.is_in_charge(needs, now):
+            if peer in choice.workers and needs.content in self._downloaded and self.is_in_charge(needs, now):
                 offer = QueueOffer(
                     id=entry.spec.id,
                     queued_at=entry.queued_at,
@@ -111,7 +111,7 @@ class Keeper:
                     has_failed_everywhere=choice.has_failed_everywhere,
                     has_lost_results=has_lost_results,
                 )
-                ranked[self.turns.rank(needs.launcher, offer)] = offer
+                ranked[self.fair_share.rank(needs.launcher, offer)] = offer
         by_owner: dict[str, QueueOffer] = {}
         for rank in sorted(ranked):
             by_owner.setdefault(ranked[rank].launch.sender, ranked[rank])
@@ -137,11 +137,11 @@ class Keeper:
             assigned_id = entry.id_of(record)
             cancel = self._reason_to_cancel(entry, record, now) if record.attempt else ""
             may_start = entry.is_being_delivered and entry.is_latest(record) and not entry.progress.outcome
-            has_order = assigned_id in known or peer in record.receipts
+            has_launch = assigned_id in known or peer in record.receipts
             yield Assignment(
                 id=assigned_id,
                 workers=record.workers,
-                launch=entry.order if may_start and not cancel and not has_order else None,
+                launch=entry.order if may_start and not cancel and not has_launch else None,
                 stop=entry.progress.stop,
                 attempt=record.attempt,
                 cancel=cancel,
@@ -149,7 +149,7 @@ class Keeper:
 
     def _reason_to_cancel(self, entry: Entry, record: AssignmentRecord, now: float) -> str:
         """Return why an attempt has to end. If two are running, both continue until one has finished."""
-        if entry.progress.stop is not None:  # the order may not be addressed to this attempt's workers
+        if entry.progress.stop is not None:  # the instruction may not be addressed to this attempt's workers
             return entry.progress.reason
         losses = self.roster.losses(now)
         state = entry.state_of(record, losses)

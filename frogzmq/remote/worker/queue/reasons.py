@@ -54,7 +54,7 @@ class Reasons:
             if entry.best_state(self.losses) is not AttemptState.RESULTS_LOST:
                 owner = entry.needs.launcher
                 counts[owner] += 1
-                positions[job_id] = counts[owner], self._keeper.turns.times.get(owner, 0)
+                positions[job_id] = counts[owner], self._keeper.fair_share.times.get(owner, 0)
         return {job_id: index for index, job_id in enumerate(sorted(positions, key=positions.__getitem__))}
 
     def _find_shortage(self, needs: Needs) -> str:

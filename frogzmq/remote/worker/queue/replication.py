@@ -57,7 +57,7 @@ class Replication:
         )
 
     def take(self) -> dict[PeerId, dict[str, QueueProgress]]:
-        """Return what to send in this round. It includes what the last round has not delivered."""
+        """Return what to send in this poll. It includes what the last poll has not delivered."""
         entries = self._keeper.entries
         parts = {}
         for peer, unsent in self._unsent.items():
@@ -69,7 +69,7 @@ class Replication:
         return parts
 
     def on_stored(self, peer: PeerId) -> bool:
-        """Note that a keeper has stored this round's part. Return whether there is more to send."""
+        """Note that a keeper has stored this poll's part. Return whether there is more to send."""
         self._in_flight.pop(peer, None)
         return bool(self._unsent.get(peer))
 

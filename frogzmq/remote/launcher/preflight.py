@@ -58,7 +58,7 @@ _CREDENTIAL_PATHS = (
 )
 
 
-def about_options(arguments: Sequence[str], report: Report) -> None:
+def check_options(arguments: Sequence[str], report: Report) -> None:
     for option in sorted({argument.partition("=")[0] for argument in arguments} & LAUNCH_OPTIONS):
         report(
             f"warning: {option} follows the script, so it is passed to the script. If it is meant for "
@@ -66,13 +66,13 @@ def about_options(arguments: Sequence[str], report: Report) -> None:
         )
 
 
-def about_arguments(arguments: Sequence[str], shipped: Shipped, report: Report) -> None:
+def check_arguments(arguments: Sequence[str], shipped: Shipped, report: Report) -> None:
     for value in dict.fromkeys(argument.partition("=")[2] or argument for argument in arguments):
         if problem := _path_problem(value, shipped):
             report(f"warning: The argument {value} {problem}")
 
 
-def about_variables(
+def check_variables(
     named: Mapping[str, str], env: Mapping[str, str], shipped: Shipped, report: Report
 ) -> None:
     for name, value in named.items():  # only paths into the project are quoted, because values may be secret
@@ -88,7 +88,7 @@ def about_variables(
         report(".env is never shipped. If the script reads it, pass its variables with --env NAME.")
 
 
-def about_processes(spec: JobSpec, answers: Mapping[Machine, WorkerStatus | Absence], report: Report) -> None:
+def check_processes(spec: JobSpec, answers: Mapping[Machine, WorkerStatus | Absence], report: Report) -> None:
     """Say if a queued job runs as several processes, although the user has not given their number."""
     if spec.nproc or spec.gpus == 1 or any(map(selects_devices, spec.env)):
         return
@@ -153,7 +153,7 @@ def describe_ignored(paths: Iterable[str], shipped: Shipped) -> str:
     return f"These ignored paths are not shipped: {listed}. Use --share for any that the script reads."
 
 
-def about_links(links: Iterable[str], report: Report) -> None:
+def check_links(links: Iterable[str], report: Report) -> None:
     if names := join_names(links):
         report(
             f"warning: These symbolic links are not shipped, because their targets are not: {names}. Use "
@@ -161,7 +161,7 @@ def about_links(links: Iterable[str], report: Report) -> None:
         )
 
 
-def about_credentials(
+def check_credentials(
     found: Scan, share: str, outputs: Sequence[str], named: Container[str], report: Report
 ) -> None:
     """Check the working directory, or what is shared as ``share``. Skip the ``named`` paths."""
@@ -203,12 +203,12 @@ def _is_credential(root: str, path: str) -> bool:
     return is_key or full.endswith(_CREDENTIAL_PATHS)
 
 
-def about_earlier_results(directories: Iterable[str], report: Report) -> None:
+def check_earlier_results(directories: Iterable[str], report: Report) -> None:
     """Warn about shipped results of other jobs. A sweep's directories get one warning for their parent."""
     found = list(directories)
     counts = Counter(map(posixpath.dirname, found))
     parents = {parent for parent, count in counts.items() if parent and count >= MIN_SWEEP_DIRECTORIES}
-    for directory in [*sorted(parents), *(each for each in found if posixpath.dirname(each) not in parents)]:
+    for directory in [*sorted(parents), *(path for path in found if posixpath.dirname(path) not in parents)]:
         report(
             f"warning: {directory} has the results of "
             f"{'other jobs' if directory in parents else 'another job'}, and is shipped with the working "
@@ -230,10 +230,10 @@ def largest_entries(found: Scan, *, by_count: bool = False) -> str:
     )
 
 
-def about_size(project: Scan, files: Sequence[str], report: Report) -> None:
+def check_size(project: Scan, files: Sequence[str], report: Report) -> None:
     """Warn about a large project. ``files`` exclude the output directory, which is large for a reason."""
     names = set(files)
-    own = Scan(project.scope, project.info, [each for each in project.sources if each.entry.path in names])
+    own = Scan(project.scope, project.info, [item for item in project.sources if item.entry.path in names])
     size = sum(source.entry.size for source in own.sources)
     if size > LARGE_PROJECT_BYTES or len(files) > LARGE_PROJECT_FILES:
         largest = largest_entries(own, by_count=size <= LARGE_PROJECT_BYTES) or "single files"

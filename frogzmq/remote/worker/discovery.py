@@ -9,19 +9,19 @@ from typing import TypeAlias
 from frogzmq.errors import WireError
 from frogzmq.keys.keys import KeyPair, peer_id_of
 from frogzmq.remote.names import join_names
-from frogzmq.remote.sealing import OrderT, open_order
+from frogzmq.remote.sealing import InstructionT, open_instruction
 from frogzmq.types import PeerId
-from frogzmq.wire.launch import JobSpec, JobState, KnownJob, SealedOrder
+from frogzmq.wire.launch import JobSpec, JobState, KnownJob, SealedInstruction
 
-ASK_INTERVAL_S = 2.0
+POLL_INTERVAL_S = 2.0
 MAX_BACKOFF_S = 60.0
-MAX_ASKED = 16  # per round, besides the workers and keepers of this worker's jobs
+MAX_POLLED = 16  # per poll, besides the workers and keepers of this worker's jobs
 
 Replies: TypeAlias = Mapping[PeerId, Mapping[str, KnownJob]]
-"""The jobs that each machine has reported in one round, by id."""
+"""The jobs that each machine has reported in one poll, by id."""
 
 
-class AskSchedule:
+class PollSchedule:
     """Decides when to ask each machine. Machines without a worker are asked less and less often."""
 
     def __init__(self) -> None:
@@ -33,30 +33,34 @@ class AskSchedule:
         self._due_at = {peer: self._due_at.get(peer, -math.inf) for peer in connected}
         self._intervals = {peer: value for peer, value in self._intervals.items() if peer in connected}
         due = sorted((at, peer) for peer, at in self._due_at.items() if at <= now)
-        return [peer for _, peer in due[:MAX_ASKED]]
+        return [peer for _, peer in due[:MAX_POLLED]]
 
     def on_request(self, peer: PeerId) -> None:
         """Note that a machine has asked this one, and so has a worker by now."""
-        if self._intervals.get(peer, 0.0) > ASK_INTERVAL_S:
+        if self._intervals.get(peer, 0.0) > POLL_INTERVAL_S:
             del self._intervals[peer], self._due_at[peer]
 
     def record(self, peer: PeerId, asked_at: float, *, has_worker: bool) -> None:
-        backoff_s = min(2 * self._intervals.get(peer, ASK_INTERVAL_S / 2), MAX_BACKOFF_S)
-        self._intervals[peer] = ASK_INTERVAL_S if has_worker else backoff_s
+        backoff_s = min(2 * self._intervals.get(peer, POLL_INTERVAL_S / 2), MAX_BACKOFF_S)
+        self._intervals[peer] = POLL_INTERVAL_S if has_worker else backoff_s
         self._due_at[peer] = asked_at + self._intervals[peer]
 
 
 def verify(
-    keys: KeyPair, allows: Callable[[str], bool], job_id: str, sealed: SealedOrder | None, kind: type[OrderT]
-) -> OrderT | None:
-    """Return an order that was passed on, if an allowed machine wrote it for this machine and this job."""
+    keys: KeyPair,
+    allows: Callable[[str], bool],
+    job_id: str,
+    sealed: SealedInstruction | None,
+    kind: type[InstructionT],
+) -> InstructionT | None:
+    """Return a forwarded instruction, if an allowed machine wrote it for this machine and this job."""
     if sealed is None or not allows(sealed.sender):
         return None
     try:
-        order = open_order(keys, sealed, kind)
+        opened = open_instruction(keys, sealed, kind)
     except WireError:
         return None
-    return order if order.id == job_id else None
+    return opened if opened.id == job_id else None
 
 
 def can_be_joined(spec: JobSpec) -> bool:
@@ -66,7 +70,7 @@ def can_be_joined(spec: JobSpec) -> bool:
 
 def joinable_jobs(
     keys: KeyPair, allows: Callable[[str], bool], replies: Replies
-) -> list[tuple[JobSpec, SealedOrder]]:
+) -> list[tuple[JobSpec, SealedInstruction]]:
     """Return the elastic jobs that are running elsewhere and have a place for this machine, newest first."""
     found = []
     for peer, jobs in replies.items():
@@ -93,7 +97,7 @@ def states_of(spec: JobSpec, replies: Replies) -> dict[PeerId, JobState]:
     }
 
 
-class Attendance:
+class SizeMonitor:
     """Remembers which of a job's other machines can still run it.
 
     A machine's report counts only for itself, so it has no more effect than leaving the job has.

@@ -13,7 +13,7 @@ from pathlib import Path
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.paths import overlap, relative_to
 from frogzmq.remote.launcher.records import ProjectRecord
-from frogzmq.remote.project import explain_omission
+from frogzmq.remote.project import explain_exclusion
 
 MAX_EXPLANATIONS = 3
 MAX_CANDIDATES = 200
@@ -68,10 +68,10 @@ def _module_paths(root: Path, module: str, search_path: list[str]) -> Iterator[s
 def _explain(root: Path, path: str) -> str:
     if not (root / path).exists():
         return ""
-    explanation = explain_omission(root, path)
+    explanation = explain_exclusion(root, path)
     if explanation or not (root / path).is_dir():
         return explanation
     with os.scandir(root / path) as entries:  # a rule such as data/* leaves the directory itself
         names = (entry.name for entry in entries if not entry.name.startswith((".", "__pycache__", "README")))
-        children = [explain_omission(root, f"{path}/{name}", path) for name in islice(names, MAX_CHILDREN)]
+        children = [explain_exclusion(root, f"{path}/{name}", path) for name in islice(names, MAX_CHILDREN)]
     return children[0] if children and all(children) else ""

@@ -29,14 +29,14 @@ from frogzmq.store.disk import Store
 from frogzmq.wire.launch import Share
 
 
-class Loan:
+class SharedData:
     """The shared path with the position ``number`` among those of the job in ``directory``."""
 
     def __init__(
         self, directory: Path, number: int, share: Share, cache: CheckoutCache, store: Store
     ) -> None:
         self._root = working_dir(directory)
-        self._receipt = directory / f"loan-{number}"  # has the name of the cache's entry
+        self._marker = directory / f"loan-{number}"  # has the name of the cache's entry
         self._written = directory / f"written-{number}"
         self._name = share.name
         self._snapshot = Snapshot(share.digest, share.attributes)
@@ -53,7 +53,7 @@ class Loan:
     def _origin(self) -> Path | None:
         """Return where the checkout belongs, if the job has it."""
         with suppress(FileNotFoundError):
-            content = self._cache.directory / Path(self._receipt.read_text("utf-8")).name / CONTENT
+            content = self._cache.directory / Path(self._marker.read_text("utf-8")).name / CONTENT
             if not content.exists():
                 return content
             if content.is_symlink() and os.path.realpath(content) == os.path.realpath(self._path):
@@ -81,7 +81,7 @@ class Loan:
             return
         if path.is_dir() and not any(path.iterdir()):
             path.rmdir()
-        elif exists and not self._receipt.exists():
+        elif exists and not self._marker.exists():
             raise ConfigError(
                 f"{self._name} is shared, but it is also part of the shipped working directory."
             )
@@ -96,7 +96,7 @@ class Loan:
             note(f"Warning: This system cannot create these links in {self._name}: {join_names(failed)}.")
         files.check_length(path, self._tree.items)
         path.parent.mkdir(parents=True, exist_ok=True)
-        write_atomic(self._receipt, content.parent.name, "record of the shared data", private=True)
+        write_atomic(self._marker, content.parent.name, "record of the shared data", private=True)
         try:
             files.replace(content, path)
         except OSError as error:  # the owner may have moved the cache to another disk
@@ -125,7 +125,7 @@ class Loan:
                 self._move_back(content, self._tree or Tree.read(self._store, self._snapshot))
         self._tree = None
         with suppress(OSError, FrogError):
-            files.remove(self._receipt)
+            files.remove(self._marker)
             if self._written.exists():
                 move_into(self._written, self._path)
 

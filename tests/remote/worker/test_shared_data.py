@@ -19,12 +19,12 @@ from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.errors import ConfigError
 from frogzmq.platform import files
-from frogzmq.remote import locks
+from frogzmq.remote import concurrency
 from frogzmq.remote.environments import Canceled
 from frogzmq.remote.snapshots import add_snapshot
 from frogzmq.remote.worker.checkouts import CheckoutCache
 from frogzmq.remote.worker.downloads import Downloader
-from frogzmq.remote.worker.loans import Loan
+from frogzmq.remote.worker.shared_data import SharedData
 from frogzmq.store.scanning import Scope, scan
 from frogzmq.wire.launch import Share
 
@@ -32,7 +32,7 @@ DATA = {"a.txt": b"first", "part/b.txt": b"second"}
 TIME_NS = 1_600_000_000_123_456_789
 
 
-class Lender:
+class Host:
     """A worker's cache, and the data on the launching machine."""
 
     def __init__(self, world):
@@ -56,38 +56,38 @@ class Lender:
         return Share(name=name, digest=snapshot.content, attributes=snapshot.attributes)
 
     def job(self, *shares):
-        return Borrower(self, self.world.directory / f"job-{next(self._numbers)}", shares)
+        return JobWithData(self, self.world.directory / f"job-{next(self._numbers)}", shares)
 
 
-class Borrower:
-    def __init__(self, lender, directory, shares):
+class JobWithData:
+    def __init__(self, host, directory, shares):
         self.data = directory / "work/data"
         self.data.parent.mkdir(parents=True)
-        self._lender = lender
-        self._arguments = [(directory, *each, lender.cache, lender.store) for each in enumerate(shares)]
+        self._host = host
+        self._arguments = [(directory, *each, host.cache, host.store) for each in enumerate(shares)]
         self._digests = [share.digest for share in shares]
         self.restart()
 
     def restart(self):
-        self._loans = [Loan(*arguments) for arguments in self._arguments]
+        self._shared_data = [SharedData(*arguments) for arguments in self._arguments]
         return self
 
     def take(self, has_run=False):
-        with self._lender.cache.reserve(self._digests):
-            for loan in self._loans:
-                loan.take(self._lender.downloader, self._lender.notes.append, has_run=has_run)
+        with self._host.cache.reserve(self._digests):
+            for data in self._shared_data:
+                data.take(self._host.downloader, self._host.notes.append, has_run=has_run)
         return self
 
     def return_to_cache(self):
-        for loan in self._loans:
-            loan.return_to_cache()
+        for data in self._shared_data:
+            data.return_to_cache()
         return self
 
 
 @pytest.fixture
-def lender(tmp_path):
+def host(tmp_path):
     with World(tmp_path, workers=1) as world:
-        yield Lender(world)
+        yield Host(world)
 
 
 def describe(root):
@@ -116,19 +116,19 @@ def is_readable(store, share):
 
 
 @pytest.mark.parametrize(("path", "file"), [("", "a.txt"), ("a.txt", "")], ids=["directory", "file"])
-def test_the_next_job_gets_the_same_files_without_a_copy(lender, path, file):
-    share = lender.share(path)
-    job = lender.job(share).take()
+def test_the_next_job_gets_the_same_files_without_a_copy(host, path, file):
+    share = host.share(path)
+    job = host.job(share).take()
     with (job.data / file).open("rb") as first:  # so that its inode is not reused
         for _ in range(3):
-            assert describe(job.data) == describe(lender.source / path)
+            assert describe(job.data) == describe(host.source / path)
             assert job.data.resolve() == job.data.parent.resolve() / "data"
             assert os.path.samestat(os.fstat(first.fileno()), (job.data / file).stat())
-            assert is_readable(lender.store, share)
+            assert is_readable(host.store, share)
             job.return_to_cache()
             assert not os.path.lexists(job.data)
-            assert is_readable(lender.store, share)
-            job = lender.job(share).take()
+            assert is_readable(host.store, share)
+            job = host.job(share).take()
 
 
 def overwrite_unnoticed(path):
@@ -159,15 +159,15 @@ EDITS = {  # and the files that remain with the job
 
 
 @pytest.mark.parametrize("edit", EDITS)
-def test_what_a_job_does_to_a_directory_stays_with_it(lender, tmp_path, edit):
+def test_what_a_job_does_to_a_directory_stays_with_it(host, tmp_path, edit):
     action, remaining = EDITS[edit]
-    share = lender.share()
-    job = lender.job(share).take()
+    share = host.share()
+    job = host.job(share).take()
     own = write_tree(job.data.with_name("own"), {"x": b"x"})
     let_the_file_clock_tick(tmp_path)
     action(job.data)
     job.return_to_cache()
-    assert describe(lender.job(share).take().data) == describe(lender.source)
+    assert describe(host.job(share).take().data) == describe(host.source)
     assert (read_tree(job.data), read_tree(own)) == (remaining, {"x": b"x"})
 
 
@@ -175,87 +175,85 @@ def test_what_a_job_does_to_a_directory_stays_with_it(lender, tmp_path, edit):
     "edit", [overwrite_unnoticed, Path.unlink, Path.touch, lambda path: path.chmod(0o777)]
 )
 @pytest.mark.parametrize("restarts", [False, True])
-def test_what_a_job_does_to_a_single_file_is_not_seen_by_the_next(lender, tmp_path, edit, restarts):
-    share = lender.share("a.txt")
-    job = lender.job(share).take()
+def test_what_a_job_does_to_a_single_file_is_not_seen_by_the_next(host, tmp_path, edit, restarts):
+    share = host.share("a.txt")
+    job = host.job(share).take()
     let_the_file_clock_tick(tmp_path)
     edit(job.data)
     (job.restart().take(has_run=True) if restarts else job).return_to_cache()
-    assert describe(lender.job(share).take().data) == describe(lender.source / "a.txt")
+    assert describe(host.job(share).take().data) == describe(host.source / "a.txt")
 
 
 @pytest.mark.parametrize(("path", "file"), [("", "a.txt"), ("a.txt", "")], ids=["directory", "file"])
-def test_a_result_that_is_a_hard_link_to_shared_data_is_safe_from_the_next_job(lender, tmp_path, path, file):
-    share = lender.share(path)
-    job = lender.job(share).take()
+def test_a_result_that_is_a_hard_link_to_shared_data_is_safe_from_the_next_job(host, tmp_path, path, file):
+    share = host.share(path)
+    job = host.job(share).take()
     let_the_file_clock_tick(tmp_path)
     os.link(job.data / file, result := job.data.with_name("result"))
     job.return_to_cache()
-    (lender.job(share).take().data / file).write_bytes(b"overwritten")
+    (host.job(share).take().data / file).write_bytes(b"overwritten")
     assert result.read_bytes() == b"first"
 
 
-def test_two_shares_with_the_same_digest_are_independent(lender):
-    shares = lender.share(), lender.share(name="nested/twin")
+def test_two_shares_with_the_same_digest_are_independent(host):
+    shares = host.share(), host.share(name="nested/twin")
     for _ in range(2):
-        job = lender.job(*shares).take()
-        assert (
-            describe(job.data) == describe(job.data.with_name("nested") / "twin") == describe(lender.source)
-        )
+        job = host.job(*shares).take()
+        assert describe(job.data) == describe(job.data.with_name("nested") / "twin") == describe(host.source)
         (job.data / "a.txt").write_bytes(b"changed")
-        assert describe(job.data.with_name("nested") / "twin") == describe(lender.source)
+        assert describe(job.data.with_name("nested") / "twin") == describe(host.source)
         job.return_to_cache()
-    assert len(list(lender.cache.directory.iterdir())) == 2
+    assert len(list(host.cache.directory.iterdir())) == 2
 
 
-def test_changed_attributes_are_applied_without_a_copy(lender):
-    job = lender.job(lender.share()).take()
+def test_changed_attributes_are_applied_without_a_copy(host):
+    job = host.job(host.share()).take()
     with (job.data / "a.txt").open("rb") as first:
         job.return_to_cache()
-        (lender.source / "a.txt").chmod(0o640)
-        os.utime(lender.source / "a.txt", (1000.5, 1000.5))
-        (lender.source / "link").rename(lender.source / "renamed")
-        job = lender.job(lender.share()).take()
-        assert describe(job.data) == describe(lender.source)
+        (host.source / "a.txt").chmod(0o640)
+        os.utime(host.source / "a.txt", (1000.5, 1000.5))
+        (host.source / "link").rename(host.source / "renamed")
+        job = host.job(host.share()).take()
+        assert describe(job.data) == describe(host.source)
         assert os.path.samestat(os.fstat(first.fileno()), (job.data / "a.txt").stat())
 
 
 @pytest.mark.parametrize("path", ["", "a.txt"], ids=["directory", "file"])
 @pytest.mark.parametrize("is_resumed", [True, False], ids=["resumed", "stopped"])
-def test_a_crash_while_borrowing_is_harmless(lender, path, is_resumed):
-    share = lender.share(path)
+def test_a_crash_while_moving_data_is_harmless(host, path, is_resumed):
+    share = host.share(path)
     for count in itertools.count():
-        lender.cache.clear()
-        job = lender.job(share)
-        has_crashed = crashes(job.take, count, lender.store.directory)
+        host.cache.clear()
+        job = host.job(share)
+        has_crashed = crashes(job.take, count, host.store.directory)
         job.restart()
         if is_resumed:
-            assert describe(job.take().data) == describe(lender.source / path)
-            assert is_readable(lender.store, share)
+            assert describe(job.take().data) == describe(host.source / path)
+            assert is_readable(host.store, share)
         assert not os.path.lexists(job.return_to_cache().data)
-        job = lender.job(share).take()
-        assert describe(job.data) == describe(lender.source / path)
+        job = host.job(share).take()
+        assert describe(job.data) == describe(host.source / path)
         job.return_to_cache()
         if not has_crashed:
             break
     assert count > 10
 
 
-def test_a_crash_while_giving_back_loses_nothing(lender):
-    share, written = lender.share(), {"part/b.txt": b"changed", "part/c": b"c", "new/d": b"d"}
+def test_a_crash_while_giving_back_loses_nothing(host):
+    share, written = host.share(), {"part/b.txt": b"changed", "part/c": b"c", "new/d": b"d"}
     for count in itertools.count():
-        job = lender.job(share).take()
-        assert describe(job.data) == describe(lender.source)
+        job = host.job(share).take()
+        assert describe(job.data) == describe(host.source)
         write_tree(job.data, written)
-        has_crashed = crashes(job.return_to_cache, count, lender.store.directory)
+        has_crashed = crashes(job.return_to_cache, count, host.store.directory)
         assert read_tree(job.restart().return_to_cache().data) == written
         if not has_crashed:
             break
     assert count > 5
 
 
-def test_a_job_keeps_its_changes_across_a_restart(lender):
-    job = lender.job(lender.share()).take()
+def test_a_job_keeps_its_changes_across_a_restart(host):
+    job = host.job(host.share()).take()
     write_tree(job.data, {"a.txt": b"changed"})
     assert read_tree(job.restart().take(has_run=True).data) == DATA | dict.fromkeys(
         ["a.txt", "link"], b"changed"
@@ -263,51 +261,51 @@ def test_a_job_keeps_its_changes_across_a_restart(lender):
 
 
 @pytest.mark.parametrize("path", ["", "a.txt"], ids=["directory", "file"])
-def test_a_cache_on_another_file_system_is_copied_from(lender, monkeypatch, path):
+def test_a_cache_on_another_file_system_is_copied_from(host, monkeypatch, path):
     def replace(source, target, real=files.replace):
-        if source.is_relative_to(lender.cache.directory) != target.is_relative_to(lender.cache.directory):
+        if source.is_relative_to(host.cache.directory) != target.is_relative_to(host.cache.directory):
             raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
         real(source, target)
 
     monkeypatch.setattr(files, "replace", replace)
-    share = lender.share(path)
-    lender.job(share).take().return_to_cache()
+    share = host.share(path)
+    host.job(share).take().return_to_cache()
     for count in itertools.count():
-        job = lender.job(share)
-        has_crashed = crashes(job.take, count, lender.store.directory)
-        assert describe(job.restart().take().data) == describe(lender.source / path)
+        job = host.job(share)
+        has_crashed = crashes(job.take, count, host.store.directory)
+        assert describe(job.restart().take().data) == describe(host.source / path)
         changed = job.data if path else job.data / "a.txt"
         changed.write_bytes(b"changed")
         job.restart().take(has_run=True).return_to_cache()
         assert changed.read_bytes() == b"changed"
         if not has_crashed:
             break
-    assert "Copying data, because it cannot be moved" in lender.notes[0]
-    assert len(list(lender.cache.directory.iterdir())) == 1
+    assert "Copying data, because it cannot be moved" in host.notes[0]
+    assert len(list(host.cache.directory.iterdir())) == 1
 
 
-def test_a_read_only_checkout_of_the_previous_release_is_lent_with_the_right_modes(lender):
-    share = lender.share()
-    content = lender.cache.get(share.digest, "data", lender.downloader, read_only=True)
+def test_a_read_only_checkout_of_the_previous_release_is_reused_with_the_right_modes(host):
+    share = host.share()
+    content = host.cache.get(share.digest, "data", host.downloader, read_only=True)
     assert not (content / "a.txt").stat().st_mode & stat.S_IWUSR
-    assert describe(lender.job(share).take().data) == describe(lender.source)
+    assert describe(host.job(share).take().data) == describe(host.source)
     assert content.is_symlink()
 
 
 @pytest.mark.parametrize("has_run", [False, True])
-def test_a_job_of_the_previous_release_continues(lender, has_run):
-    share = lender.share().model_copy(update={"attributes": ""})
-    content = lender.cache.get(share.digest, "data", lender.downloader, read_only=True)
-    job = lender.job(share)
+def test_a_job_of_the_previous_release_continues(host, has_run):
+    share = host.share().model_copy(update={"attributes": ""})
+    content = host.cache.get(share.digest, "data", host.downloader, read_only=True)
+    job = host.job(share)
     job.data.symlink_to(content)
     assert read_tree(job.take(has_run).data) == DATA
     write_tree(job.data, {"new": b"new"})
     job.return_to_cache()
-    assert read_tree(lender.job(share).take().data) == DATA
+    assert read_tree(host.job(share).take().data) == DATA
 
 
-def test_a_shipped_file_is_not_replaced_by_shared_data(lender):
-    job = lender.job(lender.share())
+def test_a_shipped_file_is_not_replaced_by_shared_data(host):
+    job = host.job(host.share())
     write_tree(job.data, {"shipped": b""})
     with pytest.raises(ConfigError, match="also part of the shipped"):
         job.take()
@@ -322,12 +320,12 @@ class Interleaving:
         self._waiting = set()
         self.resume = threading.Event()
 
-        def acquire(key_locks, key, real=locks.KeyLocks._acquire):
+        def acquire(key_locks, key, real=concurrency.KeyLocks._acquire):
             if not (is_free := real(key_locks, key)):
                 self._waiting.add(threading.get_ident())
             return is_free
 
-        monkeypatch.setattr(locks.KeyLocks, "_acquire", acquire)
+        monkeypatch.setattr(concurrency.KeyLocks, "_acquire", acquire)
 
     def start_until(self, action, owner, method):
         real, reached = getattr(owner, method), threading.Event()
@@ -352,7 +350,7 @@ class Interleaving:
 
 
 @pytest.fixture
-def order(lender, monkeypatch):
+def threads(host, monkeypatch):
     with ThreadPoolExecutor(4) as pool:
         interleaving = Interleaving(monkeypatch, pool)
         yield interleaving
@@ -360,91 +358,91 @@ def order(lender, monkeypatch):
 
 
 @pytest.mark.parametrize("path", ["", "a.txt"], ids=["directory", "file"])
-def test_simultaneous_jobs_get_their_own_copies_from_one_download(lender, order, monkeypatch, path):
-    share = lender.share(path)
-    jobs = [lender.job(share) for _ in range(4)]
-    futures = [order.start_until(jobs[0].take, lender.cache, "restore")]  # it has chosen its checkout
+def test_simultaneous_jobs_get_their_own_copies_from_one_download(host, threads, monkeypatch, path):
+    share = host.share(path)
+    jobs = [host.job(share) for _ in range(4)]
+    futures = [threads.start_until(jobs[0].take, host.cache, "restore")]  # it has chosen its checkout
     monkeypatch.setattr(Downloader, "_fetch", Mock(side_effect=AssertionError))
-    futures += [order.start_until_blocked(job.take) for job in jobs[1:]]
-    order.resume.set()
+    futures += [threads.start_until_blocked(job.take) for job in jobs[1:]]
+    threads.resume.set()
     for future in futures:
         future.result()
     (jobs[0].data if path else jobs[0].data / "a.txt").write_bytes(b"changed")
-    assert [describe(job.data) for job in jobs[1:]] == [describe(lender.source / path)] * 3
+    assert [describe(job.data) for job in jobs[1:]] == [describe(host.source / path)] * 3
     for job in jobs:
         job.return_to_cache()
-    assert describe(lender.job(share).take().data) == describe(lender.source / path)
+    assert describe(host.job(share).take().data) == describe(host.source / path)
 
 
-def test_data_is_not_returned_while_another_job_copies_it(lender, order, monkeypatch):
-    share = lender.share()
-    first, second = lender.job(share).take(), lender.job(share)
+def test_data_is_not_returned_while_another_job_copies_it(host, threads, monkeypatch):
+    share = host.share()
+    first, second = host.job(share).take(), host.job(share)
     monkeypatch.setattr(Downloader, "_fetch", Mock(side_effect=AssertionError))
-    copying = order.start_until(second.take, Downloader, "write")
-    returning = order.start_until_blocked(first.return_to_cache)
-    order.resume.set()
-    assert describe(copying.result().data) == describe(lender.source)
+    copying = threads.start_until(second.take, Downloader, "write")
+    returning = threads.start_until_blocked(first.return_to_cache)
+    threads.resume.set()
+    assert describe(copying.result().data) == describe(host.source)
     assert not returning.result().data.exists()
 
 
-def test_a_job_that_starts_during_a_return_gets_the_returned_data(lender, order):
-    share = lender.share()
-    returning = order.start_until(lender.job(share).take().return_to_cache, Loan, "_move_back")
-    taking = order.start_until_blocked(lender.job(share).take)
-    order.resume.set()
+def test_a_job_that_starts_during_a_return_gets_the_returned_data(host, threads):
+    share = host.share()
+    returning = threads.start_until(host.job(share).take().return_to_cache, SharedData, "_move_back")
+    taking = threads.start_until_blocked(host.job(share).take)
+    threads.resume.set()
     returning.result()
-    assert describe(taking.result().data) == describe(lender.source)
-    assert len(list(lender.cache.directory.iterdir())) == 1
+    assert describe(taking.result().data) == describe(host.source)
+    assert len(list(host.cache.directory.iterdir())) == 1
 
 
-def test_a_download_does_not_delay_the_end_of_another_job(lender, order):
-    share = lender.share()
-    first = lender.job(share).take()
+def test_a_download_does_not_delay_the_end_of_another_job(host, threads):
+    share = host.share()
+    first = host.job(share).take()
     write_tree(first.data, {"a.txt": b"changed"})
-    downloading = order.start_until(lender.job(share).take, Downloader, "_fetch")
+    downloading = threads.start_until(host.job(share).take, Downloader, "_fetch")
     assert read_tree(first.return_to_cache().data) == {"a.txt": b"changed"}
-    order.resume.set()
-    assert describe(downloading.result().data) == describe(lender.source)
+    threads.resume.set()
+    assert describe(downloading.result().data) == describe(host.source)
 
 
-def test_a_job_can_be_stopped_while_it_waits_for_another(lender, order):
-    share = lender.share()
-    with lender.cache.lock(share.digest):
-        waiting = order.start_until_blocked(lender.job(share).take)
-        lender.downloader.cancel.is_set.return_value = True
+def test_a_job_can_be_stopped_while_it_waits_for_another(host, threads):
+    share = host.share()
+    with host.cache.lock(share.digest):
+        waiting = threads.start_until_blocked(host.job(share).take)
+        host.downloader.cancel.is_set.return_value = True
         with pytest.raises(Canceled):
             waiting.result()
 
 
-def test_a_receipt_from_before_a_crash_does_not_claim_another_jobs_loan(lender):
-    share = lender.share()
-    first = lender.job(share).take()
-    receipt = first.data.parent.with_name("loan-0")
-    entry = receipt.read_bytes()
+def test_a_marker_from_before_a_crash_does_not_claim_another_jobs_data(host):
+    share = host.share()
+    first = host.job(share).take()
+    marker = first.data.parent.with_name("loan-0")
+    entry = marker.read_bytes()
     first.return_to_cache()
-    receipt.write_bytes(entry)
-    lender.job(share).take()
+    marker.write_bytes(entry)
+    host.job(share).take()
     first.restart().return_to_cache()
-    assert is_readable(lender.store, share)
+    assert is_readable(host.store, share)
 
 
-def test_simultaneous_jobs_share_one_checkout_of_a_model(lender, order):
-    digest = lender.share().digest
+def test_simultaneous_jobs_share_one_checkout_of_a_model(host, threads):
+    digest = host.share().digest
 
     def get():
-        return lender.cache.get(digest, "model", lender.downloader)
+        return host.cache.get(digest, "model", host.downloader)
 
-    first = order.start_until(get, Downloader, "write")
-    second = order.start_until_blocked(get)
-    order.resume.set()
+    first = threads.start_until(get, Downloader, "write")
+    second = threads.start_until_blocked(get)
+    threads.resume.set()
     assert first.result() == second.result()
 
 
-def test_an_outdated_model_is_kept_while_another_job_reads_it(lender):
-    digest = lender.share().digest
-    with lender.cache.reserve([digest]):
-        old = lender.cache.get(digest, "model", lender.downloader)
+def test_an_outdated_model_is_kept_while_another_job_reads_it(host):
+    digest = host.share().digest
+    with host.cache.reserve([digest]):
+        old = host.cache.get(digest, "model", host.downloader)
         os.utime(old / "a.txt", (1, 1))
-        with lender.cache.reserve([digest]):
-            assert lender.cache.get(digest, "model", lender.downloader) != old
+        with host.cache.reserve([digest]):
+            assert host.cache.get(digest, "model", host.downloader) != old
         assert read_tree(old) == DATA

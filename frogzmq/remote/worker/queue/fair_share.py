@@ -27,7 +27,7 @@ class Rank(NamedTuple):
     id: str
 
 
-class Turns:
+class FairShare:
     """When a job of each owner was last assigned. After a restart, the other workers supply that."""
 
     def __init__(self) -> None:
@@ -44,7 +44,7 @@ class Turns:
             offer.id,
         )
 
-    def take(self, owner: PeerId) -> None:
+    def record_turn(self, owner: PeerId) -> None:
         self.merge({owner: max(self.times.values(), default=0) + 1})
 
     def merge(self, times: Mapping[PeerId, int]) -> None:

@@ -3,8 +3,8 @@
 import pytest
 from support.launches import A, B, C
 
-from frogzmq.remote.launcher.cautions import about_processes
 from frogzmq.remote.launcher.machines import Absence, Cause
+from frogzmq.remote.launcher.preflight import check_processes
 from frogzmq.remote.launcher.sweep_file import read_sweep
 from frogzmq.wire.launch import Device, JobSpec, SweepLine, WorkerStatus
 
@@ -73,7 +73,7 @@ def process_notes(**fields):
         answers[machine] = WorkerStatus(name=machine.name, jobs=[], devices=[Device(name="GPU")] * gpus)
     fields.setdefault("workers", [A.peer, B.peer, C.peer])
     notes = []
-    about_processes(JobSpec.model_construct(**fields), answers, notes.append)
+    check_processes(JobSpec.model_construct(**fields), answers, notes.append)
     return notes
 
 

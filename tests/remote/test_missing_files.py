@@ -3,7 +3,7 @@
 import pytest
 from support.environments import write_files
 
-from frogzmq.remote.launcher.omissions import MAX_EXPLANATIONS, explain_failure
+from frogzmq.remote.launcher.missing_files import MAX_EXPLANATIONS, explain_failure
 from frogzmq.remote.launcher.records import ProjectRecord
 
 IGNORES = "lib/\n/data/*\n*.so\n_version.py\nwandb/\n*.pt\nshared/\n"

@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 from frogzmq.errors import FrogError, ServiceUnavailable
 from frogzmq.remote.channel import WorkerChannel
-from frogzmq.remote.worker.orders import ASK_INTERVAL_S, MAX_ASKED, AskSchedule
-from frogzmq.remote.worker.rounds import Rounds
+from frogzmq.remote.worker.discovery import MAX_POLLED, POLL_INTERVAL_S, PollSchedule
+from frogzmq.remote.worker.polling import Poller
 from frogzmq.remote.worker.service import Worker
 from frogzmq.types import PeerId
-from frogzmq.wire.launch import OrdersReply
+from frogzmq.wire.launch import PollReply
 
 logger = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ class Machine(NamedTuple):
     connected: bool
 
 
-class OrderExchange:
+class PollThread:
     """Polls regularly until ``close`` is called, and at once when ``wakeup`` is set.
 
     Attributes:
@@ -40,13 +40,13 @@ class OrderExchange:
     ) -> None:
         self.channel: WorkerChannel | None = None
         self._worker = worker
-        self._rounds = Rounds(worker)
+        self._poller = Poller(worker)
         self._wakeup = wakeup
         self._list_machines = list_machines
-        self._schedule = AskSchedule()
+        self._schedule = PollSchedule()
         self._closed = False
-        self._pool = ThreadPoolExecutor(MAX_ASKED, "frogzmq-orders")
-        threading.Thread(target=self._run, name="frogzmq-orders", daemon=True).start()
+        self._pool = ThreadPoolExecutor(MAX_POLLED, "frogzmq-poll")
+        threading.Thread(target=self._run, name="frogzmq-poll", daemon=True).start()
 
     def close(self) -> None:
         self._closed = True
@@ -57,37 +57,37 @@ class OrderExchange:
             self._wakeup.clear()
             try:
                 if (channel := self.channel) is not None:
-                    self._round(channel)
+                    self._poll(channel)
             except FrogError as error:
                 logger.debug("Cannot poll the other workers: %s", error)
             except Exception:
                 if not self._closed:
                     logger.exception("An internal error occurred while polling the other workers.")
-            self._wakeup.wait(ASK_INTERVAL_S)
+            self._wakeup.wait(POLL_INTERVAL_S)
 
-    def _round(self, channel: WorkerChannel) -> None:
+    def _poll(self, channel: WorkerChannel) -> None:
         asked_at = time.monotonic()
         machines = self._list_machines()
         connected = [peer for peer, machine in machines.items() if machine.connected and machine.key]
-        needed = self._rounds.begin({peer: each.name for peer, each in machines.items()})
+        needed = self._poller.begin({peer: machine.name for peer, machine in machines.items()})
         with self._worker.context.changed:
-            while self._worker.askers:
-                self._schedule.on_request(self._worker.askers.pop())
+            while self._worker.new_pollers:
+                self._schedule.on_request(self._worker.new_pollers.pop())
         peers = list(needed.intersection(connected).union(self._schedule.due(connected, asked_at)))
         results = self._pool.map(lambda peer: self._ask(channel, peer, machines[peer].key), peers)
-        replies: dict[PeerId, OrdersReply] = {}
+        replies: dict[PeerId, PollReply] = {}
         for peer, result in zip(peers, results, strict=True):
-            has_worker = isinstance(result, OrdersReply)
-            # After a timeout, the machine must not be due at once, or it would delay the next round too.
+            has_worker = isinstance(result, PollReply)
+            # After a timeout, the machine must not be due at once, or it would delay the next poll too.
             self._schedule.record(peer, asked_at if has_worker else time.monotonic(), has_worker=has_worker)
-            if isinstance(result, OrdersReply):
+            if isinstance(result, PollReply):
                 replies[peer] = result
             elif isinstance(result, ServiceUnavailable):
-                replies[peer] = OrdersReply(jobs=[])
-        self._rounds.end(replies, asked_at)
+                replies[peer] = PollReply(jobs=[])
+        self._poller.end(replies, asked_at)
 
-    def _ask(self, channel: WorkerChannel, peer: PeerId, key: str) -> OrdersReply | FrogError:
+    def _ask(self, channel: WorkerChannel, peer: PeerId, key: str) -> PollReply | FrogError:
         try:
-            return channel.request(key, self._rounds.request(peer), OrdersReply, REQUEST_TIMEOUT_S)
+            return channel.request(key, self._poller.request(peer), PollReply, REQUEST_TIMEOUT_S)
         except FrogError as error:
             return error

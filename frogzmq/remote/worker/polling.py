@@ -1,4 +1,4 @@
-"""What a worker asks the other workers in each round, and what it does with their replies."""
+"""What a worker asks the other workers in each poll, and what it does with their replies."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from itertools import islice
 
 from frogzmq.errors import FrogError
 from frogzmq.keys.keys import peer_id_of
-from frogzmq.remote.sealing import OrderT
-from frogzmq.remote.worker import lifecycle, orders
+from frogzmq.remote.sealing import InstructionT
+from frogzmq.remote.worker import discovery, lifecycle
 from frogzmq.remote.worker.health import MACHINE
 from frogzmq.remote.worker.job import Job
 from frogzmq.remote.worker.lifecycle import Origin
@@ -20,19 +20,19 @@ from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.launch import (
     Assignment,
+    AssignmentStatus,
     Capacity,
     JobSpec,
     JobState,
-    OrdersReply,
-    OrdersRequest,
+    PollReply,
+    PollRequest,
     QueueOffer,
-    Receipt,
-    SealedOrder,
-    StopOrder,
+    SealedInstruction,
+    StopInstruction,
 )
 
 
-class Rounds:
+class Poller:
     """Builds the requests of each poll, and acts on the replies.
 
     One thread calls ``begin``, sends each machine its ``request``, and passes the replies to ``end``.
@@ -42,9 +42,9 @@ class Rounds:
         self._worker = worker
         self._storage = worker.storage
         self._queue = worker.storage.queue
-        self._claims = Claims(self._queue.turns)
-        self._request = OrdersRequest()
-        self._keeper_requests: dict[PeerId, OrdersRequest] = {}
+        self._claims = Claims(self._queue.fair_share)
+        self._request = PollRequest()
+        self._keeper_requests: dict[PeerId, PollRequest] = {}
         self._no_space = ""
         self._joining: JobSpec | None = None  # an elastic job that comes before the queued ones
 
@@ -56,55 +56,57 @@ class Rounds:
         with worker.context.changed:
             worker.names = names
             specs = [job.record.spec for job in worker.active]
-            self._request = OrdersRequest(
+            self._request = PollRequest(
                 known=[spec.id for spec in specs] or list(islice(reversed(self._storage.jobs), 1)),
                 capacity=self._capacity(),
                 can_keep=self._queue.can_write,
             )
-            self._claims.begin_round(self._fits, time.monotonic())
+            self._claims.begin_poll(self._fits, time.monotonic())
             self._keeper_requests = self._requests_to_keepers()
             if self._joining:
                 specs.append(self._joining)
             return {*self._keeper_requests, *(peer for spec in specs for peer in spec.workers)}
 
-    def request(self, peer: PeerId) -> OrdersRequest:
+    def request(self, peer: PeerId) -> PollRequest:
         return self._keeper_requests.get(peer, self._request)
 
-    def _requests_to_keepers(self) -> dict[PeerId, OrdersRequest]:
+    def _requests_to_keepers(self) -> dict[PeerId, PollRequest]:
         progress = self._queue.replication.take()
         stops = self._queue.forwarded_stops.next_parts()
         requests = {}
         for keeper in {*self._claims.keepers, *progress, *stops}:
             fields = {
                 "claim": self._claims.claim_for(keeper),
-                "receipts": self._current_receipts(keeper),
+                "receipts": self._current_statuses(keeper),
                 "progress": progress.get(keeper, {}),
                 "stops": stops.get(keeper, []),
             }
             requests[keeper] = self._request.model_copy(update=fields)
         return requests
 
-    def _current_receipts(self, keeper: PeerId) -> dict[str, Receipt]:
-        """Update the receipts, so that a keeper learns of an attempt's end before it assigns the next job."""
-        receipts = dict(self._claims.receipts_for(keeper))
-        for job_id in receipts:
+    def _current_statuses(self, keeper: PeerId) -> dict[str, AssignmentStatus]:
+        """Update the statuses, so that a keeper learns of an attempt's end before it assigns the next job."""
+        statuses = dict(self._claims.statuses_for(keeper))
+        for job_id in statuses:
             job = self._storage.jobs.get(job_id)
             if job is not None and job.record.spec.attempt and job.has_ended:
-                receipts[job_id] = self._last_receipt(job)
-        return receipts
+                statuses[job_id] = self._final_status(job)
+        return statuses
 
-    def _last_receipt(self, job: Job) -> Receipt:
+    def _final_status(self, job: Job) -> AssignmentStatus:
         """Return how an attempt has ended."""
         record = job.record
         if record.outcome is JobState.FINISHED:
-            return Receipt.FINISHED
+            return AssignmentStatus.FINISHED
         if record.stop is not None or record.has_timed_out:
-            return Receipt.STOPPED
+            return AssignmentStatus.STOPPED
         if record.outcome is JobState.FAILED and not record.is_interrupted:
-            return Receipt.FAILED
+            return AssignmentStatus.FAILED
         # After a reboot, wait until this worker can claim the next attempt, because it has the output.
         is_starting = self._worker.context.resources.devices() is None
-        return Receipt.TAKEN if is_starting or self._worker.is_exiting else Receipt.INTERRUPTED
+        return (
+            AssignmentStatus.TAKEN if is_starting or self._worker.is_exiting else AssignmentStatus.INTERRUPTED
+        )
 
     def _capacity(self) -> Capacity:
         worker, occupancy = self._worker, self._worker.occupancy
@@ -128,14 +130,14 @@ class Rounds:
         is_available = not (worker.unavailable() or worker.draining() or self._no_space or self._joining)
         return is_available and worker.fits(spec.gpus) and worker.occupancy.best_devices(spec) is not None
 
-    def end(self, replies: Mapping[PeerId, OrdersReply], asked_at: float) -> None:
+    def end(self, replies: Mapping[PeerId, PollReply], asked_at: float) -> None:
         """Act on the replies to a request that was sent after ``asked_at``."""
         worker = self._worker
         worker.tick()  # so that it takes no job after a pause or a denial
         with worker.context.changed:
             for peer, reply in replies.items():
                 self._learn(peer, reply)
-            own = worker.list_orders(worker.peer, self.request(worker.peer))  # it may be a keeper too
+            own = worker.answer_poll(worker.peer, self.request(worker.peer))  # it may be a keeper too
         answers = {**replies, worker.peer: own}
         has_assignment = any(row.launch for reply in answers.values() for row in reply.assignments)
         if has_assignment or any(row.launch for reply in replies.values() for row in reply.jobs):
@@ -153,9 +155,9 @@ class Rounds:
             if self._claims.has_changed(self._fits):
                 worker.context.ask_workers()
 
-    def _learn(self, peer: PeerId, reply: OrdersReply) -> None:
+    def _learn(self, peer: PeerId, reply: PollReply) -> None:
         """Handle the parts of a reply that concern no job of this worker."""
-        self._queue.turns.merge(reply.turns)
+        self._queue.fair_share.merge(reply.turns)
         if reply.working is not None:
             self._worker.occupancy.health.on_report(peer, reply.working, time.monotonic())
         if reply.is_stored:
@@ -165,33 +167,35 @@ class Rounds:
             if has_more or stops:
                 self._worker.context.ask_workers()
 
-    def _verify(self, job_id: str, sealed: SealedOrder | None, kind: type[OrderT]) -> OrderT | None:
-        return orders.verify(self._worker.keys, self._worker.policy.allows, job_id, sealed, kind)
+    def _verify(
+        self, job_id: str, sealed: SealedInstruction | None, kind: type[InstructionT]
+    ) -> InstructionT | None:
+        return discovery.verify(self._worker.keys, self._worker.policy.allows, job_id, sealed, kind)
 
     def _is_new(self, job_id: str) -> bool:
         return job_id not in self._storage.jobs and job_id not in self._storage.past
 
-    def _pass_stop(self, job_id: str, sealed: SealedOrder | None) -> bool:
-        """Execute an order to stop, and return whether it is valid."""
-        stop = self._verify(job_id, sealed, StopOrder)
+    def _pass_stop(self, job_id: str, sealed: SealedInstruction | None) -> bool:
+        """Execute an instruction to stop, and return whether it is valid."""
+        stop = self._verify(job_id, sealed, StopInstruction)
         if stop is not None and sealed is not None:
             self._worker.stop(stop, sealed)
         return stop is not None
 
-    def _report(self, job: Job, reports: orders.Replies, asked_at: float) -> None:
+    def _report(self, job: Job, reports: discovery.Replies, asked_at: float) -> None:
         spec, me, names = job.record.spec, self._worker.peer, self._worker.names
-        states = orders.states_of(spec, reports)
-        shortage = job.attendance.shortage(spec, states, me, names)
-        if shortage := shortage or job.attendance.overdue(spec, reports, me, names, asked_at):
+        states = discovery.states_of(spec, reports)
+        shortage = job.size_monitor.shortage(spec, states, me, names)
+        if shortage := shortage or job.size_monitor.overdue(spec, reports, me, names, asked_at):
             job.post(lifecycle.TooFewMachines(shortage))
         named = {names.get(peer, peer): state for peer, state in states.items()}
         job.post(lifecycle.Reports(named, asked_at, is_complete={*reports, me} >= set(spec.workers)))
 
-    def _join(self, reports: orders.Replies) -> None:
+    def _join(self, reports: discovery.Replies) -> None:
         """Join a running elastic job, unless a queued job is older. A claim is withdrawn first."""
         worker, queued = self._worker, self._claims.first
         self._joining = None
-        for spec, order in orders.joinable_jobs(worker.keys, worker.policy.allows, reports):
+        for spec, sealed in discovery.joinable_jobs(worker.keys, worker.policy.allows, reports):
             is_next = not (queued and queued.offer.queued_at < spec.created_at)
             if is_next and self._is_new(spec.id) and worker.fits(spec.gpus) and not worker.draining():
                 if spec.keeper and worker.occupancy.best_devices(spec) is None:
@@ -202,16 +206,16 @@ class Rounds:
                 if self._claims.is_bound:
                     return
                 with suppress(FrogError):  # it is in the event log
-                    worker.accept(spec, order, Origin.OTHER_WORKER, self._no_space)
+                    worker.accept(spec, sealed, Origin.OTHER_WORKER, self._no_space)
                     self._joining = None
 
-    def _follow(self, keeper: PeerId, reply: OrdersReply) -> Answer:
-        receipts = {row.id: self._take(keeper, row) for row in reply.assignments}
+    def _follow(self, keeper: PeerId, reply: PollReply) -> Answer:
+        statuses = {row.id: self._take(keeper, row) for row in reply.assignments}
         return Answer(
             time.monotonic(),
             [job for offer in reply.offers if (job := self._candidate(keeper, offer))],
-            {job_id: receipt for job_id, receipt in receipts.items() if receipt},
-            has_assignment=any(not receipt and self._is_new(job_id) for job_id, receipt in receipts.items()),
+            {job_id: status for job_id, status in statuses.items() if status},
+            has_assignment=any(not status and self._is_new(job_id) for job_id, status in statuses.items()),
         )
 
     def _candidate(self, keeper: PeerId, offer: QueueOffer) -> Candidate | None:
@@ -224,27 +228,27 @@ class Rounds:
         devices = self._worker.context.resources.devices()
         return self._worker.peer in spec.workers and (devices is None or spec.gpus <= len(devices))
 
-    def _take(self, keeper: PeerId, row: Assignment) -> Receipt | None:
+    def _take(self, keeper: PeerId, row: Assignment) -> AssignmentStatus | None:
         """Start or stop an assigned job. Return None while this worker still needs its keeper."""
         worker = self._worker
         job_id = row.attempt.job if row.attempt else row.id
         is_stopped = self._pass_stop(job_id, row.stop)
         if (job := self._storage.jobs.get(row.id)) is not None:
             if job.record.spec.attempt is None and (is_stopped or job.has_ended):
-                return Receipt.STOPPED
+                return AssignmentStatus.STOPPED
             if job.has_ended:
-                return self._last_receipt(job)
+                return self._final_status(job)
             may_cancel = job.record.spec.attempt and keeper in job.record.spec.keepers
-            if row.cancel and may_cancel and job.machine.outcome is None:
+            if row.cancel and may_cancel and job.lifecycle.outcome is None:
                 job.post(lifecycle.Stop(row.cancel, lifecycle.STOP_GRACE_S))
-            return Receipt.TAKEN if job.workspace.has_files or job.record.starts else None
+            return AssignmentStatus.TAKEN if job.workspace.has_files or job.record.starts else None
         if row.attempt and job_id in self._storage.past:
-            return Receipt.STOPPED
+            return AssignmentStatus.STOPPED
         spec = self._verify(job_id, row.launch, JobSpec)
         if spec is not None:
             spec = assigned_spec(spec, keeper, row, worker.peer)
         if not spec or not row.launch or not self._is_new(row.id) or not self._could_run(spec):
-            return Receipt.DROPPED
+            return AssignmentStatus.DROPPED
         if worker.fits(spec.gpus):
             with suppress(FrogError):  # it is in the event log, and the keeper repeats the assignment
                 worker.accept(spec, row.launch, Origin.LAUNCHER, self._no_space)

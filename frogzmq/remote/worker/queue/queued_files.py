@@ -28,7 +28,7 @@ class _Item:
         self.done_bytes, self.total_bytes = done_bytes, total_bytes
 
 
-class Stock:
+class QueuedFiles:
     """Downloads and holds content. ``in`` tests whether it is complete. Hold the worker's lock to use it.
 
     Args:
