@@ -73,7 +73,7 @@ class DiLoCo:
       step and `finish` at the end.
     - **In a `Team`.** Pass it as `exchange`, without calling `init_process_group`, `step` or `finish`.
 
-    By default, each round exchanges the whole model, which works with any backend. Streaming DiLoCo is used
+    By default, each exchange covers the whole model, which works with any backend. Streaming DiLoCo is used
     in a `Team`, or if `fragments`, `bits`, `quorum`, `delay` or `mixing` differs from its default. A
     background thread then exchanges one fragment at a time while training continues. Streaming needs the
     frogzmq backend and host memory for about four float32 copies of the parameters.
@@ -83,16 +83,16 @@ class DiLoCo:
 
     Args:
         model: The model to train.
-        every: The number of inner steps per round. It must be the same on all ranks.
+        every: The number of inner steps per outer step. It must be the same on all ranks.
         outer_lr: The learning rate of the outer step. Defaults to 0.7, or 0.4 with streaming.
         outer_momentum: The momentum of the outer step, at least 0 and less than 1.
         nesterov: Whether the outer step uses Nesterov momentum.
-        overlap: Run each exchange in the background during the next round and apply it one round late,
+        overlap: Run each exchange in the background and apply it `every` inner steps late,
             keeping the local progress made in the meantime. Streaming always overlaps, so it ignores this
             argument and logs a warning.
         group: The process group to synchronize. Defaults to all ranks.
         fragments: The number of equally sized parts of the model, from 1 to `every`. They are exchanged in
-            turn within each round.
+            turn, each once in `every` inner steps.
         bits: The precision in which pseudo-gradients are sent: 32, 8 or 4. Quantization uses error feedback.
         quorum: Complete an exchange as soon as this many ranks have taken their inner steps, and keep
             training as long as this many are alive. A late rank's progress counts in that fragment's next
@@ -210,7 +210,7 @@ class DiLoCo:
             self._stream = _Stream(OuterState(model, self._settings), frog_group, self.report)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Also load pickles of earlier releases, which kept the state of blocking DiLoCo in this object."""
+        """Load a pickle. Earlier releases kept the state of blocking DiLoCo in this object."""
         vars(self).update(state)
         if "_anchor" in state:
             self._blocking = BlockingDiLoCo.take_from(vars(self))
@@ -270,7 +270,7 @@ class DiLoCo:
         return stream.step()
 
     def finish(self) -> None:
-        """Complete the current round, so that all ranks end with identical parameters.
+        """Take a last outer step, so that all ranks end with identical parameters.
 
         This is a collective call. With `quorum`, training ends as soon as that many ranks have called it.
         With streaming, all ranks also end with the buffers of one rank. Training can continue afterward.
@@ -351,7 +351,7 @@ class _Stream:
         return self.member
 
     def _any_rank_stepped(self, stepped: bool) -> bool:
-        """After ``finish``, synchronize all ranks and return whether any of them has taken another step.
+        """Synchronize all ranks after ``finish``, and return whether any of them has taken another step.
 
         This uses the process group, so it raises an error that names any rank that failed in the meantime.
         """

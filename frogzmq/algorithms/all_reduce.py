@@ -1,6 +1,6 @@
-"""A quantized all-reduce with error feedback, and the transports that it runs on.
+"""A quantized all-reduce with error feedback, its transports, and a broadcast of a model's buffers.
 
-The DDP hook and streaming DiLoCo use this algorithm, which ``site_all_reduce`` extends for a ``Team``:
+The DDP hook and streaming DiLoCo use this all-reduce, which ``site_all_reduce`` extends for a ``Team``:
 
 1. Each rank quantizes its input and sends one shard of it to each rank.
 2. Each rank sums the shards that it received, quantizes the sum, and sends it to all ranks.
@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Protocol, TypeAlias
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -21,7 +22,8 @@ from torch import Tensor
 from frogzmq.algorithms.quantize import BLOCK, block_count, block_slices, decode, encode, row_bytes
 from frogzmq.backend.torch_version import all_gather_single
 from frogzmq.client.group import GroupHandle
-from frogzmq.tensors.conversion import as_bytes
+from frogzmq.tensors.conversion import Bytes, as_bytes
+from frogzmq.tensors.packing import host_copies
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 
 SHARD_TAG = 1
@@ -198,3 +200,20 @@ class QuantizedAllReduce:
     def _shards(self, size: int) -> list[slice]:
         blocks = len(self._input)
         return [slice(blocks * rank // size, blocks * (rank + 1) // size) for rank in range(size)]
+
+
+def share_buffers(
+    group: GroupHandle,
+    buffers: dict[str, Tensor],
+    root: int,
+    post: Callable[[Descriptor, Bytes | None, list[Bytes]], None],
+) -> dict[str, Tensor]:
+    """Return host copies of ``buffers``, which hold the values of ``root`` once the operation completes."""
+    copies = host_copies(buffers)
+    parts = [as_bytes(copy) for copy in copies.values()]
+    size = sum(map(len, parts))
+    is_root = root == group.rank
+    if size and group.size > 1:
+        descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "uint8", (size,), root)
+        post(descriptor, np.concatenate(parts) if is_root else None, [] if is_root else parts)
+    return copies

@@ -368,7 +368,7 @@ class QuantizedState:
         self._passes = Passes(self._finish, self._step.clear)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Also load pickles of release 0.1.0, which have no ``bits`` and store each shard as one row."""
+        """Load a pickle. Those of release 0.1.0 have no ``bits`` and store each shard as one row."""
         vars(self).update({"bits": 8, **state})
         for index, (parameters, input_error, sum_error) in self._kept.items():
             self._kept[index] = _Kept(

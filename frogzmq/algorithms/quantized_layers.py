@@ -74,7 +74,9 @@ def mean_scale(state: Mapping[str, Tensor], keys: Iterable[str]) -> float | None
 def quantization_keys(model: nn.Module, state: Mapping[str, Any]) -> dict[str, list[str]]:
     """Return the keys of ``state`` that hold the scales and options of each quantized weight, by its key."""
     keys: dict[str, list[str]] = {f"{prefix}weight": [] for prefix, _ in _layers(model)}
-    for key in state if keys else ():
+    if not keys:
+        return keys
+    for key in state:
         prefix, _, last = key.rpartition(".")
         if last in _INT8_KEYS:
             weight = f"{prefix}.weight" if prefix else "weight"

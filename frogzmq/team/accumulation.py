@@ -99,7 +99,8 @@ class Accumulator:
         self.in_pass = True
         if weight is None:
             # With several passes under no_sync(), the script itself scales each loss by its fraction.
-            self.weight += samples if self._part_passes == 1 else 0
+            if self._part_passes == 1:
+                self.weight += samples
             self.unit = self._pass_weight = samples
             return 1.0
         if weight and not self.unit:
@@ -124,12 +125,12 @@ class Accumulator:
 
     def _watch_gradients(self) -> None:
         """Remember two gradients that one autograd thread computes."""
-        pairs = list(
-            islice(((each, each.grad) for each in self._model.parameters() if each.grad is not None), 2)
-        )
-        self._watched = [
-            (each, grad, grad._version) for each, grad in pairs if each.device == pairs[0][0].device
-        ]
+        self._watched = []
+        with_gradients = (parameter for parameter in self._model.parameters() if parameter.grad is not None)
+        first_two = list(islice(with_gradients, 2))
+        for parameter in first_two:
+            if parameter.grad is not None and parameter.device == first_two[0].device:
+                self._watched.append((parameter, parameter.grad, parameter.grad._version))
 
     def _check_not_cleared(self) -> None:
         # A plain backward() is noticed only after it has added to one gradient, so both must have changed.
@@ -146,7 +147,8 @@ class Accumulator:
 
     def add_loss(self, loss: Tensor) -> None:
         """Record the mean loss of the current pass. It stays on its device, to avoid a synchronization."""
-        weighted = _widened(loss.detach()) * self._pass_weight if self._pass_weight else 0.0
+        widened = loss.detach().float() if loss.element_size() < 4 else loss.detach()
+        weighted = widened * self._pass_weight if self._pass_weight else 0.0
         self._loss_sum = weighted if self._loss_sum is None else self._loss_sum + weighted
 
     def loss_sum(self) -> float | None:
@@ -158,7 +160,3 @@ class Accumulator:
         if total is None:
             return None
         return total / self.weight if self.weight else math.nan
-
-
-def _widened(loss: Tensor) -> Tensor:
-    return loss.float() if loss.element_size() < 4 else loss

@@ -64,7 +64,8 @@ class BatchSizes:
         given = {name: value for name, value in vars(self).items() if value is not None}
         for name, value in given.items():
             check_integer(name, value, 1)
-        if problem := (_sampler_problem if has_batch_sampler else _size_problem)(given, division):
+        problem = _sampler_problem(given, division) if has_batch_sampler else _size_problem(given, division)
+        if problem:
             raise ConfigError(f"batches(): {problem}")
 
 

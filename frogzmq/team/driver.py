@@ -120,7 +120,9 @@ class MachineDriver:
                 if self._has_new_heartbeats:
                     self._has_new_heartbeats = False
                     self.heartbeat_arrived.set()
-                    self._let_heartbeats_collect()
+                    # A large team handles heartbeats in batches, because a tick checks every member.
+                    if gap_s := self.machine.roster.pacer.gap_s:
+                        time.sleep(min(gap_s / 4, self.timeouts.poll_interval_s))
                 session.receive(self.timeouts.poll_interval_s)
         except Exception as error:  # the training thread raises it
             self.failure = error
@@ -129,11 +131,6 @@ class MachineDriver:
             with self.lock:
                 on_tick()
             session.calls.close()
-
-    def _let_heartbeats_collect(self) -> None:
-        """In a large team, handle heartbeats in batches, because a tick and a decision check every member."""
-        if gap_s := self.machine.roster.pacer.gap_s:
-            time.sleep(min(gap_s / 4, self.timeouts.poll_interval_s))
 
     def _tick(self, on_tick: Callable[[], None]) -> None:
         self.dispatch(events.Tick(self.session.who, self._uplink))

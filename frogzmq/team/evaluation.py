@@ -83,7 +83,7 @@ class Evaluation:
         return self._combine([self._evaluate(self._samples, lambda event: None)])
 
     def run_shared(self, group: GroupHandle, speed: float, notify: Notify) -> dict[str, Any]:
-        """Evaluate in rounds: gather what all members have, and divide the samples that are missing."""
+        """Gather what all members have, and divide the missing samples among them, until none are left."""
         if group.size > 1:
             # No step begins with a barrier, so a member that trains instead of evaluating causes a Mismatch.
             group.post(Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,)), None, []).wait()
@@ -106,7 +106,7 @@ class Evaluation:
                         accepted.append(part[1])
                     elif rank == group.rank:
                         # This part overlaps one that another member computed in another view.
-                        self._parts = [each for each in self._parts if each[0] != part[0]]
+                        self._parts = [own for own in self._parts if own[0] != part[0]]
             if not missing:
                 return self._combine(accepted)
             speeds = [report.speed for report in reports]

@@ -7,6 +7,7 @@ import secrets
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
@@ -21,7 +22,7 @@ from frogzmq.team.batches import MicroBatches
 from frogzmq.team.context import TeamContext
 from frogzmq.team.data.batching import Batcher
 from frogzmq.team.data.feed import BatchFeed, LocalBatch
-from frogzmq.team.data.padding import has_padded_labels
+from frogzmq.team.data.inspection import has_padded_labels
 from frogzmq.team.data.screening import ScreenedLoader
 from frogzmq.team.data.seeding import derive_seed, seed_generators
 from frogzmq.team.division import Division
@@ -98,11 +99,13 @@ class TrainingLoop(ABC):
         self.source = plan.batcher.source
         self._model = model = plan.state.model
         self._streams = streams_of(model)
-        self._devices = {each.device for each in model.parameters() if not each.is_cpu}
+        self._devices = {weight.device for weight in model.parameters() if not weight.is_cpu}
         self._loss_scaling = LossScaling(
             plan.state.parts.values(), min(self._devices, key=str, default=torch.device("cpu"))
         )
         self._metrics = MetricLog()
+        self._cleanup = ExitStack()  # removes the hooks
+        self._skipped_samples = 0
         self._accumulator = Accumulator(model, 0, 1.0)
         self._is_last_part = True
         self._in_team_backward = False
@@ -144,13 +147,13 @@ class TrainingLoop(ABC):
 
     @abstractmethod
     def _complete_gradient(self) -> None:
-        """Called when the local gradient is complete, and the script is about to run the optimizer."""
+        """Turn the complete local gradient into the one that the script's optimizer uses."""
 
     @abstractmethod
     def _add_metrics(self, totals: MetricTotals) -> None: ...
 
-    def _leave(self, clean: bool, reason: str) -> None:
-        self.member.close(clean, reason)
+    @abstractmethod
+    def _leave(self, clean: bool, reason: str) -> None: ...
 
     # -------------------------------------------------------------------------------------- lifecycle
     @property
@@ -175,10 +178,6 @@ class TrainingLoop(ABC):
     @property
     def position(self) -> Position:
         return self._member.position if self._member else Position()
-
-    @property
-    def run_id(self) -> str:
-        return self.member.position.run_id
 
     def resumable_position(self) -> Position | None:
         """Return the position from which another loop can continue with the state in memory."""
@@ -215,7 +214,8 @@ class TrainingLoop(ABC):
                 for batch in self._iterate():
                     signals.interrupted = False
                     yield batch
-            self._finish()
+            monitor(self.step, heartbeat_means(member.finishers))
+            self._seed("end")
         except GeneratorExit as closing:
             handled = closing.__context__  # set if the script leaves as in `finally: team.leave()`
             while isinstance(handled, GeneratorExit):
@@ -245,11 +245,6 @@ class TrainingLoop(ABC):
     def _deliver_signal(self) -> None:
         assert self._signals is not None
         self._signals.deliver_deferred()
-
-    def _finish(self) -> None:
-        member = self.member
-        monitor(self.step, heartbeat_means(member.finishers))
-        self._seed("end")
 
     # ---------------------------------------------------------------------------------------- members
     @property
@@ -295,7 +290,10 @@ class TrainingLoop(ABC):
         """Yield the micro-batches. ``parts`` can change meanwhile, if a member is overdue."""
         index = 0
         while not accumulator.is_complete:
-            self._check_is_current(accumulator)
+            if accumulator is not self._accumulator or not self.is_running:
+                raise ConfigError(
+                    "These micro-batches belong to an earlier step. Use them within their step."
+                )
             if index < len(parts):
                 self._is_last_part = index == len(parts) - 1
                 accumulator.start_part(parts[index])
@@ -309,11 +307,7 @@ class TrainingLoop(ABC):
                 self._complete_gradient()
 
     def _after_micro_batch(self, computed: int) -> None:  # noqa: B027  most loops have nothing to do
-        """Called with the number of micro-batches that the script has had in this step."""
-
-    def _check_is_current(self, accumulator: Accumulator) -> None:
-        if accumulator is not self._accumulator or not self.is_running:
-            raise ConfigError("These micro-batches belong to an earlier step. Use them within their step.")
+        """Adjust the step after the script has had ``computed`` of its micro-batches."""
 
     def _load(self, index: int) -> Any:
         loaded = self.feed.load(index)

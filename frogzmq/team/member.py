@@ -15,6 +15,7 @@ from frogzmq.client.group import GroupHandle
 from frogzmq.client.progress import progress
 from frogzmq.errors import DeadlineExceeded, FrogError, InternalError, Mismatch
 from frogzmq.team import schedule
+from frogzmq.team.context import TeamContext
 from frogzmq.team.driver import MachineDriver
 from frogzmq.team.launch.machines import Launch
 from frogzmq.team.protocol import events
@@ -24,8 +25,7 @@ from frogzmq.team.protocol.requirements import Requirement
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, seniority
 from frogzmq.team.protocol.states import State
 from frogzmq.team.protocol.stepping import Stepping
-from frogzmq.team.protocol.timeouts import Timeouts
-from frogzmq.team.session import TeamSession, is_recoverable
+from frogzmq.team.session import is_recoverable
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.checkpoint.resume import ReplicatedState, find_start, seal
 from frogzmq.team.state.content import Content, StateChunk
@@ -74,8 +74,7 @@ class RunPlan:
 class TeamMember:
     """One process's membership in a team. Creating it loads the checkpoint and starts the heartbeats.
 
-    One thread calls ``next_step``, ``step_result`` and ``evaluation_result``, which block. The member opens
-    and closes ``session``. See ``Rules`` for ``is_complete``, and ``Donor`` for ``saves_memory``. Other
+    One thread calls ``next_step`` and ``result``, which block. See ``Rules`` for ``is_complete``. Other
     threads than the training thread use ``state`` only through ``handoff``.
 
     Attributes:
@@ -87,19 +86,19 @@ class TeamMember:
 
     def __init__(
         self,
-        session: TeamSession,
-        timeouts: Timeouts,
+        context: TeamContext,
         state: ReplicatedState,
         plan: RunPlan,
         options: MemberOptions,
         is_complete: Callable[[Position], bool],
         stepping: Stepping,
         handoff: Handoff,
-        *,
-        saves_memory: bool = True,
     ) -> None:
-        self._session = session
+        self._session = session = context.create_session(options.job)
+        self.under_worker = session.under_worker
+        self.has_checkpoint = options.checkpoint is not None
         self.log = session.log
+        self.record_step = session.record_step
         self._state = state
         self._handoff = handoff
         self._plan = plan
@@ -115,7 +114,7 @@ class TeamMember:
                 is_complete,
                 options.requirement,
                 stepping,
-                timeouts,
+                context.timeouts,
                 announced,
                 options.may_follow,
             )
@@ -126,7 +125,7 @@ class TeamMember:
         )
         self._machine = driver.machine
         self.id = driver.id
-        self._donor = Donor(driver, start.position, state.read, handoff, saves_memory=saves_memory)
+        self._donor = Donor(driver, start.position, state.read, handoff, saves_memory=stepping.saves_memory)
         self._fetcher = StateFetcher(driver)
         self._group: GroupHandle | None = None
         self._saved = start.position  # the position of the last checkpoint
@@ -138,7 +137,14 @@ class TeamMember:
         if self._stays_finished:
             self.notify(events.StopRequested(StopRequest.FINISH, at_once=True))
         driver.start(self._on_tick, self._donor.answer)
-        self._report_start()
+        for message in start.messages:
+            self.log(message.text, routine=message.routine)
+        if self._stays_finished:
+            self.log("This run was ended by team.stop(). To continue it, raise epochs or steps.")
+        if checkpoint is not None:
+            checkpoint.on_error = session.report_checkpoint_error
+            if checkpoint.error:
+                session.report_checkpoint_error(checkpoint.error)
 
     def _make_machine(
         self, options: MemberOptions, rules: Rules, me: MemberInfo, now: float
@@ -154,16 +160,6 @@ class TeamMember:
         self._donor.update_transfers()
         self._fetcher.check_donors()
 
-    def _report_start(self) -> None:
-        for message in self._start.messages:
-            self.log(message.text, routine=message.routine)
-        if self._stays_finished:
-            self.log("This run was ended by team.stop(). To continue it, raise epochs or steps.")
-        if self._checkpoint is not None:
-            self._checkpoint.on_error = self._session.report_checkpoint_error
-            if self._checkpoint.error:
-                self._session.report_checkpoint_error(self._checkpoint.error)
-
     # ---------------------------------------------------------------------------------------- queries
     def __str__(self) -> str:
         return str(self._machine.roster.me)
@@ -171,10 +167,6 @@ class TeamMember:
     @property
     def position(self) -> Position:
         return self._machine.position
-
-    @property
-    def has_checkpoint(self) -> bool:
-        return self._checkpoint is not None
 
     @property
     def is_stable(self) -> bool:
@@ -186,11 +178,6 @@ class TeamMember:
         """The process group of the current view."""
         assert self._group is not None
         return self._group
-
-    @property
-    def under_worker(self) -> bool:
-        """Whether a worker has started this process."""
-        return self._session.under_worker
 
     @property
     def has_view(self) -> bool:
@@ -241,7 +228,7 @@ class TeamMember:
     def rank_and_size(self) -> tuple[int, int]:
         view = self._machine.view
         members = self.active_members() if view is None or self.finishers else view.members
-        return [each.beat.id for each in members].index(self.id), len(members)
+        return [member.beat.id for member in members].index(self.id), len(members)
 
     def suffices(self, members: list[MemberInfo]) -> bool:
         """Return whether these members may work while all others follow."""
@@ -260,18 +247,6 @@ class TeamMember:
         """Tell the peer what is being loaded, so that the team learns of it even after a crash."""
         self._session.send(samples)
 
-    def record_step(
-        self,
-        step: int,
-        fraction_done: float = 0.0,
-        *,
-        epoch: int | None = None,
-        total_steps: int = 0,
-        advice: str = "",
-    ) -> None:
-        """Report the progress for monitoring. See ``TrainingProgress.record_step``."""
-        self._session.record_step(step, fraction_done, epoch, total_steps, advice)
-
     # --------------------------------------------------------------------------------------- requests
     def next_step(self) -> events.RunStep | events.ReplayStep | None:
         """Wait until there is a step to run or to replay. Return None when the run is over."""
@@ -282,18 +257,12 @@ class TeamMember:
         assert isinstance(reply, events.RunStep | events.ReplayStep)
         return reply
 
-    def step_result(self, request: events.ResultRequested, exchange: ExchangeFunction) -> Content | None:
-        """Return the result of the current step, which the caller must apply, or None if there is none.
+    def result(self, request: Request, exchange: ExchangeFunction) -> Content | None:
+        """Return the result of the current step or evaluation, which the caller must apply.
 
-        If ``exchange`` has added samples, the member ``is_computing`` again.
+        There is none if the step will be replayed, or if this member's state is being replaced. If
+        ``exchange`` has added samples, the member ``is_computing`` again.
         """
-        return self._result(request, exchange)
-
-    def evaluation_result(self, exchange: ExchangeFunction) -> Content | None:
-        """Return the team's result of an evaluation, or None if this member's state is being replaced."""
-        return self._result(events.EvaluationRequested(), exchange)
-
-    def _result(self, request: Request, exchange: ExchangeFunction) -> Content | None:
         reply = self._request(request, exchange)
         return cast(Content, reply.result) if isinstance(reply, events.ApplyResult) else None
 
@@ -338,7 +307,8 @@ class TeamMember:
         # A stop may not leave the time to wait for a follower first.
         beat = self._machine.roster.beat
         is_urgent = merged or (beat.status.done and beat.progress.followers > 0)
-        self._is_save_due |= checkpoint is not None and (checkpoint.is_due(position.step) or is_urgent)
+        if checkpoint is not None and (checkpoint.is_due(position.step) or is_urgent):
+            self._is_save_due = True
         if self._is_save_due:
             self._handoff.submit(self._save_if_stable)  # waiting for it would hold up DiLoCo's exchanges
         self.on_publish()
@@ -358,8 +328,14 @@ class TeamMember:
                 own = self._handoff.call(self._own_chunks)
                 state = self._fetcher.fetch_state(self.position.step, own, *sources)
                 return events.StateObtained(state, self._fetcher.connected_donors)
-            case events.CopyState() | events.LoadState() | events.SealState():
-                return self._handoff.call(lambda: self._run_state_task(task))
+            case events.CopyState():
+                copy = self._handoff.call(lambda: Content.copy_of(self.position, self._state.read()))
+                return events.StateObtained(copy)
+            case events.LoadState(payload):
+                self._handoff.call(lambda: self._state.load(cast(Content, payload).value, "the team's state"))
+                return events.StateLoaded()
+            case events.SealState():
+                return events.StateSealed(self._handoff.call(lambda: seal(self.position, self._state.read())))
         assert isinstance(task, events.Wait)
         self._driver.heartbeat_arrived.wait(self._driver.timeouts.poll_interval_s)
         return events.WaitEnded()
@@ -368,26 +344,13 @@ class TeamMember:
         """Return the chunks of this member's state. It needs no snapshot, because the member is waiting."""
         return Content(self.position, self._state.read()).chunks if self.is_stable else {}
 
-    def _run_state_task(self, task: events.Effect) -> Completion:
-        match task:
-            case events.CopyState():
-                return events.StateObtained(Content.copy_of(self.position, self._state.read()))
-            case events.LoadState(payload):
-                self._state.load(cast(Content, payload).value, "the team's state")
-                return events.StateLoaded()
-        assert isinstance(task, events.SealState)
-        return events.StateSealed(seal(self.position, self._state.read()))
-
     def _form_group(self, view: View) -> Completion:
         step = self.position.step
         if self._start.damage is not None and not step:
             raise self._start.damage
         try:
             self._group = self._driver.join_group(
-                view.id,
-                f"steps {step} and later",
-                view.members,
-                lambda: self._machine.view_problem(view),
+                view.id, f"steps {step} and later", view.members, lambda: self._machine.view_problem(view)
             )
         except FrogError as error:
             if not (is_recoverable(error) or isinstance(error, DeadlineExceeded)):

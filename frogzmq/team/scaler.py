@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import weakref
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from functools import cache, wraps
 from typing import Any
 
@@ -14,11 +14,6 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
 logger = logging.getLogger(__name__)
-
-
-def find_enabled_scaler(objects: Iterable[Any]) -> GradScaler | None:
-    scalers = (each for each in objects if issubclass(type(each), GradScaler))
-    return next((scaler for scaler in scalers if scaler.is_enabled()), None)
 
 
 class _Observers(threading.local):
@@ -36,8 +31,9 @@ def _observe(method: str, notify: Callable[[LossScaling, GradScaler, Any], None]
 
     @wraps(original)
     def notify_and_call(self: GradScaler, *args: Any, **kwargs: Any) -> Any:
-        for observer in list(_observers.all) if self.is_enabled() else ():
-            notify(observer, self, args[0] if args else kwargs.get("optimizer"))
+        if self.is_enabled():
+            for observer in list(_observers.all):
+                notify(observer, self, args[0] if args else kwargs.get("optimizer"))
         return original(self, *args, **kwargs)
 
     setattr(GradScaler, method, notify_and_call)
@@ -52,7 +48,8 @@ class LossScaling:
     """
 
     def __init__(self, parts: Collection[Any], device: torch.device) -> None:
-        self.shared = find_enabled_scaler(parts)
+        scalers: list[GradScaler] = [part for part in parts if issubclass(type(part), GradScaler)]
+        self.shared = next((scaler for scaler in scalers if scaler.is_enabled()), None)
         self._parts = parts
         self._device = device  # of the scale, if no loss has determined that
         self._used: list[GradScaler] = []  # those that have scaled a loss in this step, with the latest last
@@ -74,7 +71,7 @@ class LossScaling:
         self._on_unscale = None
 
     def _note_scale(self, scaler: GradScaler, _: object) -> None:
-        self._used = [*(each for each in self._used if each is not scaler), scaler]
+        self._used = [*(other for other in self._used if other is not scaler), scaler]
 
     def _note_unscale(self, scaler: GradScaler, optimizer: object) -> None:
         if any(optimizer is part for part in self._parts):
@@ -102,7 +99,7 @@ class LossScaling:
             self.shared.scale(torch.zeros((), device=self._device))
 
     def prepare_result(self, prepare: Callable[[float], None], *, has_loss: bool) -> None:
-        """If a scaler handles this step, call ``prepare`` with the factor that the team's gradients need.
+        """Call ``prepare`` with the factor that the team's gradients need, if a scaler handles this step.
 
         In a step without a loss, an unshared scaler shows itself only when it is about to unscale them.
         """

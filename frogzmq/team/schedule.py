@@ -113,7 +113,7 @@ def split(spans: Spans, size: int) -> list[Spans]:
 
 
 def as_paces(speeds: Speeds) -> list[Pace]:
-    return [each if isinstance(each, Pace) else Pace(each) for each in speeds]
+    return [speed if isinstance(speed, Pace) else Pace(speed) for speed in speeds]
 
 
 def assumed_paces(speeds: Speeds) -> list[Pace]:
@@ -211,7 +211,10 @@ def rebalance(batch_size: int, current: Speeds, measured: Speeds, min_share: int
 def step_size(pool: Spans, batch_size: int, min_share: int) -> int:
     """Return the number of samples in the next step. It is lowered if the last step would be too small."""
     size = min(batch_size, count(pool))
-    return count(pool) - min_share if 0 < count(pool) - size < min_share < size else size
+    left_over = count(pool) - size
+    if 0 < left_over < min_share and size > min_share:
+        return count(pool) - min_share
+    return size
 
 
 def distribute(costs: Sequence[float], size: int, speeds: Speeds, forced: Sequence[int] = ()) -> list[int]:
@@ -262,7 +265,7 @@ def advance(position: Position, view: str, assigned: Sequence[Spans], epoch_size
     views = [*(row for row in position.views if row[0] != view), (view, step)]
     changes = {
         "step": step,
-        "epoch": position.epoch + epoch_ended,
+        "epoch": position.epoch + 1 if epoch_ended else position.epoch,
         "pool": [(0, UNBOUNDED_END)] if epoch_ended else pool,
         "lineage": name_of(position.lineage, view, assigned),
         "origin": position.origin or position.lineage,

@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
+from typing import Any
 
 from frogzmq.client.calls import Handler, RemoteCalls
 from frogzmq.client.client import Client
@@ -191,12 +192,9 @@ class TeamSession:
             else:
                 logger.warning("%s: %s", self.job, text)
 
-    def record_step(
-        self, step: int, fraction_done: float, epoch: int | None, total_steps: int, advice: str
-    ) -> None:
-        progress.record_step(
-            self._steps, self.job, step, fraction_done, epoch=epoch, total_steps=total_steps, advice=advice
-        )
+    def record_step(self, step: int, fraction_done: float = 0.0, **details: Any) -> None:
+        """Report the progress for monitoring. See ``TrainingProgress.record_step``."""
+        progress.record_step(self._steps, self.job, step, fraction_done, **details)
 
     def report_checkpoint_error(self, text: str) -> None:
         progress.report_checkpoint_error(self._control, self.job, text)

@@ -64,7 +64,7 @@ class SignalGuard:
             self._deliver(self._deferred, None)
 
     def deliver_deferred(self) -> None:
-        """Call in the main thread when the state has become stable."""
+        """Save, and pass on a deferred signal. Call this in the main thread once the state is stable."""
         if self._deferred is not None and self._save():
             self._deliver(self._deferred, None)
 
@@ -93,7 +93,7 @@ class SignalGuard:
             self._defer(signum)
 
     def _suspend_child_handler(self) -> None:
-        """SIGTERM often kills the DataLoader's workers too, and torch's handler would then abort the save."""
+        # SIGTERM often kills the DataLoader's workers too, and torch's handler would then abort the save.
         for signum in signals.CHILD_EXITED:
             if signum not in self._child_handlers and callable(signal.getsignal(signum)):
                 self._child_handlers[signum] = signal.signal(signum, lambda *_: None)

@@ -181,15 +181,15 @@ class Team:
                 "Team: With DiLoCo, each member steps at its own pace, so schedulers and other state cannot "
                 "be shared. Pass only the model and the optimizer, and set the learning rate from team.step."
             )
-        env = environment()
         self._exchange = exchange
         self.model = model
         others = {"optimizer": optimizer} | {f"part{index}": part for index, part in enumerate(more, 3)}
         self._state = SharedState(model, others | named, verify_frozen=frozen == "verify")
-        machines = env.get("FROGZMQ_NNODES") if nnodes is None else str(nnodes)
         machine_range = None
-        if machines or nnodes is not None:
-            machine_range = as_range(machines or "", "FROGZMQ_NNODES" if nnodes is None else "Team: nnodes")
+        if nnodes is not None:
+            machine_range = as_range(str(nnodes), "Team: nnodes")
+        elif machines := environment().get("FROGZMQ_NNODES"):
+            machine_range = as_range(machines, "FROGZMQ_NNODES")
         name = team_name(job)
         lone_ranks.on_team_created()
         self._options = MemberOptions(
@@ -315,17 +315,18 @@ class Team:
         batcher = Batcher.create(make_source(dataset, seed, shuffle, loader), sizes, division, self.model)
         owner = threading.get_ident(), self._options.job
         self.leave()
-        for abandoned in [each for each, other_owner in list(_iterators.items()) if other_owner == owner]:
+        for abandoned in [other for other, other_owner in list(_iterators.items()) if other_owner == owner]:
             abandoned.close()
+        whole = f"True, with {batcher.micro_batch_size} samples per micro-batch"
         arguments = {
             "dataset": batcher.source.description,
             "global_batch_size": batcher.batch_size,
-            "whole_batches": f"True, with {batcher.micro_batch_size} samples per micro-batch"
-            if division.is_required
-            else "not required",
+            "whole_batches": whole if division.is_required else "not required",
             "epochs": epochs,
             "steps": steps,
         }
+        step, epoch, micro_batches = self._skipped
+        pool = [(batcher.start_of(epoch, micro_batches), UNBOUNDED_END)]
         plan = LoopPlan(
             state=self._state,
             batcher=batcher,
@@ -339,7 +340,7 @@ class Team:
             | self._state.base.start(),  # not earlier, because a script may load weights until now
             options=self._options,
             context=current_context(),
-            initial=self._initial_position(batcher),
+            initial=Position(step=step, epoch=epoch, pool=pool),
             interrupted=self._loop.resumable_position() if self._loop else None,
         )
         loop = self._loop = self._create_loop(plan)
@@ -349,18 +350,12 @@ class Team:
         return iterator
 
     def _set_caller(self, caller: str) -> None:
-        """For an integration: advice about options names ``caller``, to which the script passes them."""
+        """Make advice about options name ``caller``, the integration to which the script passes them."""
         self._state.base.caller = caller
 
     def _skip_to(self, step: int, epoch: int, micro_batches: int) -> None:
-        """For an integration: the state has had ``step`` steps, and so many micro-batches of ``epoch``."""
+        """Start after ``step`` steps and ``micro_batches`` of ``epoch``, where a framework has resumed."""
         self._skipped = step, epoch, micro_batches
-
-    def _initial_position(self, batcher: Batcher) -> Position:
-        step, epoch, micro_batches = self._skipped
-        return Position(
-            step=step, epoch=epoch, pool=[(batcher.start_of(epoch, micro_batches), UNBOUNDED_END)]
-        )
 
     def _exchange_settings(self) -> dict[str, str]:
         exchange = self._exchange
@@ -400,13 +395,11 @@ class Team:
                 optimizer.zero_grad()
             ```
         """
-        if not isinstance(loss, Tensor) or loss.numel() != 1:
-            found = (
-                f"has the shape {list(loss.shape)}"
-                if isinstance(loss, Tensor)
-                else f"is a {type(loss).__name__}"
-            )
-            raise ConfigError(f"team.backward(): The loss must be a tensor with one element, but {found}.")
+        expected = "team.backward(): The loss must be a tensor with one element"
+        if not isinstance(loss, Tensor):
+            raise ConfigError(f"{expected}, but is a {type(loss).__name__}.")
+        if loss.numel() != 1:
+            raise ConfigError(f"{expected}, but has the shape {list(loss.shape)}.")
         self._running.backward(loss, None if weight is None else as_weight(weight, "team.backward(): weight"))
 
     def log(self, **metrics: float | Tensor) -> None:
@@ -606,7 +599,7 @@ class Team:
 
         It is equal on all members and kept in checkpoints, so it can name the run in an experiment tracker.
         """
-        return self._running.run_id
+        return self._running.member.position.run_id
 
     @property
     def rank(self) -> int:

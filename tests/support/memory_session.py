@@ -219,12 +219,8 @@ class MemorySession(TeamSession):
             rank.leave(False, reason, Killed() if self._is_killed else PeerUnreachable(reason))
 
     # ---------------------------------------------------------------------------------------- reports
-    def record_step(
-        self, step: int, fraction_done: float, epoch: int | None, total_steps: int, advice: str
-    ) -> None:
-        progress.record_step(
-            None, self.job, step, fraction_done, epoch=epoch, total_steps=total_steps, advice=advice
-        )
+    def record_step(self, step: int, fraction_done: float = 0.0, **details: object) -> None:
+        progress.record_step(None, self.job, step, fraction_done, **details)
 
     def report_checkpoint_error(self, text: str) -> None:
         progress.report_checkpoint_error(None, self.job, text)

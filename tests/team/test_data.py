@@ -25,11 +25,12 @@ from torch.utils import data
 from frogzmq.errors import ConfigError
 from frogzmq.platform import processes
 from frogzmq.team.data import sandbox
+from frogzmq.team.data.base import BatchRequest
 from frogzmq.team.data.fingerprints import fingerprint
-from frogzmq.team.data.padding import has_padded_labels
+from frogzmq.team.data.inspection import has_padded_labels
 from frogzmq.team.data.screening import ScreenedLoader
 from frogzmq.team.data.seeding import derive_seed, isolated_generators, seed_generators
-from frogzmq.team.data.sources import BatchRequest, make_source
+from frogzmq.team.data.sources import make_source
 from frogzmq.team.protocol.events import LoadingChanged
 from frogzmq.wire.team import UNBOUNDED_END, Position
 

@@ -13,11 +13,11 @@ from torch.optim import lr_scheduler as lrs
 
 from frogzmq.errors import ConfigError
 from frogzmq.team.protocol import setups
-from frogzmq.team.setup.fields import config_changes
+from frogzmq.team.setup.fields import config_changes, config_settings
 from frogzmq.team.state.checkpoint.resume import seal
 from frogzmq.team.state.content import Content
-from frogzmq.team.state.shared import METADATA_KEY, SharedState, config_settings, optimizer_settings
-from frogzmq.wire.team import Position
+from frogzmq.team.state.shared import SharedState
+from frogzmq.wire.team import METADATA_KEY, Position
 
 
 def linear_decay(step, *, total):
@@ -120,8 +120,6 @@ def test_hyperparameters_are_named_with_both_values():
         "optimizer.param_groups[0].betas": ("[0.9, 0.999]", "[0.5, 0.9]"),
     }
     assert "parts" in differences(make().settings, make("step").settings)
-    optimizer = make().parts["optimizer"]
-    assert optimizer_settings("inner", optimizer)["inner.param_groups[0].lr"] == "0.1"
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,8 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset, default_collate
 
-from frogzmq.team.data.sources import BatchRequest, make_source
+from frogzmq.team.data.base import BatchRequest
+from frogzmq.team.data.sources import make_source
 
 IMAGES = torch.arange(10 * 3 * 2 * 2.0).view(10, 3, 2, 2)
 REQUEST = BatchRequest(1, [(1, 3), (6, 9)], 0)

@@ -1,4 +1,4 @@
-"""Classic DiLoCo, which exchanges the whole model with one all-reduce per round."""
+"""Classic DiLoCo, which exchanges the whole model with one all-reduce per outer step."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from frogzmq.algorithms.diloco.outer_step import outer_step
-from frogzmq.algorithms.diloco.settings import OuterSettings
+from frogzmq.algorithms.diloco.settings import OuterSettings, outer_step
 from frogzmq.algorithms.report import Report
 from frogzmq.backend.errors import untraced
 
@@ -24,7 +23,7 @@ class BlockingDiLoCo:
     Args:
         parameters: The trainable parameters. They must be identical on all ranks.
         settings: The hyperparameters. Those for streaming are ignored.
-        overlap: Wait for each exchange only at the end of the next round.
+        overlap: Wait for each exchange only when the next one is due.
         group: The process group, or None for all ranks.
     """
 
@@ -65,7 +64,7 @@ class BlockingDiLoCo:
         return instance
 
     def step(self) -> bool:
-        """Count one inner step, and exchange at the end of a round. Returns whether the model changed."""
+        """Count one inner step, and exchange if that is due. Returns whether the model changed."""
         self.inner_steps += 1
         self._unsent += 1
         if self.inner_steps % self.every:
@@ -75,7 +74,7 @@ class BlockingDiLoCo:
         return changed if self.overlap else self._apply_exchange()
 
     def finish(self) -> None:
-        """Complete the current round, so that all ranks have identical parameters. This is a collective."""
+        """Take a last outer step, so that all ranks have identical parameters. This is a collective."""
         self._apply_exchange()
         # If no rank has trained since the last exchange, another one would move parameters by momentum alone.
         unsent_steps = torch.tensor([self._unsent], device=self._anchor.device)
@@ -101,14 +100,7 @@ class BlockingDiLoCo:
         self._pending = None
         work.wait()
         pseudo_gradient.div_(self.size)
-        outer_step(
-            self._anchor,
-            self._velocity,
-            pseudo_gradient,
-            lr=self.lr,
-            momentum=self.momentum,
-            nesterov=self.nesterov,
-        )
+        outer_step(self._anchor, self._velocity, pseudo_gradient, self.lr, self.momentum, self.nesterov)
         # Keep the local progress made since the exchange began. It is zero without `overlap`.
         new_parameters = self._anchor + (self._flat_parameters() - parameters_at_start)
         parts = torch.split(new_parameters, [parameter.numel() for parameter in self._parameters])

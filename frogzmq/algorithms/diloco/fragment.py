@@ -17,8 +17,7 @@ import torch
 from torch import Tensor
 
 from frogzmq.algorithms.all_reduce import QuantizedAllReduce
-from frogzmq.algorithms.diloco.outer_step import outer_step
-from frogzmq.algorithms.diloco.settings import OuterSettings
+from frogzmq.algorithms.diloco.settings import OuterSettings, outer_step
 from frogzmq.algorithms.quantize import BLOCK, block_slices, decode, decode_into
 from frogzmq.errors import FrogError
 from frogzmq.tensors.packing import copy_all, unpack, with_moved_sources
@@ -259,11 +258,5 @@ class Fragment:
             if final:
                 anchor.sub_(pseudo_gradient)
             else:
-                outer_step(
-                    anchor,
-                    self._velocity[values],
-                    pseudo_gradient,
-                    lr=settings.outer_lr,
-                    momentum=settings.outer_momentum,
-                    nesterov=settings.nesterov,
-                )
+                lr, momentum = settings.outer_lr, settings.outer_momentum
+                outer_step(anchor, self._velocity[values], pseudo_gradient, lr, momentum, settings.nesterov)

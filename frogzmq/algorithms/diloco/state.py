@@ -43,7 +43,7 @@ class OuterState:
                 "DiLoCo: Streaming does not support complex parameters. Use DiLoCo without a Team and "
                 "without fragments, bits, quorum, delay and mixing."
             )
-        anchor = torch.empty(sum(each.numel() for each in trained), dtype=torch.float32, device="cpu")
+        anchor = torch.empty(sum(tensor.numel() for tensor in trained), dtype=torch.float32, device="cpu")
         self._velocity = torch.zeros_like(anchor)
         anchors = dict(zip(trained, unpack(anchor, trained), strict=True))
         copy_all((part, parameter) for parameter, part in anchors.items())
@@ -87,7 +87,7 @@ class OuterState:
 
     # ------------------------------------------------------------------------- training thread
     def copy_buffers(self) -> dict[str, Tensor]:
-        """Return host copies of the model's buffers. This runs once per round.
+        """Return host copies of the model's buffers. This runs for each snapshot of the first fragment.
 
         Raises:
             ConfigError: If a parameter was unfrozen.
@@ -107,7 +107,7 @@ class OuterState:
     def restore_untrained(self) -> None:
         """Overwrite the model's frozen parameters and buffers with those of this state."""
         self.restore_pending = False
-        untrained = {name: each for name, each in self._untrained.items() if name not in self._up_to_date}
+        untrained = {name: value for name, value in self._untrained.items() if name not in self._up_to_date}
         self.write_to_model(untrained | self.buffers)
         self._up_to_date = set(self._quantized)
 
@@ -160,7 +160,7 @@ class OuterState:
             for name, anchor in self._anchors.items():
                 anchor.copy_(model[name])
             self._velocity.copy_(outer["velocity"])
-            self._up_to_date -= {name for name, each in self._untrained.items() if model[name] is not each}
+            self._up_to_date -= {name for name, value in self._untrained.items() if model[name] is not value}
             self._untrained = {name: model[name] for name in self._untrained}
             self.buffers = {name: model[name] for name in self.buffers}
             self.exchanges = outer["turn"]

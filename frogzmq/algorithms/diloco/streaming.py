@@ -152,7 +152,7 @@ class StreamingDiLoCo:
             return self._model_changed
 
     def skip_step(self, *, idle: bool) -> None:
-        """Like ``step``, after a batch without training. It adds no weight to this member's contribution."""
+        """Handle a batch without training. It adds no weight to this member's contribution."""
         with self.state.lock:
             self._set_activity(Activity.IDLE if idle else Activity.TRAINING)
             self._sync_fragments()
@@ -174,7 +174,7 @@ class StreamingDiLoCo:
             return dropped
 
     def idle_until(self, condition: Callable[[], bool]) -> None:
-        """Like ``wait_until``, but exchanges do not wait for further inner steps from this member."""
+        """Wait for ``condition``. Meanwhile, exchanges do not wait for this member's inner steps."""
         with self.state.lock:
             if not condition():
                 self._set_activity(Activity.IDLE)
@@ -216,7 +216,7 @@ class StreamingDiLoCo:
             self._lockstep_exchanges += 1
         if settings.delay is not None:
             self.wait_until(
-                lambda: not any(each.is_due and self._delay_has_passed(each) for each in fragments)
+                lambda: not any(other.is_due and self._delay_has_passed(other) for other in fragments)
             )
 
     def _sync_fragments(self) -> None:

@@ -77,7 +77,7 @@ class Batcher:
     def describe(self) -> Batching:
         """Return what the other members must know."""
         digest = 0 if self.costs is None else zlib.crc32(self.costs.astype("<i8").tobytes())
-        return Batching(self.micro_batch_size * self.is_whole, self.allows_idle, digest)
+        return Batching(self.micro_batch_size if self.is_whole else 0, self.allows_idle, digest)
 
     def for_view(self, view: View) -> Batcher:
         """Return a batcher with the features that all members of ``view`` agree on."""
@@ -142,7 +142,7 @@ class Batcher:
         by_cost = np.argsort(-self.costs[self.source.indices(epoch, spans)], kind="stable")
         positions = np.array(schedule.positions(spans))[by_cost].tolist()
         groups = (positions[start : start + size] for start in range(0, len(positions), size))
-        return [schedule.union((each, each + 1) for each in group) for group in groups]
+        return [schedule.union((position, position + 1) for position in group) for group in groups]
 
     def first_batch(self, epoch: int, spans: Spans) -> Spans:
         """Return the fewest samples from the start of ``spans`` that the loop can compute."""

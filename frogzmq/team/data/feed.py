@@ -22,7 +22,9 @@ class LocalBatch(NamedTuple):
 
 
 class BatchFeed:
-    """``seed`` seeds the global generators from the run's seed and its arguments.
+    """Supplies a member's micro-batches, one step at a time.
+
+    ``seed`` seeds the global generators from the run's seed and its arguments.
 
     Attributes:
         batcher: Forms the micro-batches. The loop replaces it when the membership changes.
@@ -44,7 +46,7 @@ class BatchFeed:
         self._current = batch
         self._loaded = {}
         self.parts = self.batcher.micro_batches(batch.epoch, batch.spans)
-        self._forecast = (load for each in upcoming for load in self._loads(each))
+        self._forecast = (load for later in upcoming for load in self._loads(later))
 
     def add_parts(self, spans: Spans) -> None:
         """Append micro-batches with these samples to the current step."""
@@ -58,7 +60,8 @@ class BatchFeed:
     def _loads(self, batch: LocalBatch) -> list[Batch]:
         """Return the loader's batches for a step, in the order of loading."""
         parts = self.batcher.micro_batches(batch.epoch, batch.spans)
-        parts += self._parts_of_others(batch) if self._loads_steps and parts else []
+        if self._loads_steps and parts:
+            parts += self._parts_of_others(batch)
         return [(batch.epoch, self.batcher.padded(part)) for part in parts]
 
     def _parts_of_others(self, batch: LocalBatch) -> list[Spans]:

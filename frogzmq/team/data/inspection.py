@@ -1,13 +1,15 @@
-"""Loading of single samples outside of training, to test or fingerprint them."""
+"""Inspects data: tests or fingerprints single samples outside of training, and detects padded labels."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Any
 
+import numpy as np
+import torch
 from torch.utils.data import get_worker_info
 
 from frogzmq.team.data.fingerprints import fingerprint
@@ -20,6 +22,7 @@ _PROBED_PERCENTILES = (13, 41, 67, 89)
 _MIN_LOADS = 3
 _MAX_LOADS = 32
 _REPEAT_BUDGET_S = 0.05  # per sample
+IGNORE_INDEX = -100  # the default ignore_index of torch's loss functions
 
 
 class Verdict(Enum):
@@ -108,3 +111,31 @@ class SampleInspector:
         if getattr(self._dataset, "__getitems__", None):
             return self._dataset.__getitems__(list(indices))
         return [self._dataset[index] for index in indices]
+
+
+def has_padded_labels(batch: Any) -> bool:
+    """Return whether a collated batch has labels that contain -100. Never raises.
+
+    The labels are the ``labels`` key or attribute. In a tuple or list without that attribute, any integer
+    tensor with at least two dimensions may be the labels.
+    """
+    try:
+        labels = batch.get("labels") if isinstance(batch, Mapping) else getattr(batch, "labels", None)
+        if labels is not None:
+            return _contains_padding(labels)
+        return isinstance(batch, tuple | list) and any(
+            _contains_padding(item)
+            for item in batch
+            if isinstance(item, torch.Tensor) and item.ndim >= 2 and not item.is_floating_point()
+        )
+    except Exception:  # a batch can be any object, and this check only decides whether to warn
+        return False
+
+
+def _contains_padding(labels: Any) -> bool:
+    if isinstance(labels, torch.Tensor):
+        # In an unsigned type, -100 would wrap around to a valid value.
+        return labels.dtype.is_signed and bool((labels == IGNORE_INDEX).any())
+    if isinstance(labels, tuple | list):
+        return any(map(_contains_padding, labels))
+    return bool(np.any(labels == IGNORE_INDEX))

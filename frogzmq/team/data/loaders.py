@@ -37,12 +37,12 @@ def _indexable_tensors(dataset: Any) -> tuple[torch.Tensor, ...]:
     """Return the tensors of a ``TensorDataset`` if indexing them gives the same batches as a DataLoader."""
     tensors: tuple[torch.Tensor, ...] = dataset.tensors if type(dataset) is TensorDataset else ()
     are_plain = all(
-        type(each) is torch.Tensor
-        and not each.is_nested
-        and each.layout == torch.strided
-        and each.dtype in _INDEXABLE_DTYPES
-        and each.is_contiguous()
-        for each in tensors
+        type(tensor) is torch.Tensor
+        and not tensor.is_nested
+        and tensor.layout == torch.strided
+        and tensor.dtype in _INDEXABLE_DTYPES
+        and tensor.is_contiguous()
+        for tensor in tensors
     )
     return tensors if are_plain else ()
 
@@ -100,7 +100,7 @@ class BatchLoader:
         if was_prefetched and len(self._submitted) < self._prefetch_depth:
             # The earlier forecast has ended. The new one may begin with batches that are already submitted.
             overlap = islice(upcoming, len(self._submitted))
-            self._forecast = chain([each for each in overlap if each not in self._submitted], upcoming)
+            self._forecast = chain([later for later in overlap if later not in self._submitted], upcoming)
             self._prefetch()
         return batch
 

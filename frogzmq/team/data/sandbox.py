@@ -65,18 +65,8 @@ class InspectorProcess:
         context = loader.multiprocessing_context or torch.multiprocessing
         self._connection, child_end = context.Pipe()
         with child_end:
-            process = context.Process(
-                target=_serve,
-                args=(
-                    child_end,
-                    os.getpid(),
-                    loader.dataset,
-                    loader.collate_fn,
-                    loader.worker_init_fn,
-                    loader.num_workers,
-                ),
-                daemon=True,
-            )
+            options = loader.dataset, loader.collate_fn, loader.worker_init_fn, loader.num_workers
+            process = context.Process(target=_serve, args=(child_end, os.getpid(), *options), daemon=True)
             process.start()
             self._process = process
         try:

@@ -49,7 +49,7 @@ class ScreenedLoader:
         untested = schedule.without(schedule.intersection(spans, suspects), tested)
         if untested:
             self._test(epoch, untested, self._controls(epoch, suspects))
-            recent = {each: done for each, done in self._tested.items() if abs(each - epoch) <= 1}
+            recent = {other: done for other, done in self._tested.items() if abs(other - epoch) <= 1}
             self._tested = recent | {epoch: schedule.union(tested + untested)}
         return self._without_bad_samples(epoch, spans)
 
@@ -120,7 +120,7 @@ class ScreenedLoader:
         return loaded
 
     def report_worker_crash(self) -> None:
-        """If a worker has crashed, report the samples in flight. Call this before leaving the team."""
+        """Report the samples in flight if a worker has crashed. Call this before leaving the team."""
         if self._source.worker_died():
             self._announce_requests(self._source.in_flight())
 

@@ -8,12 +8,10 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from frogzmq.errors import ConfigError
-from frogzmq.team.data.base import BatchRequest, Source
+from frogzmq.team.data.base import Source
 from frogzmq.team.data.indexed import IndexedSource
 from frogzmq.team.data.orders import BatchSamplerOrder, SampleOrder, SamplerOrder, ShuffledOrder
 from frogzmq.team.data.streams import StreamSource
-
-__all__ = ["BatchRequest", "Source", "make_source"]
 
 _BATCHING_OPTIONS = ("batch_size", "drop_last", "in_order")
 

@@ -21,8 +21,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from frogzmq.algorithms.all_reduce import GroupTransport
-from frogzmq.algorithms.buffers import share_buffers
+from frogzmq.algorithms.all_reduce import GroupTransport, share_buffers
 from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.algorithms.diloco.streaming import StreamingDiLoCo
 from frogzmq.algorithms.report import Report
@@ -266,8 +265,9 @@ class DiLoCoExchange:
             if own == Readiness.TRAINING:
                 own = self._own_notice(list(map(Readiness, notices.tolist())), request_at)
                 notices[group.rank] = own
-                for rank in others if own != Readiness.TRAINING else ():
-                    group.messages.send(rank, NOTICE_TAG, "uint8", notices[group.rank : group.rank + 1])
+                if own != Readiness.TRAINING:
+                    for rank in others:
+                        group.messages.send(rank, NOTICE_TAG, "uint8", notices[group.rank : group.rank + 1])
             received = list(map(Readiness, notices.tolist()))
             if Readiness.TRAINING not in received:
                 return received

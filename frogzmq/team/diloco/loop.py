@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -66,10 +66,8 @@ class DiLoCoLoop(TrainingLoop):
             batches=plan.total_steps,
             recovery=Recovery(self._log_non_finite, reset_optimizer),
         )
-        self._cleanup = ExitStack()
         self._assigned: Spans = []  # the current batch, including samples that cannot be loaded
         self._trained: Spans = []  # the part of it that the script has trained on so far
-        self._skipped_samples = 0
         self._may_update_by_hand = not plan.has_micro_batches  # until the hooks have seen the script train
         self._metrics_due_at = 0.0
         self.number = 0
@@ -160,8 +158,8 @@ class DiLoCoLoop(TrainingLoop):
     def _parameter_digest(self) -> bytes:
         hasher = blake3()
         host = torch.empty(0, device="cpu")
-        trainable = [each.detach() for each in self._model.parameters() if each.requires_grad]
-        for _, values in with_moved_sources((host, each) for each in trainable):
+        trainable = [weight.detach() for weight in self._model.parameters() if weight.requires_grad]
+        for _, values in with_moved_sources((host, weight) for weight in trainable):
             hasher.update(as_bytes(host_copy(values)).data)
         return hasher.digest()
 

@@ -72,19 +72,9 @@ class DiLoCoMember:
         outer = exchange.streaming.state
         state = _ReplicatedAnchor(outer, base or FrozenBase(outer.model, verify=False))
         self._timeouts = context.timeouts
-        session, stepping = context.create_session(options.job), BackgroundStepping()
         self._handoff = handoff = exchange.streaming.handoff
-        # DiLoCo runs on slow links, and its results are much smaller than its state, so donors keep more.
         self.member = TeamMember(
-            session,
-            self._timeouts,
-            state,
-            plan,
-            options,
-            self._is_complete,
-            stepping,
-            handoff,
-            saves_memory=False,
+            context, state, plan, options, self._is_complete, BackgroundStepping(), handoff
         )
         self.position = self.member.position
         self._last_view: View | None = None  # the view of the last exchange that this member completed
@@ -116,7 +106,7 @@ class DiLoCoMember:
         try:
             while member.next_step() is not None:
                 self.position = member.position
-                result = member.step_result(events.ResultRequested([]), self._run_exchange)
+                result = member.result(events.ResultRequested([]), self._run_exchange)
                 if result is not None:
                     self._apply(result)
             self.position = member.position

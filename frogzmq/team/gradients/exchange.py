@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from frogzmq.algorithms.buffers import share_buffers
+from frogzmq.algorithms.all_reduce import share_buffers
 from frogzmq.algorithms.diloco.non_finite import became_non_finite
 from frogzmq.algorithms.site_all_reduce import SiteAllReduce, summing_sites
 from frogzmq.backend.buffers import dtype_name
@@ -75,7 +75,7 @@ class Exchanged(NamedTuple):
 
 
 def _is_finite(tensor: Tensor) -> bool:
-    """A sum is much faster than ``isfinite``, and overflows only for values that would ruin a model."""
+    # A sum is much faster than `isfinite`, and overflows only for values that would ruin a model.
     return math.isfinite(tensor.sum(dtype=torch.float32 if tensor.dtype == torch.float16 else None).item())
 
 
@@ -134,7 +134,7 @@ class GradientExchange:
         """Send the buckets that are on the host, in order. Wait until at most ``max_pending`` remain."""
         while self._pending:
             flat, transfers = self._pending[0]
-            if len(self._pending) <= max_pending and not all(each.is_done() for each, _ in transfers):
+            if len(self._pending) <= max_pending and not all(transfer.is_done() for transfer, _ in transfers):
                 return
             self._pending.popleft()
             for transfer, targets in transfers:
@@ -162,7 +162,9 @@ class GradientExchange:
             self._buckets = {}
             self._send_remaining_buckets()
         # The forward pass of a skipped or non-finite batch may have put NaN into that member's buffers.
-        intact = [n for n, each in enumerate(reports) if each.weight and each.finite and not each.skipped]
+        intact = [
+            rank for rank, sent in enumerate(reports) if sent.weight and sent.finite and not sent.skipped
+        ]
         if root not in intact:
             root = max(intact, key=self._shares.__getitem__, default=0)
             own = replica.buffers() if intact else replica.saved_buffers
@@ -182,11 +184,11 @@ class GradientExchange:
         return Exchanged(gradients, buffers, reports, weight)
 
     def _keep_finite(self, buffers: dict[str, Tensor]) -> dict[str, Tensor]:
-        """A scaler skips a step that overflowed, but would not undo its batch normalization statistics."""
+        # A scaler skips a step that overflowed, but would not undo its batch normalization statistics.
         suspects = [
             name
-            for name, each in buffers.items()
-            if each.is_floating_point() and not _is_finite(each.float())
+            for name, buffer in buffers.items()
+            if buffer.is_floating_point() and not _is_finite(buffer.float())
         ]
         saved = host_copies(self._replica.saved_buffers) if suspects else {}
         return saved if any(became_non_finite(buffers[name], saved[name]) for name in suspects) else buffers
@@ -196,7 +198,7 @@ class GradientExchange:
         used = sum(1 << index for index, gradient in enumerate(gradients) if gradient is not None)
         is_finite = self._is_finite
         if not is_finite and self._factor > 1:  # the factor itself may have caused an overflow
-            is_finite = all(each is None or bool(each.isfinite().all()) for each in gradients)
+            is_finite = all(gradient is None or bool(gradient.isfinite().all()) for gradient in gradients)
             self._must_resend = True
         return StepReport(**fields, used=f"{used:x}", finite=is_finite, resend=self._must_resend)
 

@@ -23,7 +23,7 @@ from frogzmq.team.evaluation import Evaluation
 from frogzmq.team.gradients.drift import Probe, diverged_ranks
 from frogzmq.team.gradients.exchange import GradientExchange, Quantizer
 from frogzmq.team.gradients.messages import StepLogger
-from frogzmq.team.gradients.replica import Replica
+from frogzmq.team.gradients.replica import ACCUMULATION_ADVICE, Replica
 from frogzmq.team.gradients.selection import SampleSelector
 from frogzmq.team.gradients.timing import StepTimer
 from frogzmq.team.gradients.view import StepResult, ViewSteps
@@ -42,20 +42,17 @@ from frogzmq.wire.messages.heartbeats import StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, MetricTotals, Position, StepReport
 
 PROBE_INTERVAL_STEPS = 10  # how often members compare a few values of their parameters
-ACCUMULATION_ADVICE = (
-    "To accumulate gradients, use a larger global_batch_size and pass micro_batch_size to batches()."
-)
 
 
 class GradientLoop(TrainingLoop):
-    """``bits`` is the precision in which gradients are sent, or None to send them exactly."""
+    """Averages the gradients in every step. They are sent with ``bits`` bits, or exactly if that is None."""
 
     def __init__(self, plan: LoopPlan, bits: int | None, use_script_settings: bool) -> None:
         super().__init__(plan)
         self._replica = Replica(plan.state, use_script_settings, quantized=bool(bits))
         self._quantizer = Quantizer(bits) if bits else None
-        trainable = (each for each in self._model.parameters() if each.requires_grad)
-        self._bits = bits or 8 * max((each.element_size() for each in trainable), default=4)
+        trainable = (weight for weight in self._model.parameters() if weight.requires_grad)
+        self._bits = bits or 8 * max((weight.element_size() for weight in trainable), default=4)
         self._began = Position()  # the position before the current step
         self._view_steps: ViewSteps | None = None
         self._exchange: GradientExchange | None = None
@@ -66,9 +63,7 @@ class GradientLoop(TrainingLoop):
         self._step_without_idle: int | None = None
         self._diverged = False
         self._timer = StepTimer(plan.context, self._streams, plan.batcher.micro_batch_size)
-        self._skipped_samples = 0
         self._step_metrics: dict[str, float] = {}
-        self._cleanup = ExitStack()
         self._placeholder_weights = ExitStack()
 
     @property
@@ -98,18 +93,8 @@ class GradientLoop(TrainingLoop):
     def _join(self) -> TeamMember:
         options, context = self.plan.options, self.plan.context
         run_plan = self._run_plan(self.source.description)
-        session = context.create_session(options.job)
         handoff = Handoff([*self._model.parameters(), *self._model.buffers()])
-        return TeamMember(
-            session,
-            context.timeouts,
-            self._replica,
-            run_plan,
-            options,
-            self._is_complete,
-            Stepping(),
-            handoff,
-        )
+        return TeamMember(context, self._replica, run_plan, options, self._is_complete, Stepping(), handoff)
 
     def _install_hooks(self) -> BackwardHooks:
         hooks = self._cleanup.enter_context(
@@ -131,7 +116,7 @@ class GradientLoop(TrainingLoop):
             self.member.log(
                 f"Samples skipped or left out of their steps, summed over epochs: {self._skipped_samples}."
             )
-        super()._leave(clean, reason)
+        self.member.close(clean, reason)
 
     def stop(self) -> None:
         if self._is_discarded and not self.member.stop_request:
@@ -152,11 +137,13 @@ class GradientLoop(TrainingLoop):
             if isinstance(step, events.ReplayStep) and not cast(Content, step.result).value["updates"]:
                 self._obtain_result(skipped=False)
                 continue
-            if isinstance(step, events.RunStep) and self._is_idle(self._plan_step(step.view, member.group)):
-                if self.plan.division.announces_idle:
-                    yield None
-                self._exchange_while_idle()
-                continue
+            if isinstance(step, events.RunStep):
+                share = self._plan_step(step.view, member.group).assigned[step.view.rank]
+                if self._allows_idle and not share:
+                    if self.plan.division.announces_idle:
+                        yield None
+                    self._exchange_while_idle()
+                    continue
             hooks.refresh()
             yield self._start_step() if isinstance(step, events.RunStep) else self._start_replay(step)
             if self._awaits_backward:
@@ -188,9 +175,6 @@ class GradientLoop(TrainingLoop):
         self.shares = dict(zip(steps.names, map(count, steps.assigned), strict=True))
         self._exchange = None
         return steps
-
-    def _is_idle(self, steps: ViewSteps) -> bool:
-        return self._allows_idle and not steps.assigned[steps.view.rank]
 
     @property
     def _allows_idle(self) -> bool:
@@ -335,7 +319,7 @@ class GradientLoop(TrainingLoop):
                 return None
 
         member = self.member
-        content = member.step_result(events.ResultRequested(self._held, skipped), exchange)
+        content = member.result(events.ResultRequested(self._held, skipped), exchange)
         self._exchange = None
         if member.is_computing:
             return None
@@ -424,7 +408,7 @@ class GradientLoop(TrainingLoop):
             "uplink": self.member.uplink,
             "may_follow": self.member.may_follow,
         }
-        exchanged = self._start_exchange(skipped).finish(steps.gatherer(has_probe), fields)
+        exchanged = self._start_exchange(skipped).finish(steps.gatherers[has_probe], fields)
         if any(report.check != check for report in exchanged.reports):
             raise Mismatch(
                 f"The members' datasets have different lengths or sample orders in epoch {self.epoch}. Use "
@@ -467,11 +451,12 @@ class GradientLoop(TrainingLoop):
         self.member.record_step(
             position.step, fraction_done, epoch=self.epoch, total_steps=total_steps, advice=self._advice
         )
-        has_loss = result["loss"] is not None and bool(result["gradients"])
-        metrics = result["metrics"] | ({"loss": result["loss"] or 0.0} if has_loss else {})
-        self._step_metrics = metrics
-        if result["loss"] is not None and not has_loss and result["skipped"]:
-            metrics = metrics | {"loss": result["loss"]}  # NaN, or a run that has diverged would look healthy
+        loss = result["loss"]
+        self._step_metrics = metrics = dict(result["metrics"])
+        if loss is not None and result["gradients"]:
+            metrics["loss"] = loss
+        elif loss is not None and result["skipped"]:
+            metrics = metrics | {"loss": loss}  # only monitors get this NaN, or the run would look healthy
         if metrics:
             monitor(position.step, metrics)
 
@@ -492,7 +477,7 @@ class GradientLoop(TrainingLoop):
             values = evaluation.run_shared(group, self._timer.speed, member.notify)
             return Content(schedule.after_evaluation(self.position, view.id), values)
 
-        result = member.evaluation_result(exchange)
+        result = member.result(events.EvaluationRequested(), exchange)
         values = evaluation.run_alone() if result is None else dict(result.value)
         self._seed("team", self.position.step, self.position.evaluations)
         return values

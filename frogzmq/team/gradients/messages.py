@@ -134,9 +134,8 @@ class StepLogger:
             return
         shares = dict(zip(steps.names, steps.planner.shares(), strict=True))
         threshold = max(SHARES_MIN_CHANGE * steps.batcher.batch_size, SHARES_MIN_SAMPLES)
-        if members_changed or any(
-            abs(shares[name] - self._logged_shares[name]) >= threshold for name in shares
-        ):
+        logged = self._logged_shares
+        if members_changed or any(abs(shares[name] - logged[name]) >= threshold for name in shares):
             self._logged_shares = shares
             # The first steps of a new member are slow, so its share changes again soon.
             self._shares_due_at = now + SHARES_INTERVAL_S / (10 if members_changed else 1)

@@ -23,6 +23,9 @@ TARGET_BUCKETS = 8
 MIN_BUCKET_BYTES = 2 << 20
 PROBED_PARAMETERS = 8
 PROBED_VALUES = 8  # per parameter
+ACCUMULATION_ADVICE = (
+    "To accumulate gradients, use a larger global_batch_size and pass micro_batch_size to batches()."
+)
 
 
 @untraced
@@ -49,7 +52,7 @@ class Replica:
         self.trainable: list[str] = []
         self.buckets: list[list[str]] = []
         self.bucket_memory = BucketMemory()
-        self._devices = {each.device for each in self.parameters.values() if not each.is_cpu}
+        self._devices = {weight.device for weight in self.parameters.values() if not weight.is_cpu}
         self._has_result = False  # no backward pass has run since the last result was applied
         self._leftover_hook: Any = None
         self._nan_guards: list[Any] = []
@@ -112,11 +115,11 @@ class Replica:
             if had_result and parameter.grad is not None and parameter.grad.any():
                 raise ConfigError(
                     "The gradients of the previous step were not cleared. Call optimizer.zero_grad() and "
-                    "backward() once in every step. To accumulate gradients, use a larger global_batch_size "
-                    "and pass micro_batch_size to batches()."
+                    f"backward() once in every step. {ACCUMULATION_ADVICE}"
                 )
 
-        for parameter in self._state.optimized()[-1:]:
+        if optimized := self._state.optimized():
+            parameter = optimized[-1]
             self._leftover_hook = parameter.register_hook(check)  # type: ignore[no-untyped-call]
 
     def close(self) -> None:
@@ -167,8 +170,8 @@ class Replica:
         # Packed integers would dwarf the other values, and their layout can differ between members.
         numeric = [
             name
-            for name, each in self.parameters.items()
-            if (each.is_floating_point() or each.is_complex()) and not is_quantized(each)
+            for name, weight in self.parameters.items()
+            if (weight.is_floating_point() or weight.is_complex()) and not is_quantized(weight)
         ]
         names = [
             candidates[(len(candidates) - 1) * index // (PROBED_PARAMETERS - 1)]

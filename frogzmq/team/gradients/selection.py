@@ -41,7 +41,7 @@ class SampleSelector:
     def for_step(self, position: Position, assigned: list[Spans], rank: int) -> LocalBatch:
         """Return the samples that this member loads in a step in which it is not idle."""
         spans = self._loader.usable(position.epoch, assigned[rank]) or self._placeholder(position, [])
-        return LocalBatch(position.epoch, spans, schedule.union(span for each in assigned for span in each))
+        return LocalBatch(position.epoch, spans, schedule.union(span for share in assigned for span in share))
 
     def for_replay(self, position: Position, result: Content, attempt: int) -> LocalBatch:
         """Return a placeholder of samples that counted in the step, if the loop needs one."""
@@ -49,7 +49,7 @@ class SampleSelector:
         return LocalBatch(position.epoch, spans, spans)
 
     def _replay_placeholder(self, position: Position, result: Content, attempt: int) -> Spans:
-        """Each attempt uses other samples."""
+        """Return samples that counted in the step, and other ones for each attempt."""
         self.pool(position)  # a stream must be read this far
         batcher = self._feed.batcher
         by_member: list[Spans] = list(result.value["counted"].values())
@@ -67,7 +67,8 @@ class SampleSelector:
 
     def _placeholder(self, position: Position, avoided: Spans) -> Spans:
         batcher = self._feed.batcher
-        earlier = schedule.without([(0, batcher.source.length and self.epoch_size(position))], position.pool)
+        readable = self.epoch_size(position) if batcher.source.length else 0  # a stream cannot go back
+        earlier = schedule.without([(0, readable)], position.pool)
         pool = self.pool(position)
         for candidates in (schedule.without(pool, avoided), earlier, pool):
             remaining = candidates

@@ -68,7 +68,8 @@ class StepTimer:
 
     def _stream_times(self) -> tuple[float, float]:
         """Return the total time of the waits for weights, and that of their reads."""
-        return sum(each.waited_s for each in self._streams), sum(each.busy_s for each in self._streams)
+        streams = self._streams
+        return sum(stream.waited_s for stream in streams), sum(stream.busy_s for stream in streams)
 
     def end_work(self, cost: float, samples: int) -> None:
         """Record that the step's gradient is complete. An idle member has a ``cost`` of 0."""

@@ -64,10 +64,7 @@ class ViewSteps:
         self.assigned: list[Spans] = []
         self.weight_per_sample = 1.0
         # Reports with a probe are larger, and would make all reports as large if they shared a capacity.
-        self._gatherers = {has_probe: ReportGatherer(group) for has_probe in (False, True)}
-
-    def gatherer(self, has_probe: bool) -> ReportGatherer:
-        return self._gatherers[has_probe]
+        self.gatherers = {has_probe: ReportGatherer(group) for has_probe in (False, True)}
 
     def conclude(self, exchanged: Exchanged) -> dict[str, Any]:
         """Return the ``StepResult`` of the current step, and prepare for the next one."""
@@ -84,7 +81,7 @@ class ViewSteps:
         losses = [report.loss for report in reports if report.weight and report.finite]
         loss = None
         if None not in losses:
-            loss = sum(each or 0.0 for each in losses) / exchanged.weight if exchanged.weight else math.nan
+            loss = sum(value or 0.0 for value in losses) / exchanged.weight if exchanged.weight else math.nan
         if exchanged.weight:
             self.weight_per_sample = exchanged.weight / sum(map(schedule.count, counted.values()))
         self.planner.complete_step(reported_paces(reports))

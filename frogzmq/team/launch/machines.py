@@ -44,7 +44,8 @@ class Launch:
 
     def meet(self, client: Client, log: LogFunction) -> Meeting:
         """Return how to meet the other members. With a launcher's store, this waits for them to start."""
-        self._meeting = self._meeting or self._arrange(client, log)
+        if self._meeting is None:
+            self._meeting = self._arrange(client, log)
         return self._meeting
 
     def _arrange(self, client: Client, log: LogFunction) -> Meeting:
@@ -70,7 +71,7 @@ class Launch:
 
 
 def _meeting_of(records: list[RankRecord], name: TeamName, requests: list[Enroll]) -> Meeting:
-    """All ranks with a default name take the first one's, because their arguments may differ."""
+    # All ranks with a default name take the first one's, because their arguments may differ.
     first = next((record.team for record in records if not record.is_chosen), "")
     team = name.text if name.is_chosen else first
     teammates = [record for record in records if (record.team if record.is_chosen else first) == team]
@@ -90,7 +91,7 @@ def _enroll_in_slurm_job(task: SlurmTask, name: TeamName, log: LogFunction) -> l
 
 
 def _warn_about_ray_nodes(client: Client, log: LogFunction) -> None:
-    """Plain Ray tasks have no store, and nothing says how many of them belong to the team."""
+    # Plain Ray tasks have no store, and nothing says how many of them belong to the team.
     ray = sys.modules.get("ray")
     if ray is None or not ray.is_initialized() or client.peek()["fabric"]["allowed_keys"]:
         return

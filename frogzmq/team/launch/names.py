@@ -19,7 +19,7 @@ _LOCAL_RANK_ARGUMENT = re.compile(r"--local[-_]rank=\d+")  # torch.distributed.l
 
 
 class TeamName(NamedTuple):
-    """``is_chosen`` is whether the user gave the name, with ``job=``, ``--job`` or ``--rdzv-id``."""
+    """A team's name, which ``is_chosen`` if the user gave it with ``job=``, ``--job`` or ``--rdzv-id``."""
 
     text: str
     is_chosen: bool = False
@@ -60,7 +60,7 @@ def _was_typed(run_id: str, env: Mapping[str, str]) -> bool:
 
 
 def _is_made_up_by_torchrun(run_id: str, env: Mapping[str, str]) -> bool:
-    """Without ``--rdzv-id``, torchrun uses a random UUID on one node, and otherwise ``none``."""
+    # Without --rdzv-id, torchrun uses a random UUID on one node, and otherwise "none".
     if env.get("FROGZMQ_STORE") or env.get(WORKER_JOB_VARIABLE):  # the launchers know the team by that name
         return False
     return run_id == "none" or (bool(_UUID.fullmatch(run_id)) and env.get("GROUP_WORLD_SIZE", "1") == "1")

@@ -21,7 +21,7 @@ from frogzmq.config import store_from_environment
 from frogzmq.errors import FrogError
 from frogzmq.team.launch.names import TeamName
 from frogzmq.team.protocol.events import LogFunction
-from frogzmq.text import list_some
+from frogzmq.text import format_ranks
 from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.team import RankRecord
 
@@ -69,16 +69,17 @@ class LauncherStore:
             cause = f"could not be found through its store ({str(error).partition(chr(10))[0]})"
         if missing := self._missing(records):
             log(
-                f"Warning: The launcher announced {self.world_size} ranks, but {missing} {cause}. This "
-                f"member trains without them. Check that all nodes run the script and can reach "
-                f"{self.host}:{self.port}, or pair the machines with `frogzmq invite` and `frogzmq join`."
+                f"Warning: The launcher announced {self.world_size} ranks, but {format_ranks(missing)} "
+                f"{cause}. This member trains without them. Check that all nodes run the script and can "
+                f"reach {self.host}:{self.port}, or pair the machines with `frogzmq invite` and "
+                "`frogzmq join`."
             )
         ordered = [records[rank] for rank in sorted(records)]
         peers = list(dict.fromkeys([who.peer, *(record.who.peer for record in ordered)]))[: self.nodes]
         return [record for record in ordered if record.who.peer in peers]
 
-    def _missing(self, records: dict[int, RankRecord]) -> str:
-        return list_some([f"rank {rank}" for rank in range(self.world_size) if rank not in records])
+    def _missing(self, records: dict[int, RankRecord]) -> set[int]:
+        return set(range(self.world_size)) - records.keys()
 
     def _collect(self, records: dict[int, RankRecord], timeout_s: float, log: LogFunction) -> None:
         """Add the other ranks to ``records``, which has this rank's."""
@@ -90,7 +91,7 @@ class LauncherStore:
         store, own = _stores[address], records[self.rank]
         nonces: dict[int, str] = {}
         while True:
-            for rank in set(range(self.world_size)) - records.keys():
+            for rank in self._missing(records):
                 record = _read(store, rank)
                 if record is not None:
                     nonces[rank] = record.nonce
@@ -104,7 +105,7 @@ class LauncherStore:
                 return
             if now >= notice_at:
                 notice_at = now + NOTICE_INTERVAL_S
-                missing = self._missing(records)
+                missing = format_ranks(self._missing(records))
                 log(
                     f"Waiting up to {timeout_s:g} s for the launcher's {missing} to start a team.",
                     routine=True,

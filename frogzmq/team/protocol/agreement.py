@@ -188,7 +188,9 @@ class Agreement:
         if not can_donate:
             lineage = roster.beat.progress.lineage
             clique = [
-                each for each in clique if each.progress.lineage == lineage or not each.beat.download.id
+                member
+                for member in clique
+                if member.progress.lineage == lineage or not member.beat.download.id
             ]
         if roster.status.done:
             return self._end_together(clique, now)
@@ -206,20 +208,21 @@ class Agreement:
         """Admit processes in order of seniority, and raise if this one conflicts with an admitted one."""
         roster = self._roster
         # A process that is about to exit may be the previous experiment of the same script.
-        others = [each for each in roster.present() if roster.is_identified(each) and not each.status.done]
+        others = [
+            other for other in roster.present() if roster.is_identified(other) and not other.status.done
+        ]
         if not any(map(roster.conflict, others)):  # the usual case, which needs no comparison of all pairs
             return
         admitted: list[MemberInfo] = []
         for member in sorted([roster.me, *others], key=seniority):
-            own = member.beat.experiment
-            conflicts = ((each, roster.setups.conflict(own, each.beat.experiment)) for each in admitted)
-            senior, conflict = next(((each, found) for each, found in conflicts if found), (member, None))
-            if member is roster.me and conflict is not None:
-                raise _mismatch(senior, conflict, roster.beat.experiment.resumed)
             if member is roster.me:
-                return
-            if conflict is None:
+                break
+            theirs = member.beat.experiment
+            if not any(roster.setups.conflict(theirs, senior.beat.experiment) for senior in admitted):
                 admitted.append(member)
+        for senior in admitted:
+            if conflict := roster.conflict(senior):
+                raise _mismatch(senior, conflict, roster.beat.experiment.resumed)
 
     def _unreached(self, active: list[MemberInfo]) -> str:
         """Keep a joining member from interrupting a team whose members it cannot all reach."""
@@ -241,7 +244,7 @@ class Agreement:
     def _outscored(self, clique: list[MemberInfo], active: list[MemberInfo], now: float) -> str:
         score = clique_score(clique)
         better = [
-            each for each in active if each.beat.connections.clique_score > score and not each.status.done
+            other for other in active if other.beat.connections.clique_score > score and not other.status.done
         ]
         self._outscored_at = min(self._outscored_at, now) if better else math.inf
         if now - self._outscored_at < self._timeouts.outscored_s + self._roster.pacer.delay_s:
@@ -284,8 +287,8 @@ class Agreement:
 
         donors = [member for member in active if has_best_state(member.beat)]
         ahead = {member.beat.id for member in donors if state_priority(member) > state_priority(me)}
-        donors.sort(key=lambda each: -each.beat.performance.uplink)
-        donors.sort(key=lambda each: (each.beat.id != best.id, each.who.peer != me.who.peer))
+        donors.sort(key=lambda donor: -donor.beat.performance.uplink)
+        donors.sort(key=lambda donor: (donor.beat.id != best.id, donor.who.peer != me.who.peer))
         return CatchUp(donors[:TEAM_DONORS], ahead)
 
     def _propose(self, members: list[MemberInfo], needs_quorum: bool) -> View | KeepWaiting:
@@ -323,7 +326,7 @@ class Agreement:
         """Wait until the others have the final state, or until the deadlines of the slow ones have passed."""
         roster = self._roster
         mine = roster.beat.progress
-        late = [each for each in roster.teammates(*ACTIVE_PHASES) if each.progress.lineage != mine.lineage]
+        late = [other for other in roster.teammates(*ACTIVE_PHASES) if other.progress.lineage != mine.lineage]
         late += roster.teammates(TeamPhase.JOINING, TeamPhase.SPARE, TeamPhase.FOLLOWING)
         late += [member for member in roster.teammates(TeamPhase.STALLED) if member.status.overdue]
         if awaited := [member for member in late if now - self._done_at < self._final_wait_s(member)]:
@@ -350,8 +353,8 @@ class Agreement:
         """Return all members with the final state. The most senior leads, unless one has claimed the role."""
         roster = self._roster
         mine = roster.beat.progress
-        gone = [each for each in roster.teammates(*GONE_PHASES) if each.progress.lineage == mine.lineage]
-        exited = [each for each in gone if each.status.phase == TeamPhase.LEFT or each.status.leader]
-        finished = sorted([*members, *exited], key=lambda each: (not each.status.leader, seniority(each)))
+        gone = [other for other in roster.teammates(*GONE_PHASES) if other.progress.lineage == mine.lineage]
+        exited = [other for other in gone if other.status.phase == TeamPhase.LEFT or other.status.leader]
+        finished = sorted([*members, *exited], key=lambda other: (not other.status.leader, seniority(other)))
         roster.update(replace(roster.status, leader=finished[0].beat.id == roster.beat.id))
         return finished

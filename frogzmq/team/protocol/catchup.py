@@ -70,7 +70,7 @@ class Backlog:
         """Record the donors that still answer. The next heartbeat makes the others release their offers."""
         self._connected = donors
         old = self._roster.beat.download
-        self._roster.update(Download(old.id, [each for each in old.donors if each in donors]))
+        self._roster.update(Download(old.id, [donor for donor in old.donors if donor in donors]))
 
     def start_transfer(self, decision: CatchUp) -> Transfer:
         """Return the transfer to use. The current one is preferred, because its donors keep their results."""
@@ -99,4 +99,4 @@ class Backlog:
         """Return the teammates that want to fetch from this member, by transfer ID."""
         members = self._roster.teammates(TeamPhase.JOINING, TeamPhase.FOLLOWING, TeamPhase.READY)
         my_id = self._roster.beat.id
-        return {each.beat.download.id: each for each in members if my_id in each.beat.download.donors}
+        return {other.beat.download.id: other for other in members if my_id in other.beat.download.donors}

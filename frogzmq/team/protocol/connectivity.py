@@ -51,7 +51,7 @@ class Connectivity:
             return [me, *others]
         my_id = me.beat.id
         unreachable = {end for link in self.broken_links if my_id in link for end in link}
-        candidates = {each.beat.id: each for each in others if each.beat.id not in unreachable}
+        candidates = {other.beat.id: other for other in others if other.beat.id not in unreachable}
         links = [link for link in self.broken_links if link[0] in candidates and link[1] in candidates]
         cliques = (
             [me, *(member for member_id, member in candidates.items() if member_id not in excluded)]

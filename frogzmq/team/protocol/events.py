@@ -102,7 +102,7 @@ class Tick:
 
 @dataclass(frozen=True)
 class StopRequested:
-    """``at_once``: this member's own loop asked, so it starts no further step."""
+    """A request to stop. With ``at_once``, this member's own loop asked, so it starts no further step."""
 
     request: StopRequest
     at_once: bool

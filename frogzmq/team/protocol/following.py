@@ -111,7 +111,7 @@ class Follower:
         if all(member.status.since < 0 for member in working):  # new members wait to start with this one
             return "This follower has lost all working members."
         # The heartbeats of members that train lag by some steps.
-        if all(each.progress.step < mine.step and each.status.view != mine.last_view for each in working):
+        if all(other.progress.step < mine.step and other.status.view != mine.last_view for other in working):
             return "This follower works again, because it has a more advanced state than the others."
         if self._requirement.suffices(roster, working) or any(member.status.done for member in working):
             return ""

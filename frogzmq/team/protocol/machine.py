@@ -18,19 +18,7 @@ from frogzmq.team.protocol import events
 from frogzmq.team.protocol.agreement import Agreement, CatchUp, Decision, KeepWaiting
 from frogzmq.team.protocol.catchup import Backlog
 from frogzmq.team.protocol.crashes import add_bad_sample, merge_crash_reports
-from frogzmq.team.protocol.events import (
-    LISTED_MEMBERS,
-    Choice,
-    Effect,
-    Event,
-    Log,
-    MemberInfo,
-    Payload,
-    Reply,
-    Task,
-    View,
-    names_of,
-)
+from frogzmq.team.protocol.events import Choice, Effect, Event, Log, MemberInfo, Payload, View, names_of
 from frogzmq.team.protocol.following import Follower
 from frogzmq.team.protocol.requirements import AnnouncedMachines, Requirement
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, PRESENT_PHASES, Roster, describe_rollback
@@ -55,7 +43,7 @@ FIRST_NOTICE_S = 12.0
 NOTICE_INTERVAL_S = 60.0
 EVALUATION_ADVICE = "Call team.evaluate() at the same steps on all members, not only on the leader."
 
-Action = Task | Reply
+Action = events.Task | events.Reply
 
 
 @dataclass(frozen=True)
@@ -228,7 +216,8 @@ class MemberMachine:
     # --------------------------------------------------------------------------------------- requests
     def _begin(self, goal: Goal, now: float) -> None:
         self._goal = goal
-        self._is_stuck &= not self._rules.stepping.runs_script(self.state)
+        if self._rules.stepping.runs_script(self.state):
+            self._is_stuck = False
         self._extend_deadline(now)
         self._notice_at = now + (FIRST_NOTICE_S if self._agreement.has_trained else STARTUP_NOTICE_S)
 
@@ -262,7 +251,7 @@ class MemberMachine:
 
     # ------------------------------------------------------------------------------------ completions
     def _on_wait_ended(self, event: events.WaitEnded, now: float, out: list[Effect]) -> None:
-        """Nothing changes, but the next decision uses the heartbeats that have arrived."""
+        """Do nothing. The next decision uses the heartbeats that have arrived."""
 
     def _on_group_formed(self, event: events.GroupFormed, now: float, out: list[Effect]) -> None:
         assert self.view is not None
@@ -282,7 +271,7 @@ class MemberMachine:
             if member.status.since < 0 or (previous and member.beat.id not in previous)
         ]
         if step or self._rules.requirement.is_elastic:
-            subjects = [names_of(joined)] if len(joined) > LISTED_MEMBERS else map(str, joined)
+            subjects = [names_of(joined)] if len(joined) > events.LISTED_MEMBERS else map(str, joined)
             out.extend(Log(f"{subject} joined at step {step}.", routine=True) for subject in subjects)
         self._previous_members = {member.beat.id for member in self.view.members}
         # All members take the run's identity from rank 0. Before the first step, that is its own setup.
@@ -297,7 +286,8 @@ class MemberMachine:
         return events.Wait() if self.state == State.FORMING else None  # a heartbeat will soon tell the cause
 
     def _on_exchanged(self, event: events.Exchanged, now: float, out: list[Effect]) -> None:
-        self._view_is_new &= self._goal != Goal.STEP_RESULT
+        if self._goal == Goal.STEP_RESULT:
+            self._view_is_new = False
         self.backlog.results.append(event.result)
 
     def _on_samples_added(self, event: events.SamplesAdded, now: float, out: list[Effect]) -> Action:
@@ -341,9 +331,8 @@ class MemberMachine:
             progress = self.roster.beat.progress
             self.roster.update(replace(progress, dropped=progress.dropped + dropped))
             out.append(Log(describe_rollback("This member", dropped)))
-        if not (previous.step or position.resumed) and previous.lineage != (
-            position.origin or position.lineage
-        ):
+        origin = position.origin or position.lineage
+        if previous.step == 0 and not position.resumed and previous.lineage != origin:
             out.append(
                 Log(
                     "This member's initial weights or optimizer state differed from the team's, and were "
@@ -465,7 +454,7 @@ class MemberMachine:
         held = self._request.held if self._goal == Goal.STEP_RESULT else []
         members = [roster.me, *roster.teammates(*PRESENT_PHASES)]
         is_any_overdue = any(
-            each.status.overdue and each.progress.step == self.position.step for each in members
+            member.status.overdue and member.progress.step == self.position.step for member in members
         )
         takes_over = is_any_overdue and bool(held) and not self._request.skipped
         roster.update(replace(roster.status, held=held, takes_over=takes_over))
@@ -479,7 +468,7 @@ class MemberMachine:
         if now <= self._deadline:
             return
         busy = any(not member.beat.envelope.waiting for member in self.roster.teammates(*ACTIVE_PHASES))
-        if now > self._deadline + busy * self._rules.timeouts.withdrawal_margin_s:
+        if not busy or now > self._deadline + self._rules.timeouts.withdrawal_margin_s:
             raise DeadlineExceeded(
                 f"{self._rules.job}: No step completed within the timeout of "
                 f"{self.roster.beat.startup.timeout_s:g} s. "
@@ -487,7 +476,7 @@ class MemberMachine:
             )
 
     def _check_adoptable(self, position: Position) -> None:
-        origins = {each.origin or each.lineage for each in (self.position, position)}
+        origins = {state.origin or state.lineage for state in (self.position, position)}
         if self.roster.beat.startup.imported and len(origins) > 1:
             raise Mismatch(
                 "The team started without the initial state that was written to this machine's checkpoint. "

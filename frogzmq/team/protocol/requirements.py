@@ -24,11 +24,9 @@ class AnnouncedMachines:
     def shortage(self, roster: Roster) -> str:
         """Describe how many were found, or return "" if all were. One that has left again was found."""
         found = len({member.who.peer for member in [roster.me, *roster.others.values()]})
-        return (
-            f"The launcher announced {self.count} nodes, but this member has found {found}."
-            if found < self.count
-            else ""
-        )
+        if found >= self.count:
+            return ""
+        return f"The launcher announced {self.count} nodes, but this member has found {found}."
 
 
 class Requirement(Protocol):
@@ -84,7 +82,9 @@ class MachineRange:
 
     def check_not_left_behind(self, roster: Roster) -> None:
         step = roster.beat.progress.step
-        for member in [] if roster.teammates(*ACTIVE_PHASES) else roster.teammates(TeamPhase.LEFT):
+        if roster.teammates(*ACTIVE_PHASES):
+            return
+        for member in roster.teammates(TeamPhase.LEFT):
             if member.status.done and member.progress.step > step:
                 raise RankLost(
                     f"The team ended at step {member.progress.step} while this member was stalled, "
@@ -114,7 +114,7 @@ class FixedRanks:
         return False
 
     def check_not_left_behind(self, roster: Roster) -> None:
-        if not roster.status.done and any(each.status.done for each in roster.teammates(TeamPhase.LEFT)):
+        if not roster.status.done and any(other.status.done for other in roster.teammates(TeamPhase.LEFT)):
             raise RankLost(
                 "DiLoCo: The other ranks finished while this rank was unreachable. Use the model from one of "
                 "them."

@@ -9,6 +9,7 @@ from frogzmq.team.protocol.events import Effect, Log, MemberInfo, SendHeartbeat
 from frogzmq.team.protocol.pacing import ListeningClock, Pacer
 from frogzmq.team.protocol.setups import Conflict, SetupRegistry
 from frogzmq.team.protocol.timeouts import Timeouts
+from frogzmq.text import plural
 from frogzmq.wire.limits import TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS
 from frogzmq.wire.messages.heartbeats import (
     GONE_PHASES,
@@ -33,7 +34,7 @@ def seniority(member: MemberInfo) -> tuple[bool, int, float, str, int, str]:
 
 def describe_rollback(subject: str, steps: int) -> str:
     return (
-        f"{subject} diverged from the team and rolled back {steps} step{'s' * (steps != 1)} to adopt the "
+        f"{subject} diverged from the team and rolled back {plural(steps, 'step')} to adopt the "
         "more advanced state. The affected samples will be rescheduled."
     )
 
@@ -90,11 +91,11 @@ class Roster:
 
     def teammates(self, *phases: TeamPhase) -> list[MemberInfo]:
         others = self.others.values()
-        return [each for each in others if each.status.phase in phases and self.is_teammate(each)]
+        return [other for other in others if other.status.phase in phases and self.is_teammate(other)]
 
     def machine_range(self) -> tuple[int, int]:
         """Return this member's ``nnodes``, or that of a teammate if it has none."""
-        ranges = (each.beat.startup.machines for each in [self.me, *self.teammates(*PRESENT_PHASES)])
+        ranges = (member.beat.startup.machines for member in [self.me, *self.teammates(*PRESENT_PHASES)])
         return next(filter(None, ranges), (1, TEAM_MEMBERS))
 
     def silent_for(self, member: MemberInfo) -> float:
@@ -137,7 +138,7 @@ class Roster:
         for encoded in beat.envelope.setups:
             self.setups.add_encoded(encoded)
         if beat.envelope.setups:
-            self.setups.retain(each.beat.experiment for each in [self.me, *self.others.values()])
+            self.setups.retain(member.beat.experiment for member in [self.me, *self.others.values()])
         mine = self.beat.experiment
         if {mine.setup, mine.run_setup}.intersection(beat.experiment.missing_setups):
             self.pacer.on_setups_requested(now)
@@ -150,7 +151,7 @@ class Roster:
             else:  # both are warnings, because a member also leaves if its script raises an exception
                 verb = "left" if status.phase == TeamPhase.LEFT else "was lost"
                 out.append(Log(f"{member} {verb} at step {step}: {status.text}"))
-        if status.phase == TeamPhase.STALLED != previous.status.phase:
+        if status.phase == TeamPhase.STALLED and previous.status.phase != TeamPhase.STALLED:
             out.append(Log(f"Continuing without {member} at step {step}: {status.text}"))
         if (dropped := member.progress.dropped - previous.progress.dropped) > 0:
             out.append(Log(describe_rollback(str(member), dropped)))
@@ -173,7 +174,7 @@ class Roster:
         self.pacer.team_size = 1 + len(present)
         # A member whose setups are still on their way is reachable.
         reaches = [member.beat.id for member in present if self.conflict(member) is None]
-        unknown = {digest for each in present for digest in self.setups.missing(each.beat.experiment)}
+        unknown = {digest for member in present for digest in self.setups.missing(member.beat.experiment)}
         missing_setups = sorted(unknown)[:TEAM_DONORS]
         if missing_setups != self.beat.experiment.missing_setups:
             if missing_setups:

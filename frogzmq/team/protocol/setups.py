@@ -76,7 +76,7 @@ class MeanScale(NamedTuple):
     is_rounded: bool = False
 
     def __str__(self) -> str:
-        return f"{'~' * self.is_rounded}{self.value:.6g}"
+        return f"~{self.value:.6g}" if self.is_rounded else f"{self.value:.6g}"
 
     def matches(self, text: str) -> bool:
         """Return whether ``text``, another ``MeanScale`` as a string, is equal within the tolerance."""
@@ -106,7 +106,8 @@ def frozen_fields(
     entries: dict[str, list[str]] = {}
     for name, digest in digests.items():
         entry = f"{','.join(_NUMBER.findall(name))}={name_of(digest)[:6]}"
-        entry += f"*{scales[name]}" if scales and name in scales else ""
+        if scales and name in scales:
+            entry += f"*{scales[name]}"
         entries.setdefault(_NUMBER.sub("*", name), []).append(entry)
     fields = {_FROZEN_TOTAL: f"{len(digests)} parameters with the digest {name_of(sorted(digests.items()))}"}
     if scales:
@@ -114,7 +115,7 @@ def frozen_fields(
         fields[_FROZEN_TOTAL] += f"*{MeanScale(sum(values) / len(values), any(are_rounded))}"
     size = 0
     for pattern, listed in entries.items():
-        count = _SCALED_DIGESTS_PER_FIELD if any("*" in each for each in listed) else _DIGESTS_PER_FIELD
+        count = _SCALED_DIGESTS_PER_FIELD if any("*" in item for item in listed) else _DIGESTS_PER_FIELD
         for start in range(0, len(listed), count):
             name = f"{_FROZEN_PREFIX}{pattern} {start}"
             text = " ".join(listed[start : start + count])
@@ -198,7 +199,7 @@ def part_label(name: str, settings: Mapping[str, str]) -> str:
 
 
 def field_label(name: str, settings: Mapping[str, str]) -> str:
-    """Like ``part_label``, for a message that quotes the field's value. That may be the class itself."""
+    """Return the ``part_label`` for a message that quotes the field's value, which may be the class."""
     match = _POSITIONAL_FIELD.fullmatch(name)
     if match and not match["rest"]:
         return f"argument {match['position']} of Team"
@@ -231,9 +232,7 @@ class Conflict:
     other_run: bool  # the scripts match, but the states come from different runs
 
     def __str__(self) -> str:
-        more = len(self.differences) - LISTED_DIFFERENCES
-        listed = self.differences[:LISTED_DIFFERENCES] + [f"and {more} more"] * (more > 0)
-        return "; ".join(listed)
+        return list_some(self.differences, LISTED_DIFFERENCES, "; ")
 
 
 class SetupRegistry:
@@ -279,7 +278,7 @@ class SetupRegistry:
 
     def retain(self, experiments: Iterable[Experiment]) -> None:
         """Forget the setups that none of these heartbeats refers to."""
-        used = {digest for each in experiments for digest in (each.setup, each.run_setup)}
+        used = {digest for run in experiments for digest in (run.setup, run.run_setup)}
         for digest in self._setups.keys() - used:
             del self._setups[digest], self._encoded[digest]
         self._differences = {key: found for key, found in self._differences.items() if used >= {*key[:2]}}

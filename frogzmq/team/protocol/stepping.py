@@ -9,6 +9,8 @@ from frogzmq.wire.messages.heartbeats import StopRequest
 class Stepping:
     """By default, the training thread takes the steps, and runs the script in between."""
 
+    saves_memory = True  # see ``Donor``
+
     def runs_script(self, state: State) -> bool:
         """Return whether the thread that takes the steps runs the user's code in this state."""
         return state in USER_STATES
@@ -24,6 +26,9 @@ class Stepping:
 
 class BackgroundStepping(Stepping):
     """A dedicated thread takes the steps. The script reports its inner steps with ``BusyChanged``."""
+
+    # DiLoCo runs on slow links, and its results are much smaller than its state, so donors keep more.
+    saves_memory = False
 
     def runs_script(self, state: State) -> bool:
         return False

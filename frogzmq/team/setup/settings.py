@@ -80,9 +80,11 @@ def summarize(fields: Mapping[str, str]) -> dict[str, str]:
 # ----------------------------------------------------------------------- model
 def model_fields(model: nn.Module) -> dict[str, str]:
     """Return the names, shapes and dtypes of a model's tensors."""
-    tensors = {plain_name(name): each for name, each in model.state_dict().items() if torch.is_tensor(each)}
-    dtypes = {name: str(each.dtype).removeprefix("torch.") for name, each in tensors.items()}
-    layout = {name: f"{dtypes[name]} {list(each.shape)}" for name, each in tensors.items()}
+    tensors = {
+        plain_name(name): value for name, value in model.state_dict().items() if torch.is_tensor(value)
+    }
+    dtypes = {name: str(value.dtype).removeprefix("torch.") for name, value in tensors.items()}
+    layout = {name: f"{dtypes[name]} {list(value.shape)}" for name, value in tensors.items()}
     layout |= {name: dtypes[name] for name in layout if has_variable_shape(name)}
     if len(layout) > _MAX_MODEL_FIELDS:
         layout = _merge_repeated_layers(layout)
@@ -98,8 +100,11 @@ def model_fields(model: nn.Module) -> dict[str, str]:
 
 def precision_text(model: nn.Module, has_scaler: bool) -> str:
     """Summarize what mixed precision can change in other fields. Autocast alone may differ by member."""
-    dtypes = {str(each.dtype).removeprefix("torch.") for each in model.parameters() if each.requires_grad}
-    return " and ".join(sorted(dtypes)) + " with a GradScaler" * has_scaler
+    dtypes = {
+        str(weight.dtype).removeprefix("torch.") for weight in model.parameters() if weight.requires_grad
+    }
+    text = " and ".join(sorted(dtypes))
+    return f"{text} with a GradScaler" if has_scaler else text
 
 
 def _merge_repeated_layers(layout: dict[str, str]) -> dict[str, str]:
@@ -155,15 +160,9 @@ def group_fields(name: str, optimizer: Any, names: Mapping[torch.Tensor, str]) -
     """Return the number of an optimizer's groups, and which parameters each has."""
     fields = {f"{name} group count": str(len(optimizer.param_groups))}
     for index, group in enumerate(optimizer.param_groups):
-        listed = ", ".join(names.get(each) or str(list(each.shape)) for each in group["params"])
+        listed = ", ".join(names[weight] for weight in group["params"])
         fields[option_name(name, index, "params")] = f"{len(group['params'])} tensors ({listed})"
     return fields
-
-
-def optimizer_settings(name: str, optimizer: Any) -> dict[str, str]:
-    """Return the settings of an optimizer without its model. Parameters are identified by their shapes."""
-    fields = {name: class_name(optimizer)} | group_fields(name, optimizer, {})
-    return summarize(fields | option_fields(name, optimizer.param_groups))
 
 
 def _setting_text(value: Any) -> str:
@@ -238,11 +237,11 @@ def scaler_fields(name: str, state: Mapping[str, Any]) -> dict[str, str]:
 def schedule_function_fields(name: str, scheduler: Any) -> dict[str, str]:
     """Return the settings in a scheduler's functions, which are not part of its state dict."""
     fields: dict[str, str] = {}
-    for path, each in nested_schedulers(name, scheduler):
-        for index, function in enumerate(getattr(each, "lr_lambdas", ())):
+    for path, nested in nested_schedulers(name, scheduler):
+        for index, function in enumerate(getattr(nested, "lr_lambdas", ())):
             fields |= function_fields(f"{path}.lr_lambdas[{index}]", function)
-        if isinstance(each, lr_scheduler.CyclicLR):
-            fields |= function_fields(f"{path}.scale_fn", getattr(each, "_scale_fn_custom", None))
+        if isinstance(nested, lr_scheduler.CyclicLR):
+            fields |= function_fields(f"{path}.scale_fn", getattr(nested, "_scale_fn_custom", None))
     return fields
 
 
@@ -260,7 +259,7 @@ def function_fields(name: str, function: Any, depth: int = 0) -> dict[str, str]:
     if not isinstance(function, types.FunctionType):
         return {name: "None" if function is None else type(function).__name__}
     instructions = list(dis.get_instructions(function))
-    loaded = [each.argval for each in instructions if each.opname.endswith(("_CONST", "_SMALL_INT"))]
+    loaded = [op.argval for op in instructions if op.opname.endswith(("_CONST", "_SMALL_INT"))]
     constants = {value_text(value) for value in loaded if _is_numeric(value)}
     fields = {name: function.__name__, f"{name} constants": f"[{', '.join(sorted(constants))}]"}
     for key, value in _referenced_values(function, instructions).items():
@@ -290,15 +289,15 @@ def _referenced_values(function: types.FunctionType, instructions: list[dis.Inst
         except ValueError:  # the variable is not assigned yet
             pass
     path = None  # the expression that the previous instruction loaded
-    for each in instructions:
-        if each.opname == "LOAD_GLOBAL" and each.argval in function.__globals__:
-            path = each.argval
+    for op in instructions:
+        if op.opname == "LOAD_GLOBAL" and op.argval in function.__globals__:
+            path = op.argval
             values[path] = function.__globals__[path]
-        elif each.opname == "LOAD_DEREF" and each.argval in values:
-            path = each.argval
-        elif each.opname == "LOAD_ATTR" and path:
-            value = inspect.getattr_static(values[path], each.argval, None)  # does not run properties
-            path = f"{path}.{each.argval}"
+        elif op.opname == "LOAD_DEREF" and op.argval in values:
+            path = op.argval
+        elif op.opname == "LOAD_ATTR" and path:
+            value = inspect.getattr_static(values[path], op.argval, None)  # does not run properties
+            path = f"{path}.{op.argval}"
             values[path] = value
         else:
             path = None

@@ -50,7 +50,7 @@ def encode(value: Any, tensors: list[torch.Tensor], where: str) -> Any:
     if isinstance(value, Mapping):
         if hasattr(value, "_metadata"):  # a module's state dict records the versions of its layers
             return ["module", encode([dict(value), value._metadata], tensors, where)]
-        pairs = [[encode(each, tensors, f"{where}[{pair[0]!r}]") for each in pair] for pair in value.items()]
+        pairs = [[encode(item, tensors, f"{where}[{pair[0]!r}]") for item in pair] for pair in value.items()]
         return ["counter" if isinstance(value, Counter) else "dict", pairs]
     raise ConfigError(
         f"{where} is a {type(value).__name__}, which cannot be sent to another machine. state_dict() may "
@@ -168,7 +168,8 @@ def describe(state: Any) -> tuple[Any, list[list[str]]]:
     """
     tensors: list[torch.Tensor] = []
     tree = encode(_without_metadata(state), tensors, "state")
-    return tree, [[digest_chunk(chunk.data).hex() for chunk in _split_into_chunks(each)] for each in tensors]
+    digests = [[digest_chunk(chunk.data).hex() for chunk in _split_into_chunks(tensor)] for tensor in tensors]
+    return tree, digests
 
 
 class Assembly:
@@ -214,4 +215,7 @@ class Assembly:
     def contents(self) -> list[Content]:
         """Return the snapshots, in the order of the manifests. No chunk may be missing."""
         assert not self.missing
-        return [Content(each.position, decode(each.tree, tensors)) for each, tensors in self._snapshots]
+        return [
+            Content(manifest.position, decode(manifest.tree, tensors))
+            for manifest, tensors in self._snapshots
+        ]

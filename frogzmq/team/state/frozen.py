@@ -54,8 +54,8 @@ def _added_by_peft(model: nn.Module) -> set[Tensor]:
         if child in module._modules
     )
     named = list(model.named_parameters(remove_duplicate=False))
-    tied_to_base = {each for name, each in named if not name.startswith(prefixes)}
-    return {each for _, each in named if each not in tied_to_base and not is_quantized(each)}
+    tied_to_base = {weight for name, weight in named if not name.startswith(prefixes)}
+    return {weight for _, weight in named if weight not in tied_to_base and not is_quantized(weight)}
 
 
 def _missing_from_pretrained(model: nn.Module) -> set[Tensor]:
@@ -65,18 +65,18 @@ def _missing_from_pretrained(model: nn.Module) -> set[Tensor]:
     Copying a parameter drops its flag, so the flags are trusted only if most of the model has them.
     """
     modules = [module for module in model.modules() if vars(module).get(_LOADED_FLAG)]
-    parameters: set[Tensor] = {each for module in modules for each in module.parameters(recurse=False)}
-    missing = {each for each in parameters if not (getattr(each, _LOADED_FLAG, False) or is_quantized(each))}
-    unquantized = {each for each in parameters if not is_quantized(each)}
+    parameters: set[Tensor] = {weight for module in modules for weight in module.parameters(recurse=False)}
+    unquantized = {weight for weight in parameters if not is_quantized(weight)}
+    missing = {weight for weight in unquantized if not getattr(weight, _LOADED_FLAG, False)}
     return missing if 2 * _bytes(missing) < _bytes(unquantized) else set()
 
 
 def _bytes(tensors: Collection[Tensor]) -> int:
-    return sum(each.nbytes for each in tensors)
+    return sum(tensor.nbytes for tensor in tensors)
 
 
 def _by_plain_name(model_state: Mapping[str, Any]) -> dict[str, Tensor]:
-    return {plain_name(key): each for key, each in model_state.items() if torch.is_tensor(each)}
+    return {plain_name(key): value for key, value in model_state.items() if torch.is_tensor(value)}
 
 
 class FrozenBase:
@@ -97,9 +97,9 @@ class FrozenBase:
         self._has_rounded_scales = stop_repacking(model)
         new = _added_by_peft(model) | _missing_from_pretrained(model)
         names: dict[Tensor, str] = {
-            each: plain_name(name)
-            for name, each in model.named_parameters()
-            if not each.requires_grad and each not in new
+            weight: plain_name(name)
+            for name, weight in model.named_parameters()
+            if not weight.requires_grad and weight not in new
         }
         own = model.state_dict(keep_vars=True)
         scales = quantization_keys(model, own)
@@ -124,8 +124,8 @@ class FrozenBase:
             self.keys = {name: keys for name, keys in self.keys.items() if own.keys() >= set(keys)}
             keys = [key for keys in self.keys.values() for key in keys] if self.verify else []
             self._initial = {key: (self._digest(key, own[key]), list(own[key].shape)) for key in keys}
-            for name, keys in self.keys.items() if self.verify else ():
-                if scale := self._mean_scale(own, keys):
+            for name, keys in self.keys.items():
+                if self.verify and (scale := self._mean_scale(own, keys)):
                     self._initial_scales[name] = scale
             self._log_advice(own)
         if not self.verify:
@@ -157,7 +157,7 @@ class FrozenBase:
                 base_bytes / 1e6,
                 self.caller,
             )
-        buffers = {name: each for name, each in self._model.named_buffers() if plain_name(name) in own}
+        buffers = {name: buffer for name, buffer in self._model.named_buffers() if plain_name(name) in own}
         if self.verify and _bytes(buffers.values()) > LARGE_BUFFER_BYTES:
             logger.warning(
                 'frozen="verify" does not apply to buffers, so %.0f MB of them, such as %s, are exchanged '
@@ -184,7 +184,9 @@ class FrozenBase:
 
     def _frozen_keys(self) -> dict[str, list[str]]:
         """Return the part of ``keys`` that is still frozen."""
-        trainable = {plain_name(name) for name, each in self._model.named_parameters() if each.requires_grad}
+        trainable = {
+            plain_name(name) for name, weight in self._model.named_parameters() if weight.requires_grad
+        }
         return {name: keys for name, keys in self.keys.items() if name not in trainable}
 
     def omit(self, state: dict[str, Any]) -> dict[str, Any]:
@@ -203,7 +205,7 @@ class FrozenBase:
             del state["model"][key]
         if omitted:
             state.setdefault(METADATA_KEY, {})[OMITTED_KEY] = omitted
-        if scales := {name: str(each) for name, each in self._initial_scales.items() if name in omitted}:
+        if scales := {name: str(scale) for name, scale in self._initial_scales.items() if name in omitted}:
             state[METADATA_KEY][SCALES_KEY] = scales
         return state
 
@@ -268,11 +270,10 @@ class FrozenBase:
             self._digests.pop(key, None)
         if not replaced:
             return equal, []
-        advice = (
-            "It is shared and saved from now on."
-            if self.verify
-            else f'To refuse a different base model instead, pass frozen="verify" to {self.caller}.'
-        )
+        if self.verify:
+            advice = "It is shared and saved from now on."
+        else:
+            advice = f'To refuse a different base model instead, pass frozen="verify" to {self.caller}.'
         return equal, [
             f"The frozen parameter {list_some(replaced, 1)} had different values in {source}, which replaced "
             f"this member's. {advice}"

@@ -23,8 +23,8 @@ def load_optimizer(
     if parameters is not None:
         groups = optimizer.param_groups
         optimizer.param_groups = [
-            (groups[index] if index < len(groups) else _per_device_options(groups[0])) | {"params": each}
-            for index, each in enumerate(parameters)
+            (groups[index] if index < len(groups) else _per_device_options(groups[0])) | {"params": group}
+            for index, group in enumerate(parameters)
         ]
     own_count = len(optimizer.param_groups)
     if own_count != len(state["param_groups"]):
@@ -39,20 +39,21 @@ def _per_device_options(group: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def function_sources(functions: Sequence[Any], initial_count: int) -> list[int | None]:
-    """For each added function of a ``LambdaLR``, return the index of an equal initial one, or None."""
+    """Return the index of an equal initial function, or None, for each added one of a ``LambdaLR``."""
 
     def describe(function: Any) -> Any:
         code = getattr(getattr(function, "func", function), "__code__", None)
-        return code and (code.co_code, code.co_names, function_fields("", function))
+        return (code.co_code, code.co_names, function_fields("", function)) if code else None
 
     def find(function: Any) -> int | None:
         initial = functions[:initial_count]
         if function in initial:
             return initial.index(function)
         wanted = describe(function)
-        return next(
-            (index for index, each in enumerate(initial) if wanted and describe(each) == wanted), None
-        )
+        for index, candidate in enumerate(initial):
+            if wanted and describe(candidate) == wanted:
+                return index
+        return None
 
     return [find(function) for function in functions[initial_count:]]
 
@@ -82,7 +83,7 @@ class RepeatedGroupGuard:
         if isinstance(param_group, dict) and not isinstance(param_group.get("params", set()), set):
             given = param_group["params"]
             param_group["params"] = given = [given] if torch.is_tensor(given) else list(given)
-            ids = {id(each[1] if isinstance(each, tuple) else each) for each in given}
+            ids = {id(entry[1] if isinstance(entry, tuple) else entry) for entry in given}
             added = self._optimizer.param_groups[self._initial_count :]
             if ids and any(ids == set(map(id, group["params"])) for group in added):
                 if not self._trims:

@@ -1,13 +1,14 @@
-"""Loads a state dict into a model, apart from the tensors that the model already has."""
+"""Loads state dicts into a model and into a script's own objects. A state arrives in host memory."""
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Mapping, Set
+from copy import copy
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from frogzmq.algorithms.quantized_layers import has_variable_shape, load_quantization
@@ -17,7 +18,7 @@ from frogzmq.team.setup.settings import plain_name
 def _without(state: Mapping[str, Any], names: Set[str]) -> Mapping[str, Any]:
     if not names:
         return state
-    rest = OrderedDict((key, each) for key, each in state.items() if plain_name(key) not in names)
+    rest = OrderedDict((key, value) for key, value in state.items() if plain_name(key) not in names)
     vars(rest)["_metadata"] = getattr(state, "_metadata", None)
     return rest
 
@@ -35,7 +36,9 @@ def fit_model_state(model: nn.Module, saved: Mapping[str, Any], omitted: Set[str
     own = _without(model.state_dict(), omitted)
     if own.keys() != saved.keys():
         names = {plain_name(name): name for name in own}
-        renamed: Any = OrderedDict((names.get(plain_name(name), name), each) for name, each in saved.items())
+        renamed: Any = OrderedDict(
+            (names.get(plain_name(name), name), value) for name, value in saved.items()
+        )
         if renamed.keys() == own.keys():
             renamed._metadata = getattr(own, "_metadata", None)
             saved = renamed
@@ -44,10 +47,10 @@ def fit_model_state(model: nn.Module, saved: Mapping[str, Any], omitted: Set[str
     for name in sorted(own.keys() ^ saved.keys()):
         if not name.endswith("num_batches_tracked"):  # batch norm accepts older states without it
             raise ValueError(f"{name} exists only in {'the script' if name in own else 'the saved state'}.")
-    for name, each in saved.items():
+    for name, value in saved.items():
         shape = getattr(own.get(name), "shape", None)
-        if shape and torch.is_tensor(each) and each.shape != shape and not has_variable_shape(name):
-            raise ValueError(f"{name} has shape {list(each.shape)} instead of {list(shape)}.")
+        if shape and torch.is_tensor(value) and value.shape != shape and not has_variable_shape(name):
+            raise ValueError(f"{name} has shape {list(value.shape)} instead of {list(shape)}.")
     return saved
 
 
@@ -75,3 +78,24 @@ def load_model_state(model: nn.Module, saved: Mapping[str, Any], kept: Set[str])
             raise ValueError(f"{name} exists only in the script.")
     if unexpected:
         raise ValueError(f"{unexpected[0]} exists only in the saved state.")
+
+
+def with_own_devices(saved: Any, part: Any) -> Any:
+    """Return ``saved`` with each tensor on the device that it has in ``part.state_dict()``.
+
+    An object such as a moving average may keep the tensors that it loads. A module copies their values.
+    """
+    return saved if isinstance(part, nn.Module) else _move(saved, part.state_dict())
+
+
+def _move(saved: Any, own: Any) -> Any:
+    if isinstance(saved, Tensor) and isinstance(own, Tensor):
+        return saved.to(own.device)
+    if isinstance(saved, dict) and isinstance(own, dict):
+        moved = copy(saved)
+        for key in saved.keys() & own.keys():
+            moved[key] = _move(saved[key], own[key])
+        return moved
+    if isinstance(saved, list | tuple) and isinstance(own, list | tuple):
+        return type(saved)([*map(_move, saved, own), *saved[len(own) :]])
+    return saved

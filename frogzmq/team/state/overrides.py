@@ -41,8 +41,8 @@ class OptimizerSetup:
         self._schedulers = weakref.WeakValueDictionary(schedulers)
         self._scheduler_names = set(schedulers)
         self._groups = deepcopy([settings.initial_options(group) for group in optimizer.param_groups])
-        self._states = {key: deepcopy(each.state_dict()) for key, each in schedulers.items()}
-        self.parameters = [[names[each] for each in group["params"]] for group in optimizer.param_groups]
+        self._states = {key: deepcopy(scheduler.state_dict()) for key, scheduler in schedulers.items()}
+        self.parameters = [[names[weight] for weight in group["params"]] for group in optimizer.param_groups]
         self.layout = settings.group_fields(name, optimizer, names)
         self.options = settings.option_fields(name, optimizer.param_groups)
         self.functions: dict[str, str] = {}
@@ -50,9 +50,9 @@ class OptimizerSetup:
         for key, scheduler in schedulers.items():
             self.options |= settings.scheduler_fields(key, scheduler, self._states[key])
             self.functions |= settings.schedule_function_fields(key, scheduler)
-            for path, each in settings.nested_schedulers(key, scheduler):
-                if hasattr(each, "lr_lambdas"):
-                    self.function_counts[path] = len(each.lr_lambdas)
+            for path, nested in settings.nested_schedulers(key, scheduler):
+                if hasattr(nested, "lr_lambdas"):
+                    self.function_counts[path] = len(nested.lr_lambdas)
 
     @classmethod
     def of(
@@ -65,7 +65,7 @@ class OptimizerSetup:
         """
         setup = _setups.get(optimizer)
         has_trained = getattr(optimizer, "state", None) or any(
-            _position(each.state_dict()) for each in schedulers.values()
+            _position(scheduler.state_dict()) for scheduler in schedulers.values()
         )
         if not (setup and has_trained and setup._describes(name, schedulers, set(names.values()))):
             setup = _setups[optimizer] = cls(name, optimizer, schedulers, names)
@@ -115,7 +115,7 @@ class OptimizerSetup:
             any(_is_scheduled(key, self._groups[index]) for index, key in options)
             or any(field.startswith(f"{key}.") or field == key for key in schedulers for field in changed)
         )
-        positions = {key: _position(state.get(key) or each.state_dict()) for key, each in schedulers.items()}
+        positions = {key: _position(state.get(key) or part.state_dict()) for key, part in schedulers.items()}
         factors = self._unscheduled_factors(optimizer, positions, previous) if reschedules else []
         for index, key in options:
             _set_option(optimizer.param_groups[index], key, deepcopy(self._groups[index][key]))
@@ -138,7 +138,7 @@ class OptimizerSetup:
         schedulers = dict(self._schedulers)
         groups = optimizer.param_groups
         first = len(self._groups) if all(map(_can_replay, schedulers.values())) else 0
-        if first == len(groups) or all(isinstance(each, _CLOSED_FORM) for each in schedulers.values()):
+        if first == len(groups) or all(isinstance(part, _CLOSED_FORM) for part in schedulers.values()):
             return [1.0] * len(groups)
         current = [float(group["lr"]) for group in groups]
         initial_lrs = [
@@ -225,8 +225,8 @@ def _replay(
     Most schedulers derive each learning rate from the previous one, so there is no general shortcut.
     """
     groups = optimizer.param_groups
-    replayable = {key: each for key, each in schedulers.items() if _can_replay(each)}
-    initial_lrs = initial_lrs + [each.get("initial_lr", each["lr"]) for each in groups[len(initial_lrs) :]]
+    replayable = {key: scheduler for key, scheduler in schedulers.items() if _can_replay(scheduler)}
+    initial_lrs = initial_lrs + [group.get("initial_lr", group["lr"]) for group in groups[len(initial_lrs) :]]
     for group, lr in zip(groups, initial_lrs, strict=True):
         _assign(group, "lr", lr)
         if replayable:

@@ -35,7 +35,7 @@ def check_round_trip(name: str, part: Any, load: Callable[[Any], object] | None,
         return
     objects = part.modules() if isinstance(part, nn.Module) else [part]
     attributes = [
-        (vars(each), dict(vars(each))) for each in objects if type(getattr(each, "__dict__", 0)) is dict
+        (vars(owner), dict(vars(owner))) for owner in objects if type(getattr(owner, "__dict__", 0)) is dict
     ]
     try:
         (load or part.load_state_dict)(decode(tree, tensors))
@@ -56,8 +56,8 @@ def check_round_trip(name: str, part: Any, load: Callable[[Any], object] | None,
 
 def _named_tensors(value: Any, name: str) -> Iterator[tuple[str, torch.Tensor]]:
     if isinstance(value, Mapping):
-        for key, each in value.items():
-            yield from _named_tensors(each, f"{name}.{key}")
+        for key, item in value.items():
+            yield from _named_tensors(item, f"{name}.{key}")
     elif torch.is_tensor(value):
         yield name, value
 
@@ -68,15 +68,14 @@ def reject_offloaded(name: str, part: Any) -> None:
     Only the model may have streamed weights, because the state omits its frozen base.
     """
     tensors = dict(_named_tensors(part.state_dict(), name))
-    if name != "model" and (
-        names := [key for key, each in tensors.items() if isinstance(each, StreamedTensor)]
-    ):
+    names = [key for key, tensor in tensors.items() if isinstance(tensor, StreamedTensor)]
+    if names and name != "model":
         raise ConfigError(
             f"Team: The tensor {list_some(names, 1)} is streamed, so it cannot be sent or saved. If {name} "
             "never changes, do not pass it to the team. Otherwise pass an object whose state_dict() has only "
             "its adapter."
         )
-    if names := [key for key, each in tensors.items() if each.is_meta]:
+    if names := [key for key, tensor in tensors.items() if tensor.is_meta]:
         raise ConfigError(
             f"Team: The tensor {list_some(names, 1)} is on the meta device, so it has no values that members "
             'could compare, send or save. device_map="auto", which is TRL\'s default, offloads layers like '
@@ -104,11 +103,11 @@ def warn_about_unsaved_parameters(model: nn.Module) -> None:
     """Warn about trainable parameters that the model's state dict seems to lack."""
     state = model.state_dict()
     names = set(map(plain_name, state))
-    addresses = {each.data_ptr() for each in state.values() if type(each) is torch.Tensor}
+    addresses = {tensor.data_ptr() for tensor in state.values() if type(tensor) is torch.Tensor}
     unsaved = [
         name
-        for name, each in model.named_parameters()
-        if each.requires_grad and plain_name(name) not in names and each.data_ptr() not in addresses
+        for name, weight in model.named_parameters()
+        if weight.requires_grad and plain_name(name) not in names and weight.data_ptr() not in addresses
     ]
     if unsaved:
         logger.warning(

@@ -16,22 +16,20 @@ from frogzmq.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.team.protocol.setups import PRECISION, field_label, part_label
 from frogzmq.team.setup import settings
-from frogzmq.team.setup.fields import config_settings, shorten
-from frogzmq.team.setup.settings import optimizer_settings, plain_name
+from frogzmq.team.setup.fields import shorten
+from frogzmq.team.setup.settings import plain_name
 from frogzmq.team.state.frozen import FrozenBase
 from frogzmq.team.state.groups import RepeatedGroupGuard, function_sources, load_optimizer
-from frogzmq.team.state.model_state import fit_model_state, load_model_state
+from frogzmq.team.state.model_state import fit_model_state, load_model_state, with_own_devices
 from frogzmq.team.state.overrides import OptimizerSetup
-from frogzmq.team.state.placement import with_own_devices
 from frogzmq.team.state.preflight import (
     check_round_trip,
     check_streamed,
     reject_offloaded,
     warn_about_unsaved_parameters,
 )
+from frogzmq.text import list_some
 from frogzmq.wire.team import METADATA_KEY
-
-__all__ = ["METADATA_KEY", "REQUIRES_GRAD_KEY", "SharedState", "config_settings", "optimizer_settings"]
 
 logger = logging.getLogger(__name__)
 
@@ -88,7 +86,7 @@ class SharedState:
                 )
             reject_offloaded(key, part)
             check_round_trip(name, part, self._load_own_model if key == "model" else None, verify_frozen)
-            trained = {each for group in getattr(part, "param_groups", ()) for each in group["params"]}
+            trained = {weight for group in getattr(part, "param_groups", ()) for weight in group["params"]}
             if trained - set(model.parameters()):
                 raise ConfigError(
                     f"Team: {name} has parameters that are not part of the model, so their gradients would "
@@ -159,13 +157,15 @@ class SharedState:
         """Return the current state. Its tensors are not copies."""
         state: dict[str, Any] = {name: part.state_dict() for name, part in sorted(self.parts.items())}
         parameters = dict(self.model.named_parameters())
-        state[REQUIRES_GRAD_KEY] = [name for name, each in parameters.items() if each.requires_grad]
-        names = {id(each): plain_name(name) for name, each in parameters.items()}
+        state[REQUIRES_GRAD_KEY] = [name for name, weight in parameters.items() if weight.requires_grad]
+        names = {id(weight): plain_name(name) for name, weight in parameters.items()}
         groups = {}
         sources = {}
         for name, setup in self._setups.items():
             optimizer = self.parts[name]
-            listed = [[names.get(id(each)) for each in group["params"]] for group in optimizer.param_groups]
+            listed = [
+                [names.get(id(weight)) for weight in group["params"]] for group in optimizer.param_groups
+            ]
             if all(map(all, listed)):  # a parameter outside the model cannot be restored by name
                 groups[name] = listed
             for path, count in setup.function_counts.items():
@@ -179,7 +179,7 @@ class SharedState:
     def optimized(self) -> list[torch.Tensor]:
         """Return the optimizer's parameters that are not frozen."""
         groups = getattr(self.parts["optimizer"], "param_groups", ())
-        return [each for group in groups for each in group["params"] if each.requires_grad]
+        return [weight for group in groups for weight in group["params"] if weight.requires_grad]
 
     def extend_schedules(self) -> None:
         """Prepare the schedulers and optimizers for the next step.
@@ -188,9 +188,9 @@ class SharedState:
         there. A step can also be repeated, so adding its parameter groups again must be harmless.
         """
         for part in self.parts.values():
-            for _, each in settings.nested_schedulers("", part):
-                if isinstance(each, OneCycleLR):
-                    each.last_epoch = min(each.last_epoch, each.total_steps - 2)
+            for _, scheduler in settings.nested_schedulers("", part):
+                if isinstance(scheduler, OneCycleLR):
+                    scheduler.last_epoch = min(scheduler.last_epoch, scheduler.total_steps - 2)
         self._guard_added_groups()
 
     def _guard_added_groups(self) -> None:
@@ -256,17 +256,17 @@ class SharedState:
     def _restoring_on_error(self) -> Iterator[None]:
         """Undo a failed load. These parts load by replacing attributes, so shallow copies are enough."""
         parts = [part for name, part in self.parts.items() if self._is_restorable(name)]
-        objects = [each for part in parts for _, each in settings.nested_schedulers("", part)]
-        attributes = [dict(vars(each)) for each in objects]
+        objects = [owner for part in parts for _, owner in settings.nested_schedulers("", part)]
+        attributes = [dict(vars(owner)) for owner in objects]
         scalers = [(scaler, scaler.state_dict()) for scaler in self._scalers().values()]
         try:
             yield
         except BaseException:
             for scaler, saved in scalers:
                 scaler.load_state_dict(saved)  # the scale is a tensor that is overwritten in place
-            for each, saved in zip(objects, attributes, strict=True):
-                vars(each).clear()
-                vars(each).update(saved)
+            for owner, saved in zip(objects, attributes, strict=True):
+                vars(owner).clear()
+                vars(owner).update(saved)
             raise
 
     def _saved_groups(self, name: str, state: dict[str, Any]) -> list[list[torch.Tensor]] | None:
@@ -279,20 +279,21 @@ class SharedState:
         began_alike = all(
             metadata.get("settings", {}).get(key) == self._script_fields[key] for key in setup.layout
         )
-        for index, own in enumerate(() if began_alike else setup.parameters):
-            saved = groups[index] if index < len(groups) else []
-            if different := set(own) ^ set(saved):
-                where = "the script" if min(different) in own else "the saved state"
-                raise ValueError(f"Parameter group {index} has {min(different)} only in {where}.")
-        parameters = {each: parameter for parameter, each in self._parameter_names().items()}
-        return [[parameters[each] for each in group] for group in groups]
+        if not began_alike:
+            for index, own in enumerate(setup.parameters):
+                saved = groups[index] if index < len(groups) else []
+                if different := set(own) ^ set(saved):
+                    where = "the script" if min(different) in own else "the saved state"
+                    raise ValueError(f"Parameter group {index} has {min(different)} only in {where}.")
+        parameters = {key: parameter for parameter, key in self._parameter_names().items()}
+        return [[parameters[key] for key in group] for group in groups]
 
     def _match_functions(self, name: str, state: dict[str, Any], source: str) -> None:
         """Give each ``LambdaLR`` one function per group of ``state``. State dicts do not contain them."""
         if METADATA_KEY not in state:
             return
         counts = {
-            path: count for each in self._setups.values() for path, count in each.function_counts.items()
+            path: count for setup in self._setups.values() for path, count in setup.function_counts.items()
         }
         for path, scheduler in settings.nested_schedulers(name, self.parts[name]):
             if path not in counts:
@@ -368,25 +369,25 @@ class SharedState:
         ]
         if use_script_settings:
             functions = [
-                name for name in changed if any(name in each.functions for each in self._setups.values())
+                name for name in changed if any(name in setup.functions for setup in self._setups.values())
             ]
             applied = skipped + overridden + functions
             self._apply_script_settings(set(applied), state, source)
             self._fields_in_effect = script
             if applied:
-                listed = _join(
-                    [f"{label[name]} is now {script[name]} instead of {saved[name]}" for name in applied]
-                )
+                changes = [
+                    f"{label[name]} is now {script[name]} instead of {saved[name]}" for name in applied
+                ]
+                listed = list_some(changes, _MAX_REPORTED_FIELDS, "; ")
                 lines.append(f"Applied the script's settings to {source}: {listed}.")
             return lines
         self._fields_in_effect = script | {name: saved[name] for name in overridden + replaced}
         if overridden:
-            listed = _join(
-                [
-                    f"{label[name]} is {script[name]} in the script, but {saved[name]} in the checkpoint"
-                    for name in overridden
-                ]
-            )
+            changes = [
+                f"{label[name]} is {script[name]} in the script, but {saved[name]} in the checkpoint"
+                for name in overridden
+            ]
+            listed = list_some(changes, _MAX_REPORTED_FIELDS, "; ")
             remedy = option(
                 f'pass resume_settings="script" to {self.base.caller}', "start a new run without a checkpoint"
             )
@@ -422,11 +423,6 @@ class SharedState:
                 if f"{name}.{setting}" in changed:
                     value = float(self._script_fields[f"{name}.{setting}"])
                     getattr(scaler, f"set_{setting}")(int(value) if setting == "growth_interval" else value)
-
-
-def _join(clauses: list[str]) -> str:
-    hidden = len(clauses) - _MAX_REPORTED_FIELDS
-    return "; ".join(clauses[:_MAX_REPORTED_FIELDS]) + (f"; and {hidden} more" if hidden > 0 else "")
 
 
 @contextmanager

@@ -66,7 +66,7 @@ def _run_member(
     pipe: Connection,
     controls: MemberControls,
 ) -> None:
-    """The entry point of a member process: enter the machine's network namespace and train."""
+    """Enter the machine's network namespace and train. This is the entry point of a member process."""
     from frogzmq.workbench.faults.worker import train, train_diloco
 
     enter_machine(netns_name)
@@ -169,14 +169,8 @@ class TeamHarness:
                     for event in self.events
                     if event.kind == "said"
                 ]
-                raise LabError(
-                    "\n".join(
-                        [
-                            f"Timed out waiting for {description}. The members' last log messages:",
-                            *log_lines[-12:],
-                        ]
-                    )
-                )
+                heading = f"Timed out waiting for {description}. The members' last log messages:"
+                raise LabError("\n".join([heading, *log_lines[-12:]]))
             ready = wait(self._pipes, 0.05)
             for pipe in [pipe for pipe in self._pipes if pipe in ready]:
                 self._read_event(pipe)
@@ -193,20 +187,14 @@ class TeamHarness:
             return
         if event.kind == "turn":
             self.step_records.append(event.value)
+            text = f"step {event.value.step}, {event.value.members} members"
         else:
             self.events.append(event)
+            text = event.value or event.kind
         if event.kind in ("turn", "inner"):
             self._last_step_at = event.at
         if self._verbose:
-            text = (
-                f"step {event.value.step}, {event.value.members} members"
-                if event.kind == "turn"
-                else event.value
-            )
-            print(
-                f"{event.at - self._started_at:7.2f} {self.names[event.host]} | {text or event.kind}",
-                flush=True,
-            )
+            print(f"{event.at - self._started_at:7.2f} {self.names[event.host]} | {text}", flush=True)
 
     def pause(self, seconds: float) -> None:
         """Wait for ``seconds`` while continuing to process events."""
@@ -226,6 +214,9 @@ class TeamHarness:
 
         self.wait_until(f"{self.names[host]} to report {substring or kind!r}", matches)
         return matches()[0]
+
+    def steps_of(self, host: int, first_step: int = 0) -> list[StepRecord]:
+        return [record for record in self.step_records if record.host == host and record.step >= first_step]
 
     def wait_for_steps(self, count: int, host: int, members: int = 0) -> list[StepRecord]:
         """Wait until ``host`` has taken ``count`` more steps with ``members`` participants, and return them.

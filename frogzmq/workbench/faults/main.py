@@ -127,14 +127,11 @@ class FaultTests:
     @contextmanager
     def _harness(self, **config: Any) -> Iterator[TeamHarness]:
         """Provide a team in a new lab. On exit, verify its step records unless it used DiLoCo."""
+        training = TrainingConfig(self.workload, **config)
         with (
             tempfile.TemporaryDirectory(prefix="frogzmq-") as directory,
             Lab(self.layout, f"team-{os.getpid()}") as lab,
-            closing(
-                TeamHarness(
-                    lab, Path(directory), TrainingConfig(self.workload, **config), verbose=self.verbose
-                )
-            ) as harness,
+            closing(TeamHarness(lab, Path(directory), training, verbose=self.verbose)) as harness,
         ):
             for controls in harness.controls:
                 controls.sample_s = SLEEP_PER_SAMPLE_S
@@ -166,7 +163,7 @@ class FaultTests:
         """Inject one fault, and return the duration of the interrupted step on the slowest survivor."""
         harness.controls[victim].armed = True
         injected_at = harness.wait_for_event(victim, "backward").at
-        step = max(record.step for record in harness.step_records if record.host == victim)
+        step = max(record.step for record in harness.steps_of(victim))
         if fault == "kill":
             harness.kill(victim)
         elif fault == "peer":
@@ -184,16 +181,12 @@ class FaultTests:
         rejoin_step = harness.wait_for_steps(1, victim)[0].step
         harness.wait_until(
             "all members to report a step",
-            lambda: (
-                len({t.host for t in harness.step_records if t.step >= rejoin_step}) == len(harness.hosts)
-            ),
+            lambda: all(harness.steps_of(host, rejoin_step) for host in harness.hosts),
         )
         kept_lineages = {record.lineage for record in history(harness.step_records)}
         durations = []
         for host in set(harness.hosts) - {victim}:
-            records = [
-                record for record in harness.step_records if record.host == host and record.step >= step
-            ]
+            records = harness.steps_of(host, step)
             if any(
                 record.step != n or record.lineage not in kept_lineages
                 for n, record in enumerate(records, step)
@@ -248,13 +241,7 @@ class FaultTests:
             last_step_before = harness.wait_for_steps(1, 1)[0]
             harness.start(0)
             harness.wait_for_steps(1, 1)
-            gaps = _step_times(
-                [
-                    record
-                    for record in harness.step_records
-                    if record.host == 1 and record.step >= last_step_before.step
-                ]
-            )
+            gaps = _step_times(harness.steps_of(1, last_step_before.step))
             print(
                 "Step times while it rejoins in the background, up to its first step: "
                 f"{', '.join(f'{s:.1f}' for s in gaps)} s."
@@ -359,9 +346,12 @@ class FaultTests:
             while time.monotonic() < deadline:
                 harness.pause(rng.uniform(*interval_range_s))
                 host = rng.choice(harness.hosts[1:])
-                (harness.kill if host in harness.running else harness.start)(host)
+                if host in harness.running:
+                    harness.kill(host)
+                else:
+                    harness.start(host)
                 events += 1
-                last = next(record for record in reversed(harness.step_records) if record.host == 0)
+                last = harness.steps_of(0)[-1]
                 memory.append((last.rss_bytes, psutil.Process(harness.peer_pid(0)).memory_info().rss))
             harness.start(*(set(harness.hosts) - harness.running.keys()))
             harness.wait_for_steps(2, 0)

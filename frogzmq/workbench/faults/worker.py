@@ -98,7 +98,7 @@ def train(config: TrainingConfig, host: int, runtime_dir: Path, report: ReportEv
                 parent_lineage,
                 team.lineage,
                 indices,
-                samples * team.epoch_ends,  # The epoch size if this step ends the epoch, otherwise 0.
+                samples if team.is_epoch_end else 0,
                 len(x),
                 len(team.shares),
                 workloads.example_module().parameter_hash(model),

@@ -74,9 +74,6 @@ class BackgroundWriter:
             )
             self._exit_timeout_s = 0.0  # a second exit hook must not wait again
 
-    def discard_pending(self) -> None:
-        self._pending.clear()
-
     def _start_thread(self) -> None:
         if not self._pending or self._writing.locked():
             return
@@ -105,4 +102,4 @@ def _finish_writes() -> None:
 @forks.in_child
 def _leave_writes_to_the_parent() -> None:
     for writer in list(_writers):
-        writer.discard_pending()
+        writer._pending.clear()

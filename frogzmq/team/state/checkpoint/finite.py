@@ -126,7 +126,9 @@ def _classify_chunk(data: Bytes, dtype: str) -> Values:
         # All exponent bits are set in an infinity. A NaN has some mantissa bits set as well.
         largest = int((data.view(np.uint16) & 0x7FFF).max())
         mask = _EXPONENT_MASKS[dtype]
-        return Values.FINITE if largest < mask else Values.INFINITE if largest == mask else Values.NAN
+        if largest < mask:
+            return Values.FINITE
+        return Values.INFINITE if largest == mask else Values.NAN
     elif dtype.startswith("float8"):
         numbers = _float8_values(dtype)[data]
     else:

@@ -164,9 +164,8 @@ class Donor:
                 sizes = (entry.nbytes for entry in self._log)
                 is_full = len(self._log) > MAX_KEPT_STEPS and sum(sizes) > MAX_KEPT_BYTES
                 pause_s = started_at + YIELDED_FRACTION * exchange_s - time.monotonic()
-                if not (is_full or pause_s > 0) or not any(
-                    m.beat.download.id in self._needed_after for m in joining
-                ):
+                is_needed = any(member.beat.download.id in self._needed_after for member in joining)
+                if not is_needed or (pause_s <= 0 and not is_full):
                     return
                 self._changed.wait(self._poll_interval_s if is_full else min(pause_s, self._poll_interval_s))
 
@@ -194,7 +193,7 @@ class Donor:
                         awaited.content.set_exception(error)
 
     def close(self) -> None:
-        """Call after closing the driver. No thread may be inside torch when the interpreter exits."""
+        """End all transfers after the driver has closed. No thread may be inside torch at exit."""
         with self._driver.lock:
             self._end_transfers(set(self._transfers))
         for thread in self._cleanup_threads:
@@ -235,7 +234,7 @@ class Donor:
             )
             with suppress(RuntimeError):  # Python 3.12 starts no threads at exit
                 thread.start()
-            self._cleanup_threads = [each for each in (*self._cleanup_threads, thread) if each.is_alive()]
+            self._cleanup_threads = [other for other in (*self._cleanup_threads, thread) if other.is_alive()]
 
     def _release(self, transfer: _Transfer) -> None:
         """Free what a transfer has kept. This may wait for a snapshot, so it runs in a separate thread."""

@@ -24,6 +24,7 @@ from frogzmq.team.protocol.events import MemberInfo, Transfer
 from frogzmq.team.session import is_recoverable, service_of
 from frogzmq.team.state.content import Assembly, Content, StateChunk
 from frogzmq.tensors.conversion import Bytes
+from frogzmq.text import plural
 from frogzmq.types import PeerId
 from frogzmq.wire.content import ChunkRef
 from frogzmq.wire.team import Position, StateManifest, StateOffer, StateRequest
@@ -99,10 +100,8 @@ class StateFetcher:
         manifests = [manifest for manifest in manifests if manifest.position.step >= step]
         if not manifests:
             return None
-        holders = Counter(digest for each in manifests for entry in each.tensors for digest in entry.chunks)
-        best = max(
-            manifests, key=lambda each: sum(holders[d] for entry in each.tensors for d in entry.chunks)
-        )
+        holders = Counter(digest for manifest in manifests for digest in _digests(manifest))
+        best = max(manifests, key=lambda manifest: sum(holders[digest] for digest in _digests(manifest)))
         assembly = Assembly([best])
         total_bytes = assembly.missing_bytes
         own_chunks = {digest: chunk.data for digest, chunk in own.items()}
@@ -119,8 +118,8 @@ class StateFetcher:
         unit, unit_bytes = ("MB", 1e6) if total_bytes >= 1e5 else ("kB", 1e3)
         self._session.log(
             f"This member has the state of step {best.position.step}. It downloaded "
-            f"{downloaded_bytes / unit_bytes:.2f} of {total_bytes / unit_bytes:.2f} {unit} from {senders} "
-            f"member{'s' * (senders != 1)} in {time.monotonic() - started_at:.1f} s.",
+            f"{downloaded_bytes / unit_bytes:.2f} of {total_bytes / unit_bytes:.2f} {unit} from "
+            f"{plural(senders, 'member')} in {time.monotonic() - started_at:.1f} s.",
             routine=True,
         )
         return assembly.contents()[0]
@@ -170,17 +169,16 @@ class StateFetcher:
         }
         pieces: dict[str, bytes] = {}
         self._download(set().union(*held.values()), held, pieces.__setitem__)
-        parse = cache(lambda *digests: _parse(StateManifest, b"".join(pieces[each] for each in digests)))
+        parse = cache(lambda chunks: _parse(StateManifest, b"".join(pieces[digest] for digest, _ in chunks)))
         offers: Offers = {}
         for donor_id, reply in replies.items():
             try:
                 if any(chunk.digest not in pieces for chunk in held[donor_id]):
                     raise GroupBroken("It was lost before it had sent its manifests.")
-                offers[donor_id] = (
-                    None
-                    if reply.manifests is None
-                    else [parse(*(digest for digest, _ in chunks)) for chunks in reply.manifests]
-                )
+                if reply.manifests is None:
+                    offers[donor_id] = None
+                else:
+                    offers[donor_id] = [parse(tuple(chunks)) for chunks in reply.manifests]
             except FrogError as error:
                 self._drop(donor_id, error)
         return offers
@@ -241,6 +239,10 @@ class StateFetcher:
             if not self._interrupt.is_set():  # otherwise, continue without the donor that was lost
                 break
         return senders
+
+
+def _digests(manifest: StateManifest) -> list[str]:
+    return [digest for entry in manifest.tensors for digest in entry.chunks]
 
 
 def _parse(model: type[M], data: bytes) -> M:

@@ -8,7 +8,6 @@ from itertools import combinations
 from frogzmq.errors import DeadlineExceeded, RankLost
 from frogzmq.team.protocol import events
 from frogzmq.wire.messages.heartbeats import StopRequest
-from frogzmq.workbench.simulator.team.member import SimMember
 from frogzmq.workbench.simulator.team.records import require
 from frogzmq.workbench.simulator.team.scenario import TeamScenario
 from frogzmq.workbench.simulator.team.team import SimTeam
@@ -40,16 +39,11 @@ def _inject(team: SimTeam, fault: str, rng: random.Random) -> None:
     elif fault == "link":
         team.cut([rng.choice(list(combinations(hosts, 2)))], rng.choice(OUTAGES_S) + 10)
     elif fault == "workers":  # only followers and joining members remain
-        for working in [each for each in team.running() if each.machine.view is not None]:
+        for working in [other for other in team.running() if other.machine.view is not None]:
             team.kill(working, with_machine=rng.random() < 0.3)
     elif member is None:
         team.start(host)
-    else:
-        _inject_into(member, team, fault, rng)
-
-
-def _inject_into(member: SimMember, team: SimTeam, fault: str, rng: random.Random) -> None:
-    if fault == "rate":
+    elif fault == "rate":
         member.link_s = rng.choice(LINKS_S)
     elif fault in ("kill", "power"):
         team.kill(member, with_machine=fault == "power")
@@ -93,9 +87,10 @@ def run_with_faults(seed: str, *, unequal: bool = False) -> SimTeam:
     # A member may time out only if it needs others, and the team finished while it was away.
     may_wait = team.scenario.majority or team.scenario.machines in ((2, 8), (3, 8))
     for member in team.members.values():
-        allowed = (type(None), events.Finish, RankLost, *[DeadlineExceeded] * may_wait)
+        allowed = (type(None), events.Finish, RankLost, DeadlineExceeded)
         require(isinstance(member.outcome, allowed), f"{member.host} failed: {member.outcome!r}")
         if isinstance(member.outcome, DeadlineExceeded):
+            require(may_wait, f"{member.host} failed: {member.outcome!r}")
             # The deadline can pass just as the missing machine arrives, so the last notice counts too.
             notices = [line for line in member.log if "Waiting for" in line]
             text = " ".join([*notices[-1:], str(member.outcome)])

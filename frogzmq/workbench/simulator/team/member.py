@@ -225,7 +225,8 @@ class SimMember:
                 held = held or schedule.first(self._pool(), 1)
             if runs_loop and (held or not scenario.whole_size):
                 yield from self._compute(schedule.count(held) or 1)
-                self._measurements += bool(held)
+                if held:
+                    self._measurements += 1
             skipped = runs_loop and self._rng.random() < scenario.skip_probability
             reply = yield from self._request_result(held, skipped)
             if isinstance(reply, events.ApplyResult):
@@ -308,9 +309,9 @@ class SimMember:
                 is_awaited = transfer is self._state_transfer and not self.machine.follower.is_following
                 kept = RESULTS_AFTER_STATE if is_awaited else KEPT_RESULTS
                 offers = [
-                    each
+                    offer
                     for donor in donors
-                    if (each := donor.results_after(position.lineage, kept)) is not None
+                    if (offer := donor.results_after(position.lineage, kept)) is not None
                 ]
                 results = None if donors and not offers else max(offers, key=len, default=[])
                 yield self._download_s(donors) * len(results or ())
@@ -319,9 +320,9 @@ class SimMember:
                 self._state_transfer = self._transfer
                 donors = yield from self._reach_donors(lambda donor: donor.stable is not None)
                 states = [
-                    each.stable
-                    for each in donors
-                    if each.stable and each.stable.position.step >= position.step
+                    donor.stable
+                    for donor in donors
+                    if donor.stable and donor.stable.position.step >= position.step
                 ]
                 yield self._rng.uniform(0.0, 1.5) + STATE_RESULTS * self._download_s(donors)
                 return events.StateObtained(next(iter(states), None), frozenset(donor.id for donor in donors))
@@ -349,15 +350,15 @@ class SimMember:
         def remaining() -> list[SimMember]:
             problem = self.machine.backlog.donor_problem
             return [
-                self._team.members[each.beat.id] for each in transfer.donors if not problem(transfer, each)
+                self._team.members[donor.beat.id] for donor in transfer.donors if not problem(transfer, donor)
             ]
 
         def answering() -> list[SimMember]:
             connected = [donor for donor in remaining() if self._team.can_talk(self, donor)]
             return [
-                each
-                for each in connected
-                if transfer.id in each.machine.backlog.requests() and is_ready(each)
+                donor
+                for donor in connected
+                if transfer.id in donor.machine.backlog.requests() and is_ready(donor)
             ]
 
         yield lambda: answering() or not remaining() or self._world.now >= until
@@ -394,7 +395,9 @@ class SimMember:
 
     def _upload_s(self, view: View) -> float:
         is_one_site = len({self._site_of(member.who.name) for member in view.members}) == 1
-        return 0.0 if is_one_site else max(self._team.members[each.beat.id].link_s for each in view.members)
+        if is_one_site:
+            return 0.0
+        return max(self._team.members[member.beat.id].link_s for member in view.members)
 
     def _download_s(self, donors: list[SimMember]) -> float:
         is_local = any(self._site_of(donor.host) == self._site_of(self.host) for donor in donors)
@@ -418,30 +421,30 @@ class SimMember:
         gathered = yield from self._all_gather(view, own, timeout_s)
         if gathered is None:
             return events.GroupFailed("a member was lost")
-        for each in gathered:
-            require(each.history is self.history, "The members of a view have different states.")
+        for part in gathered:
+            require(part.history is self.history, "The members of a view have different states.")
             require(
-                each.is_evaluation == own.is_evaluation, "The members of a view run different operations."
+                part.is_evaluation == own.is_evaluation, "The members of a view run different operations."
             )
         if own.is_evaluation:
             return events.Exchanged(Snapshot(schedule.after_evaluation(position, view.id), self.history))
         assigned = self._assign(view)
         shares = list(zip(assigned, gathered, strict=True))
         require(
-            all(spans in ([], each.computed) for spans, each in shares),
+            all(spans in ([], part.computed) for spans, part in shares),
             "A gradient is for the wrong samples.",
         )
         after = schedule.advance(position, view.id, assigned, self._scenario.samples)
-        counted = [span for spans, each in shares if not each.skipped for span in spans]
-        skipped = [span for spans, each in shares if each.skipped for span in spans]
+        counted = [span for spans, part in shares if not part.skipped for span in spans]
+        skipped = [span for spans, part in shares if part.skipped for span in spans]
         history = self._team.record_step(
             view, after, History(self.history, position.epoch, counted, skipped, after.lineage)
         )
         if upload_s := self._upload_s(view):
             yield upload_s
-        self._complete_step(view, [each.timing for each in gathered], started_at)
-        updates = not all(each.skipped for each in gathered)
-        return events.Exchanged(Snapshot(after, history, updates, max(each.stop for each in gathered)))
+        self._complete_step(view, [part.timing for part in gathered], started_at)
+        updates = not all(part.skipped for part in gathered)
+        return events.Exchanged(Snapshot(after, history, updates, max(part.stop for part in gathered)))
 
     def _complete_step(self, view: View, timings: list[Timing], exchange_started_at: float) -> None:
         assert self._planner is not None

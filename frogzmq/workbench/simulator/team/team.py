@@ -156,8 +156,9 @@ class SimTeam:
             return known
         assert step.parent is not None
         siblings = self._successors.setdefault(step.parent, [])
-        self.forks += bool(siblings)
-        members = [self.members[each.beat.id] for each in view.members]
+        if siblings:
+            self.forks += 1
+        members = [self.members[member.beat.id] for member in view.members]
         for sibling in siblings:
             self._check_fork(sibling, members, position.step)
         self._authors[step] = self.world.now, members
@@ -187,7 +188,7 @@ class SimTeam:
     def check_finished(self) -> None:
         """Check the members that have finished. Those that finished together must agree."""
         finished = {
-            each.id: each for each in self.members.values() if isinstance(each.outcome, events.Finish)
+            member.id: member for member in self.members.values() if isinstance(member.outcome, events.Finish)
         }
         for member in finished.values():
             assert isinstance(member.outcome, events.Finish)
