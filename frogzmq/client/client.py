@@ -27,6 +27,7 @@ from frogzmq.errors import (
     from_code,
 )
 from frogzmq.keys.enrollment import enrollment_request
+from frogzmq.logs import log_routine
 from frogzmq.memory import shared_buffer
 from frogzmq.memory.arena import remove_stale_arena
 from frogzmq.memory.client import ArenaMap, BlocksInUse, LeasePool
@@ -315,7 +316,12 @@ class Client(PeerSession):
 
     def _on_note(self, message: LocalNote) -> None:
         group = self._groups.get(message.handle)
-        logger.warning("Group %r: %s", group.name if group else "?", message.text)
+        name = group.name if group else "?"
+        join = self._pending_joins.get(message.handle)
+        if join is not None and not join.done:  # Until a group has formed, notes only say who is missing.
+            log_routine(logger, "Group %r: %s", name, message.text)
+        else:
+            logger.warning("Group %r: %s", name, message.text)
 
     def _on_stopping(self, message: PeerStopping) -> None:
         self.connection.peer_stopped(message.reason)

@@ -41,6 +41,7 @@ from frogzmq.compat import module_command
 from frogzmq.config import environment, load_config, locate_runtime_dir, state_dir
 from frogzmq.errors import PeerUnreachable, StoreFull, from_code
 from frogzmq.files import expand_path, translate_disk_full_errors
+from frogzmq.logs import log_routine
 from frogzmq.platform import check_selection, children, forks, local_socket, processes, signals
 from frogzmq.platform.files import lock, open_file
 from frogzmq.runtime import directories, last_failure, process, schedulers, upgrade
@@ -120,7 +121,8 @@ def replace_outdated(directory: Path, env: Mapping[str, str] | None = None) -> N
         except PeerUnreachable:
             return  # it has exited in the meantime
         if outdated:
-            logger.warning(
+            log_routine(
+                logger,
                 "Replacing this machine's idle peer (frogzmq %s) with frogzmq %s.",
                 peer.welcome.who.version,
                 frogzmq.__version__,

@@ -41,7 +41,7 @@ from frogzmq.types import Descriptor, OpKind, Order, ReduceOp
 from frogzmq.wire import local as w
 from frogzmq.wire.limits import OPS_IN_FLIGHT
 from frogzmq.wire.messages.collectives import Consumed, Post, Ready
-from frogzmq.wire.messages.groups import Leave, LocalSites
+from frogzmq.wire.messages.groups import Leave, LocalNote, LocalSites
 from frogzmq.wire.messages.session import LocalBye
 
 
@@ -362,9 +362,13 @@ def test_queued_ops_complete_if_the_arena_fits_only_one_at_a_time(runtime_dir: P
 def test_notes_from_the_peer_are_logged(
     runtime_dir: Path, peer: FakePeer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with caplog.at_level(logging.WARNING, logger="frogzmq"):
-        close_all(join_all(runtime_dir, 1))
-    assert "Group 'test': rank 0 is here" in caplog.text
+    with caplog.at_level(logging.INFO, logger="frogzmq"):
+        (group,) = join_all(runtime_dir, 1)
+        group.client._dispatch(LocalNote(handle=group.handle, text="Receipts differ."))
+        close_all([group])
+    levels = {record.getMessage(): record.levelno for record in caplog.records}
+    assert levels["Group 'test': rank 0 is here"] == logging.INFO  # sent while the group was forming
+    assert levels["Group 'test': Receipts differ."] == logging.WARNING
 
 
 @pytest.mark.integration
