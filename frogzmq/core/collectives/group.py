@@ -661,9 +661,8 @@ class Group(GroupState):
                     peer, op.gid, op.seq, key, now, arrived=arrived
                 ):
                     in_flight = True
-                else:
-                    if op.resend(key, peer, out):
-                        self.stats.repairs_answered += 1
+                elif op.resend(key, peer, out):
+                    self.stats.repairs_answered += 1
             if in_flight:
                 out.append(Send(peer, ChunksInFlight(gid=self.gid_hex, seq=op.seq)))
         late_ranks = self.late_ranks(message.seq)

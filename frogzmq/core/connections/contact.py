@@ -442,9 +442,9 @@ DENIED_REMOTELY_TEXT = (
 
 def attempt_timeout_text(connected: bool) -> str:
     """Explain why an attempt timed out. ``frogzmq doctor`` looks for the words "no connection in time"."""
-    if connected:
-        return "connected, but the handshake was not answered (the peer is suspended, or this is another program)"
-    return "no connection in time (packets are being dropped, or the address is not in use)"
+    if not connected:
+        return "no connection in time (packets are being dropped, or the address is not in use)"
+    return "connected, but the handshake was not answered (the peer is suspended, or this is another program)"
 
 
 def other_protocol_text(protocol: int, subject: str = "It") -> str:

@@ -170,6 +170,7 @@ class Enrollment:
             self._port.close()
             self._port = None
 
+    # ---------------------------------------------------------------------------------- introductions
     def _is_connected(self, peer: str) -> bool:
         core, members = self._core, self._core.membership.members
         if peer not in self._enrolled:
