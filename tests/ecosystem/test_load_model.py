@@ -289,11 +289,20 @@ def test_model_that_fits_can_be_copied_compiled_and_freed(saved):
     model = load_streamed(saved(), max_memory=None)
     expected = model(**make_batch()).logits.detach()
     assert copy.deepcopy(model)(**make_batch()).logits.equal(expected)
-    assert pickle.loads(pickle.dumps(model.model.layers))
     block = weakref.ref(load_streamed(saved(), max_memory=None).model.layers[0])
     gc.collect()
     assert block() is None
     assert torch.compile(model, backend="eager", fullgraph=True)(**make_batch()).logits.allclose(expected)
+
+
+def test_blocks_that_fit_can_be_pickled_without_frogzmq(saved):
+    blocks = load_streamed(saved(), max_memory=None).model.layers
+    for block in blocks:
+        # With Transformers 5.6 and `kernels`, this has a local class. A stock model cannot be pickled either.
+        vars(block.self_attn).pop("_hidden_kernels", None)
+    pickled = pickle.dumps(blocks)
+    assert b"frogzmq.streaming" not in pickled
+    assert len(pickle.loads(pickled)) == BLOCKS
 
 
 def save_shards(source, directory):
