@@ -57,6 +57,7 @@ def test_all_members_get_evaluation_metrics_that_are_not_numbers(members, tmp_pa
     team, stock = run_team_and_stock(members, partial(evaluate_with_lists, tmp_path))
     assert len(stock[2]["eval_list"]) == 18
     assert [member.value for member in team] == [stock, stock]
+    # This also fails if evaluation_loop() no longer recognizes the frame of the stock evaluate().
     assert "eval_too_large is too large to share" in team[0].log + team[1].log
 
 
