@@ -182,8 +182,8 @@ class TrainerLoop:
 
         control = trainer.control
         control.should_log |= is_due(args.logging_strategy, state.logging_steps)
-        if global_step >= args.eval_delay:
-            control.should_evaluate |= is_due(args.eval_strategy, state.eval_steps)
+        if is_due(args.eval_strategy, state.eval_steps) and global_step >= args.eval_delay:
+            control.should_evaluate = True
         control.should_save |= is_due(args.save_strategy, state.save_steps)
         self._report()
 
