@@ -7,7 +7,6 @@ scatter. A per-rank shard is the size divided by the number of ranks. The root i
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
@@ -18,6 +17,35 @@ from frogzmq.workbench.bench.spec import DDP, TENSOR_EXTENTS, Extent
 
 _CHECK_BATCH_NUMEL = 1 << 18
 """Outputs are compared this many elements at a time, so that checking uses almost no extra memory."""
+
+
+class Case:
+    """One rank's work in one cell. Only ``run`` is timed."""
+
+    clobbers_inputs = False  # whether the inputs must be reset before a run whose output is checked
+
+    def __init__(self, collective: str, nbytes: int) -> None:
+        self.collective = collective
+        self.nbytes = nbytes
+
+    def fill(self) -> None:
+        """Reset the tensors before a block."""
+
+    def prepare(self) -> None:
+        """Get ready for one iteration."""
+
+    def run(self, group: Any) -> None:
+        """Run one iteration and wait for it."""
+        raise NotImplementedError
+
+    def check(self, label: str, runs: int) -> None:
+        """Raise ``RuntimeError`` if the result of ``runs`` iterations since ``fill`` is wrong."""
+
+    def close(self) -> None:
+        """Finish after the last block."""
+
+    def wrong_result(self, label: str, rank: int) -> str:
+        return f"{label} returned a wrong result for {self.collective} of {self.nbytes} bytes on rank {rank}"
 
 
 class ExpectedOutput(NamedTuple):
@@ -34,7 +62,7 @@ def pattern(numel: int) -> torch.Tensor:
     return base.remainder_(7).add_(1).mul_(2.0**-20)
 
 
-class CollectiveCase:
+class CollectiveCase(Case):
     """One rank's reusable tensors for running ``collective`` on ``nbytes`` of float32.
 
     The input of rank r is the test pattern multiplied by r + 1. For in-place collectives, ``input`` and
@@ -42,8 +70,9 @@ class CollectiveCase:
     """
 
     def __init__(self, collective: str, nbytes: int, rank: int, ranks: int) -> None:
-        self.collective = collective
-        self.nbytes = nbytes
+        super().__init__(collective, nbytes)
+        # Gloo's reduce uses the tensors of non-root ranks as scratch space.
+        self.clobbers_inputs = collective == "reduce"
         self.rank = rank
         self.ranks = ranks
         numel = nbytes // 4
@@ -54,7 +83,6 @@ class CollectiveCase:
         self.output = (
             self.input if output_extent is Extent.IN_PLACE else torch.empty(self._numel(output_extent, numel))
         )
-        self._call: Callable[[Any], object] = getattr(self, f"_{collective}")
 
     def _numel(self, extent: Extent, numel: int) -> int:
         if extent is Extent.SHARD:
@@ -68,17 +96,25 @@ class CollectiveCase:
         torch.mul(self.base[: self.input.numel()], self.rank + 1, out=self.input)
 
     def run(self, group: Any) -> None:
-        """Call the collective and wait for it."""
-        self._call(group)
-
-    @property
-    def clobbers_inputs(self) -> bool:
-        """Whether the inputs must be reset before a run whose output is checked.
-
-        Gloo's reduce uses the tensors of non-root ranks as scratch space, so a second run on the same
-        tensors has no defined result.
-        """
-        return self.collective == "reduce"
+        match self.collective:
+            case "all_reduce":
+                dist.all_reduce(self.output, group=group)
+            case "broadcast":
+                dist.broadcast(self.output, 0, group=group)
+            case "reduce":
+                dist.reduce(self.output, 0, group=group)
+            case "all_gather":
+                all_gather_single(self.output, self.input, group=group)
+            case "gather":
+                parts = list(self.output.chunk(self.ranks)) if self.rank == 0 else None
+                dist.gather(self.input, parts, dst=0, group=group)
+            case "scatter":
+                parts = list(self.input.chunk(self.ranks)) if self.rank == 0 else None
+                dist.scatter(self.output, parts, src=0, group=group)
+            case "reduce_scatter":
+                reduce_scatter_single(self.output, self.input, group=group)
+            case "all_to_all":
+                dist.all_to_all_single(self.output, self.input, group=group)
 
     def expected_outputs(self, runs: int) -> list[ExpectedOutput]:
         """Return the expected outputs after ``runs`` runs since ``fill``.
@@ -87,7 +123,6 @@ class CollectiveCase:
         """
         total = self.ranks * (self.ranks + 1) / 2
         own_shard = self.base[self.rank * self.shard_numel : (self.rank + 1) * self.shard_numel]
-        output_shards = list(self.output.chunk(self.ranks)) if self.output.numel() > self.shard_numel else []
         match self.collective:
             case "all_reduce":
                 return [ExpectedOutput(self.output, self.base, total * float(self.ranks) ** (runs - 1))]
@@ -99,17 +134,12 @@ class CollectiveCase:
                 return [ExpectedOutput(self.output, own_shard, 1.0)]
             case "reduce_scatter":
                 return [ExpectedOutput(self.output, own_shard, total)]
-            case "all_to_all":
-                return [
-                    ExpectedOutput(actual, own_shard, rank + 1.0)
-                    for rank, actual in enumerate(output_shards or [self.output])
-                ]
-            case _:  # all_gather and gather. In gather, only the root has an output.
-                first_shard = self.base[: self.shard_numel]
-                gathered = output_shards or ([self.output] if self.output.numel() else [])
-                return [
-                    ExpectedOutput(actual, first_shard, rank + 1.0) for rank, actual in enumerate(gathered)
-                ]
+            case "gather" if self.rank != 0:
+                return []
+            case _:  # all_to_all, all_gather and gather receive one shard from each rank.
+                base = own_shard if self.collective == "all_to_all" else self.base[: self.shard_numel]
+                shards = self.output.chunk(self.ranks)
+                return [ExpectedOutput(shard, base, rank + 1.0) for rank, shard in enumerate(shards)]
 
     def check(self, label: str, runs: int) -> None:
         """Check every output element, and raise ``RuntimeError`` for the first wrong one.
@@ -126,36 +156,10 @@ class CollectiveCase:
                     wrong = (actual - expected).abs() > tolerance * expected
                     offset = int((wrong | actual.isnan()).nonzero()[0])
                     raise RuntimeError(
-                        f"{label} returned a wrong result for {self.collective} of {self.nbytes} bytes on "
-                        f"rank {self.rank}: element {index * self.shard_numel + start + offset} is "
+                        f"{self.wrong_result(label, self.rank)}: "
+                        f"element {index * self.shard_numel + start + offset} is "
                         f"{actual[offset].item()}, expected {expected[offset].item()}."
                     )
-
-    def _all_reduce(self, group: Any) -> None:
-        dist.all_reduce(self.output, group=group)
-
-    def _broadcast(self, group: Any) -> None:
-        dist.broadcast(self.output, 0, group=group)
-
-    def _reduce(self, group: Any) -> None:
-        dist.reduce(self.output, 0, group=group)
-
-    def _all_gather(self, group: Any) -> None:
-        all_gather_single(self.output, self.input, group=group)
-
-    def _gather(self, group: Any) -> None:
-        parts = list(self.output.chunk(self.ranks)) if self.rank == 0 else None
-        dist.gather(self.input, parts, dst=0, group=group)
-
-    def _scatter(self, group: Any) -> None:
-        parts = list(self.input.chunk(self.ranks)) if self.rank == 0 else None
-        dist.scatter(self.output, parts, src=0, group=group)
-
-    def _reduce_scatter(self, group: Any) -> None:
-        reduce_scatter_single(self.output, self.input, group=group)
-
-    def _all_to_all(self, group: Any) -> None:
-        dist.all_to_all_single(self.output, self.input, group=group)
 
 
 class Layers(torch.nn.Module):
@@ -174,24 +178,17 @@ class Layers(torch.nn.Module):
         return torch.stack([layer.sum() for layer in self.layers]).sum() * factor
 
 
-class DdpCase:
+class DdpCase(Case):
     """One DistributedDataParallel step (forward and backward) with ``nbytes`` of gradients."""
 
-    collective = DDP
-    clobbers_inputs = False
-
     def __init__(self, nbytes: int, rank: int, ranks: int) -> None:
-        self.nbytes = nbytes
+        super().__init__(DDP, nbytes)
         self._rank = rank
         self._mean = (ranks + 1) / 2
         self._models: dict[Any, torch.nn.parallel.DistributedDataParallel] = {}
         self._last_model: Any = None
 
-    def fill(self) -> None:
-        """Do nothing, because every step computes new gradients."""
-
     def run(self, group: Any) -> None:
-        """Run one forward and backward pass."""
         if group not in self._models:
             layers = Layers(self.nbytes // 4)
             self._models[group] = torch.nn.parallel.DistributedDataParallel(layers, process_group=group)
@@ -206,10 +203,3 @@ class DdpCase:
                 raise RuntimeError(
                     f"{label} produced wrong gradients for layer {index} on rank {self._rank}."
                 )
-
-
-def make_case(collective: str, nbytes: int, rank: int, ranks: int) -> CollectiveCase | DdpCase:
-    """Create one rank's benchmark case for a collective, or for a DDP step."""
-    if collective == DDP:
-        return DdpCase(nbytes, rank, ranks)
-    return CollectiveCase(collective, nbytes, rank, ranks)

@@ -3,21 +3,17 @@
 Each runtime directory represents one machine, so ranks that share a directory share a peer. A peer is started
 by its ranks and normally exits with them. After every run, even a failed one, any remaining peer is asked to
 stop, and is sent SIGTERM and then SIGKILL if it keeps running.
-
-``measure`` defines the terms *layout*, *cell* and *block*.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
 import signal
 import subprocess
-import sys
 import tempfile
 import threading
 import time
-from collections import defaultdict
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -31,18 +27,10 @@ from frogzmq.platform.network import free_port
 from frogzmq.platform.probes import GLOO_ON_LOOPBACK, private_bytes
 from frogzmq.platform.processes import descendants_of, is_alive, terminate
 from frogzmq.types import Closable
-from frogzmq.workbench.bench import probes
-from frogzmq.workbench.bench.measure import (
-    BackendStats,
-    MemorySample,
-    SampleBlock,
-    merge_rank_reports,
-    peak_memory,
-    select,
-    summarize,
-)
+from frogzmq.workbench.bench import measure, probes
+from frogzmq.workbench.bench.measure import BackendStats, MemorySample, SampleBlock
 from frogzmq.workbench.bench.probes import PeerStatus, query_peer
-from frogzmq.workbench.bench.spec import DDP, RESULT_PREFIX, RankLayout, Spec, labels_of, tensor_bytes
+from frogzmq.workbench.bench.spec import DDP, RankLayout, Spec, tensor_bytes
 
 _GRACE_S = 3.0
 """How long a process has to exit after a stop request or a signal."""
@@ -64,11 +52,7 @@ class Ranks(Closable):
     """
 
     def __init__(
-        self,
-        layout: RankLayout,
-        command: Sequence[str],
-        *,
-        on_line: Callable[[int, str], None] | None = None,
+        self, layout: RankLayout, command: Sequence[str], *, on_line: Callable[[int, str], None] | None = None
     ) -> None:
         self.layout = layout
         self.command = list(command)
@@ -77,14 +61,14 @@ class Ranks(Closable):
         self.runtime_dirs = [self.directory / f"machine-{host}" for host in range(layout.peers)]
         self.processes: list[subprocess.Popen[str]] = []
         self._on_line = on_line
-        self._tails: list[list[str]] = [[] for _ in range(layout.ranks)]
+        self._tails: list[deque[str]] = [deque(maxlen=_TAIL_LINES) for _ in range(layout.ranks)]
         self._readers: list[threading.Thread] = []
         self._peer_pids: set[int] = set()
 
     def __enter__(self) -> Ranks:
         port = str(free_port())
         for path in self.runtime_dirs:
-            path.mkdir(mode=0o700)
+            path.mkdir(mode=0o700, exist_ok=True)
         try:
             for rank in range(self.layout.ranks):
                 self._start(rank, port)
@@ -93,13 +77,12 @@ class Ranks(Closable):
             raise
         return self
 
-    def _start(self, rank: int, port: str) -> None:
+    def command_and_environment(self, rank: int, port: str) -> tuple[list[str], dict[str, str]]:
         host = self.layout.host_of(rank)
         local_ranks = self.layout.ranks_of(host)
-        env = dict(environment())
-        for name in [n for n in env if n.startswith(("TORCHELASTIC_", "PMI_"))]:
-            del env[name]
-        env |= {
+        launcher_prefixes = ("TORCHELASTIC_", "PMI_")
+        env = {name: value for name, value in environment().items() if not name.startswith(launcher_prefixes)}
+        return self.command, env | {
             "RANK": str(rank),
             "WORLD_SIZE": str(self.layout.ranks),
             "MASTER_ADDR": "127.0.0.1",
@@ -112,9 +95,12 @@ class Ranks(Closable):
             **GLOO_ON_LOOPBACK,
             **terminal.UTF8_ENVIRONMENT,
         }
+
+    def _start(self, rank: int, port: str) -> None:
+        command, env = self.command_and_environment(rank, port)
         # Detach the rank so that Ctrl-C reaches only this process, which then shuts the ranks down.
         process = children.start_detached(
-            self.command,
+            command,
             env=env,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -129,10 +115,9 @@ class Ranks(Closable):
 
     def _read_output(self, rank: int, process: subprocess.Popen[str]) -> None:
         assert process.stdout is not None
-        tail = self._tails[rank]
         for line in process.stdout:
-            tail.append(line.rstrip("\n"))
-            del tail[:-_TAIL_LINES]
+            if not line.startswith(measure.MESSAGE_PREFIX):
+                self._tails[rank].append(line.rstrip("\n"))
             if self._on_line is not None:
                 self._on_line(rank, line.rstrip("\n"))
 
@@ -223,11 +208,7 @@ def _signals_ignored() -> Iterator[None]:
 # ----------------------------------------------------------------------------------------------------
 # Running the benchmark for one layout: collecting the ranks' results and sampling memory.
 
-ProgressCallback = Callable[[str, int, float, int], None]
-"""Called with the collective, its size in bytes, the fraction of its time used, and the rounds completed."""
-
 MEMORY_SAMPLE_INTERVAL_S = 0.05
-"""The interval between memory samples."""
 
 
 @dataclass
@@ -237,7 +218,6 @@ class LayoutResult:
     layout: RankLayout
     cells: dict[tuple[str, int], list[BackendStats]] = field(default_factory=dict)
     """The statistics of each backend, in the order requested, keyed by (collective, size in bytes)."""
-    blocks: list[SampleBlock] = field(default_factory=list)
     peer_idle_bytes: int = 0
     """The mean private memory per peer before any tensor was allocated."""
 
@@ -245,94 +225,54 @@ class LayoutResult:
 class Collector:
     """Collects the ranks' results (on the reader threads) and memory samples (on the waiting thread)."""
 
-    def __init__(self, layout: RankLayout, on_progress: ProgressCallback | None = None) -> None:
+    def __init__(self, layout: RankLayout, on_progress: Callable[..., None] | None = None) -> None:
         self.layout = layout
-        self.rows: dict[int, list[dict[str, Any]]] = defaultdict(list)
-        self.ready: dict[int, dict[str, Any]] = {}
+        self.blocks: list[list[SampleBlock]] = [[] for _ in range(layout.ranks)]  # by the reporting rank
+        self.ready: list[dict[str, Any]] = []
         self.samples: list[MemorySample] = []
         self.baseline: MemorySample | None = None
         self._on_progress = on_progress
-        self._lock = threading.Lock()
 
     def on_line(self, rank: int, line: str) -> None:
-        """Handle a line of a rank's output. Lines that do not start with ``RESULT_PREFIX`` are ignored."""
-        if not line.startswith(RESULT_PREFIX):
-            return
-        try:
-            message = json.loads(line[len(RESULT_PREFIX) :])
-        except ValueError:
-            return
-        kind = message.pop("kind", "")
-        with self._lock:
-            if kind == "block":
-                self.rows[rank].append(message)
-            elif kind == "ready":
-                self.ready[rank] = message
-        if kind == "progress" and self._on_progress is not None:
-            # The key "share" is the fraction of the cell's time used, and "turns" is the rounds completed.
-            self._on_progress(message["collective"], message["nbytes"], message["share"], message["turns"])
+        kind, values = measure.parse_message(line)
+        if kind == "block":
+            self.blocks[rank].append(SampleBlock(**values))
+        elif kind == "ready":
+            self.ready.append(values)
+        elif kind == "progress" and self._on_progress is not None:
+            self._on_progress(**values)
 
     def sample(self) -> None:
         """Sample the memory of all processes. The first sample after all ranks are ready is the baseline."""
-        with self._lock:
-            if len(self.ready) < self.layout.ranks:
-                return
-            ready_reports = list(self.ready.values())
+        if len(self.ready) < self.layout.ranks:
+            return
         now = time.monotonic()
-        rank_bytes = sum(private_bytes(row["pid"]) for row in ready_reports)
-        peer_bytes = sum(private_bytes(row["peer"]) for row in ready_reports if row["peer"])
-        arena_bytes = sum(probes.allocated_bytes(probes.arena_files(row["arena"])) for row in ready_reports)
+        rank_bytes = sum(private_bytes(row["pid"]) for row in self.ready)
+        peer_bytes = sum(private_bytes(row["peer"]) for row in self.ready if row["peer"])
+        arena_bytes = sum(probes.allocated_bytes(probes.arena_files(row["arena"])) for row in self.ready)
         if self.baseline is None:
             self.baseline = MemorySample(now, rank_bytes, peer_bytes, 0)
-        self.samples.append(
-            MemorySample(
-                now, rank_bytes - self.baseline.rank_bytes, peer_bytes - self.baseline.peer_bytes, arena_bytes
-            )
-        )
-
-    def blocks(self) -> list[SampleBlock]:
-        """Return all blocks measured so far, each merged across ranks."""
-        with self._lock:
-            columns = [self.rows[rank] for rank in range(self.layout.ranks)]
-        return [merge_rank_reports(rows, self.layout.peers) for rows in zip(*columns, strict=True)]
+        rank_bytes -= self.baseline.rank_bytes
+        peer_bytes -= self.baseline.peer_bytes
+        self.samples.append(MemorySample(now, rank_bytes, peer_bytes, arena_bytes))
 
 
 def run_layout(
-    layout: RankLayout,
-    spec: Spec,
-    timeout_s: float,
-    on_progress: ProgressCallback | None = None,
+    layout: RankLayout, spec: Spec, timeout_s: float, on_progress: Callable[..., None]
 ) -> LayoutResult:
     """Benchmark one layout and clean up. Raises ``RankFailed`` if a rank fails or the timeout expires."""
     collector = Collector(layout, on_progress)
-    command = [sys.executable, "-m", "frogzmq.workbench.bench.worker", spec.to_text()]
+    command = spec.model_copy(update={"peers": layout.peers}).worker_command()
     with Ranks(layout, command, on_line=collector.on_line) as ranks:
         ranks.wait(timeout_s, poll=collector.sample, poll_interval_s=MEMORY_SAMPLE_INTERVAL_S)
-    outcome = LayoutResult(layout, blocks=collector.blocks())
-    if collector.baseline is not None and collector.baseline.peer_bytes:
-        outcome.peer_idle_bytes = collector.baseline.peer_bytes // layout.peers
-    for cell in spec.cells():
-        outcome.cells[cell] = [
-            _backend_stats(label, cell, outcome.blocks, collector.samples, layout, name == "frogzmq")
-            for label, name in zip(labels_of(spec.backends), spec.backends, strict=True)
-        ]
-    return outcome
-
-
-def _backend_stats(
-    label: str,
-    cell: tuple[str, int],
-    blocks: list[SampleBlock],
-    samples: list[MemorySample],
-    layout: RankLayout,
-    uses_peers: bool,
-) -> BackendStats:
-    collective, nbytes = cell
-    backend_blocks = select(blocks, label, collective, nbytes)
-    memory = None
-    # Memory is not reported for DDP, because the gradients and buckets of all backends stay allocated.
-    if collective != DDP:
-        memory = peak_memory(
-            backend_blocks, samples, tensor_bytes(collective, nbytes, layout.ranks), uses_peers
-        )
-    return summarize(label, nbytes, backend_blocks, memory, collective)
+    result = LayoutResult(layout)
+    if collector.baseline is not None:
+        result.peer_idle_bytes = collector.baseline.peer_bytes // layout.peers
+    for (collective, nbytes), cell in measure.by_cell(collector.blocks[0]).items():
+        for backend, blocks in zip(spec.backends, cell.values(), strict=True):
+            memory = None
+            if collective != DDP:  # With DDP, the gradients and buckets of all backends stay allocated.
+                tensors = tensor_bytes(collective, nbytes, layout.ranks)
+                memory = measure.peak_memory(blocks, collector.samples, tensors, backend == "frogzmq")
+            result.cells.setdefault((collective, nbytes), []).append(measure.summarize(blocks, memory))
+    return result

@@ -1,15 +1,10 @@
-"""The ``frogzmq bench`` command, also run by ``make bench`` and ``python -m frogzmq.workbench.bench``.
-
-A *layout* is a number of ranks and a number of peers. A *cell* is one collective at one tensor size in one
-layout. Within a cell, the backends take turns, and each turn is a *block* of consecutive iterations.
-"""
+"""The ``frogzmq bench`` command, also run by ``make bench`` and ``python -m frogzmq.workbench.bench``."""
 
 from __future__ import annotations
 
 import json
 import signal
 import time
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, cast
@@ -26,6 +21,7 @@ from frogzmq.files import check_parent_dir, expand_path, write_atomic
 from frogzmq.workbench.bench import report
 from frogzmq.workbench.bench.lan.spec import ALL_REDUCE_SIZES, MODEL_SIZES, LanSpec
 from frogzmq.workbench.bench.launch import LayoutResult, run_layout
+from frogzmq.workbench.bench.micro import micro
 from frogzmq.workbench.bench.spec import (
     COLLECTIVES,
     COLLECTIVES_SIZE,
@@ -61,7 +57,12 @@ def make_spec(
     sizes: str, seconds: float, backends: str, collectives: bool = False, ddp: bool = False
 ) -> Spec:
     """Parse the options shared by all layouts. Raises ``typer.BadParameter`` if one is invalid."""
-    default_sizes = (DDP_SIZE,) if ddp else (COLLECTIVES_SIZE,) if collectives else DEFAULT_SIZES
+    selected: tuple[str, ...] = ("all_reduce",)
+    default_sizes: tuple[int, ...] = DEFAULT_SIZES
+    if ddp:
+        selected, default_sizes = (DDP,), (DDP_SIZE,)
+    elif collectives:
+        selected, default_sizes = COLLECTIVES, (COLLECTIVES_SIZE,)
     try:
         parsed_sizes = tuple(parse_size(item) for item in sizes.split(",")) if sizes else default_sizes
     except ValueError as error:
@@ -75,9 +76,14 @@ def make_spec(
         raise typer.BadParameter(
             f"{seconds} is out of range. It must be greater than 0 and at most 3600.", param_hint="--seconds"
         )
-    selected = (DDP,) if ddp else COLLECTIVES if collectives else ("all_reduce",)
-    # The zeros are placeholders for the numbers of ranks and peers, which ``_run_all`` sets for each layout.
-    return Spec(0, 0, names, parsed_sizes, seconds, block_s=min(0.4, seconds / 8), collectives=selected)
+    return Spec(
+        backends=names,
+        sizes=parsed_sizes,
+        collectives=selected,
+        warmup_blocks=(2, 2),
+        passes=2,
+        seconds=seconds,
+    )
 
 
 def make_layouts(ranks: str, peers: str) -> list[RankLayout]:
@@ -174,7 +180,7 @@ def bench(  # noqa: PLR0913 (one parameter per option)
             help="Emulate two machines with their own cores, on a link of this rate, such as 1Gbit. "
             "Needs Linux with iproute2, two cores, and root or user namespaces. Sizes default to 4,8M,64M. "
             "With --ddp, it times full training steps of DDP and of a Team, by default with 12.5 and 128 MiB "
-            "of gradients. Runs three rounds, or one short round with --quick.",
+            "of gradients. Runs three passes, or one short pass with --quick.",
         ),
     ] = None,
     cores: Annotated[
@@ -218,9 +224,11 @@ def bench(  # noqa: PLR0913 (one parameter per option)
             "--ranks, --peers, --collectives, --seconds and --backends cannot be used with --lan."
         )
     else:
+        from frogzmq.workbench.bench.lan.main import run as measure_lan
+
         lan_spec = make_lan_spec(lan, spec.sizes if sizes else (), ddp, quick)
         machines = {"cores": cores or 0, "workers": workers or 0}
-        measure = partial(_measure_lan, lan_spec.model_copy(update=machines))
+        measure = partial(measure_lan, lan_spec.model_copy(update=machines))
     for signum in (signal.SIGINT, signal.SIGTERM):  # The parent process may have set SIGINT to be ignored.
         signal.signal(signum, signal.default_int_handler)
     if json_file is not None:
@@ -243,52 +251,25 @@ def bench(  # noqa: PLR0913 (one parameter per option)
 
 def _measure_layouts(spec: Spec, layouts: list[RankLayout], quick: bool, console: Console) -> dict[str, Any]:
     start = time.monotonic()
-    micro = _run_microbenchmarks(quick)
-    results = _run_all(console, spec, layouts)
-    elapsed = time.monotonic() - start
-    report.show(console, results, micro, elapsed)
-    return report.as_json(spec, results, micro, elapsed)
-
-
-def _measure_lan(spec: LanSpec, console: Console) -> dict[str, Any]:
-    from frogzmq.workbench.bench.lan.main import run
-
-    return run(console, spec)
-
-
-def _run_microbenchmarks(quick: bool) -> dict[str, float]:
-    from frogzmq.workbench.bench.micro import micro
-
-    return micro(0.05 if quick else 0.3)
-
-
-def _run_all(console: Console, spec: Spec, layouts: list[RankLayout]) -> list[LayoutResult]:
+    rates = micro(0.05 if quick else 0.3)
     results: list[LayoutResult] = []
     # In addition to its measurement time, each cell needs time for tensor setup, warmup and checks.
     timeout_s = _STARTUP_ALLOWANCE_S + len(spec.cells()) * (2 * spec.seconds + 30)
-    with console.status("") as status:
-        for number, layout in enumerate(layouts, 1):
-            title = f"Layout {number}/{len(layouts)}, {layout.describe()}"
-            status.update(f"{title}: starting")
-            layout_spec = replace(spec, ranks=layout.ranks, peers=layout.peers)
-            results.append(
-                run_layout(layout, layout_spec, timeout_s, _ProgressPrinter(console, status, title))
-            )
-    return results
+    for number, layout in enumerate(layouts, 1):
+        title = f"Layout {number}/{len(layouts)}, {layout.describe()}"
+        with console.status(f"{title}: starting") as status:
+            results.append(run_layout(layout, spec, timeout_s, partial(_show_progress, status, title, spec)))
+    elapsed = time.monotonic() - start
+    report.show(console, results, rates, elapsed)
+    return report.as_json(spec, results, rates, elapsed)
 
 
-class _ProgressPrinter:
-    """Shows a layout's progress: a live status line in a terminal, and otherwise one line per cell."""
-
-    def __init__(self, console: Console, status: Status, title: str) -> None:
-        self.console = console
-        self.status = status
-        self.title = title
-        self.last_printed_cell = ("", 0)
-
-    def __call__(self, collective: str, nbytes: int, fraction: float, rounds: int) -> None:
-        text = f"{self.title}: {collective} of {format_size(nbytes)}, {fraction:.0%} done, {rounds} rounds"
-        self.status.update(text)
-        if not self.console.is_terminal and fraction >= 1 and (collective, nbytes) != self.last_printed_cell:
-            self.last_printed_cell = (collective, nbytes)
-            self.console.print(text)
+def _show_progress(
+    status: Status, title: str, spec: Spec, cell: tuple[str, int], fraction: float, passes: int
+) -> None:
+    """Update the live status line of a terminal, or else print one line per cell."""
+    collective, nbytes = cell
+    text = f"{title}: {collective} of {format_size(nbytes)}, {fraction:.0%} done after pass {passes}"
+    status.update(text)
+    if not status.console.is_terminal and fraction >= 1 and passes >= spec.passes:
+        status.console.print(text)

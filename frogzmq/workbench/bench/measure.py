@@ -1,38 +1,49 @@
-"""Turns raw benchmark samples into summary statistics. Performs no I/O.
-
-A *cell* is one collective at one size in one layout (a number of ranks and peers). Within a cell, the
-backends alternate in *blocks* of iterations, so that performance drift on a shared machine affects them
-equally. An iteration's time is that of the slowest rank, and a cell's result is the median over all
-iterations of all blocks.
-"""
+"""The results that benchmark ranks report, and their summary statistics."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from itertools import zip_longest
 from typing import Any
 
+import numpy as np
 
-@dataclass(frozen=True)
+MESSAGE_PREFIX = "@frogzmq-bench "
+
+
+def emit(kind: str, **values: object) -> None:
+    """Send a message to the launcher through stdout."""
+    # One write, so that other threads' output cannot get between the message and its newline.
+    print(f"{MESSAGE_PREFIX}{json.dumps([kind, values])}\n", end="", flush=True)
+
+
+def parse_message(line: str) -> tuple[str, dict[str, Any]]:
+    """Return the kind and the values of a line from ``emit``. The kind is empty for any other output."""
+    if line.startswith(MESSAGE_PREFIX):
+        with suppress(ValueError):
+            kind, values = json.loads(line.removeprefix(MESSAGE_PREFIX))
+            return kind, values
+    return "", {}
+
+
+@dataclass
 class SampleBlock:
-    """One block of iterations by one backend at one size. Timestamps are CLOCK_MONOTONIC seconds."""
+    """The result of one block, on one rank or on all. A placement fills in the counters that it has."""
 
     label: str
+    collective: str
     nbytes: int
-    began: float
-    ended: float
-    iterations: list[float]
-    """The time of each iteration on its slowest rank, in seconds."""
-    cpu_s: float
-    """CPU seconds of all ranks, plus those of the peers if the backend uses peers."""
-    sent: list[int]
-    """Bytes that each machine sent to other machines."""
-    collective: str = "all_reduce"
-
-    @property
-    def ops(self) -> int:
-        """The number of operations in the block, including the untimed one that synchronizes the ranks."""
-        return len(self.iterations) + 1
+    ops: int  # the iterations that the counters cover, including untimed ones
+    times_s: list[float] = field(default_factory=list)  # see ``Placement.times``
+    began: float = 0.0  # in CLOCK_MONOTONIC seconds
+    ended: float = 0.0
+    cpu_s: float = 0.0  # of the ranks and their peers
+    sent: list[int] = field(default_factory=list)  # bytes by machine, and then by shared uplink
+    peak_rss_bytes: int = 0
+    threads: list[tuple[str, float]] = field(default_factory=list)  # (description, CPU seconds)
 
 
 @dataclass(frozen=True)
@@ -67,46 +78,20 @@ class MemorySample:
     arena_bytes: int
 
 
-def percentile(values: Sequence[float], fraction: float) -> float:
-    """Return the quantile at ``fraction`` (0 to 1), interpolating linearly between the nearest values.
-
-    Raises:
-        ValueError: If ``values`` is empty.
-    """
-    if not values:
-        raise ValueError("Cannot compute a percentile of no samples.")
-    ordered = sorted(values)
-    position = fraction * (len(ordered) - 1)
-    low = int(position)
-    high = min(low + 1, len(ordered) - 1)
-    return ordered[low] + (ordered[high] - ordered[low]) * (position - low)
-
-
-def slowest(per_rank: Sequence[Sequence[float]]) -> list[float]:
-    """Return the slowest rank's time for each iteration. All ranks must have the same iteration count."""
-    if len({len(times) for times in per_rank}) != 1:
-        raise ValueError(f"The ranks measured different numbers of iterations: {[len(t) for t in per_rank]}.")
-    return [max(times) for times in zip(*per_rank, strict=True)]
-
-
-def merge_rank_reports(rows: Sequence[dict[str, Any]], num_hosts: int) -> SampleBlock:
-    """Merge the reports of all ranks about one block."""
-    identities = {(row["label"], row["collective"], row["nbytes"]) for row in rows}
+def merge_ranks(blocks: Sequence[SampleBlock]) -> SampleBlock:
+    """Merge the ranks' results for one block. Each time is that of the slowest rank."""
+    identities = {(block.label, block.collective, block.nbytes, block.ops) for block in blocks}
     if len(identities) != 1:
         raise ValueError(f"The ranks measured different things in the same block: {sorted(identities)}.")
-    sent = [0] * num_hosts
-    for row in rows:
-        sent[row["host"]] += row["sent"]
-    label, collective, nbytes = identities.pop()
-    return SampleBlock(
-        label=label,
-        nbytes=nbytes,
-        began=min(row["began"] for row in rows),
-        ended=max(row["ended"] for row in rows),
-        iterations=slowest([row["iterations"] for row in rows]),
-        cpu_s=sum(row["cpu_s"] for row in rows),
-        sent=sent,
-        collective=collective,
+    return replace(
+        blocks[0],
+        times_s=[max(times) for times in zip(*(block.times_s for block in blocks), strict=True)],
+        began=min(block.began for block in blocks),
+        ended=max(block.ended for block in blocks),
+        cpu_s=sum(block.cpu_s for block in blocks),
+        sent=[sum(counts) for counts in zip_longest(*(block.sent for block in blocks), fillvalue=0)],
+        peak_rss_bytes=max(block.peak_rss_bytes for block in blocks),
+        threads=[thread for block in blocks for thread in block.threads],
     )
 
 
@@ -127,39 +112,38 @@ def peak_memory(
     return max(0, *sizes) if sizes else None
 
 
-def select(blocks: Iterable[SampleBlock], label: str, collective: str, nbytes: int) -> list[SampleBlock]:
-    """Return one backend's blocks in one cell."""
-    wanted = (label, collective, nbytes)
-    return [block for block in blocks if (block.label, block.collective, block.nbytes) == wanted]
+def by_cell(blocks: Iterable[SampleBlock]) -> dict[tuple[str, int], dict[str, list[SampleBlock]]]:
+    """Group blocks by (collective, size) and then by label, in the order in which they first ran."""
+    cells: dict[tuple[str, int], dict[str, list[SampleBlock]]] = {}
+    for block in blocks:
+        cell = cells.setdefault((block.collective, block.nbytes), {})
+        cell.setdefault(block.label, []).append(block)
+    return cells
 
 
-def summarize(
-    label: str,
-    nbytes: int,
-    blocks: Sequence[SampleBlock],
-    memory: int | None = None,
-    collective: str = "all_reduce",
-) -> BackendStats:
-    """Compute one backend's statistics for a cell. Raises ``ValueError`` if it has no iterations."""
-    backend_blocks = select(blocks, label, collective, nbytes)
-    times = [seconds for block in backend_blocks for seconds in block.iterations]
-    if not times:
-        raise ValueError(f"There are no iterations of {collective} with {label} at {nbytes} bytes.")
-    ops = sum(block.ops for block in backend_blocks)
-    cpu = sum(block.cpu_s for block in backend_blocks) / ops
-    sent = [sum(column) / ops for column in zip(*(block.sent for block in backend_blocks), strict=True)]
+def all_times(blocks: Iterable[SampleBlock]) -> list[float]:
+    return [seconds for block in blocks for seconds in block.times_s]
+
+
+def summarize(blocks: Sequence[SampleBlock], memory: int | None = None) -> BackendStats:
+    """Compute the statistics of one backend's blocks in one cell."""
+    first = blocks[0]
+    times = all_times(blocks)
+    p10_s, median_s, p90_s = np.percentile(times, [10, 50, 90]).tolist()
+    ops = sum(block.ops for block in blocks)
+    cpu = sum(block.cpu_s for block in blocks) / ops
     return BackendStats(
-        label=label,
-        nbytes=nbytes,
+        label=first.label,
+        nbytes=first.nbytes,
         count=len(times),
-        median_s=percentile(times, 0.5),
-        p10_s=percentile(times, 0.1),
-        p90_s=percentile(times, 0.9),
+        median_s=median_s,
+        p10_s=p10_s,
+        p90_s=p90_s,
         cpu_s_per_op=cpu,
-        cpu_s_per_gb=cpu / nbytes * 1e9 if nbytes >= 64 << 10 else None,
-        sent_per_op=sent,
+        cpu_s_per_gb=cpu / first.nbytes * 1e9 if first.nbytes >= 64 << 10 else None,
+        sent_per_op=[sum(counts) / ops for counts in zip(*(block.sent for block in blocks), strict=True)],
         memory_bytes=memory,
-        collective=collective,
+        collective=first.collective,
     )
 
 

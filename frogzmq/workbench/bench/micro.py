@@ -30,42 +30,34 @@ def micro(seconds: float = 0.3) -> dict[str, float]:
     right = rng.random(_PASS_BYTES // 4, dtype=np.float32).view(np.uint8)
     out = np.ones_like(left)  # Writing every page now keeps page faults out of the measurements.
 
-    def over_chunks(process: Callable[[int, int], object]) -> Callable[[], None]:
-        def run_pass() -> None:
-            for start in range(0, _PASS_BYTES, CHUNK_BYTES):
-                process(start, min(start + CHUNK_BYTES, _PASS_BYTES))
+    def copy(chunk: slice) -> None:
+        out[chunk] = left[chunk]
 
-        return run_pass
-
-    def copy(start: int, stop: int) -> None:
-        out[start:stop] = left[start:stop]
-
-    def reduce(dtype: str) -> Callable[[int, int], object]:
+    def reduce(dtype: str) -> Callable[[slice], object]:
         element_type = dtype_of(dtype)
-        return lambda a, b: reduce_into(out[a:b], [left[a:b], right[a:b]], element_type, ReduceOp.SUM)
+        return lambda chunk: reduce_into(out[chunk], [left[chunk], right[chunk]], element_type, ReduceOp.SUM)
 
-    jobs: dict[str, Callable[[], None]] = {
-        "copy": over_chunks(copy),
-        "hash": over_chunks(lambda a, b: digest_chunk(left[a:b])),
-        "fold float32": over_chunks(reduce("float32")),
+    rates = {
+        "copy": _best_rate(copy, seconds),
+        "hash": _best_rate(lambda chunk: digest_chunk(left[chunk]), seconds),
+        "fold float32": _best_rate(reduce("float32"), seconds),
     }
-    rates = {name: _best_rate(job, seconds) for name, job in jobs.items()}
     # Random float32 bytes contain NaNs and infinities when read as 16-bit floats. Replace them with 0x3C00,
     # which is 1.0 in float16 and is also finite in bfloat16.
-    float16_ones = np.full(_PASS_BYTES // 2, 0x3C00, dtype=np.uint16).view(np.uint8)
-    left[:] = float16_ones
-    right[:] = float16_ones
+    left.view(np.uint16).fill(0x3C00)
+    right.view(np.uint16).fill(0x3C00)
     for dtype in ("bfloat16", "float16"):
-        rates[f"fold {dtype}"] = _best_rate(over_chunks(reduce(dtype)), seconds)
+        rates[f"fold {dtype}"] = _best_rate(reduce(dtype), seconds)
     return rates
 
 
-def _best_rate(job: Callable[[], None], seconds: float) -> float:
+def _best_rate(process: Callable[[slice], object], seconds: float) -> float:
     best = float("inf")
     deadline = time.perf_counter() + seconds
     while True:
         start = time.perf_counter()
-        job()
+        for offset in range(0, _PASS_BYTES, CHUNK_BYTES):
+            process(slice(offset, offset + CHUNK_BYTES))
         end = time.perf_counter()
         best = min(best, end - start)
         if end > deadline:

@@ -14,9 +14,6 @@ from frogzmq.errors import FrogError
 from frogzmq.platform.probes import tcp_sockets
 from frogzmq.runtime.control import ControlConnection
 
-# ----------------------------------------------------------------------------------------------------
-# The size of the arena, and the bytes that a rank has sent over TCP.
-
 
 def allocated_bytes(files: Iterable[str | Path]) -> int:
     """Return the space actually allocated to possibly sparse files. Missing files count as 0."""
@@ -41,10 +38,6 @@ def bytes_sent_to_other_hosts(ports: Mapping[int, int], host: int) -> int:
 def arena_files(directories: Iterable[str]) -> list[Path]:
     """Return the arena's shared-memory files that currently exist in ``directories``."""
     return sorted(path for directory in directories for path in Path(directory).glob("arena.*"))
-
-
-# ----------------------------------------------------------------------------------------------------
-# Querying a local peer for its status over its local socket, as the command-line tools do.
 
 
 @dataclass(frozen=True)

@@ -8,8 +8,8 @@ from dataclasses import asdict
 from typing import Any
 
 from rich import box
-from rich.console import Console, Group
-from rich.table import Table
+from rich.console import Console
+from rich.table import Column, Table
 from rich.text import Text
 
 from frogzmq import __version__
@@ -45,19 +45,18 @@ def layout_table(result: LayoutResult) -> Table:
     show_size = len(collectives) == 1 or len(sizes) > 1
     subject = "collectives" if show_collective else "".join(collectives)
     size_suffix = "" if show_size else f" of {''.join(map(format_size, sizes))}"
-    table = new_table(f"{subject}{size_suffix}, {result.layout.describe()}")
+    labels = []
     if show_collective:
-        table.add_column("collective", no_wrap=True)
+        labels.append("collective")
     if show_size:
-        table.add_column("size", no_wrap=True)
-    table.add_column("backend", no_wrap=True)
-    for name in ("ms", "p10-p90", "speedup", "sent/host", "CPU s/GB", "memory"):
-        table.add_column(name, justify="right", no_wrap=True)
+        labels.append("size")
+    figures = ["ms", "p10-p90", "speedup", "sent/host", "CPU s/GB", "memory"]
+    table = new_table(f"{subject}{size_suffix}, {result.layout.describe()}", [*labels, "backend"], figures)
     for (collective, nbytes), cell in result.cells.items():
-        names = [collective] * show_collective + [format_size(nbytes)] * show_size
+        names = {"collective": collective, "size": format_size(nbytes)}
         for index, stats in enumerate(cell):
             table.add_row(
-                *(names if index == 0 else [""] * len(names)),
+                *(names[label] if index == 0 else "" for label in labels),
                 stats.label,
                 _ms(stats.median_s),
                 f"{_ms(stats.p10_s)}-{_ms(stats.p90_s)}",
@@ -70,8 +69,11 @@ def layout_table(result: LayoutResult) -> Table:
     return table
 
 
-def new_table(title: str) -> Table:
+def new_table(title: str, labels: list[str], figures: list[str]) -> Table:
+    """Return an empty table with left-aligned columns for ``labels``, and then columns for ``figures``."""
     return Table(
+        *(Column(name, no_wrap=True) for name in labels),
+        *(Column(name, no_wrap=True, justify="right") for name in figures),
         title=title,
         title_justify="left",
         header_style="bold",
@@ -89,29 +91,19 @@ def _ratio_text(value: float) -> Text:
     return Text(f"{value:.2f}", style="green" if value >= 1 else "red")
 
 
-def micro_table(rates: dict[str, float]) -> Table:
-    """Return the table of microbenchmark results."""
-    table = new_table("Single thread, per chunk")
-    table.add_column("operation")
-    table.add_column("GB/s of input", justify="right")
-    for name, rate in rates.items():
-        table.add_row(name, f"{rate:.2f}")
-    return table
-
-
 def show(console: Console, results: list[LayoutResult], micro: dict[str, float], elapsed_s: float) -> None:
     """Print all result tables, followed by notes that explain the columns."""
-    parts: list[Any] = [layout_table(result) for result in results]
-    if micro:
-        parts.append(micro_table(micro))
+    micro_table = new_table("Single thread, per chunk", ["operation"], ["GB/s of input"])
+    for name, rate in micro.items():
+        micro_table.add_row(name, f"{rate:.2f}")
+    console.print(*map(layout_table, results), micro_table)
     idle_bytes = max((result.peer_idle_bytes for result in results), default=0)
     notes = list(NOTES)
     if idle_bytes:
         notes.append(f"Private memory of an idle peer: {format_size(idle_bytes)}.")
     if any(result.layout.peers > 1 for result in results):
         notes.append(MULTI_PEER_NOTE)
-    parts += [Text(note, style="dim") for note in (*notes, f"Finished in {elapsed_s:.0f} s.")]
-    console.print(Group(*parts))
+    console.print(*notes, f"Finished in {elapsed_s:.0f} s.", sep="\n", style="dim")
 
 
 def as_json(

@@ -1,27 +1,27 @@
-"""The benchmark specification, and parsing and formatting of sizes. Performs no I/O and needs no torch.
-
-A *cell* is one collective at one tensor size. Within a cell, the backends take turns, and each turn is a
-*block* of consecutive iterations.
-"""
+"""The benchmark specification, and parsing and formatting of sizes. Needs no torch."""
 
 from __future__ import annotations
 
-import json
 import math
 import re
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from enum import Enum
+from typing import Literal
+
+from pydantic import BaseModel
+
+from frogzmq.compat import module_command
+from frogzmq.text import plural
 
 DEFAULT_SIZES = (4, 4 << 10, 256 << 10, 4 << 20, 64 << 20)
 """The default tensor sizes in bytes."""
 COLLECTIVES_SIZE = 64 << 20
 """The default tensor size in bytes for ``--collectives``."""
 DDP = "ddp"
-"""Used in place of a collective's name to benchmark a DistributedDataParallel step."""
+"""Used in place of a collective's name to benchmark a training step."""
 DDP_SIZE = 40 << 20
 """The default gradient size in bytes for ``--ddp``."""
-RESULT_PREFIX = "@"
-"""Marks the lines of a rank's output that carry JSON messages for the launcher."""
+WORKER_MODULE = "frogzmq.workbench.bench.worker"
 MAX_SIZE = 4 << 30
 MAX_BLOCK_ITERATIONS = 48
 """Limits the length of a block, so that the backends alternate often."""
@@ -68,7 +68,7 @@ class RankLayout:
             )
         if self.ranks < self.peers:
             raise ValueError(
-                f"Cannot distribute {self.ranks} rank(s) over {self.peers} peers. "
+                f"Cannot distribute {plural(self.ranks, 'rank')} over {self.peers} peers. "
                 "Each peer needs at least one rank."
             )
 
@@ -82,37 +82,34 @@ class RankLayout:
 
     def describe(self) -> str:
         """Return a description such as ``4 ranks on 2 peers``."""
-        return f"{self.ranks} rank{'s' * (self.ranks > 1)} on {self.peers} peer{'s' * (self.peers > 1)}"
+        return f"{plural(self.ranks, 'rank')} on {plural(self.peers, 'peer')}"
 
 
-@dataclass(frozen=True)
-class Spec:
+class Spec(BaseModel, frozen=True):
     """The benchmark parameters that the launcher passes to every rank."""
 
-    ranks: int
-    peers: int
+    placement: Literal["local", "lab", "lan"] = "local"
     backends: tuple[str, ...]
     sizes: tuple[int, ...]
-    seconds: float
-    """The measurement time per cell, shared by all backends."""
-    block_s: float
-    """The target duration of one block."""
     collectives: tuple[str, ...] = ("all_reduce",)
+    warmup_blocks: tuple[int, ...] = ()  # the lengths of the unreported blocks with which a cell begins
+    passes: int = 1  # the minimum per cell
+    seconds: float = 0.0  # the minimum time per cell, shared by all backends
+    block_lengths: dict[int, int] = {}  # by size. With ``seconds``, they follow from the warm-up instead.
+    peers: int = 1  # for the local placement
+    emulator_socket: str = ""  # for the lab
+
+    @property
+    def block_s(self) -> float:
+        """The target duration of one block."""
+        return min(0.4, self.seconds / 8)
 
     def cells(self) -> list[tuple[str, int]]:
         """Return the (collective, size in bytes) pairs to measure, in order."""
         return [(collective, nbytes) for nbytes in self.sizes for collective in self.collectives]
 
-    def to_text(self) -> str:
-        """Serialize the specification for a rank's command line."""
-        return json.dumps(asdict(self))
-
-    @staticmethod
-    def from_text(text: str) -> Spec:
-        """Parse the output of ``to_text``."""
-        values = json.loads(text)
-        lists = {name: tuple(values[name]) for name in ("backends", "sizes", "collectives")}
-        return Spec(**{**values, **lists})
+    def worker_command(self) -> list[str]:
+        return [*module_command(WORKER_MODULE), self.model_dump_json()]
 
 
 def tensor_bytes(collective: str, nbytes: int, ranks: int) -> int:
@@ -164,7 +161,7 @@ def parse_size(text: str) -> int:
 
 
 def format_size(nbytes: float) -> str:
-    """Format a byte count, for example as ``4 B``, ``256 KiB`` or ``1.5 MiB``."""
+    """Format bytes with three digits, as in ``256 KiB``. ``format_bytes`` is too wide for the tables."""
     for unit in ("B", "KiB", "MiB"):
         if abs(nbytes) < 1024:
             return f"{nbytes:.3g} {unit}" if nbytes < 999.5 else f"{nbytes:.0f} {unit}"

@@ -16,7 +16,7 @@ from frogzmq.workbench.bench.launch import LayoutResult
 from frogzmq.workbench.bench.main import app, check_divisible, make_spec
 from frogzmq.workbench.bench.measure import BackendStats
 from frogzmq.workbench.bench.report import as_json, layout_table
-from frogzmq.workbench.bench.spec import COLLECTIVES, TENSOR_EXTENTS, RankLayout, Spec, tensor_bytes
+from frogzmq.workbench.bench.spec import COLLECTIVES, TENSOR_EXTENTS, RankLayout, tensor_bytes
 
 UNIT = 2.0**-20
 COLLECTIVE_NAMES = (
@@ -36,7 +36,6 @@ def test_collectives_option_defaults_to_eight_collectives_at_64_mib() -> None:
     assert spec.collectives == COLLECTIVES == COLLECTIVE_NAMES
     assert spec.cells() == [(name, 64 << 20) for name in COLLECTIVE_NAMES]
     assert make_spec("4,4k", 8.0, "gloo,frogzmq").cells() == [("all_reduce", 4), ("all_reduce", 4096)]
-    assert Spec.from_text(spec.to_text()) == spec
 
 
 def test_size_that_does_not_split_evenly_across_ranks_is_rejected() -> None:

@@ -12,15 +12,17 @@ from support.netns import netns_unavailable_reason
 
 from frogzmq.platform.processes import usable_cpu_count
 from frogzmq.workbench.bench.lan.cpus import default_cores_per_machine, divide_cpus
-from frogzmq.workbench.bench.lan.spec import Measurement, RoundResult, summarize
+from frogzmq.workbench.bench.lan.main import summarize
+from frogzmq.workbench.bench.measure import SampleBlock, merge_ranks
 
 
-def test_summary_takes_the_slower_machine_and_the_median_round() -> None:
-    def result(system: str, *seconds: float) -> RoundResult:
-        common = {"system": system, "nbytes": 8, "sent_bytes": 8, "peak_memory_bytes": 1}
-        return RoundResult(machines=[Measurement(seconds=each, cpu_s=each, **common) for each in seconds])
+def test_summary_takes_the_slower_machine_and_the_median_pass() -> None:
+    def result(system: str, *seconds: float) -> SampleBlock:
+        return merge_ranks(
+            [SampleBlock(system, "all_reduce", 8, 2, [s], cpu_s=2 * s, sent=[8]) for s in seconds]
+        )
 
-    rounds = [
+    jobs = [
         ("gloo", 6, 5),
         ("frogzmq", 1, 3),
         ("gloo", 60, 1),
@@ -28,20 +30,17 @@ def test_summary_takes_the_slower_machine_and_the_median_round() -> None:
         ("gloo", 4, 4),
         ("frogzmq", 9, 9),
     ]
-    rows = summarize(result(*each) for each in rounds)
+    rows = summarize([result(*job) for job in jobs])
     assert [(row["system"], row["seconds"], row["speedup"], row["cpu_s"]) for row in rows] == [
         ("gloo", 6, 1, 11),
         ("frogzmq", 3, 2, 4),
     ]
 
 
-def test_bound_follows_from_the_busiest_thread_of_either_machine_in_the_median_round() -> None:
-    def result(loop_s: float, rank_s: float) -> RoundResult:
-        common = {"system": "gloo", "nbytes": 10**9, "seconds": 1, "cpu_s": 1, "sent_bytes": 1}
-        threads = [("loop", loop_s), ("rank", 0.25)], [("loop", 0.25), ("rank", rank_s)]
-        return RoundResult(
-            machines=[Measurement(threads=each, peak_memory_bytes=1, **common) for each in threads]
-        )
+def test_bound_follows_from_the_busiest_thread_of_either_machine_in_the_median_pass() -> None:
+    def result(loop_s: float, rank_s: float) -> SampleBlock:
+        threads = [("loop", loop_s), ("rank", 0.25), ("loop", 0.25), ("rank", rank_s)]
+        return SampleBlock("gloo", "all_reduce", 10**9, 1, [1], sent=[1, 1], threads=threads)
 
     (row,) = summarize([result(9, 1), result(1, 2), result(0.5, 0.25)])
     assert (row["busiest_thread"], row["busiest_thread_s"], row["bound_bps"]) == ("rank", 2, 4e9)

@@ -88,8 +88,8 @@ def test_repeated_backends_get_distinct_labels() -> None:
 
 
 def test_spec_round_trips_through_text() -> None:
-    spec = Spec(4, 2, ("gloo", "frogzmq"), (4, 4096), 1.5, 0.2)
-    assert Spec.from_text(spec.to_text()) == spec
+    spec = Spec(backends=("gloo", "frogzmq"), sizes=(4, 4096), block_lengths={4: 60, 4096: 3})
+    assert Spec.model_validate_json(spec.worker_command()[-1]) == spec
 
 
 @given(st.floats(0, 10), st.floats(0.001, 10), st.integers(1, 64))

@@ -1,8 +1,5 @@
 """Starts the Open MPI ranks for ``frogzmq lab bench --also mpi``.
 
-The benchmark runs in a *lab*, an emulated network in which each machine is a network namespace. Open MPI's
-ranks must be started by mpirun instead of by the lab's own launcher.
-
 mpirun starts a daemon on each machine through a remote shell, and it treats machines with the same hostname
 as one. ``python -m frogzmq.workbench.bench.lab.mpi MACHINE COMMAND`` serves as that remote shell and gives
 each machine a distinct hostname.
@@ -43,26 +40,14 @@ def launch(
     argv = [
         find_mpirun(),
         "--allow-run-as-root",
-        "--timeout",
-        f"{timeout_s:.0f}",
-        "--host",
-        ",".join(machines),
-        "--map-by",
-        f"ppr:{ranks_per_host}:node:oversubscribe",
-        "--bind-to",
-        "none",
-        "--mca",
-        "pml",
-        "ob1",
-        "--mca",
-        "btl_tcp_if_include",
-        INTERFACE_NAME,  # The name of each machine's network interface.
-        "--prtemca",
-        "prte_if_include",
-        INTERFACE_NAME,
-        "--prtemca",
-        "plm_ssh_agent",
-        " ".join([sys.executable, *SAFE_PATH, "-m", "frogzmq.workbench.bench.lab.mpi"]),
+        *("--timeout", f"{timeout_s:.0f}"),
+        *("--host", ",".join(machines)),
+        *("--map-by", f"ppr:{ranks_per_host}:node:oversubscribe"),
+        *("--bind-to", "none"),
+        *("--mca", "pml", "ob1"),
+        *("--mca", "btl_tcp_if_include", INTERFACE_NAME),
+        *("--prtemca", "prte_if_include", INTERFACE_NAME),
+        *("--prtemca", "plm_ssh_agent", " ".join([sys.executable, *SAFE_PATH, "-m", __name__])),
         *command,
     ]
     process = start_process(command_in(machines[0], argv, hostname=machines[0]), common_environment(lab))

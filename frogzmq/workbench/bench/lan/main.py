@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+from statistics import median, median_high
 from typing import Any
 
 from rich.console import Console
@@ -16,10 +17,12 @@ from frogzmq.daemon.workers import FEW_CORES
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.platform import IS_LINUX
 from frogzmq.platform.processes import usable_cpu_count
+from frogzmq.text import plural
 from frogzmq.workbench.bench.lan import cpus
-from frogzmq.workbench.bench.lan.spec import MIN_BULK_BYTES, LanSpec, RoundResult, summarize
+from frogzmq.workbench.bench.lan.spec import MIN_BULK_BYTES, LanSpec
+from frogzmq.workbench.bench.measure import SampleBlock, all_times, by_cell, parse_message
 from frogzmq.workbench.bench.report import new_table
-from frogzmq.workbench.bench.spec import RESULT_PREFIX, format_size
+from frogzmq.workbench.bench.spec import format_size
 from frogzmq.workbench.lab.sandbox import sandboxed
 
 PACKAGES = {"unshare": "util-linux", "taskset": "util-linux", "ip": "iproute2", "tc": "iproute2"}
@@ -62,12 +65,12 @@ def _choose_cores(spec: LanSpec) -> LanSpec:
     return spec.model_copy(update={"cores": cores})
 
 
-def _measure(console: Console, spec: LanSpec) -> list[RoundResult]:
+def _measure(console: Console, spec: LanSpec) -> list[SampleBlock]:
     """Run all jobs, and print each result as it arrives. The sandboxed process enforces the timeouts."""
     command = sandboxed(
         [sys.executable, "-m", "frogzmq.workbench.bench.lan.machines", spec.model_dump_json()]
     )
-    total = spec.rounds * len(spec.systems) * len(spec.sizes)
+    total = sum(len(job.sizes) for job in spec.jobs())
     results = []
     errors = ""
     with subprocess.Popen(
@@ -80,13 +83,14 @@ def _measure(console: Console, spec: LanSpec) -> list[RoundResult]:
     ) as sandbox:
         try:
             for line in sandbox.stdout or ():
-                if not line.startswith(RESULT_PREFIX):
+                kind, values = parse_message(line)
+                if kind != "block":
                     errors += line
                     continue
-                results.append(RoundResult.model_validate_json(line[1:]))
-                slower = max(results[-1].machines, key=lambda machine: machine.seconds)
-                text = f"{slower.system}, {format_size(slower.nbytes)}: {slower.seconds * 1e3:.2f} ms"
-                console.print(f"{len(results)}/{total} {text}", highlight=False)
+                block = SampleBlock(**values)
+                results.append(block)
+                text = f"{block.label}, {format_size(block.nbytes)}: {block.times_s[0] * 1e3:.2f} ms"
+                console.print(f"{len(results)}/{total} {text}")
         finally:
             sandbox.kill()
     if errors.startswith(("unshare:", "mount:")):
@@ -99,13 +103,40 @@ def _measure(console: Console, spec: LanSpec) -> list[RoundResult]:
     return results
 
 
+def summarize(results: list[SampleBlock]) -> list[dict[str, Any]]:
+    """Return the medians over the passes, with one row per size and system."""
+    rows = []
+    for (_, nbytes), cell in by_cell(results).items():
+        for system, blocks in cell.items():
+            times = all_times(blocks)
+            ops = blocks[0].ops
+            row = {
+                "bytes": nbytes,
+                "system": system,
+                "seconds": median(times),
+                "round_seconds": times,
+                "speedup": median(all_times(cell["gloo"])) / median(times),
+                "cpu_s": median(block.cpu_s for block in blocks) / ops,
+                "sent_bytes": median(max(block.sent) for block in blocks) / ops,
+                "peak_memory_bytes": median(block.peak_rss_bytes for block in blocks),
+            }
+            busiest_s, busiest_thread = median_high(
+                max(((cpu_s, name) for name, cpu_s in block.threads), default=(0.0, "")) for block in blocks
+            )
+            if busiest_s:
+                totals = [sum(cpu_s for _, cpu_s in block.threads) for block in blocks]
+                row["busiest_thread"] = busiest_thread
+                row["busiest_thread_s"] = busiest_s / ops
+                row["all_threads_s"] = median(totals) / 2 / ops  # on one machine
+                row["bound_bps"] = 8 * nbytes * ops / busiest_s  # at which that thread needs a whole core
+            rows.append(row)
+    return rows
+
+
 def _results_table(spec: LanSpec, rows: list[dict[str, Any]]) -> Table:
     subject = "Training step" if spec.training else "all_reduce"
-    table = new_table(f"{subject}, 2 machines at {spec.rate_bps / 1e9:g} Gbit/s")
-    table.add_column("size", no_wrap=True)
-    table.add_column("system", no_wrap=True)
-    for name in ("ms", "speedup", "sent", "memory" if spec.training else "CPU s/GB"):
-        table.add_column(name, justify="right", no_wrap=True)
+    figures = ["ms", "speedup", "sent", "memory" if spec.training else "CPU s/GB"]
+    table = new_table(f"{subject}, 2 machines at {spec.rate_bps / 1e9:g} Gbit/s", ["size", "system"], figures)
     for row in rows:
         is_bulk = row["bytes"] >= MIN_BULK_BYTES
         cpu = f"{row['cpu_s'] / row['bytes'] * 1e9:.1f}" if is_bulk else ""
@@ -121,11 +152,8 @@ def _results_table(spec: LanSpec, rows: list[dict[str, Any]]) -> Table:
 
 
 def _threads_table(rows: list[dict[str, Any]]) -> Table:
-    table = new_table("CPU time by thread")
-    for name in ("size", "system", "busiest thread"):
-        table.add_column(name, no_wrap=True)
-    for name in ("its\ns/GB", "all threads\ns/GB", "calculated\nbound"):
-        table.add_column(name, justify="right", no_wrap=True)
+    figures = ["its\ns/GB", "all threads\ns/GB", "calculated\nbound"]
+    table = new_table("CPU time by thread", ["size", "system", "busiest thread"], figures)
     for row in rows:
         table.add_row(
             format_size(row["bytes"]) if row["system"] == "gloo" else "",
@@ -138,11 +166,11 @@ def _threads_table(rows: list[dict[str, Any]]) -> Table:
     return table
 
 
-def run(console: Console, spec: LanSpec) -> dict[str, Any]:
+def run(spec: LanSpec, console: Console) -> dict[str, Any]:
     """Run the benchmark, print its table, and return the results for ``--json``."""
     _check_machine()
     spec = _choose_cores(spec)
-    cores = "one core" if spec.cores == 1 else f"{spec.cores} cores"
+    cores = plural(spec.cores, "core")
     console.print(f"Starting two machines with {cores} each. Other busy programs will distort the results.")
     if spec.workers or spec.cores > FEW_CORES:
         console.print("The peers' thread pools are on.")
@@ -153,9 +181,9 @@ def run(console: Console, spec: LanSpec) -> dict[str, Any]:
     rows = summarize(_measure(console, spec))
     console.print()
     console.print(_results_table(spec, rows))
-    console.print(NOTE + (TRAINING_NOTE if spec.training else ALL_REDUCE_NOTE), style="dim", highlight=False)
+    console.print(NOTE + (TRAINING_NOTE if spec.training else ALL_REDUCE_NOTE), style="dim")
     if bulk_rows := [row for row in rows if "bound_bps" in row and row["bytes"] >= MIN_BULK_BYTES]:
         console.print()
         console.print(_threads_table(bulk_rows))
-        console.print(THREADS_NOTE, style="dim", highlight=False)
+        console.print(THREADS_NOTE, style="dim")
     return {"version": __version__, "lan": spec.model_dump(), "results": rows}
